@@ -105,11 +105,11 @@ class Compaction:
     def _log_is_long(self) -> bool:
         """By entries and bytes. A large state is not written for a few changes, nor all the time while there are many,
         and a transfer to a follower is not cut off lightly."""
+        if len(self._store) <= self._settings.entries and self._store.size_bytes <= self._settings.size_bytes:
+            return False
         snapshot = self._store.snapshot
         bytes_max = max(self._settings.size_bytes, snapshot.size_bytes if snapshot else 0)
         times_too_long = max(len(self._store) / self._settings.entries, self._store.size_bytes / bytes_max)
-        if times_too_long <= 1:
-            return False
         now_s = self._clock.monotonic_s()
         held = self._raft.transfers() or now_s < self._rests_until_s or self.held()
         fresh = snapshot is not None and snapshot.index >= self._raft.applied_index()
@@ -175,7 +175,6 @@ class Compaction:
 
     def retain(self) -> None:
         """Old files go when the new metadata is durable and no file is being written."""
-        snapshot = self._store.snapshot
-        if self._retain_due and not self._writing and self._raft.incoming is None and snapshot is not None:
+        if self._retain_due and not self._writing and self._raft.incoming is None and self._store.snapshot is not None:
             self._retain_due = False
-            self._snapshots.retain(snapshot)
+            self._snapshots.retain(self._store.snapshot)

@@ -120,9 +120,9 @@ class Handover:
 
     def go_on(self) -> None:
         """In each turn."""
-        request, raft, now = self._request, self._raft, self._clock.monotonic_s()
-        if request is None:
+        if self._request is None:
             return
+        request, raft, now = self._request, self._raft, self._clock.monotonic_s()
         if raft.term() != request.term and raft.leader() not in (None, request.leader):
             self._end(None)
         elif raft.term() != request.term and raft.leader() == request.leader:
@@ -146,9 +146,11 @@ class Handover:
 
     def give_way(self) -> None:
         """In each turn."""
+        if not self._raft.leads():
+            return
         raft, now = self._raft, self._clock.monotonic_s()
         own_s = raft.writes.usual_s or 0.0
-        if not raft.leads() or not is_slow(own_s, raft) or now < self._rests_until_s:
+        if not is_slow(own_s, raft) or now < self._rests_until_s:
             return
         faster = [
             (progress.writes.slowest_s, peer)  # not the usual: its disk may have become slow with this one

@@ -113,6 +113,7 @@ class Member(LibraryNode):
 
     def __init__(self, node_id: str) -> None:
         super().__init__(node_id)  # type: ignore[no-untyped-call]
+        self.name = node_id
         self.hash = zlib.crc32(node_id.encode())
 
     def __hash__(self) -> int:
@@ -147,7 +148,7 @@ class StoreJournal(Journal):
         if isinstance(item, slice):
             start, stop, _ = item.indices(len(self.store))
             return [(entry.command, entry.index, entry.term) for entry in self.store.entries(start, max(start, stop))]
-        entry = self.store.entry(item if item >= 0 else len(self.store) + item)
+        entry = self.store.entry(item)
         return entry.command, entry.index, entry.term
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:
@@ -166,7 +167,7 @@ class StoreJournal(Journal):
     def getRaftCommitIndex(self) -> int:
         """The stored hint, kept within what is known to be committed and what is in the log."""
         snapshot = self.store.snapshot
-        first, last = self.store.entry(0).index, self.store.entry(len(self.store) - 1).index
+        first, last = self.store.entry(0).index, self.store.entry(-1).index
         return min(max(self.store.commit_index, first, snapshot.index if snapshot else 1), last)
 
     def _destroy(self) -> None: ...
@@ -178,6 +179,8 @@ class Outbox(LibraryTransport):
     Read-only nodes, utility commands (membership, versions, status) and forwarded commands have no way in or out
     (hole g).
     """
+
+    ready = True
 
     def __init__(self, sends: Callable[[str, dict[str, Any]], bool]) -> None:
         super().__init__(None, None, None)  # type: ignore[no-untyped-call]
@@ -269,7 +272,7 @@ class Library(_SyncObj):
 
     def leader(self) -> str | None:
         leader = self._SyncObj__raftLeader
-        return None if leader is None else str(leader.id)
+        return None if leader is None else leader.name
 
     def commit_index(self) -> int:
         return self._SyncObj__raftCommitIndex

@@ -122,11 +122,11 @@ class NodeLoop:
 
     def _end(self, turn: Turn) -> None:
         sync_s = 0.0 if turn.durable is None else time.perf_counter() - self._sync_began_s
-        self._node.end_turn(turn)
+        due_s = self._node.end_turn(turn)
         self.last_turn_s = self._clock.monotonic_s()
         if self._observe_turn is not None:
             self._observe_turn(time.perf_counter() - self._began_s, sync_s)
-        delay_s = 0.0 if self._woken else self._node.next_turn_s() - self._clock.monotonic_s()
+        delay_s = 0.0 if self._woken else due_s - self.last_turn_s
         if delay_s <= 0:
             self._loop.call_soon(self._step, self._begin)
         else:

@@ -151,12 +151,11 @@ class Picture(msgspec.Struct, frozen=True):
     state: Captured
 
 
-class Turn:
+class Turn(msgspec.Struct, eq=False):
     """What ``begin_turn`` leaves to be done before ``end_turn``."""
 
-    def __init__(self, durable: Callable[[], None] | None, *, answered: bool) -> None:
-        self.durable = durable  # must have returned before end_turn; may run on another thread
-        self.answered = answered
+    durable: Callable[[], None] | None  # must have returned before end_turn; may run on another thread
+    answered: bool
 
 
 class _Message(msgspec.Struct, frozen=True):
@@ -209,7 +208,7 @@ class Node:
         self.began_empty = self._raft.last_index() <= 1
         self._raft.on_role_checked = self._announce_role
 
-        self._inbox: deque[_Message | _Connected | _Disconnected | _Silent] = deque()
+        self._inbox: list[_Message | _Connected | _Disconnected | _Silent] = []
         self._inbox_bytes = 0
         self._inbox_waits = True  # nothing in it needs a turn of its own
         self.on_aside: Callable[[str, bytes], None] = lambda peer, payload: None
@@ -302,8 +301,8 @@ class Node:
         self._turn = Turn(durable, answered=early)
         return self._turn
 
-    def end_turn(self, turn: Turn) -> None:
-        """What was durable may be known: send, answer, tidy up."""
+    def end_turn(self, turn: Turn) -> float:
+        """What was durable may be known: send, answer, tidy up. Returns when the next turn is due."""
         assert turn is self._turn, "not the turn that began"
         self._turn = None
         if turn.durable is not None:
@@ -318,6 +317,7 @@ class Node:
             raise
         self._overslept = self._is_late(self._began_s)
         self._promised_s = max(self.next_turn_s(), self._clock.monotonic_s())
+        return self._promised_s
 
     def _answer(self) -> None:
         """Those who wait: for what was applied, and for what this node was asked."""
@@ -359,7 +359,7 @@ class Node:
             self._raft.woke_late()
         while self._finished:
             self._finished.popleft()()
-        inbox, self._inbox, self._inbox_bytes, self._inbox_waits = self._inbox, deque(), 0, True
+        inbox, self._inbox, self._inbox_bytes, self._inbox_waits = self._inbox, [], 0, True
         for item in inbox:
             if item.peer not in self._let_in:
                 continue  # a transport lets nobody else in
@@ -439,9 +439,10 @@ class Node:
         return raft.leads() and all(isinstance(message.body, Append) for message in raft.outbox)
 
     def _send_all(self) -> None:
+        if not self._raft.outbox:
+            return
         outbox, self._raft.outbox = self._raft.outbox, []
-        if outbox:  # else a round may have left before the disk was written
-            self._raft.rounds_left()
+        self._raft.rounds_left()
         wall_ms = self._clock.wall_ms()
         last: Outgoing | None = None
         frame, frame_protocol, newest = b"", 0, self.settings.protocols[1]
@@ -454,8 +455,7 @@ class Node:
                 frame = encode(message.term, message.round, wall_ms, message.body, protocol)
             last, frame_protocol = message, protocol
             self._transport.send(message.peer, frame)
-        if outbox:
-            self._transport.flush()
+        self._transport.flush()
 
     def _announce_role(self) -> None:
         now = (self._raft.role(), self._raft.term(), self._raft.leader())
@@ -525,9 +525,9 @@ class Node:
         is a heartbeat away at most."""
         return (
             isinstance(envelope.body, Appended)
+            and self._raft.all_have_all(envelope.body)
             and envelope.term == self._raft.term()
             and not (self._reads.need_answers() or self._handover.under_way())
-            and self._raft.all_have_all(envelope.body)
         )
 
     # ---- how this node is ------------------------------------------------------------------------------------------

@@ -12,7 +12,6 @@
 
 from __future__ import annotations
 
-import statistics
 from collections import deque
 
 from sidecar.consensus.founding import Admission
@@ -37,7 +36,7 @@ class Writes:
     @property
     def usual_s(self) -> float | None:
         """The median, so one or two that hang say nothing; None before there are enough."""
-        return statistics.median(self._took_s) if len(self._took_s) == WRITES_REMEMBERED else None
+        return sorted(self._took_s)[WRITES_REMEMBERED // 2] if len(self._took_s) == WRITES_REMEMBERED else None
 
     @property
     def slowest_s(self) -> float | None:
@@ -154,7 +153,7 @@ class Progress:
 
     def carried(self, round_number: int) -> bool:
         """Whether that round brought it entries, which it has to write before it answers."""
-        return any(number == round_number for number, _ in self._in_flight)
+        return round_number in dict(self._in_flight)
 
     def echoed(self, round_number: int) -> None:
         self.echoed_round = max(self.echoed_round, round_number)

@@ -147,6 +147,7 @@ class Raft(Library):
         self.store = store
         self.snapshots = snapshots
         self.clock = clock
+        self._now = clock.monotonic_s
         self.rng = rng
         self.outbox: list[Outgoing] = []
         self.rosters = Rosters({node: settings.addresses.get(node, "") for node in (settings.node_id, *settings.peers)})
@@ -226,10 +227,10 @@ class Raft(Library):
         return self.store.entry(0).index
 
     def last_index(self) -> int:
-        return self.store.entry(len(self.store) - 1).index
+        return self.store.entry(-1).index
 
     def last_term(self) -> int:
-        return self.store.entry(len(self.store) - 1).term
+        return self.store.entry(-1).term
 
     def term_at(self, index: int) -> int | None:
         position = index - self.first_index()
@@ -252,9 +253,6 @@ class Raft(Library):
         if self.leads():
             return min(self.heartbeat_due_s, self._tell_commit_s)
         return min(self.election_deadline_s, self._founding.next_timer_s())
-
-    def _now(self) -> float:
-        return self.clock.monotonic_s()
 
     def rounds_left(self) -> None:
         """What this turn queued is leaving now: offsets and contact are measured from here."""
@@ -374,14 +372,15 @@ class Raft(Library):
         """Stock counts an entry as applied after its callbacks, so one that raised is applied twice. Bounded per
         turn: a node that replays a long log goes on answering its leader. A follower acknowledges what it has just
         received first, because the leader waits for that, and applies in the turn after."""
-        if self.applied_index() >= self.commit_index():
+        applied, committed = self.applied_index(), self.commit_index()
+        if applied >= committed:
             return
         self._applies_later = self.store.dirty and not self.leads() and not self._applies_later
         if self._applies_later:
             return
         first, size_bytes = self.first_index(), 0
-        stop = min(self.commit_index(), self.applied_index() + APPLY_ENTRIES_PER_TURN) + 1
-        for entry in self.store.entries(self.applied_index() + 1 - first, max(stop - first, 0)):
+        stop = min(committed, applied + APPLY_ENTRIES_PER_TURN) + 1
+        for entry in self.store.entries(applied + 1 - first, max(stop - first, 0)):
             self._apply(entry.command)
             self.applied = entry.index
             size_bytes += len(entry.command)
@@ -465,11 +464,12 @@ class Raft(Library):
         if isinstance(body, PreVoteRequest):
             self._on_pre_vote_request(peer, body)
             return None
-        if envelope.term > self.term():
+        term = self.term()
+        if envelope.term > term:
             self._step_down(envelope.term)
             if isinstance(body, StaleTerm):
                 self._after_stale_term()
-        elif envelope.term < self.term() and isinstance(body, Append | SnapshotChunk | TimeoutNow | Admit):
+        elif envelope.term < term and isinstance(body, Append | SnapshotChunk | TimeoutNow | Admit):
             # Stock ignores a leader of the past in silence; it goes on believing in itself (hole e).
             self._send(peer, StaleTerm())
             return None
@@ -537,8 +537,9 @@ class Raft(Library):
         if leader not in (None, peer):
             raise BrokenInvariant(f"{peer} and {leader} both lead term {self.term()}")
         now = self._now()
-        self.set_role(Role.FOLLOWER)
-        self.leading_member = self.members.get(peer) or Member(peer)
+        if leader is None:
+            self.set_role(Role.FOLLOWER)
+            self.leading_member = self.members.get(peer) or Member(peer)
         self._followed = peer
         self._leader_seen_s = now
         self._fast_until_s = 0.0
@@ -746,11 +747,13 @@ class Raft(Library):
         everyone = self._heartbeat_due or self._round_wanted
         if self._heartbeat_due:
             self.heartbeat_due_s = self._now() + self.settings.heartbeat_s
+            self._forget_echoed_rounds()
         self._heartbeat_due = self._round_wanted = False
         shared: dict[int, Append] = {}
-        sent = everyone
+        sent, last = everyone, self.last_index()
         for peer, progress in self.progress.items():
-            if peer in self.connected_peers:
+            lacks = progress.next_index <= last or progress.transfer or progress.repair
+            if (everyone or lacks) and peer in self.connected_peers:
                 sent |= self._replicate_to(peer, progress, everyone, shared)
         self._tell_commit()
         if sent:
@@ -786,17 +789,14 @@ class Raft(Library):
 
     def _tell_commit(self) -> None:
         """To followers that got no other message. Most hear of it with the next entry, and are spared this one."""
-        now = self._now()
-        untold = [
-            (peer, progress)
-            for peer, progress in self.progress.items()
-            if peer in self.connected_peers
-            and progress.commit_sent < self.commit_index()
-            and not progress.probing
-            and progress.transfer is None
-        ]
-        late = now >= self._tell_commit_s
-        for peer, progress in untold:
+        now, committed = self._now(), self.commit_index()
+        late, untold = now >= self._tell_commit_s, False
+        for peer, progress in self.progress.items():
+            if progress.commit_sent >= committed or progress.probing or progress.transfer:
+                continue
+            if peer not in self.connected_peers:
+                continue
+            untold = True
             if late or progress.awaits_commit:
                 self._send(peer, self._append_from(progress.next_index, empty=True), NO_ANSWER)
                 progress.told(self.commit_index(), self.last_index())
@@ -812,10 +812,9 @@ class Raft(Library):
 
     def all_have_all(self, answer: Appended) -> bool:
         """Whether an acknowledgement tells this leader nothing that it would act on: all is committed, and there."""
-        last = self.last_index()
         return (
-            self.leads()
-            and self.commit_index() == last == answer.match
+            answer.match == self.commit_index() == self.last_index()
+            and self.leads()
             and all(progress.standing is Standing.VOTER and not progress.probing for progress in self.progress.values())
         )
 
@@ -838,7 +837,7 @@ class Raft(Library):
         """Stock takes any acknowledgement as one of its present term (hole d) and lets each of them send it back
         (N2)."""
         progress, body = self.progress[peer], envelope.body
-        assert isinstance(body, Appended | SnapshotReceived)
+        assert isinstance(body, (Appended, SnapshotReceived))
         if envelope.round > self.round:
             return
         progress.stands(body.standing)
@@ -877,15 +876,15 @@ class Raft(Library):
             times[member] = max(times[member], contact)
 
     def _round_sent_s(self, round_number: int) -> float | None:
-        while self._rounds_sent_s and self._rounds_sent_s[0][0] < self._lowest_echo():
-            self._rounds_sent_s.popleft()
         if not self._rounds_sent_s:
             return None
         position = round_number - self._rounds_sent_s[0][0]
         return self._rounds_sent_s[position][1] if 0 <= position < len(self._rounds_sent_s) else None
 
-    def _lowest_echo(self) -> int:
-        return min(progress.echoed_round for progress in self.progress.values())
+    def _forget_echoed_rounds(self) -> None:
+        echoed = min((progress.echoed_round for progress in self.progress.values()), default=self.round)
+        while self._rounds_sent_s and self._rounds_sent_s[0][0] < echoed:
+            self._rounds_sent_s.popleft()
 
     def confirmed_round(self) -> int:
         """The newest round that a quorum of voters has echoed in this term: this node led when it began."""

@@ -84,6 +84,8 @@ class Reads:
 
     def start(self) -> None:
         """Before the tick: the reads of this turn share one round, begun after all of them were asked."""
+        if not self.count:
+            return
         raft, now = self._raft, self._clock.monotonic_s()
         leader = (raft.leader(), raft.term())
         if leader != self._asked_leader and self._asked:
@@ -103,6 +105,8 @@ class Reads:
 
     def finish(self) -> None:
         """After the tick."""
+        if not self.count:
+            return
         raft, now = self._raft, self._clock.monotonic_s()
         if raft.leads():
             confirmed = raft.confirmed_round()

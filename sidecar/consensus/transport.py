@@ -267,9 +267,7 @@ class _Connection(asyncio.Protocol):
             if stop > end:
                 break
             if length:
-                with memoryview(data) as view, view[start + _LENGTH_BYTES : stop] as part:
-                    frame = bytes(part)
-                self.owner.received(self, frame)
+                self.owner.received(self, bytes(data[start + _LENGTH_BYTES : stop]))
             elif self.in_use and not self.accepted:
                 self.owner.accepted(self)
             start = stop

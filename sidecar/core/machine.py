@@ -134,6 +134,7 @@ class Machine:
         parts = [self._made(kind, context) for kind in PARTS]
         context.stored = Stored()  # what it held is in the parts now
         self._context, self._parts = context, parts
+        self._deadline_is_known = False  # the leader asks for it in each turn, and only an apply moves it
         self._sessions, self._switches = context.part(Sessions), context.part(Switches)
         self._requests, self._leases, self._records = (
             context.part(Requests),
@@ -238,7 +239,7 @@ class Machine:
 
     def apply(self, stamp: Stamp, request: Request) -> tuple[Result, Sequence[Event]]:
         """Ends what is due at ``stamp``, runs the command, unless it was answered before, and starts what may start."""
-        before = self._context.stamp
+        before, self._deadline_is_known = self._context.stamp, False
         self._context.move_to(stamp)
         self.budgets.follow_clock()
         if self._restoration.mark.actor:
@@ -353,9 +354,15 @@ class Machine:
         """
         if self._restoration.mark.actor:
             return self._context.now_ms
-        bundled = [part.clears_up_ms() for part in self._clearing_up]
-        deadlines = [-(-at_ms // _RETENTION_TICK_MS) * _RETENTION_TICK_MS for at_ms in bundled if at_ms is not None]
-        deadlines += [at_ms for at_ms in (self._context.agenda.next_ms(), self._gates.next_ms()) if at_ms is not None]
+        if not self._deadline_is_known:
+            self._deadline_ms, self._deadline_is_known = self._first_deadline_ms(), True
+        return self._deadline_ms
+
+    def _first_deadline_ms(self) -> int | None:
+        deadlines = [at_ms for at_ms in (self._context.agenda.next_ms(), self._gates.next_ms()) if at_ms is not None]
+        for part in self._clearing_up:
+            if (at_ms := part.clears_up_ms()) is not None:
+                deadlines.append(-(-at_ms // _RETENTION_TICK_MS) * _RETENTION_TICK_MS)
         if self._runs.held_back:
             deadlines.append(self._start_rate.next_ms())
         return min(deadlines, default=None)

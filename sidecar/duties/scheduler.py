@@ -104,7 +104,8 @@ class Scheduler:
         """What this leader stamps: its own wall time, unless a majority is known to have another; then that of the
         node in the middle, so that a job which is created meanwhile does not begin hours from now."""
         offsets = dict(self._node.clock_offsets_ms())
-        alone = self.voters() - len(self._far(offsets)) < self.voters() // 2 + 1
+        far = self._far(offsets)
+        alone = far and self.voters() - len(far) < self.voters() // 2 + 1
         return self._clock.wall_ms() + (statistics.median_low([0, *offsets.values()]) if alone else 0)
 
     def _far(self, offsets: dict[str, int]) -> dict[str, int]:

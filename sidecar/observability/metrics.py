@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Info
+from prometheus_client import CollectorRegistry, Counter, Gauge, Info
 from prometheus_client.core import CounterMetricFamily
 from prometheus_client.exposition import generate_latest
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from sidecar.observability.calls import Calls
+from sidecar.observability.unlocked import Calls, Histogram
 
 FAST_SECONDS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5)
 ITEMS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000)
@@ -161,7 +161,9 @@ class Metrics:
         return Counter(f"tenure_{name}", description, registry=self.registry)
 
     def _histogram(self, name: str, description: str, buckets: tuple[float, ...]) -> Histogram:
-        return Histogram(f"tenure_{name}", description, buckets=buckets, registry=self.registry)
+        histogram = Histogram(f"tenure_{name}", description, buckets)
+        self.registry.register(histogram)
+        return histogram
 
     def counted_elsewhere(self, name: str, description: str, read: Callable[[], int | Mapping[str, int]]) -> None:
         """Show a counter that is kept where the work is done. A mapping is by cause: a small, fixed set of words."""

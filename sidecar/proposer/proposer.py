@@ -833,6 +833,8 @@ class Proposer:
     # ---- ends --------------------------------------------------------------------------------------------------
 
     def _publish(self) -> None:
+        if not (self._events or self._restored):
+            return
         events: Sequence[Event] = self._events
         self._events = []
         gap = False

@@ -108,7 +108,7 @@ class MemoryStore:
         return len(self.state["log"])
 
     def entry(self, position: int) -> Entry:
-        assert position >= 0
+        assert position >= -1
         entry: Entry = self.state["log"][position]
         return entry
 

@@ -1,0 +1,74 @@
+"""Metrics of each call and each turn. Only the event loop counts, so they do without the library's locks."""
+
+from __future__ import annotations
+
+import time
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+
+from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+from prometheus_client.utils import INF, floatToGoString
+
+# More than the API has: a method that is not its own is counted as "other".
+METHODS_MAX = 200
+
+
+class Buckets:
+    """One series of a histogram."""
+
+    def __init__(self, bounds: Sequence[float]) -> None:
+        self.created_s = time.time()
+        self._bounds = (*bounds, INF)
+        self.counts = [0] * len(self._bounds)
+        self._sum = 0.0
+
+    def observe(self, value: float) -> None:
+        self.counts[bisect_left(self._bounds, value)] += 1
+        self._sum += value
+
+    def add_to(self, family: HistogramMetricFamily, **labels: str) -> None:
+        buckets = list(zip(map(floatToGoString, self._bounds), accumulate(self.counts), strict=True))
+        family.add_metric(list(labels.values()), buckets, self._sum)
+        family.add_sample(f"{family.name}_created", labels, self.created_s)
+
+
+class Histogram(Buckets, Collector):
+    def __init__(self, name: str, description: str, bounds: Sequence[float]) -> None:
+        super().__init__(bounds)
+        self._name, self._description = name, description
+
+    def collect(self) -> Iterator[Metric]:
+        family = HistogramMetricFamily(self._name, self._description)
+        self.add_to(family)
+        yield family
+
+
+class Calls(Collector):
+    def __init__(self, bounds_s: Sequence[float]) -> None:
+        self._bounds_s = bounds_s
+        self._methods: dict[tuple[str, str], tuple[dict[str, int], Buckets]] = {}
+
+    def done(self, service: str, method: str, code: str, seconds: float | None) -> None:
+        """A gRPC call ended. ``service`` has no package. A stream has no ``seconds``."""
+        counts = self._methods.get((service, method))
+        if counts is None:
+            key = (service, method) if len(self._methods) < METHODS_MAX else ("other", "other")
+            counts = self._methods.setdefault(key, ({}, Buckets(self._bounds_s)))
+        codes, durations = counts
+        codes[code] = codes.get(code, 0) + 1
+        if seconds is not None:
+            durations.observe(seconds)
+
+    def collect(self) -> Iterator[Metric]:
+        """Reads copies, because a scrape runs on another thread."""
+        names = ("service", "method")
+        calls = CounterMetricFamily("tenure_requests", "finished gRPC calls", labels=(*names, "code"))
+        times = HistogramMetricFamily("tenure_request_seconds", "duration of unary gRPC calls", labels=names)
+        for (service, method), (codes, durations) in self._methods.copy().items():
+            for code, count in codes.copy().items():
+                calls.add_metric((service, method, code), count, created=durations.created_s)
+            if any(durations.counts):
+                durations.add_to(times, service=service, method=method)
+        yield from (calls, times)
