@@ -161,6 +161,7 @@ class Operation:
         # Other protocols have rules of their own. And a client that is newer than its sidecar must be able to attach.
         self.strict = self.ours and request is None
         fields = (request or method.input_type).fields
+        self.changes = any(field.name == "request_id" for field in fields)
         self.names_tenant = any(field.name == "tenant" for field in fields)
         self.names = tuple(names_in(method.containing_service.name, method.input_type)) if self.strict else ()
         self.names_by_item = next((field.name for field in fields if _has_tenant(field.message_type)), "")

@@ -22,6 +22,7 @@ from sidecar.services.calls.caller import Caller, Entrance, Operation
 from sidecar.services.calls.doors import OPEN, Door
 from sidecar.services.calls.doors import Context as Context
 from sidecar.services.calls.errors import ApiError, Problem, problem
+from sidecar.services.calls.gathering import Gathering
 from sidecar.services.calls.hidden import hidden
 from sidecar.services.calls.waiting import Running
 
@@ -102,6 +103,7 @@ class Handlers:
         self._runtime = runtime
         self._entrance = entrance
         self._door = door
+        self._gathering = Gathering()
         self.service = service
         self._by_name: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
 
@@ -191,6 +193,8 @@ class Handlers:
         context: Context,
         send: Callable[[Message], Awaitable[None]] | None = None,
     ) -> Message:
+        if operation.changes:
+            await self._gathering.join()
         caller = self._admit(operation, parsed(message), context, self._timeout_ms(context))
         return await served(operation, message, caller, send)
 
