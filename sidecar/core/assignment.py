@@ -303,6 +303,12 @@ class Assignment:
             self._count += 1  # so that nothing behind it is ever compared
             heapq.heappush(self._candidates, (self._turn(head[3]), head, self._count, key))
 
+    def at_rest(self) -> bool:
+        """Whether a round would do nothing, as after most requests."""
+        return not (
+            self._occurrences.changed or self._limits.opened or self._eager or self._candidates or self._in_vain
+        )
+
     def begin_round(self) -> None:
         self._in_vain.clear()
         if not self._candidates:

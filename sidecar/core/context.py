@@ -101,25 +101,11 @@ class Context:
     ) -> int:
         """Adds the event to the change stream and returns its revision."""
         self.revision += 1
+        # By position: Python passes more than 15 keywords through a dict.
         event = Event(
-            revision=self.revision,
-            kind=kind,
-            tenant=tenant,
-            subject=subject,
-            cluster_ms=self.now_ms,
-            wall_ms=self.stamp.wall_ms,
-            session=session,
-            token=token,
-            attempt=attempt,
-            waiter=waiter,
-            cause=cause,
-            actor=actor,
-            reason=reason,
-            due_ms=due_ms,
-            sequence=sequence,
-            run=run,
-            count=count,
-        )
+            self.revision, kind, tenant, subject, self.now_ms, self.stamp.wall_ms, session, token, attempt, waiter,
+            cause, actor, reason, due_ms, sequence, run, count,
+        )  # fmt: skip
         self._events.append(event)
         self._fresh.append(event)
         self._trim()
@@ -131,8 +117,6 @@ class Context:
 
     def take_fresh(self) -> list[Event]:
         """The events of this apply."""
-        if not self._fresh:
-            return []
         fresh, self._fresh = self._fresh, []
         return fresh
 
@@ -158,10 +142,10 @@ class Context:
         return self._events[position : position + limit]
 
     def _trim(self) -> None:
-        surplus = self.history_length() - self.limits.events_max
-        if surplus > 0:
-            self._start += surplus
-            if self._start >= max(_TRIM_EVENTS, self.limits.events_max):
+        start = len(self._events) - self.limits.events_max
+        if start > self._start:
+            self._start = start
+            if start >= _TRIM_EVENTS:
                 del self._events[: self._start]
                 self._start = 0
 

@@ -46,7 +46,7 @@ class Kind(IntEnum):
     SWITCH_CLEARED = 61  # cause cleared, expired or replaced
 
 
-class Event(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: int
     kind: Kind
     tenant: str

@@ -498,7 +498,7 @@ class Leases(Part):
 
     def _grant_free_places(self, key: LeaseKey) -> None:
         """Gives free places to the first in line that may have one, or forgets the lease when it is of no use."""
-        while _free_places(self.table[key]):
+        while key in self._lines and _free_places(self.table[key]):
             chosen = self._first_eligible(key)
             if chosen is None:
                 break
@@ -545,7 +545,8 @@ class Leases(Part):
 
     def _take_from(self, key: LeaseKey, holder: Holder) -> None:
         lease = self.table[key]
-        self.table[key] = replace(lease, holders=tuple(other for other in lease.holders if other is not holder))
+        place = lease.holders.index(holder)
+        self.table[key] = replace(lease, holders=lease.holders[:place] + lease.holders[place + 1 :])
         self._holders.add(lease.tenant, -1)
         held = self.held[holder.session]
         del held[key]

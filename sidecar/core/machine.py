@@ -239,17 +239,19 @@ class Machine:
 
     def apply(self, stamp: Stamp, request: Request) -> tuple[Result, Sequence[Event]]:
         """Ends what is due at ``stamp``, runs the command, unless it was answered before, and starts what may start."""
-        before, self._deadline_is_known = self._context.stamp, False
-        self._context.move_to(stamp)
+        context = self._context
+        before, self._deadline_is_known = context.stamp, False
+        if stamp is not before:
+            context.move_to(stamp)
         self.budgets.follow_clock()
         if self._restoration.mark.actor:
             self._begin_anew(max(before.wall_ms, stamp.wall_ms))
-        self._end_what_is_due()
-        much = isinstance(request.command, Tick)
+        context.agenda.end_what_is_due(context.now_ms)
+        much = type(request.command) is Tick
         for part in self._clearing_up:
             part.clear_up(much=much)
         result = self._answer(request)
-        self._end_what_is_due()  # with a grace of 0, what the request itself has asked to end
+        context.agenda.end_what_is_due(context.now_ms)  # with a grace of 0, what the request itself has asked to end
         self._pause_failing()
         self._definitions.bring_waiting()
         if self.budgets.changed or self.budgets.renewed:
@@ -259,7 +261,7 @@ class Machine:
         self._pause_failing()  # those that failed without a run: the record of their effect says so
         self._occurrences.clear_up()  # a job may keep less than before, or what kept its history waiting is gone
         self._clear_jobs_away()
-        return result, self._context.take_fresh()
+        return result, context.take_fresh()
 
     def _answer(self, request: Request) -> Result:
         problem = bounds.problem(request, self._context.level)
@@ -295,17 +297,16 @@ class Machine:
         return Refused(reason=Reason.EXPIRED_REQUEST, message=message)
 
     def _run_as(self, request: Request, key: RequestKey | None) -> Result:
+        command = request.command
         self._context.by = by = request.by
-        result = self._run(request.command, key)
+        if type(command) is AcquireLease:
+            result = self._leases.acquire(command, None if key is None else _identity(key))
+        else:
+            result = self._handlers[type(command)](command)
         if by is not None:
-            self._audit.note(by, request.command, result)
+            self._audit.note(by, command, result)
             self._context.by = None
         return result
-
-    def _run(self, command: Command, key: RequestKey | None) -> Result:
-        if isinstance(command, AcquireLease):
-            return self._leases.acquire(command, None if key is None else _identity(key))
-        return self._handlers[type(command)](command)
 
     def _is_remembered(self, command: Command, key: RequestKey, result: Result) -> bool:
         if isinstance(result, Refused):
@@ -367,9 +368,6 @@ class Machine:
             deadlines.append(self._start_rate.next_ms())
         return min(deadlines, default=None)
 
-    def _end_what_is_due(self) -> None:
-        self._context.agenda.end_what_is_due(self._context.now_ms)
-
     def _end_session(self, row: Session, kind: Kind) -> None:
         self._sessions.remove(row)
         self._context.emit(kind, row.tenant, row.session, session=row.session)
@@ -405,7 +403,7 @@ class Machine:
 
     def _detach(self, command: DetachSession) -> Done:
         self._sessions.detach(command)
-        self._end_what_is_due()  # with a grace of 0, this very session
+        self._context.agenda.end_what_is_due(self._context.now_ms)  # with a grace of 0, this very session
         return self._done()
 
     def _close(self, command: CloseSession) -> Done | Refused:

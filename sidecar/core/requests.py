@@ -53,20 +53,21 @@ UnaryKey = tuple[str, str]  # tenant, the caller's request id
 StreamKey = tuple[str, int]  # session, the operation's id
 
 
+# What a sidecar chooses anew for each call, with the values that stand in for it.
+_CHOSEN: dict[type[Command], dict[str, object]] = {
+    OpenSession: {"suffix": "", "connection": "", "node": "", "generation": 1},
+    AcquireLease: {"wait_ms": 0, "waiter": ""},
+    BeginRecord: {"keep_long": False},
+    SetBudget: {"offsets": ()},
+    TakeFromLimit: {"wait_max_ms": 0},
+    HoldSharedLimit: {"held_by": ""},
+}
+
+
 def fingerprint_of(command: Command) -> bytes:
-    """Equal for a command and its honest repeat: what the sidecar chose by itself, anew for each call, is left out."""
-    if isinstance(command, OpenSession):
-        command = replace(command, suffix="", connection="", node="", generation=1)
-    elif isinstance(command, AcquireLease):
-        command = replace(command, wait_ms=0, waiter="")
-    elif isinstance(command, BeginRecord):
-        command = replace(command, keep_long=False)
-    elif isinstance(command, SetBudget):
-        command = replace(command, offsets=())
-    elif isinstance(command, TakeFromLimit):
-        command = replace(command, wait_max_ms=0)
-    elif isinstance(command, HoldSharedLimit):
-        command = replace(command, held_by="")
+    """Equal for a command and its honest repeat."""
+    if chosen := _CHOSEN.get(type(command)):
+        command = replace(command, **chosen)
     return blake2b(_ENCODER.encode(written(command)), digest_size=_FINGERPRINT_BYTES).digest()
 
 
@@ -104,7 +105,8 @@ class Requests(Part):
     def recall(self, key: RequestKey, fingerprint: bytes) -> Result | None:
         """The answer already given, or why there can be none; None for a new request."""
         if key.origin:
-            self._acknowledge(key.origin, key.acknowledged)
+            if key.acknowledged > self.acknowledged.get(key.origin, 0):
+                self._acknowledge(key.origin, key.acknowledged)
             answer = self.stream.get((key.origin, key.sequence))
             if answer is None and key.sequence <= self.acknowledged.get(key.origin, 0):
                 message = f"operation {key.sequence} was acknowledged by the client itself"
@@ -128,7 +130,7 @@ class Requests(Part):
         if key.origin and len(self._operations.get(key.origin, ())) >= limits.stream_requests_max:
             limit = limits.stream_requests_max
             return full(Reason.REQUESTS_FULL, "unacknowledged operations", "stream_requests_max", limit)
-        while len(self) >= limits.requests_max:
+        while len(self.unary) + len(self.stream) >= limits.requests_max:
             if not self._drop_oldest(limits.request_retention_min_ms):
                 return full(Reason.REQUESTS_FULL, "no room for a request", "requests_max", limits.requests_max)
         return None
@@ -165,7 +167,7 @@ class Requests(Part):
             self._drop_operation(key.origin, key.sequence)
 
     def clear_up(self, *, much: bool) -> None:
-        while self._drop_oldest(self._context.limits.request_retention_ms):
+        while self._queue and self._drop_oldest(self._context.limits.request_retention_ms):
             pass
 
     def end_session(self, ended: EndedSession) -> None:
@@ -176,8 +178,6 @@ class Requests(Part):
 
     def _acknowledge(self, session: str, acknowledged: int) -> None:
         before = self.acknowledged.get(session, 0)
-        if acknowledged <= before:
-            return
         self.acknowledged[session] = acknowledged
         operations = self._operations.get(session, {})
         # Usually a short step of a dense sequence; never a loop over what the client made up.

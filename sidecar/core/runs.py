@@ -246,8 +246,10 @@ class Runs(Part):
 
     def assign(self) -> None:
         """Gives what is ready to workers, as far as there are free slots and the start rate allows it."""
-        self._assignment.begin_round()
         self.held_back = False
+        if self._assignment.at_rest():
+            return
+        self._assignment.begin_round()
         while True:
             pair = self._assignment.next()
             if pair is None:

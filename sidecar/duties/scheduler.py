@@ -96,7 +96,7 @@ class Scheduler:
         """``schedule(when_s)`` promises ``poll`` at that monotonic time; a later call takes the place of an earlier."""
         self._schedule = schedule
         self._proposer.wall_ms = self.wall_ms
-        self._proposer.subscribe(self._events, self._look_now)
+        self._proposer.subscribe(self._events, self._look_now, [Kind.JOB_APPLIED])
         self._proposer.on_role_change.append(self._look_now)
         self._look_now()
 

@@ -20,8 +20,8 @@ Rules:
 from __future__ import annotations
 
 import hashlib
-from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
 from typing import Protocol
 
 import msgspec
@@ -46,7 +46,7 @@ from sidecar.core.commands import (
     Stamp,
     Tick,
 )
-from sidecar.core.events import Event
+from sidecar.core.events import Event, Kind
 from sidecar.core.identity import Author
 from sidecar.core.levels import LEVEL, NewerLevel, known_at, needed
 from sidecar.core.machine import Captured as MachineCaptured
@@ -199,7 +199,7 @@ class Proposer:
         # Waiters of this node.
         self._sequence = 0
         self._pending: dict[int, Pending] = {}
-        self._pending_of: Counter[str] = Counter()  # by tenant
+        self._pending_of: dict[str, int] = {}  # by tenant
         self._rates = Rates()
         self._deadlines = Deadlines()
         self._renewals = RenewalWindow()
@@ -210,7 +210,7 @@ class Proposer:
         self._events: list[Event] = []
         self._published = machine.revision
         self._restored, self._restored_revision = False, 0
-        self._subscribers: dict[int, tuple[Subscriber, Callable[[], None] | None]] = {}
+        self._subscribers: dict[int, tuple[Subscriber, Callable[[], None] | None, frozenset[Kind]]] = {}
         self._subscriptions = 0
         # The wall time that a leader stamps; who knows the others' clocks may put a better one in its place.
         self.wall_ms: Callable[[], int] = clock.wall_ms
@@ -293,18 +293,21 @@ class Proposer:
     def shedding(self, tenant: str | None = None) -> int:
         """How long to stay away, in milliseconds; 0: new work is welcome. Cheap: ask before working on a request.
         What counts for a tenant is what it has in flight itself, not what others have."""
-        return self.pressure.retry_delay_ms(len(self._pending) if tenant is None else self._pending_of[tenant])
+        return self.pressure.retry_delay_ms(len(self._pending) if tenant is None else self._pending_of.get(tenant, 0))
 
     def cluster_now_ms(self) -> int:
         """This node's estimate of cluster time."""
         return max(self._time.now_ms(), self.machine.stamp.cluster_ms)
 
-    def subscribe(self, subscriber: Subscriber, on_gap: Callable[[], None] | None = None) -> Callable[[], None]:
+    def subscribe(
+        self, subscriber: Subscriber, on_gap: Callable[[], None] | None = None, kinds: Collection[Kind] = Kind
+    ) -> Callable[[], None]:
         """Committed events, in order of revision, after each turn. ``on_gap``: events were skipped by a snapshot and
-        are not held any more; look at the state again. Returns the function that ends the subscription."""
+        are not held any more; look at the state again. A turn without an event of these ``kinds`` is left out.
+        Returns the function that ends the subscription."""
         self._subscriptions += 1
         number = self._subscriptions
-        self._subscribers[number] = (subscriber, on_gap)
+        self._subscribers[number] = (subscriber, on_gap, frozenset(kinds))
         return lambda: self._subscribers.pop(number, None) and None
 
     def hold_back(self, reason: str) -> None:
@@ -340,8 +343,7 @@ class Proposer:
             return Failed(failure=Failure.OVERLOADED, definite=True, message=message, retry_delay_ms=5_000)
         if timeout_ms <= 0:
             return Failed(failure=Failure.DEADLINE, definite=True, message="the deadline has passed")
-        level = level_of(command)
-        if level > self.machine.level:
+        if self.machine.level < LEVEL and (level := level_of(command)) > self.machine.level:
             return Failed(failure=Failure.NOT_ENABLED, definite=True, message=self.why_not_enabled(level))
         stops = type(command) in STOPS
         room = STOPS_ROOM if stops else 0
@@ -394,10 +396,12 @@ class Proposer:
     ) -> Pending:
         now_s = self._clock.monotonic_s()
         not_after_ms = LONG_AGO_MS if recall else self.cluster_now_ms() + timeout_ms
-        by = by if self.machine.level >= 2 else None
+        if by is not None and self.machine.level < 2:
+            by = None
         request = Request(command=command, key=key, not_after_ms=not_after_ms, by=by)
-        pending = Pending(0, request, done, now_s, now_s + timeout_ms / 1000, patient=patient)
-        self._pending_of[_tenant_of(command)] += 1
+        tenant = _tenant_of(command)
+        pending = Pending(done, now_s, now_s + timeout_ms / 1000, request=request, tenant=tenant, patient=patient)
+        self._pending_of[tenant] = self._pending_of.get(tenant, 0) + 1
         self._name(pending)
         if len(pending.encoded) > self.settings.entry_bytes_max - BATCH_OVERHEAD_BYTES:
             message = (
@@ -406,7 +410,6 @@ class Proposer:
             self._fail(pending, Failed(failure=Failure.TOO_LARGE, definite=True, message=message))
             return pending
         self._deadlines.add(pending)
-        self._deadlines.compact(len(self._pending) + self._renewals.count)
         self._dispatch(pending)
         self._schedule(pending.deadline_s)
         return pending
@@ -496,7 +499,11 @@ class Proposer:
             due_s = min(due_s, self._next_leaderless_check_s(now_s))
         return max(due_s, now_s)
 
+    def _forget_finished(self) -> None:
+        self._deadlines.compact(len(self._pending) + self._renewals.count)
+
     def _expire(self, now_s: float) -> None:
+        self._forget_finished()
         for waiter in self._deadlines.due(now_s):
             if isinstance(waiter, Renewal):
                 carrier = waiter.carrier
@@ -694,17 +701,17 @@ class Proposer:
         self._note_applied(batch.stamp.cluster_ms)
         for item in batch.items:
             own = item.origin == self._origin
-            self._queue.applied(item.origin, item.sequence)
+            if self._leading and not own:
+                self._queue.applied(item.origin, item.sequence)
             if item.origin and not self._window.take(item.origin, item.sequence):
                 if own:
                     self._unapplied.append(item.sequence)
                 continue
             command = item.request.command
-            if isinstance(command, SetLevel) and command.level > self.settings.level:
+            if type(command) is SetLevel and command.level > self.settings.level:
                 raise NewerLevel(command.level, command.release)
             result, events = self.machine.apply(batch.stamp, item.request)
-            if events:
-                self._events.extend(events)
+            self._events += events
             if own:
                 self._staged[item.sequence] = result
         if self.machine.stamp.cluster_ms // self.settings.compare_ms != before_ms // self.settings.compare_ms:
@@ -730,6 +737,8 @@ class Proposer:
             pending = self._pending.get(sequence)
             if pending is not None:
                 self._deliver(pending, result, now_s)
+        if staged:
+            self._forget_finished()
         if unapplied and self._window.incarnation(self._node_id) > self._incarnation:
             self._overtake()
         for sequence in unapplied:
@@ -845,19 +854,18 @@ class Proposer:
             gap = wrong or self.machine.first_revision() > self._published + 1
             events = self.machine.events_from(self._published + 1, self.machine.limits.events_max) if not gap else ()
         self._published = self.machine.revision
-        for subscriber, on_gap in list(self._subscribers.values()):
+        kinds = {event.kind for event in events}
+        for subscriber, on_gap, wanted in list(self._subscribers.values()):
             if gap and on_gap is not None:
                 on_gap()
-            if events:
+            if not kinds.isdisjoint(wanted):
                 subscriber(events)
 
     def _finish(self, pending: Pending) -> None:
         pending.finished = True
         self._pending.pop(pending.sequence, None)
-        tenant = _tenant_of(pending.request.command)
-        self._pending_of[tenant] -= 1
-        if not self._pending_of[tenant]:
-            del self._pending_of[tenant]
+        if others := self._pending_of.pop(pending.tenant) - 1:
+            self._pending_of[pending.tenant] = others
 
     def _fail(self, pending: Pending, failed: Failed) -> None:
         if not pending.finished:

@@ -20,7 +20,7 @@ class Queued(msgspec.Struct):
 
 
 class Queue:
-    """Bounded by items and bytes. It also knows the names of all that are queued or in the log and not applied yet."""
+    """Bounded by items and bytes. It also knows the names of forwarded items that are not applied yet."""
 
     def __init__(self, items_max: int, bytes_max: int) -> None:
         self._items_max, self._bytes_max = items_max, bytes_max
@@ -40,7 +40,8 @@ class Queue:
         return (origin, sequence) in self._held
 
     def put(self, queued: Queued) -> None:
-        self._held.add((queued.origin, queued.sequence))
+        if queued.pending is None:
+            self._held.add((queued.origin, queued.sequence))
         self._items.append(queued)
         self._bytes += len(queued.encoded)
 
@@ -51,7 +52,6 @@ class Queue:
             self._bytes -= len(queued.encoded)
             if queued.pending is None or not queued.pending.finished:
                 return queued
-            self.applied(queued.origin, queued.sequence)
         return None
 
     def applied(self, origin: str, sequence: int) -> None:

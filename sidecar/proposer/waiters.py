@@ -5,75 +5,47 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterator
 
+import msgspec
+
 from sidecar.core.commands import Request
 from sidecar.proposer.outcomes import Done
 
 
-class Waiter:
-    """Somebody whose ``done`` will be called exactly once."""
+class Waiter(msgspec.Struct, eq=False):
+    """A caller whose ``done`` will be called exactly once."""
 
-    __slots__ = ("deadline_s", "done", "finished")
-
-    def __init__(self, done: Done, deadline_s: float) -> None:
-        self.done = done
-        self.deadline_s = deadline_s
-        self.finished = False
+    done: Done
+    submitted_s: float
+    deadline_s: float
+    finished: bool = False
 
 
-class Pending(Waiter):
+class Pending(Waiter, kw_only=True):
     """A proposal of this node that has no result yet."""
 
-    __slots__ = (
-        "encoded",
-        "handed",
-        "maybe_applied",
-        "patient",
-        "request",
-        "resend_after_s",
-        "sent_s",
-        "sequence",
-        "submitted_s",
-    )
-
-    def __init__(
-        self,
-        sequence: int,
-        request: Request,
-        done: Done,
-        submitted_s: float,
-        deadline_s: float,
-        *,
-        patient: bool = False,
-    ) -> None:
-        super().__init__(done, deadline_s)
-        self.sequence = sequence
-        self.patient = patient
-        self.request = request
-        self.encoded = b""
-        self.submitted_s = submitted_s
-        # Under this sequence it was given to some leader's log or to the network: it may be applied.
-        self.handed = False
-        # Under an earlier sequence it may have been applied (a snapshot skipped the entries in question).
-        self.maybe_applied = False
-        self.sent_s = 0.0
-        self.resend_after_s = 0.0
+    request: Request
+    tenant: str
+    patient: bool
+    sequence: int = 0
+    encoded: bytes = b""
+    # Under this sequence it was given to some leader's log or to the network: it may be applied.
+    handed: bool = False
+    # Under an earlier sequence it may have been applied (a snapshot skipped the entries in question).
+    maybe_applied: bool = False
+    sent_s: float = 0.0
+    resend_after_s: float = 0.0
 
 
 class Renewal(Waiter):
     """One caller's renewal; ``carrier`` is the proposal it travels in, once its window has closed."""
 
-    __slots__ = ("carrier", "submitted_s")
-
-    def __init__(self, done: Done, submitted_s: float, deadline_s: float) -> None:
-        super().__init__(done, deadline_s)
-        self.submitted_s = submitted_s
-        self.carrier: Pending | None = None
+    carrier: Pending | None = None
 
 
 class Deadlines:
     """A heap of waiters by deadline. Finished ones are dropped late, but never outnumber the others for long."""
 
-    SLACK = 1_000
+    SLACK = 16
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Waiter]] = []

@@ -119,7 +119,7 @@ class Attendance:
         self._tenants = runtime.settings.tenants
         self.lost: deque[Lost] = deque(maxlen=LOST_MAX)
         self._begin()
-        runtime.proposer.subscribe(self._saw, self._begin)
+        runtime.proposer.subscribe(self._saw, self._begin, _OF_SESSIONS)
 
     def _begin(self) -> None:
         self._since_ms = self._clock.wall_ms()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import Any
 
+import msgspec
+from google.protobuf.message import Message
 from tenure.v1 import session_pb2
 
 # A message takes what is there up to about this much; a reader that leaves this much lying is cut off.
@@ -13,38 +14,48 @@ MESSAGE_BYTES_MAX = 512 * 1024
 ITEMS_MAX, BYTES_MAX = 4_096, 4 << 20
 # What can wait does, while there is as much as this.
 ROOMY_ITEMS_MAX, ROOMY_BYTES_MAX = 1_024, 1 << 20
+ITEM_OVERHEAD_BYTES = 24  # tags, lengths, and the id of an operation
+
+
+class _Unsent(msgspec.Struct):
+    message: session_pb2.ConnectResponse
+    items: int = 0
+    size_bytes: int = 0
 
 
 class Outbox:
     def __init__(self) -> None:
-        self._items: deque[tuple[str, Any, int]] = deque()
-        self._bytes = 0
+        self._unsent: deque[_Unsent] = deque()
+        self._items = self._bytes = 0
         self._filled = asyncio.Event()
         self.ended = False
 
     @property
     def empty(self) -> bool:
-        return not self._items
+        return not self._unsent
 
     @property
     def overfull(self) -> bool:
-        return len(self._items) > ITEMS_MAX or self._bytes > BYTES_MAX
+        return self._items > ITEMS_MAX or self._bytes > BYTES_MAX
 
     @property
     def roomy(self) -> bool:
-        return len(self._items) < ROOMY_ITEMS_MAX and self._bytes < ROOMY_BYTES_MAX
+        return self._items < ROOMY_ITEMS_MAX and self._bytes < ROOMY_BYTES_MAX
 
-    def attached(self, message: session_pb2.Attached) -> None:
-        self._put("attached", message)
-
-    def result(self, message: session_pb2.OperationResult) -> None:
-        self._put("results", message)
-
-    def acknowledgement(self, message: session_pb2.KeepAliveAck) -> None:
-        self._put("keep_alive_acks", message)
-
-    def push(self, message: session_pb2.Push) -> None:
-        self._put("pushes", message)
+    def room_for(self, item: Message) -> session_pb2.ConnectResponse:
+        """The message into which the caller puts the item. After the end, that message is not sent."""
+        if self.ended:
+            return session_pb2.ConnectResponse()
+        size = item.ByteSize() + ITEM_OVERHEAD_BYTES
+        if not self._unsent or self._unsent[-1].size_bytes + size > MESSAGE_BYTES_MAX:
+            self._unsent.append(_Unsent(session_pb2.ConnectResponse()))
+            self._filled.set()
+        last = self._unsent[-1]
+        last.items += 1
+        last.size_bytes += size
+        self._items += 1
+        self._bytes += size
+        return last.message
 
     def end(self) -> None:
         """Nothing more is taken in; what is there is sent."""
@@ -58,22 +69,8 @@ class Outbox:
             self._filled.clear()
 
     def take(self) -> session_pb2.ConnectResponse:
-        """One message of what is there, in order within each kind."""
-        response = session_pb2.ConnectResponse()
-        size = 0
-        while self._items and (not size or size + self._items[0][2] <= MESSAGE_BYTES_MAX):
-            kind, message, bytes_ = self._items.popleft()
-            size += bytes_
-            if kind == "attached":
-                response.attached.CopyFrom(message)
-            else:
-                getattr(response, kind).append(message)
-        self._bytes -= size
-        return response
-
-    def _put(self, kind: str, message: Any) -> None:
-        if not self.ended:
-            size = message.ByteSize() + 8
-            self._items.append((kind, message, size))
-            self._bytes += size
-            self._filled.set()
+        """The oldest message."""
+        first = self._unsent.popleft()
+        self._items -= first.items
+        self._bytes -= first.size_bytes
+        return first.message

@@ -20,7 +20,7 @@ from tenure.v1 import job_pb2, lease_pb2
 from sidecar.core import commands
 from sidecar.core.commands import ClaimRun, Done, FailRun, Reason, Refused, RequestKey, RunClaimed
 from sidecar.core.costs import NOTHING, Cost
-from sidecar.core.events import Event
+from sidecar.core.events import Event, Kind
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.budget_specs import cost_of
 from sidecar.services.calls import fields as check
@@ -53,7 +53,7 @@ class Runs(Resource):
         super().__init__(runtime, notices, reads)
         self._views = Views(runtime)
         self._ended = EndedRuns(self._machine)
-        self._proposer.subscribe(self._ended.committed, self._ended.skipped)
+        self._proposer.subscribe(self._ended.committed, self._ended.skipped, [Kind.RUN_ENDED])
 
     # ---- what a worker says -----------------------------------------------------------------------------------------
 

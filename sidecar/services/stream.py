@@ -29,6 +29,7 @@ import math
 import secrets
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -184,7 +185,7 @@ class AgentStream:
         self._listen()
         attached = self._attached(row, resumed=bool(attach.session_id))
         attached.ignored_field = unknown_in(attach)
-        self._outbox.attached(attached)
+        self._outbox.room_for(attached).attached.CopyFrom(attached)
         if self._runtime.draining:
             self.draining(self._runtime.settings.drain_timeout_ms)
 
@@ -279,38 +280,39 @@ class AgentStream:
             self._renew(None)
         cancelled_ids = frozenset(request.cancelled_ids)
         for operation in request.operations:
-            self._start(operation, given_up=operation.id in cancelled_ids)
+            self._start(operation, cancelled_ids)
         for cancelled in request.cancelled_ids:
             running = self._running.get(cancelled)
             if running is not None and running[1] is not None:
                 running[1].give_up()
 
-    def _start(self, operation: session_pb2.Operation, *, given_up: bool) -> None:
-        if operation.id < 1:
-            raise problem(Problem.STREAM_PROTOCOL, "ids of operations start at 1", field="id", value=operation.id)
-        known = self._running.get(operation.id)
+    def _start(self, operation: session_pb2.Operation, cancelled_ids: frozenset[int]) -> None:
+        number = operation.id
+        if number < 1:
+            raise problem(Problem.STREAM_PROTOCOL, "ids of operations start at 1", field="id", value=number)
+        known = self._running.get(number)
         if known is not None:
             if known[0] != operation:
-                message = f"operation {operation.id} is running, with another body"
+                message = f"operation {number} is running, with another body"
                 raise problem(Problem.STREAM_PROTOCOL, message, field="id")
             return  # it is answered once
         body = operation.WhichOneof("body")
-        answer = self._answer_to(operation, body or "none")
+        answer = partial(self._answer, operation, number, body or "none", self._heard_s)
         if len(self._running) >= OPERATIONS_MAX:
             message = f"{OPERATIONS_MAX} operations of this stream have no answer yet"
             answer(problem(Problem.STREAM_OPERATIONS_FULL, message, limit=OPERATIONS_MAX))
             return
-        self._running[operation.id] = (operation, None)
+        self._running[number] = (operation, None)
         try:
-            running = self._begin(operation, body, answer, given_up=given_up)
+            running = self._begin(operation, number, body, answer, given_up=number in cancelled_ids)
         except ApiError as error:
             answer(error)
         else:
-            if running is not None and operation.id in self._running:
-                self._running[operation.id] = (operation, running)
+            if running is not None and number in self._running:
+                self._running[number] = (operation, running)
 
     def _begin(
-        self, operation: session_pb2.Operation, body: str | None, answer: Answer, *, given_up: bool
+        self, operation: session_pb2.Operation, number: int, body: str | None, answer: Answer, *, given_up: bool
     ) -> Running | None:
         refuse_unknown(operation, deep=False)
         if body is None:
@@ -320,37 +322,33 @@ class AgentStream:
         timeout_ms = check.number(operation.timeout_ms, "timeout_ms", 1, check.DEADLINE_MAX_MS)
         request, wanted = getattr(operation, body), self._streams.operations[body]
         caller = self._streams.entrance.admit(
-            wanted, request, self._peer, timeout_ms, self._tenant, self._session, operation.id, self._acknowledged
+            wanted, request, self._peer, timeout_ms, self._tenant, self._session, number, self._acknowledged
         )
-        anew = self._loop.time() >= self._refused.get(operation.id, math.inf)
+        anew = self._heard_s >= self._refused.get(number, math.inf)
         if given_up or anew:
             caller = replace(caller, given_up=given_up, anew=anew)
         self._note_own(body, request)
         running: Running | None = wanted.serve(request, caller, answer)
         return running
 
-    def _answer_to(self, operation: session_pb2.Operation, body: str) -> Answer:
-        number, started_s = operation.id, self._loop.time()
-
-        def answer(result: Message | ApiError) -> None:
-            self._running.pop(number, None)
-            code = "OK"
-            if isinstance(result, ApiError):
-                code = result.code.name
-                self._note_refused(number, result)
-                answered = session_pb2.OperationResult(id=number, error=result.on_stream())
-                if body in _ENDING and result.row.definite:
-                    request = getattr(operation, body)
-                    self._own_ends.pop((request.name, request.token), None)
-            else:
-                answered = session_pb2.OperationResult(id=number, **{body: result})  # type: ignore[arg-type]
-                self._closing = self._closing or body == "close_session"
-            self._runtime.observe_request(
-                "tenure.v1.SessionService", f"Connect/{body}", code, self._loop.time() - started_s
-            )
-            self._send(self._outbox.result, answered)
-
-        return answer
+    def _answer(
+        self, operation: session_pb2.Operation, number: int, body: str, started_s: float, result: Message | ApiError
+    ) -> None:
+        self._running.pop(number, None)
+        code = "OK"
+        if isinstance(result, ApiError):
+            code, error = result.code.name, result.on_stream()
+            self._note_refused(number, result)
+            self._outbox.room_for(error).results.add(id=number, error=error)
+            if body in _ENDING and result.row.definite:
+                request = getattr(operation, body)
+                self._own_ends.pop((request.name, request.token), None)
+        else:
+            self._outbox.room_for(result).results.add(id=number, **{body: result})
+            self._closing = self._closing or body == "close_session"
+        seconds = self._loop.time() - started_s
+        self._runtime.observe_request("tenure.v1.SessionService", f"Connect/{body}", code, seconds)
+        self._end_if_unread()
 
     # ---- keepalives -------------------------------------------------------------------------------------------------
 
@@ -444,13 +442,14 @@ class AgentStream:
     # ---- sending ----------------------------------------------------------------------------------------------------
 
     def _acknowledge(self, acknowledgement: session_pb2.KeepAliveAck) -> None:
-        self._send(self._outbox.acknowledgement, acknowledgement)
+        self._outbox.room_for(acknowledgement).keep_alive_acks.append(acknowledgement)
+        self._end_if_unread()
 
     def _push(self, push: session_pb2.Push) -> None:
-        self._send(self._outbox.push, push)
+        self._outbox.room_for(push).pushes.append(push)
+        self._end_if_unread()
 
-    def _send(self, put: Any, message: Message) -> None:
-        put(message)
+    def _end_if_unread(self) -> None:
         if self._outbox.overfull or (self._feed is not None and self._feed.overfull):
             self._verdict = problem(Problem.SLOW_READER, "the agent did not read its answers in time")
             self._over.set()

@@ -17,8 +17,8 @@ K = TypeVar("K", bound=Hashable)
 Notice = Callable[[Event | None], None]  # None: events were skipped (a snapshot), look at the state again
 NameKey = tuple[str, str]  # tenant, lease name or idempotency key
 
-_OF_LEASES = range(Kind.LEASE_GRANTED, Kind.RECORD_BEGUN)
-_OF_RECORDS = range(Kind.RECORD_BEGUN, Kind.JOB_APPLIED)
+_OF_LEASES = frozenset(range(Kind.LEASE_GRANTED, Kind.RECORD_BEGUN))
+_OF_RECORDS = frozenset(range(Kind.RECORD_BEGUN, Kind.JOB_APPLIED))
 _OF_SWITCHES = (Kind.SWITCH_SET, Kind.SWITCH_CLEARED)
 # After these there may be a run for a claim that waits.
 _OF_WORK = frozenset(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
@@ -50,11 +51,11 @@ class Resource:
 
     def _propose(self, command: commands.Command, key: RequestKey, caller: Caller, answer: Answer, told: Told) -> None:
         by, anew = self._author(command, caller), caller.anew or not caller.session
-        answered = answering(answer, told)
 
         def decided(outcome: Outcome) -> None:
-            again = said_before(self._machine, command) if isinstance(outcome, Refused) else None
-            answered(again or outcome)
+            if isinstance(outcome, Refused):
+                outcome = said_before(self._machine, command) or outcome
+            _answer_with(answer, told, outcome)
 
         done = recorded(by, command, decided)
         ask(self._proposer, command, done, key=key, timeout_ms=caller.timeout_ms, anew=anew, by=by)
@@ -99,8 +100,8 @@ def revised(response: Callable[..., Message]) -> Told:
 
 def answering(answer: Answer, told: Told) -> Callable[[Outcome], None]:
     """Gives the caller what the state has decided, or why it has not."""
+    return partial(_answer_with, answer, told)
 
-    def done(outcome: Outcome) -> None:
-        answer(unsuccessful(outcome) if isinstance(outcome, (Refused, Failed)) else attempt(told, outcome))
 
-    return done
+def _answer_with(answer: Answer, told: Told, outcome: Outcome) -> None:
+    answer(unsuccessful(outcome) if isinstance(outcome, (Refused, Failed)) else attempt(told, outcome))

@@ -238,12 +238,20 @@ class _Errand(Generic[T]):
             undo(task.result())
 
 
+def _new_loop() -> asyncio.AbstractEventLoop:
+    """A program that runs on uvloop gets its speed here, too."""
+    uvloop = sys.modules.get("uvloop")
+    maker = uvloop if uvloop and isinstance(asyncio._get_running_loop(), uvloop.Loop) else asyncio
+    loop: asyncio.AbstractEventLoop = maker.new_event_loop()
+    return loop
+
+
 class Home:
     """See the rules at the top of this file."""
 
     def __init__(self) -> None:
         self.owner = forks.Owner()
-        self.loop = asyncio.new_event_loop()
+        self.loop = _new_loop()
         self.deadlines = Deadlines(self.loop)
         self._inbox = Mailbox(self.loop)
         self._mailboxes: dict[asyncio.AbstractEventLoop, Mailbox] = {}

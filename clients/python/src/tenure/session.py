@@ -450,7 +450,8 @@ class Session:
             lease._lose(*lost)
             return
         self.leases[lease.name, lease.token] = lease
-        self.hooks.rearm()
+        if self.clock() >= self.validity.cancel_at:  # else a tick comes by then
+            self.hooks.rearm()
 
     def drop(self, lease: HeldLease) -> None:
         if self.leases.get((lease.name, lease.token)) is lease:
