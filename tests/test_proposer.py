@@ -110,6 +110,14 @@ def test_events_are_published_on_every_node_after_the_result(cluster: ProposingC
         assert [event.revision for event in host.events_seen] == [1, 2]
 
 
+def test_a_subscriber_is_spared_turns_without_its_kinds(cluster: ProposingCluster) -> None:
+    host, of_jobs, of_sessions = cluster.lead(), [], []
+    host.proposer.subscribe(of_jobs.extend, kinds=[Kind.JOB_APPLIED])
+    host.proposer.subscribe(of_sessions.extend, kinds=[Kind.JOB_APPLIED, Kind.SESSION_OPENED])
+    cluster.open_session(host, "open")
+    assert (of_jobs, [event.kind for event in of_sessions]) == ([], [Kind.SESSION_OPENED])
+
+
 def test_unsubscribed_is_not_told(cluster: ProposingCluster) -> None:
     host = cluster.lead()
     seen: list[Any] = []

@@ -198,8 +198,10 @@ class Assignment:
         """The occurrence, if it is (still) the first of its slot, may start, and makes that demand."""
         tenant, name = head[3:5]
         line = self._occurrences.lines.get((tenant, name))
+        if line is None or not line.ready:
+            return None
         row = self._occurrences.table.get((tenant, name, head[2], head[5]))
-        if line is None or row is None:
+        if row is None:
             return None
         slot, place = slot_of(row), place_of(row)
         places = line.ready.get(slot)
@@ -248,7 +250,7 @@ class Assignment:
         changed = self._occurrences.changed
         for key in changed:
             line = self._occurrences.lines.get(key)
-            if line is None:
+            if line is None or not line.ready:
                 continue
             for head, demand in self._heads(line):
                 for group in self.groups.serving(*key):

@@ -185,7 +185,8 @@ class Views:
         if payload is None:
             payload = spec.payload if spec is not None else b""
         trigger = occurrence.traceparent if occurrence is not None else ""
-        own = traces.context(row, self._machine.idempotency_key(row), trigger, row.run)
+        key = self._machine.idempotency_key(row)
+        own = traces.context(row, key, trigger, row.run)
         return job_pb2.Run(
             run_id=row.run,
             tenant=row.tenant,
@@ -200,7 +201,7 @@ class Views:
             job_revision=row.job_revision,
             payload=b"" if listed else payload,
             checkpoint=b"" if listed or occurrence is None else occurrence.checkpoint,
-            idempotency_key=self._machine.idempotency_key(row),
+            idempotency_key=key,
             started_ms=row.started_ms,
             deadline_ms=row.deadline_ms,
             remaining_ms=max(0, row.deadline_ms - now_ms),

@@ -420,7 +420,7 @@ def _observed(cluster: Cluster) -> Any:
 
 
 def _notices(cluster: Cluster) -> Any:
-    for subscriber, _ in cluster[0].runtime.proposer._subscribers.values():
+    for subscriber, *_ in cluster[0].runtime.proposer._subscribers.values():
         owner = getattr(subscriber, "__self__", None)
         if hasattr(owner, "leases"):
             return owner

@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import inspect
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from types import FunctionType
@@ -92,6 +93,7 @@ class Body:
     def settle(self, value: Any, failure: BaseException | None, cancelled: bool = False) -> None:
         if self.outcome.done():
             return
+        self.ended_at = time.perf_counter()
         if cancelled:
             self.outcome.cancel()
         elif failure is None:

@@ -19,13 +19,16 @@ import asyncio
 import functools
 import gc
 import logging
+import math
 import sys
 import threading
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from types import FrameType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 __all__ = ["Started"]
 
@@ -40,6 +43,8 @@ _inside: ContextVar[Started | None] = ContextVar("tenure_inside", default=None)
 _wrapping = threading.Lock()
 _wrapped: set[type] = set()
 _submitting = threading.local()
+# When the tasks of a loop were looked at, and their names by the id of each owner.
+_last_looks: WeakKeyDictionary[asyncio.AbstractEventLoop, tuple[float, dict[int, list[str]]]] = WeakKeyDictionary()
 
 
 class Started:
@@ -73,15 +78,28 @@ class Started:
         """Functions that threads work on, by name."""
         return [*list(self._calls.values()), *self._entered()]
 
-    def going(self) -> list[str]:
-        """All that is at work, by name."""
+    def going(self, since: float) -> list[str]:
+        """All that is at work, by name. A look at the tasks counts if it began after ``since`` (``perf_counter``).
+        So runs that end together share one look: a look for each would take quadratic time."""
         threads = [thread.name for thread in list(self._threads) if thread.is_alive()]
-        return [*self.calls(), *threads, *(task.get_name() for task in self.tasks())]
+        return [*self.calls(), *threads, *self._task_names(since)]
+
+    def _task_names(self, since: float) -> list[str]:
+        if self._loop is None or self._loop.is_closed():
+            return []
+        looked_at, names = _last_looks.get(self._loop, (-math.inf, {}))
+        if looked_at <= since:
+            looked_at, names = time.perf_counter(), {}
+            for task in asyncio.all_tasks(self._loop):
+                for owner in _owners(_context_of(task)):
+                    names.setdefault(id(owner), []).append(task.get_name())
+            _last_looks[self._loop] = looked_at, names
+        return names.get(id(self), [])
 
     def tasks(self) -> list[asyncio.Task[Any]]:
         if self._loop is None or self._loop.is_closed():
             return []
-        return [task for task in asyncio.all_tasks(self._loop) if self._has(_context_of(task))]
+        return [task for task in asyncio.all_tasks(self._loop) if self in _owners(_context_of(task))]
 
     async def calls_over(self, too_late: Callable[[], bool]) -> None:
         """Waits until no thread works any more, or it is too late. The log has what goes on then."""
@@ -113,10 +131,6 @@ class Started:
             yield each
             each = each._around
 
-    def _has(self, context: Context | None) -> bool:
-        inside = None if context is None else context.get(_inside)
-        return inside is not None and self in inside._outwards()
-
     def _entered(self) -> list[str]:
         """Calls of anyio, whose threads take work from a queue of their own, each with a copy of the context."""
         if "anyio" not in sys.modules:
@@ -126,8 +140,13 @@ class Started:
         return [
             names.get(ident, str(ident))
             for ident, frame in sys._current_frames().items()
-            if ident != here and any(self._has(context) and _in_use(context) for context in _contexts(frame))
+            if ident != here and any(self in _owners(context) and _in_use(context) for context in _contexts(frame))
         ]
+
+
+def _owners(context: Context | None) -> Iterable[Started]:
+    inside = None if context is None else context.get(_inside)
+    return () if inside is None else inside._outwards()
 
 
 def _contexts(frame: FrameType | None) -> Iterator[Context]:

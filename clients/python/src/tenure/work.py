@@ -551,7 +551,9 @@ class Worker:
         run, body, clock = running.run, running.body, asyncio.get_running_loop().time
         succeeded = not body.outcome.cancelled() and body.outcome.exception() is None
         until, told, delay = clock() + LEFT_S, False, LOOKED_AT_S
-        while left := body.started.going():
+        since = body.ended_at
+        while left := body.started.going(since):
+            since = time.perf_counter()
             if run.cancelled and not told:
                 told = True
                 body.cancel()

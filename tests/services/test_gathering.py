@@ -1,0 +1,62 @@
+"""Unary changes wait for each other only under load."""
+
+import asyncio
+
+import pytest
+
+from sidecar.services.calls import gathering
+from sidecar.services.calls.gathering import CROWD, STREAK, Gathering
+
+
+@pytest.fixture(autouse=True)
+def on_any_machine(monkeypatch):
+    monkeypatch.setattr(gathering, "GAP_S", 1e12)
+    monkeypatch.setattr(gathering, "CROWD_LASTS_S", 1e12)
+
+
+async def waits(calls):
+    passed = []
+    asyncio.get_running_loop().call_soon(passed.append, True)
+    await calls.join()
+    return bool(passed)
+
+
+async def under_load():
+    calls = Gathering()
+    for _ in range(STREAK - 1):
+        assert not await waits(calls)
+    return calls
+
+
+async def test_occasional_calls_never_wait(monkeypatch):
+    monkeypatch.setattr(gathering, "GAP_S", 0)
+    calls = Gathering()
+    assert not any([await waits(calls) for _ in range(3 * STREAK)])
+
+
+async def test_a_lone_caller_waits_once_in_a_streak():
+    calls = Gathering()
+    assert sum([await waits(calls) for _ in range(3 * STREAK)]) == 3
+
+
+@pytest.mark.parametrize("callers", [CROWD - 1, CROWD])
+async def test_only_a_crowd_keeps_calls_gathering(callers):
+    calls = await under_load()
+    assert all(await asyncio.gather(*(waits(calls) for _ in range(callers))))
+    assert await waits(calls) == (callers == CROWD)
+
+
+async def test_calls_go_on_in_order_though_more_keep_coming_and_the_first_is_cancelled():
+    calls, through, tasks = await under_load(), [], []
+
+    async def call(number):
+        await calls.join()
+        through.append(number)
+
+    async with asyncio.timeout(30):
+        while not through:
+            tasks.append(asyncio.create_task(call(len(tasks))))
+            await asyncio.wait(tasks[-1:], timeout=0)
+            tasks[0].cancel()
+        await asyncio.wait(tasks)
+    assert through == list(range(1, len(tasks)))
