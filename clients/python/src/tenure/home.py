@@ -239,8 +239,8 @@ class _Errand(Generic[T]):
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    """A program that runs on uvloop gets its speed here, too."""
-    uvloop = sys.modules.get("uvloop")
+    """A program that runs on uvloop gets its speed here, too. Outside Linux its clock may not be ``monotonic``."""
+    uvloop = sys.modules.get("uvloop") if sys.platform == "linux" else None
     maker = uvloop if uvloop and isinstance(asyncio._get_running_loop(), uvloop.Loop) else asyncio
     loop: asyncio.AbstractEventLoop = maker.new_event_loop()
     return loop
