@@ -13,24 +13,12 @@ import os
 import re
 import tomllib
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any, Literal, get_args
-
-from annotated_types import Ge, Le
-from pydantic import (
-    AfterValidator,
-    BaseModel,
-    BeforeValidator,
-    ConfigDict,
-    Field,
-    PlainSerializer,
-    ValidationError,
-    model_validator,
-)
+from typing import Any
 
 from sidecar import written
 from sidecar.core.commands import TENANT_BYTES_MAX, Limits
@@ -79,6 +67,8 @@ _HTTP = re.compile(
 )
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _TENANT = re.compile(rf"[A-Za-z0-9._-]{{1,{TENANT_BYTES_MAX}}}")
+_WHOLE = re.compile(r"([+-]?[0-9]+(?:_[0-9]+)*)(?:\.0+)?")
+_TRUE, _FALSE = (1, "1", "true", "t", "yes", "y", "on"), (0, "0", "false", "f", "no", "n", "off")
 
 ID_ALLOWED = "1 to 64 letters, digits, '.', '_' or '-', the first a letter or digit"
 ADDRESS_ALLOWED = "host:port, an IPv6 host in brackets"
@@ -113,9 +103,46 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def _parse_peers(value: object) -> object:
+# Each reader below takes a value from a flag, a variable or the file. Its ValueError says what is allowed.
+
+
+def _text(value: object) -> str:
     if not isinstance(value, str):
+        raise ValueError("must be text, in quotes")
+    return value
+
+
+def _truth(value: object) -> bool:
+    word = value.lower() if isinstance(value, str) else value
+    if word not in _TRUE + _FALSE:
+        raise ValueError("must be true or false")
+    return word in _TRUE
+
+
+def _whole(value: object) -> int | None:
+    if isinstance(value, str):
+        return int(found[1]) if (found := _WHOLE.fullmatch(value)) else None
+    return int(value) if isinstance(value, int | float) and value % 1 == 0 else None
+
+
+def _one_of(*choices: str) -> Callable[[object], object]:
+    def read(value: object) -> object:
+        if value not in choices:
+            raise ValueError(f"must be one of {', '.join(choices)}")
         return value
+
+    return read
+
+
+def _path(value: object) -> Path:
+    return value if isinstance(value, Path) else Path(_text(value))
+
+
+def _file(value: object) -> Path | None:
+    return None if value in ("", None) else _path(value)
+
+
+def _parse_peers(value: str) -> dict[str, str]:
     peers: dict[str, str] = {}
     for part in filter(None, (part.strip() for part in value.split(","))):
         node, equals, address = part.partition("=")
@@ -127,39 +154,45 @@ def _parse_peers(value: object) -> object:
     return peers
 
 
-def _parse_list(value: object) -> object:
-    return tuple(filter(None, (part.strip() for part in value.split(",")))) if isinstance(value, str) else value
-
-
-def _parse_octal(value: object) -> object:
+def _names(value: object) -> tuple[str, ...]:
     if isinstance(value, str):
-        if not re.fullmatch(r"0?[0-7]{3}", value):
-            raise ValueError("must be an octal mode like 0660")
+        return tuple(filter(None, (part.strip() for part in value.split(","))))
+    if not isinstance(value, list | tuple):
+        raise ValueError("must be a list, or text with commas")
+    return tuple(map(_text, value))
+
+
+def _mode(value: object) -> int:
+    if isinstance(value, str) and re.fullmatch(r"0?[0-7]{3}", value):
         return int(value, 8)
-    return value
+    if isinstance(value, str) or (mode := _whole(value)) is None:
+        raise ValueError("must be an octal mode like 0660")
+    return mode
 
 
-def _check_address(value: str) -> str:
-    if value:
-        split_address(value)
-    return value
+def _address(value: object) -> str:
+    if address := _text(value):
+        split_address(address)
+    return address
 
 
-def _check_id(value: str) -> str:
-    if value and not _ID.fullmatch(value):
+def _id(value: object) -> str:
+    if (name := _text(value)) and not is_id(name):
         raise ValueError(f"must be {ID_ALLOWED}")
-    return value
+    return name
 
 
-def _check_peers(peers: dict[str, str]) -> dict[str, str]:
+def _peers(value: object) -> dict[str, str]:
+    peers = dict(value) if isinstance(value, Mapping) else _parse_peers(_text(value))
     for node, address in peers.items():
-        _check_id(node)
-        if split_address(address)[1] == 0:
+        _id(node)
+        if split_address(_text(address))[1] == 0:
             raise ValueError(f"the address of {node} needs a port from 1 to 65535")
     return peers
 
 
-def _check_tenants(tenants: tuple[str, ...]) -> tuple[str, ...]:
+def _tenants(value: object) -> tuple[str, ...]:
+    tenants = _names(value)
     for tenant in tenants:
         if not _TENANT.fullmatch(tenant):
             allowed = f"1 to {TENANT_BYTES_MAX} letters, digits, '.', '_' or '-'"
@@ -169,112 +202,112 @@ def _check_tenants(tenants: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(tenants))
 
 
-def _check_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
+def _addresses(value: object) -> tuple[str, ...]:
+    addresses = _names(value)
     for each in addresses:
         if not _HTTP.fullmatch(each):
             raise ValueError(f"must be addresses such as https://hooks.example.org/tenure; {each!r} is none")
     return addresses
 
 
-def _empty_is_none(value: object) -> object:
-    return None if value == "" else value
+@dataclass(frozen=True)
+class Setting:
+    """How one setting is read. Only numbers have ``bounds``."""
+
+    read: Callable[[object], object]
+    default: object
+    description: str
+    bounds: tuple[int, int] | None = None
 
 
-Id = Annotated[str, AfterValidator(_check_id)]
-Address = Annotated[str, AfterValidator(_check_address)]
-File = Annotated[Path | None, BeforeValidator(_empty_is_none)]
-Peers = Annotated[dict[str, str], BeforeValidator(_parse_peers), AfterValidator(_check_peers)]
-Names = Annotated[tuple[str, ...], BeforeValidator(_parse_list)]
-Tenants = Annotated[tuple[str, ...], BeforeValidator(_parse_list), AfterValidator(_check_tenants)]
-Addresses = Annotated[tuple[str, ...], BeforeValidator(_parse_list), AfterValidator(_check_addresses)]
-Mode = Annotated[int, BeforeValidator(_parse_octal), PlainSerializer(lambda mode: f"{mode:04o}")]
+def _setting(read: Callable[[object], object], default: object, description: str) -> Any:
+    return Setting(read, default, description)
 
 
 def _number(default: int, least: int, most: int, description: str) -> Any:
-    return Field(default, ge=least, le=most, description=description)
+    def read(value: object) -> int:
+        number = _whole(value)
+        if number is None or not least <= number <= most:
+            raise ValueError(f"must be a whole number from {least} to {most}")
+        return number
+
+    return Setting(read, default, description, (least, most))
 
 
 def _limit(name: str, description: str, most: int = 1 << 40) -> Any:
     """A bound of the replicated state. The leader's counts, so it must be the same on all nodes."""
-    return Field(getattr(Limits(), name), ge=1, le=most, description=description)
+    return _number(getattr(Limits(), name), 1, most, description)
 
 
 # ---- the settings --------------------------------------------------------------------------------------------------
 
 
-class Settings(BaseModel):
+@dataclass(frozen=True, init=False)
+class Settings:
     """One sidecar's settings. Constructed directly it checks single values only; ``load`` checks everything."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
     # Who this is.
-    node_id: Id = Field(default="", description="this node, forever; one of peers")
-    cluster_id: Id = Field(
-        default="", description="the same on all nodes; stores and peers of another cluster are refused"
+    node_id: str = _setting(_id, "", "this node, forever; one of peers")
+    cluster_id: str = _setting(_id, "", "the same on all nodes; stores and peers of another cluster are refused")
+    peers: dict[str, str] = _setting(
+        _peers, {}, "this node and the other founders, or some members: n1=host:port,n2=..."
     )
-    peers: Peers = Field(
-        default_factory=dict, description="this node and the other founders, or some members: n1=host:port,n2=..."
-    )
-    bootstrap: bool = Field(default=False, description="create a new cluster; ignored when this node has history")
-    data_dir: Path = Field(default=Path("/var/lib/tenure"), description="folder of log and snapshots")
+    bootstrap: bool = _setting(_truth, False, "create a new cluster; ignored when this node has history")
+    data_dir: Path = _setting(_path, Path("/var/lib/tenure"), "folder of log and snapshots")
     # Peers.
-    peer_listen: Address = Field(default="", description="where peers reach this node; default: its own entry in peers")
-    insecure: bool = Field(default=False, description="allow plaintext between peers and for agents, on loopback only")
-    peer_tls_cert: File = Field(default=None, description="certificate of this node, PEM")
-    peer_tls_key: File = Field(default=None, description="its key, PEM")
-    peer_tls_ca: File = Field(default=None, description="authority that signs the nodes of this cluster, PEM")
+    peer_listen: str = _setting(_address, "", "where peers reach this node; default: its own entry in peers")
+    insecure: bool = _setting(_truth, False, "allow plaintext between peers and for agents, on loopback only")
+    peer_tls_cert: Path | None = _setting(_file, None, "certificate of this node, PEM")
+    peer_tls_key: Path | None = _setting(_file, None, "its key, PEM")
+    peer_tls_ca: Path | None = _setting(_file, None, "authority that signs the nodes of this cluster, PEM")
     # Without a vote.
-    join: Names = Field(default=(), description="run without a vote, and pass calls on to these voters' grpc_listen")
-    join_tls_cert: File = Field(default=None, description="certificate of an agent, shown to the voters of join, PEM")
-    join_tls_key: File = Field(default=None, description="its key, PEM")
-    join_tls_ca: File = Field(default=None, description="authority that signs the voters' grpc_tls_cert, PEM")
+    join: tuple[str, ...] = _setting(_names, (), "run without a vote, and pass calls on to these voters' grpc_listen")
+    join_tls_cert: Path | None = _setting(_file, None, "certificate of an agent, shown to the voters of join, PEM")
+    join_tls_key: Path | None = _setting(_file, None, "its key, PEM")
+    join_tls_ca: Path | None = _setting(_file, None, "authority that signs the voters' grpc_tls_cert, PEM")
     # Agents.
-    agent_socket: str = Field(
-        default=DEFAULT_SOCKET, description="unix socket for the agents of one tenant; empty for none"
+    agent_socket: str = _setting(_text, DEFAULT_SOCKET, "unix socket for the agents of one tenant; empty for none")
+    agent_tenant: str = _setting(_text, "", "tenant of agent_socket; default: the first of tenants")
+    operator_socket: str = _setting(
+        _text, "", "unix socket for operators, who may do everything; default: operator.sock in data_dir"
     )
-    agent_tenant: str = Field(default="", description="tenant of agent_socket; default: the first of tenants")
-    operator_socket: str = Field(
-        default="",
-        description="unix socket for operators, who may do everything; default: operator.sock in data_dir",
+    operator_group: str = _setting(
+        _text, "", "group that may use operator_socket; empty for the process's own user alone"
     )
-    operator_group: str = Field(
-        default="", description="group that may use operator_socket; empty for the process's own user alone"
+    socket: str = _setting(
+        _text, "", "one unix socket for everything and everybody, as in release 0.1.0, in place of the two"
     )
-    socket: str = Field(
-        default="", description="one unix socket for everything and everybody, as in release 0.1.0, in place of the two"
+    socket_mode: int = _setting(_mode, 0o660, "octal mode of the socket for agents")
+    socket_group: str = _setting(
+        _text, "", "group of the socket for agents, by name or number; empty keeps the process's own"
     )
-    socket_mode: Mode = Field(default=0o660, description="octal mode of the socket for agents")
-    socket_group: str = Field(
-        default="", description="group of the socket for agents, by name or number; empty keeps the process's own"
-    )
-    grpc_listen: Address = Field(default="", description="TCP address for agents; empty for none")
-    grpc_default_role: Literal["none", "token", "viewer", "agent", "operator", "admin"] = Field(
-        default="none",
-        description="of clients of grpc_listen without a certificate that names a role; "
+    grpc_listen: str = _setting(_address, "", "TCP address for agents; empty for none")
+    grpc_default_role: str = _setting(
+        _one_of("none", "token", "viewer", "agent", "operator", "admin"),
+        "none",
+        "of clients of grpc_listen without a certificate that names a role; "
         "none: they are refused; token: they need one. Default with socket: admin",
     )
-    grpc_tls_cert: File = Field(default=None, description="certificate for grpc_listen, PEM")
-    grpc_tls_key: File = Field(default=None, description="its key, PEM")
-    grpc_tls_client_ca: File = Field(
-        default=None, description="authority of client certificates, PEM; unset asks for none"
+    grpc_tls_cert: Path | None = _setting(_file, None, "certificate for grpc_listen, PEM")
+    grpc_tls_key: Path | None = _setting(_file, None, "its key, PEM")
+    grpc_tls_client_ca: Path | None = _setting(
+        _file, None, "authority of client certificates, PEM; unset asks for none"
     )
-    http_listen: Address = Field(default="127.0.0.1:8321", description="metrics and health over HTTP; empty for none")
-    page_listen: Address = Field(
-        default="127.0.0.1:8322", description="the page for people on call, over HTTP; empty for none"
+    http_listen: str = _setting(_address, "127.0.0.1:8321", "metrics and health over HTTP; empty for none")
+    page_listen: str = _setting(_address, "127.0.0.1:8322", "the page for people on call, over HTTP; empty for none")
+    page_hosts: tuple[str, ...] = _setting(_names, (), "names by which a proxy asks for the page")
+    hooks_allowed: tuple[str, ...] = _setting(
+        _addresses,
+        (),
+        "addresses to which hooks of jobs may be sent, with all below them, such as https://hooks.example.org/tenure",
     )
-    page_hosts: Names = Field(default=(), description="names by which a proxy asks for the page")
-    hooks_allowed: Addresses = Field(
-        default=(),
-        description="addresses to which hooks of jobs may be sent, with all below them, such as https://hooks.example.org/tenure",
-    )
-    hooks_key: File = Field(default=None, description="file with the key that signs hooks, base64")
-    otlp_endpoint: str = Field(
-        default="",
-        description="where spans of due times and runs are sent (needs the extra otel): http://localhost:4318/v1/traces",
+    hooks_key: Path | None = _setting(_file, None, "file with the key that signs hooks, base64")
+    otlp_endpoint: str = _setting(
+        _text, "", "where spans of due times and runs are sent (needs the extra otel): http://localhost:4318/v1/traces"
     )
     metrics_jobs_max: int = _number(1_000, 0, 100_000, "jobs that have metrics of their own, oldest first")
-    tenants: Tenants = Field(default=("default",), description="tenants that agents may name")
-    require_deadline: bool = Field(default=True, description="refuse requests without a deadline")
+    tenants: tuple[str, ...] = _setting(_tenants, ("default",), "tenants that agents may name")
+    require_deadline: bool = _setting(_truth, True, "refuse requests without a deadline")
     # Timing.
     heartbeat_ms: int = _number(100, 10, 10_000, "between heartbeats of the leader")
     election_min_ms: int = _number(
@@ -299,7 +332,7 @@ class Settings(BaseModel):
     entry_bytes_max: int = _number(1 << 20, 256 << 10, 2 << 20, "size of one log entry, a batch of requests")
     disk_reserve_bytes: int = _number(64 << 20, 0, 1 << 40, "free space below which this node takes no writes")
     # Backups.
-    backup_dir: File = Field(default=None, description="folder, best on another disk, for backups that this node makes")
+    backup_dir: Path | None = _setting(_file, None, "folder, best on another disk, for backups that this node makes")
     backup_every_ms: int = _number(86_400_000, 60_000, 31_536_000_000, "time between two backups")
     backups_kept: int = _number(7, 1, 10_000, "backups of this node that are kept; the oldest go first")
     # Watching over it.
@@ -318,10 +351,8 @@ class Settings(BaseModel):
     feature_level_max: int = _number(
         0, 0, 1_000, "use no features above this level, on any one node: it holds back the cluster; 0 for no bound"
     )
-    log_level: Literal["debug", "info", "warning", "error"] = Field(
-        default="info", description="least severity that is logged"
-    )
-    log_format: Literal["json", "console"] = Field(default="json", description="form of the log lines")
+    log_level: str = _setting(_one_of("debug", "info", "warning", "error"), "info", "least severity that is logged")
+    log_format: str = _setting(_one_of("json", "console"), "json", "form of the log lines")
     # Bounds of the replicated state.
     limits_sessions_max: int = _limit("sessions_max", "agents that are alive at the same time")
     limits_sessions_per_tenant_max: int = _limit("sessions_per_tenant_max", "the same for one tenant")
@@ -352,15 +383,20 @@ class Settings(BaseModel):
     limits_starts_per_second_max: int = _limit("starts_per_second_max", "runs that start within a second", 10_000)
     limits_switches_max: int = _limit("switches_max", "switches in force", 1_000_000)
 
-    @model_validator(mode="before")
-    @classmethod
-    def _ways_in(cls, given: dict[str, Any]) -> dict[str, Any]:
+    def __init__(self, **given: object) -> None:
+        if unknown := given.keys() - SETTINGS.keys():
+            raise TypeError(f"there is no setting {', '.join(sorted(unknown))}")
+        given = self._ways_in(given)
+        vars(self).update({name: info.read(given.get(name, info.default)) for name, info in SETTINGS.items()})
+
+    @staticmethod
+    def _ways_in(given: dict[str, object]) -> dict[str, object]:
         """Release 0.1.0 had ``socket`` alone. Who names that and nothing newer gets what it meant then."""
         if given.get("join"):  # no data folder, and so no socket for operators in it
             return given
         if "socket" in given and not given.keys() & {"agent_socket", "operator_socket"}:
             return {"agent_socket": "", "operator_socket": "", "grpc_default_role": "admin", **given}
-        folder = Path(str(given.get("data_dir") or cls.model_fields["data_dir"].default))
+        folder = Path(str(given.get("data_dir") or SETTINGS["data_dir"].default))
         return {"operator_socket": str(folder.absolute() / "operator.sock"), **given}
 
     @property
@@ -384,10 +420,8 @@ class Settings(BaseModel):
 
 
 SOCKETS = ("agent_socket", "operator_socket", "socket")
-PATHS = frozenset(
-    {*SOCKETS}
-    | {name for name, info in Settings.model_fields.items() if Path in (info.annotation, *get_args(info.annotation))}
-)
+SETTINGS = {name: info for name, info in vars(Settings).items() if isinstance(info, Setting)}
+PATHS = frozenset({*SOCKETS} | {name for name, info in SETTINGS.items() if info.read in (_path, _file)})
 
 # ---- loading -------------------------------------------------------------------------------------------------------
 
@@ -450,28 +484,31 @@ class Effective:
 
 def effective(loaded: Loaded) -> list[Effective]:
     """All settings as they are in force, with the source of each. None of them is a secret."""
-    values = loaded.settings.model_dump()
     return [
         Effective(
             setting=name,
-            value=shown(values[name]),
+            value=_shown_setting(name, getattr(loaded.settings, name)),
             source=loaded.sources.get(name, DEFAULT),
             variable=variable(name),
             flag=flag(name),
-            description=info.description or "",
+            description=info.description,
         )
-        for name, info in Settings.model_fields.items()
+        for name, info in SETTINGS.items()
     ]
 
 
 def is_tuning(name: str) -> bool:
     """Whether a setting is a number for timing, load or limits, which most clusters never change."""
-    return any(isinstance(bound, Ge) for bound in Settings.model_fields[name].metadata)
+    return SETTINGS[name].bounds is not None
 
 
 def shown_defaults() -> dict[str, str]:
     """The default of every setting, as one would write it."""
-    return {name: shown(value) for name, value in Settings.model_construct().model_dump().items()}
+    return {name: _shown_setting(name, info.default) for name, info in SETTINGS.items()}
+
+
+def _shown_setting(name: str, value: object) -> str:
+    return f"{value:04o}" if SETTINGS[name].read is _mode else shown(value)
 
 
 def shown(value: object) -> str:
@@ -498,14 +535,12 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None) ->
     from_flags = {name: value for name, value in (flags or {}).items() if value is not None}
     problems += [*_unknown(from_file, FILE), *_unknown(from_flags, FLAG), *unknown_variables(os.environ)]
     variables = {name.upper(): value for name, value in os.environ.items()}
-    from_environment = {
-        name: variables[variable(name)] for name in Settings.model_fields if variable(name) in variables
-    }
+    from_environment = {name: variables[variable(name)] for name in SETTINGS if variable(name) in variables}
     values: dict[str, object] = {}
     sources: dict[str, str] = {}
     for source, found in ((FILE, from_file), (ENVIRONMENT, from_environment), (FLAG, from_flags)):
         for name, value in found.items():
-            if name in Settings.model_fields:
+            if name in SETTINGS:
                 values[name] = value
                 sources[name] = source
     if not values.keys() & {*SOCKETS} and not values.get("join") and _is_of_first_release(values.get("data_dir")):
@@ -526,7 +561,7 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None) ->
 
 def _is_of_first_release(data_dir: object) -> bool:
     """Then its one socket stays what it was until somebody names another."""
-    folder = str(data_dir or Settings.model_fields["data_dir"].default)
+    folder = str(data_dir or SETTINGS["data_dir"].default)
     # Not Path.exists, which fails when the folder is another user's.
     return os.path.exists(f"{folder}/{LOG_FILE}") and not os.path.exists(f"{folder}/{TWO_SOCKETS}")
 
@@ -575,15 +610,13 @@ def _read_file(file: Path, problems: list[Problem]) -> Mapping[str, object]:
 
 def _unknown(found: Mapping[str, object], source: str) -> Iterator[Problem]:
     for name, value in found.items():
-        if name not in Settings.model_fields:
-            yield Problem(
-                setting=name, value=shown(value), source=source, allowed=_no_such(name, Settings.model_fields)
-            )
+        if name not in SETTINGS:
+            yield Problem(setting=name, value=shown(value), source=source, allowed=_no_such(name, SETTINGS))
 
 
 def unknown_variables(environment: Mapping[str, str]) -> Iterator[Problem]:
     """Variables that look like ours and are read by no program of ours."""
-    known = {variable(name) for name in Settings.model_fields} | OTHER_VARIABLES
+    known = {variable(name) for name in SETTINGS} | OTHER_VARIABLES
     for name in sorted(environment):
         upper = name.upper()
         if upper.startswith(PREFIX) and upper not in known and not _SERVICE_LINK.fullmatch(upper):
@@ -599,28 +632,14 @@ def _no_such(name: str, known: Mapping[str, object] | set[str]) -> str:
 
 def _validate(values: dict[str, object], sources: Mapping[str, str]) -> tuple[Settings, list[Problem]]:
     """The settings, with defaults in place of what is wrong, and what is wrong."""
-    try:
-        return Settings(**values), []  # type: ignore[arg-type]
-    except ValidationError as error:
-        problems: dict[str, Problem] = {}
-        for detail in error.errors(include_url=False):
-            name = str(detail["loc"][0])
-            allowed = _allowed(name, str(detail["msg"]))
-            problems[name] = Problem(setting=name, value=shown(values[name]), source=sources[name], allowed=allowed)
-    good = {name: value for name, value in values.items() if name not in problems}
-    return Settings(**good), list(problems.values())  # type: ignore[arg-type]
-
-
-def _allowed(name: str, message: str) -> str:
-    info = Settings.model_fields[name]
-    bounds = {type(bound): bound for bound in info.metadata if isinstance(bound, Ge | Le)}
-    if len(bounds) == 2:
-        return f"must be a whole number from {bounds[Ge].ge} to {bounds[Le].le}"  # type: ignore[union-attr]
-    if info.annotation is bool:
-        return "must be true or false"
-    if choices := [choice for choice in get_args(info.annotation) if isinstance(choice, str)]:
-        return f"must be one of {', '.join(choices)}"
-    return message.removeprefix("Value error, ")
+    good, problems = {}, []
+    for name in filter(values.__contains__, SETTINGS):
+        try:
+            SETTINGS[name].read(values[name])
+            good[name] = values[name]
+        except ValueError as error:
+            problems.append(Problem(setting=name, value=shown(values[name]), source=sources[name], allowed=str(error)))
+    return Settings(**good), problems
 
 
 # ---- checks across settings, and of the machine --------------------------------------------------------------------
@@ -641,7 +660,7 @@ class _Checks:
 
     def need(self, holds: bool, name: str, allowed: str) -> None:
         if not holds:
-            self.mistakes.append((name, shown(self.settings.model_dump()[name]), allowed))
+            self.mistakes.append((name, _shown_setting(name, getattr(self.settings, name)), allowed))
 
 
 def _cross_check(settings: Settings, spoilt: set[str]) -> list[Mistake]:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from sidecar import alive
-from sidecar.config import Settings
+from sidecar.config import SETTINGS
 
 SERVE = ["python", "tenure", "serve"]
 
@@ -41,8 +41,8 @@ def no_settings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_defaults_are_those_of_the_sidecar() -> None:
-    assert Settings.model_fields["agent_socket"].default == alive.SOCKET
-    assert Settings.model_fields["http_listen"].default == alive.HTTP_LISTEN
+    assert SETTINGS["agent_socket"].default == alive.SOCKET
+    assert SETTINGS["http_listen"].default == alive.HTTP_LISTEN
 
 
 def test_it_believes_what_the_sidecar_says() -> None:

@@ -10,7 +10,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sidecar.config import DEFAULT_SOCKET, ConfigError, Loaded, Settings, effective, is_loopback, load, split_address
+from sidecar.config import (
+    DEFAULT_SOCKET,
+    SETTINGS,
+    ConfigError,
+    Loaded,
+    Settings,
+    effective,
+    is_loopback,
+    load,
+    split_address,
+)
 from sidecar.core.commands import Limits
 
 
@@ -179,14 +189,14 @@ def test_a_file_that_cannot_be_read(tmp_path: Path, content: str | None) -> None
 
 def test_limits_are_those_of_the_state_machine() -> None:
     assert Settings().limits == Limits()
-    named = {name.removeprefix("limits_") for name in Settings.model_fields if name.startswith("limits_")}
+    named = {name.removeprefix("limits_") for name in SETTINGS if name.startswith("limits_")}
     assert named == set(Limits.__struct_fields__)
     assert Settings(limits_sessions_max=7).limits == Limits(sessions_max=7)
 
 
 def test_every_setting_is_described_and_has_no_secret() -> None:
     rows = effective(Loaded(Settings(), {}))
-    assert len(rows) == len(Settings.model_fields) and all(row.description for row in rows)
+    assert len(rows) == len(SETTINGS) and all(row.description for row in rows)
     assert not [row for row in rows if "password" in row.setting or "secret" in row.setting]
 
 
@@ -311,3 +321,23 @@ def test_each_socket_is_another_one(tmp_path: Path) -> None:
     assert "another one than agent_socket" in wrong(**flags(tmp_path, socket=same, agent_socket=same))["socket"]
     given = flags(tmp_path, socket="", agent_socket=same, agent_tenant="x")
     assert "must be one of tenants: default" in wrong(**given)["agent_tenant"]
+
+
+@pytest.mark.parametrize(
+    ("name", "meant", "spellings", "refused"),
+    [
+        ("bootstrap", True, ("1", "TRUE", "t", "Yes", "y", "on", 1, 1.0), ("", "2", "ja", 2, [])),
+        ("require_deadline", False, ("0", "False", "f", "NO", "n", "off", 0), ("none", {})),
+        ("queue_max", 1_000, ("1000", "1_000", "+1000", "01000", "1000.00", 1e3), ("1e3", "1,000", "١٢", 1.5, 1e999)),
+        ("socket_mode", 0o640, ("640", "0640", 0o640), ("0o640", "888", 1.5, [])),
+        ("page_hosts", ("a", "b"), ("a, b,", ["a", "b"]), (1, ["a", 1], {"a": "b"})),
+        ("peers", {"n1": "h:1"}, ("n1=h:1", {"n1": "h:1"}), (["n1=h:1"], {"n1": 1})),
+        ("hooks_key", None, ("",), (0, False, [])),
+        ("log_level", "error", ("error",), ("ERROR", 1, [])),
+    ],
+)
+def test_spellings_of_a_value(tmp_path, name, meant, spellings, refused):
+    for value in spellings:
+        assert repr(getattr(load(flags(tmp_path, **{name: value})).settings, name)) == repr(meant)
+    for value in refused:
+        assert ": must be " in wrong(**flags(tmp_path, **{name: value}))[name]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from sidecar.config import Settings
+from sidecar.config import SETTINGS
 from sidecar.server.process import Status
 
 UNIT = Path(__file__).resolve().parent.parent / "deploy" / "systemd" / "tenure.service"
@@ -22,9 +22,9 @@ def test_it_gives_the_sidecar_its_places_and_its_time() -> None:
     unit.read(UNIT)
     service = unit["Service"]
     assert service["RestartPreventExitStatus"].split() == [str(int(each)) for each in (Status.CONFIG, Status.STORE)]
-    assert Settings.model_fields["data_dir"].default == Path("/var/lib") / service["StateDirectory"]
-    assert Path(Settings.model_fields["agent_socket"].default).parent == Path("/run") / service["RuntimeDirectory"]
-    assert int(service["TimeoutStopSec"]) * 1_000 > Settings.model_fields["drain_timeout_ms"].default
+    assert SETTINGS["data_dir"].default == Path("/var/lib") / service["StateDirectory"]
+    assert Path(SETTINGS["agent_socket"].default).parent == Path("/run") / service["RuntimeDirectory"]
+    assert int(service["TimeoutStopSec"]) * 1_000 > SETTINGS["drain_timeout_ms"].default
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed here")

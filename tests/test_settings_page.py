@@ -7,22 +7,19 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from annotated_types import Ge, Le
-
-from sidecar.config import Settings, is_tuning, shown_defaults
+from sidecar.config import SETTINGS, is_tuning, shown_defaults
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "SETTINGS.md"
 
 
 def rows(*, tuning: bool) -> Iterator[str]:
     defaults = shown_defaults()
-    for name, info in Settings.model_fields.items():
+    for name, info in SETTINGS.items():
         if is_tuning(name) != tuning:
             continue
-        bounds = {type(bound): bound for bound in info.metadata}
-        limits = [f"{bounds[Ge].ge:,}", f"{bounds[Le].le:,}"] if tuning else []
+        limits = [f"{bound:,}" for bound in info.bounds or ()]
         default = f"{int(defaults[name]):,}" if tuning else defaults[name].removeprefix("(none)")
-        yield f"| {' | '.join([f'`{name}`', default, *limits, info.description or ''])} |"
+        yield f"| {' | '.join([f'`{name}`', default, *limits, info.description])} |"
 
 
 def test_the_page_has_every_setting() -> None:
@@ -34,5 +31,5 @@ def test_the_page_has_every_setting() -> None:
 
 
 def test_each_setting_says_something_of_its_own() -> None:
-    said = [info.description for info in Settings.model_fields.values() if info.description != "its key, PEM"]
+    said = [info.description for info in SETTINGS.values() if info.description != "its key, PEM"]
     assert all(said) and len(set(said)) == len(said)

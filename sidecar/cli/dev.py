@@ -83,9 +83,9 @@ def dev(
 
 
 def settings_for_all() -> dict[str, str]:
-    from sidecar.config import Settings, variable
+    from sidecar.config import SETTINGS, variable
 
-    names = [variable(name) for name in Settings.model_fields if not name.startswith(OF_A_NODE)]
+    names = [variable(name) for name in SETTINGS if not name.startswith(OF_A_NODE)]
     return {name: os.environ[name] for name in names if name in os.environ}
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from sidecar import config
 from sidecar.cli.terminal.target import VARIABLES
-from sidecar.config import Settings, flag
+from sidecar.config import SETTINGS, flag
 
 CLEAN = {name: value for name, value in os.environ.items() if not name.startswith("TENURE_")}
 
@@ -88,7 +88,7 @@ def test_a_signal_before_the_sidecar_serves_ends_it_in_order(
 
 def test_there_is_a_flag_for_every_setting() -> None:
     shown = tenure("serve", "--help-all").stdout
-    for name in Settings.model_fields:
+    for name in SETTINGS:
         assert flag(name) in shown, name
     assert "octal mode of the socket for agents [0660]" in shown
 

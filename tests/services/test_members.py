@@ -1,5 +1,7 @@
 """What ChangeMember refuses, and what it tells. tests/end_to_end/test_members.py has whole changes."""
 
+import dataclasses
+
 import pytest
 from tenure.v1 import cluster_pb2
 
@@ -62,7 +64,7 @@ async def test_members_do_not_change_while_nodes_can_go_back(tmp_path):
 async def test_a_node_without_a_certificate_does_not_begin_to_listen(tmp_path):
     async with running_cluster(tmp_path) as cluster:
         await cluster[0].stop()
-        cluster[0].settings = cluster[0].settings.model_copy(update={"insecure": False})
+        cluster[0].settings = dataclasses.replace(cluster[0].settings, insecure=False)
         await cluster[0].start()
         await cluster.ready()
         raised = cluster_pb2.RaiseFeatureLevelRequest(level=2, actor="ann", reason="why")

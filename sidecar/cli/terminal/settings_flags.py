@@ -25,7 +25,7 @@ def takes_settings(function: F) -> F:
 
 def parser(command: str, description: str, *, every: bool = False) -> argparse.ArgumentParser:
     """Its help shows what most people need, or ``every`` setting."""
-    from sidecar.config import Settings, flag, is_tuning, shown_defaults
+    from sidecar.config import SETTINGS, flag, is_tuning, shown_defaults
 
     made = argparse.ArgumentParser(
         prog=f"tenure {command}", usage="%(prog)s [FLAGS]", description=description, epilog=EPILOG, allow_abbrev=False
@@ -33,11 +33,11 @@ def parser(command: str, description: str, *, every: bool = False) -> argparse.A
     made.add_argument("--config", type=Path, metavar="FILE", help="a TOML file with settings (TENURE_CONFIG)")
     made.add_argument("--help-all", action="store_true", help="show the settings for timing, load and limits, too")
     defaults = shown_defaults()
-    for name, info in Settings.model_fields.items():
+    for name, info in SETTINGS.items():
         text = f"{info.description} [{defaults[name]}]".replace("%", "%%")
         if is_tuning(name) and not every:
             text = argparse.SUPPRESS
-        if info.annotation is bool:
+        if isinstance(info.default, bool):
             made.add_argument(flag(name), action=argparse.BooleanOptionalAction, default=None, help=text)
         else:
             made.add_argument(flag(name), metavar=name.upper().rsplit("_", 1)[-1], help=text)
@@ -46,10 +46,10 @@ def parser(command: str, description: str, *, every: bool = False) -> argparse.A
 
 def load_settings(made: argparse.ArgumentParser, arguments: Sequence[str]) -> Loaded:
     """Settings from these arguments, the environment and the file. Ends with status 2 for a flag that is not known."""
-    from sidecar.config import Settings, load
+    from sidecar.config import SETTINGS, load
 
     given = vars(made.parse_args(arguments))
     if given["help_all"]:
         parser(made.prog.removeprefix("tenure "), made.description or "", every=True).print_help()
         raise SystemExit(0)
-    return load({name: given[name] for name in Settings.model_fields}, given["config"])
+    return load({name: given[name] for name in SETTINGS}, given["config"])
