@@ -28,12 +28,12 @@ from pathlib import Path
 from urllib.parse import quote, unquote, urlsplit
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from sidecar.tls import CertificateError, certificates_in, identity_uri, names_of, signed_by, uris_of
+from sidecar.tls import CertificateError, check_server_handshake, identity_uri
 
 NODE_DAYS = 90
 AUTHORITY_DAYS = 365
@@ -368,3 +368,50 @@ def _replace(path: Path, content: bytes, mode: int) -> None:
         file.flush()
         os.fsync(descriptor)
     os.rename(draft, path)
+
+
+# ---- reading ---------------------------------------------------------------------------------------------------------
+
+
+def certificates_in(path: Path) -> list[x509.Certificate]:
+    try:
+        return x509.load_pem_x509_certificates(path.read_bytes())
+    except OSError as error:
+        raise CertificateError(f"{path}: {error.strerror or error}") from error
+    except ValueError:
+        raise CertificateError(f"{path}: it holds no certificate in PEM form") from None
+
+
+def names_of(certificate: x509.Certificate) -> x509.SubjectAlternativeName | None:
+    """What it says whose it is."""
+    try:
+        return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (x509.ExtensionNotFound, ValueError):
+        return None
+
+
+def uris_of(certificate: x509.Certificate) -> list[str]:
+    """Those among its names."""
+    names = names_of(certificate)
+    return names.get_values_for_type(x509.UniformResourceIdentifier) if names is not None else []
+
+
+def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    """Whether the key of ``authority`` has signed it."""
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
+def check_agent_certificate(certificate: Path, key: Path) -> None:
+    """Raises CertificateError when gRPC cannot use the certificate, or no client would accept it now."""
+    public = certificates_in(certificate)[0].public_key()
+    known = isinstance(public, ec.EllipticCurvePublicKey) and isinstance(public.curve, ec.SECP256R1 | ec.SECP384R1)
+    if not known and not isinstance(public, rsa.RSAPublicKey):
+        raise CertificateError(
+            f"{certificate}: gRPC cannot use a key of this kind. What to do: make a certificate with a key of RSA, "
+            f"P-256 or P-384"
+        )
+    check_server_handshake(certificate, key)

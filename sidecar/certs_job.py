@@ -23,7 +23,8 @@ import msgspec
 from cryptography import x509
 
 from sidecar import certs
-from sidecar.tls import WARN_BEFORE, CertificateError, identity_uri, uris_of
+from sidecar.certs import uris_of
+from sidecar.tls import WARN_BEFORE, CertificateError, identity_uri
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT_S = 30

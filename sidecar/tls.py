@@ -10,18 +10,17 @@ import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NoReturn
 from urllib.parse import quote
 
-from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+from sidecar.pem import Certificate, certificates
 
 PROTOCOLS = (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)
 # Of OpenSSL (x509_vfy.h); Python has no names for them.
 NO_CHECK_TIME = ssl.VerifyFlags(0x200000)
 UNSUITABLE_PURPOSE = 26
+NOT_SIGNED = (7, 18, 19, 20, 21)  # a wrong signature, or no trusted issuer
+OTHER_KEY = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 # A handshake is over after three at most.
 FLIGHTS_MAX = 8
 WARN_BEFORE = datetime.timedelta(days=30)
@@ -62,29 +61,6 @@ def identity_uri(cluster_id: str, node_id: str) -> str:
     return f"tenure://{quote(cluster_id, safe='')}/{quote(node_id, safe='')}"
 
 
-def names_of(certificate: x509.Certificate) -> x509.SubjectAlternativeName | None:
-    """What it says whose it is."""
-    try:
-        return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError):
-        return None
-
-
-def uris_of(certificate: x509.Certificate) -> list[str]:
-    """Those among its names."""
-    names = names_of(certificate)
-    return names.get_values_for_type(x509.UniformResourceIdentifier) if names is not None else []
-
-
-def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    """Whether the key of ``authority`` has signed it."""
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
-
-
 def lives_of(files: Mapping[str, Path]) -> dict[str, Life]:
     """Of the files that hold certificates, by their settings. Raises CertificateError.
 
@@ -94,9 +70,9 @@ def lives_of(files: Mapping[str, Path]) -> dict[str, Life]:
     for setting, file in files.items():
         if setting.endswith("_key"):
             continue
-        found = certificates_in(file)
-        chosen = found[0] if setting.endswith("_cert") else max(found, key=lambda each: each.not_valid_after_utc)
-        lives[setting] = Life(file, chosen.not_valid_before_utc, chosen.not_valid_after_utc)
+        found = _certificates(file)
+        chosen = found[0] if setting.endswith("_cert") else max(found, key=lambda each: each.ends)
+        lives[setting] = Life(file, chosen.begins, chosen.ends)
     return lives
 
 
@@ -116,18 +92,17 @@ def peer_contexts(
     """
     at_another_time = now is not None
     now = now or datetime.datetime.now(datetime.UTC)
-    chain, private, trusted = certificates_in(certificate), _private_key(key), certificates_in(authority)
-    own = chain[0]
-    if own.public_key() != private.public_key():
-        raise CertificateError(f"{key}: this key does not belong to the certificate {certificate}")
+    (own, *chain), trusted = _certificates(certificate), _certificates(authority)
+    _check_key(certificate, key)
     _check_time(certificate, own, now)
-    issuers = [issuer for issuer in (*trusted, *chain[1:]) if signed_by(own, issuer)]
+    named = [issuer for issuer in (*trusted, *chain) if issuer.subject == own.issuer]
+    issuers = [issuer for issuer in named if _signed_by(certificate, key, issuer)]
     if not issuers:
         raise CertificateError(f"{certificate}: it was not signed by the authority in {authority}")
     # Others may be there that nobody needs any more: the authority of last year, say.
-    if not any(issuer.not_valid_before_utc <= now <= issuer.not_valid_after_utc for issuer in issuers):
+    if not any(issuer.begins <= now <= issuer.ends for issuer in issuers):
         _check_time(authority if issuers[0] in trusted else certificate, issuers[0], now)
-    found, wanted = uris_of(own), identity_uri(cluster_id, node_id)
+    found, wanted = own.uris, identity_uri(cluster_id, node_id)
     if wanted not in found:
         raise CertificateError(
             f"{certificate}: it names {', '.join(found) or 'no node'}, but this is {wanted}. What to do: correct "
@@ -140,7 +115,16 @@ def peer_contexts(
             context.verify_flags |= NO_CHECK_TIME
     _shake_hands(tried[0], tried[1], certificate)
     server, client = (_context(protocol, certificate, key, authority) for protocol in PROTOCOLS)
-    return PeerContexts(server, client, own.not_valid_after_utc)
+    return PeerContexts(server, client, own.ends)
+
+
+def _signed_by(certificate: Path, key: Path, issuer: Certificate) -> bool:
+    """Only picks the message. Other faults than the signature are left to the full handshake."""
+    try:
+        check_server_handshake(certificate, key, issuer)
+    except CertificateError as error:
+        return getattr(error.__cause__, "verify_code", None) not in NOT_SIGNED
+    return True
 
 
 def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext, certificate: Path) -> None:
@@ -165,21 +149,18 @@ def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext, certificate: Pa
                 raise CertificateError(f"{certificate}: no handshake comes about with it: {error}") from error
 
 
-def check_agent_certificate(certificate: Path, key: Path) -> None:
-    """Raises CertificateError when no client would accept the certificate now, whomever it trusts."""
-    public = certificates_in(certificate)[0].public_key()
-    known = isinstance(public, ec.EllipticCurvePublicKey) and isinstance(public.curve, ec.SECP256R1 | ec.SECP384R1)
-    if not known and not isinstance(public, rsa.RSAPublicKey):
-        raise CertificateError(
-            f"{certificate}: gRPC cannot use a key of this kind. What to do: make a certificate with a key of RSA, "
-            f"P-256 or P-384"
-        )
+def check_server_handshake(certificate: Path, key: Path, issuer: Certificate | None = None) -> None:
+    """Raises CertificateError when a client refuses the certificate, although it trusts ``issuer`` or the file."""
     server, client = (ssl.SSLContext(protocol) for protocol in PROTOCOLS)
     client.check_hostname = False
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         server.load_cert_chain(certificate, key, password=lambda: b"")
-        client.load_verify_locations(certificate)
+        if issuer is None:
+            client.load_verify_locations(certificate)
+        else:
+            client.load_verify_locations(cadata=issuer.der)
+            client.verify_flags |= NO_CHECK_TIME
     except (ssl.SSLError, OSError) as error:
         raise CertificateError(f"{certificate}, {key}: OpenSSL refuses them: {error}") from error
     _shake_hands(server, client, certificate)
@@ -187,10 +168,10 @@ def check_agent_certificate(certificate: Path, key: Path) -> None:
 
 def client_uris(certificate: Path, key: Path, authority: Path) -> list[str]:
     """The URIs of a client's certificate. Raises CertificateError when the files cannot be used now."""
-    own = certificates_in(certificate)[0]
+    own = _certificates(certificate)[0]
     _check_time(certificate, own, datetime.datetime.now(datetime.UTC))
     check_server_files(certificate, key, authority)
-    return uris_of(own)
+    return own.uris
 
 
 def check_server_files(certificate: Path, key: Path, client_authority: Path | None) -> None:
@@ -222,20 +203,25 @@ def _context(protocol: int, certificate: Path, key: Path, authority: Path) -> ss
     return context
 
 
-def certificates_in(path: Path) -> list[x509.Certificate]:
+def _certificates(path: Path) -> list[Certificate]:
     try:
-        return x509.load_pem_x509_certificates(_read(path))
+        return certificates(_read(path))
     except ValueError:
         raise CertificateError(f"{path}: it holds no certificate in PEM form") from None
 
 
-def _private_key(path: Path) -> PrivateKeyTypes:
+def _check_key(certificate: Path, key: Path) -> None:
+    def encrypted() -> NoReturn:
+        raise CertificateError(f"{key}: the key is encrypted. What to do: give it without a passphrase")
+
     try:
-        return serialization.load_pem_private_key(_read(path), None)
-    except TypeError:
-        raise CertificateError(f"{path}: the key is encrypted. What to do: give it without a passphrase") from None
-    except (ValueError, UnsupportedAlgorithm):
-        raise CertificateError(f"{path}: it holds no private key in PEM form") from None
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password=encrypted)
+    except OSError as error:
+        if getattr(error, "reason", "") in OTHER_KEY:
+            raise CertificateError(f"{key}: this key does not belong to the certificate {certificate}") from None
+        if b"PRIVATE KEY" not in _read(key) or "PEM lib" in str(error):
+            raise CertificateError(f"{key}: it holds no private key in PEM form") from None
+        raise CertificateError(f"{certificate}, {key}: OpenSSL refuses them: {error}") from error
 
 
 def _read(path: Path) -> bytes:
@@ -245,11 +231,11 @@ def _read(path: Path) -> bytes:
         raise CertificateError(f"{path}: {error.strerror or error}") from error
 
 
-def _check_time(path: Path, certificate: x509.Certificate, now: datetime.datetime) -> None:
-    if now > certificate.not_valid_after_utc:
-        raise CertificateError(f"{path}: it expired at {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC")
-    if now < certificate.not_valid_before_utc:
+def _check_time(path: Path, certificate: Certificate, now: datetime.datetime) -> None:
+    if now > certificate.ends:
+        raise CertificateError(f"{path}: it expired at {certificate.ends:%Y-%m-%d %H:%M} UTC")
+    if now < certificate.begins:
         raise CertificateError(
-            f"{path}: it is not valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC. What to do: check "
+            f"{path}: it is not valid before {certificate.begins:%Y-%m-%d %H:%M} UTC. What to do: check "
             f"this machine's clock"
         )

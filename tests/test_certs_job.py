@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from sidecar import tls
+from sidecar import certs, tls
 from sidecar.certs import write_certificates
 from sidecar.certs_job import Secrets, renew
 from tests.test_manifests import VOTERS, of_kind, plan
@@ -82,8 +82,8 @@ def test_a_second_run_changes_only_what_the_plan_has_changed(kubernetes):
     assert kubernetes.run_job() == []
     moved = replace(PLAN, holders=[*PLAN.holders[:-1], replace(AGENTS, tenant="other")])
     assert kubernetes.run_job(plan=moved) == [AGENTS.secret]
-    (certificate,) = tls.certificates_in(kubernetes.mount(AGENTS.secret)[0])
-    assert tls.uris_of(certificate) == ["tenure://tenure/tenant/other/agent"]
+    (certificate,) = certs.certificates_in(kubernetes.mount(AGENTS.secret)[0])
+    assert certs.uris_of(certificate) == ["tenure://tenure/tenant/other/agent"]
 
 
 def test_for_over_a_year_nothing_warns_and_old_and_new_files_accept_each_other(kubernetes):

@@ -113,7 +113,8 @@ def check(context: click.Context) -> None:
 
 def check_certificates(settings: Settings) -> None:
     """They fit together, a handshake accepts them now, and those for peers name this node of this cluster."""
-    from sidecar.tls import CertificateError, check_agent_certificate, check_server_files, peer_contexts
+    from sidecar.certs import check_agent_certificate
+    from sidecar.tls import CertificateError, check_server_files, peer_contexts
 
     certificate, key, authority = settings.peer_tls_cert, settings.peer_tls_key, settings.peer_tls_ca
     try:
