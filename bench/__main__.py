@@ -13,12 +13,12 @@ from pathlib import Path
 
 import msgspec
 
-from bench import fleet, jobs, lasting, neighbours, outage, report, spending, typed, workloads
+from bench import fleet, jobs, lasting, neighbours, outage, report, runs, spending, typed, workloads
 from bench.aims import judged
 from bench.command import EXIT_FAILED, EXIT_SIGNALLED, at_least, need_disk, several, stopped
 from bench.contestants import NotMeasured
 from bench.etcd_peer import CLUSTERS
-from bench.figures import HOW_TO_READ, Results, plain, table
+from bench.figures import HOW_TO_READ, Results, merged, plain, table
 from bench.workloads import QUICK, Field, Size, Workload
 
 EXIT_USAGE = 2
@@ -48,13 +48,16 @@ WORKLOADS: dict[str, Workload] = {
     "others": workloads.others,
     "watching": workloads.watching,
     "open-loop": workloads.open_loop,
+    "bursts": runs.bursts,
     "failover": workloads.failover,
     "sessions": lasting.sessions,
     "starting": lasting.starting,
     "snapshot": lasting.snapshot,
     "growth": workloads.growth,
     "soak": lasting.soak,
+    "runs": runs.runs,
 }
+OF_ALL = tuple(name for name in WORKLOADS if name != "runs")
 OF_QUICK = ("idle", "locks", "failover")
 
 
@@ -66,9 +69,11 @@ def main(arguments: Sequence[str]) -> int:
     if options.list:
         sys.stdout.write("".join(f"{name:<12} {text}\n" for name, text in _about().items()) + ALONE_ABOUT)
         return 0
+    if options.merge:
+        return _merge(options.report)
     try:
         need_disk(Path(tempfile.gettempdir()))
-        # A folder for each run: nothing is overwritten, and no report has figures of two.
+        # A folder for each run: nothing is overwritten.
         folder = options.report / f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d-%H%M%S}"
         folder.mkdir(parents=True)
     except (NotMeasured, OSError) as why:
@@ -87,6 +92,19 @@ def main(arguments: Sequence[str]) -> int:
     return EXIT_SIGNALLED if signalled else EXIT_FAILED if field.failed else 0
 
 
+def _merge(folder: Path) -> int:
+    files = sorted(folder.glob(f"*/{report.FIGURES}"))
+    try:
+        if not files:
+            raise ValueError("it holds no run. Name with --report the folder that the runs were given")
+        results = merged([msgspec.json.decode(file.read_bytes(), type=Results) for file in files])
+        print(f"the report: {report.write(results, _about(), folder)}")
+    except (ValueError, OSError, msgspec.DecodeError) as why:
+        print(f"{folder} is not merged: {why}", file=sys.stderr)
+        return EXIT_USAGE
+    return 0
+
+
 def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench",
@@ -96,22 +114,24 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("workloads", nargs="*", metavar="WORKLOAD", help=f"{', '.join(WORKLOADS)} [all of them: 40 minutes]")
+    add("workloads", nargs="*", metavar="WORKLOAD", help=f"{', '.join(WORKLOADS)} [all but runs: an hour]")
     add("--quick", action="store_true", help=f"{', '.join(OF_QUICK)}, and less of everything: two minutes")
     add("--list", action="store_true", help="what each workload is")
     add("--products", type=several(PRODUCTS), default=PRODUCTS, metavar="A,B", help=", ".join(PRODUCTS))
     add(
         "--rounds",
         type=at_least(1),
-        help="of each measurement [2, failover 30 and 10; quick: 1]; idle, sessions and soak have one",
+        help="of each measurement [5, failover 30 and 10; quick: 1]; soak and runs have one",
     )
+    add("--round-ms", type=at_least(500), metavar="MS", help="how long a round of speed takes [2000; quick: 1000]")
+    add("--merge", action="store_true", help="measure nothing: make one report of all runs in the folder of --report")
     add("--beside", type=_checkout, action="append", default=[], metavar="FOLDER", help="another checkout of Tenure")
     add("--report", type=Path, default=REPORT, metavar="FOLDER", help=f"in which each run makes its own [{REPORT}]")
     options = parser.parse_args(arguments)
     unknown = [name for name in options.workloads if name not in WORKLOADS]
     if unknown:
         parser.error(f"no workload {', '.join(unknown)}: there are {', '.join(WORKLOADS)}")
-    options.workloads = list(dict.fromkeys(options.workloads or (OF_QUICK if options.quick else WORKLOADS)))
+    options.workloads = list(dict.fromkeys(options.workloads or (OF_QUICK if options.quick else OF_ALL)))
     return options
 
 
@@ -124,6 +144,8 @@ def _checkout(text: str) -> Path:
 
 def _size(options: argparse.Namespace) -> Size:
     size, rounds = QUICK if options.quick else Size(), options.rounds
+    if options.round_ms:
+        size = msgspec.structs.replace(size, seconds=options.round_ms / 1_000)
     return msgspec.structs.replace(size, rounds=rounds, outages=rounds, holders=rounds) if rounds else size
 
 
@@ -165,7 +187,7 @@ def _about() -> dict[str, str]:
 
 
 def _show(results: Results) -> None:
-    print(f"\n{results.how} {HOW_TO_READ}")
+    print(f"\n{results.machine.python}. {results.how} {HOW_TO_READ}")
     for name, text in _about().items():
         if figures := results.of(name):
             print(f"\n{name}: {text}\n")

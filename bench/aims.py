@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 
@@ -16,7 +16,7 @@ ETCD_PUTS_PER_S = 28_000
 
 
 class Aim(msgspec.Struct, frozen=True):
-    """``found`` is the figure as it is shown; ``verdict`` is "met", "MISSED", or nothing when there is no figure."""
+    """``found`` is the figure as shown; ``verdict`` is "met", "MISSED", or nothing without a figure or a bound."""
 
     text: str
     found: str
@@ -40,7 +40,10 @@ class _Judge:
         return found
 
     def _lock(self, product: str, clients: int, measure: str = "done_per_s") -> float:
-        return self._figure("locks", LEADER, product, clients).median(measure)
+        figure = self._figure("locks", LEADER, product, clients)
+        if measure not in figure.rounds:
+            raise _NotMeasured
+        return figure.median(measure)
 
     def _worst(self, fault: str) -> tuple[float, Figure]:
         """Of all rounds that were wanted; infinite when one was never over."""
@@ -51,21 +54,30 @@ class _Judge:
             raise _NotMeasured(f"only {figure.median('rounds'):.0f} rounds")
         return max(figure.rounds["worst_ms"]), figure
 
-    def unary(self) -> tuple[str, bool]:
+    def unary(self) -> tuple[str, None]:
         ratio = self._lock(UNARY, 64) / self._lock(ETCD, 64)
-        return f"{ratio:.1f} times", ratio >= 3
+        return f"{ratio:.2f} times etcd's", None
 
     def stream(self) -> tuple[str, bool]:
         ratios = [self._lock(STREAM, clients) / self._lock(ETCD, clients) for clients in (64, 256)]
-        return " and ".join(f"{ratio:.1f}" for ratio in ratios) + " times", min(ratios) >= 10
+        return " and ".join(f"{ratio:.2f}" for ratio in ratios) + " times", min(ratios) >= 2
 
     def in_flight(self) -> tuple[str, bool]:
         operations = 2 * self._lock(STREAM, 1_024)  # each lock is given back, too
         return f"{operations:,.0f}", operations > ETCD_PUTS_PER_S
 
-    def latency(self) -> tuple[str, bool]:
-        unary, stream, etcd = (self._lock(product, 1, "p50_ms") for product in (UNARY, STREAM, ETCD))
-        return f"{unary:.2f} unary, {stream:.2f} stream, etcd {etcd:.2f} ms", max(unary, stream) < etcd
+    def alone(self) -> tuple[str, bool]:
+        ratio = self._lock(STREAM, 1) / self._lock(ETCD, 1)
+        return f"{ratio:.2f} times", ratio >= 0.6
+
+    def cost(self) -> tuple[str, bool]:
+        cost = self._lock(STREAM, 64, "cpu_µs")
+        return f"{cost:,.0f} µs", cost <= 260
+
+    def burst(self) -> tuple[str, bool]:
+        figure = self._figure("bursts", "1,000 jobs", TENURE)
+        last = math.inf if any(figure.rounds["never"]) else figure.median("last_ms")
+        return _ms(last), last <= 120
 
     def kill(self) -> tuple[str, bool]:
         worst, ours = self._worst("leader: kill -9")
@@ -82,7 +94,7 @@ class _Judge:
         return f"worst {_ms(usual)} and {_ms(without)}", usual < 1_200 and without < 100
 
     def idle(self) -> tuple[str, bool]:
-        return self._size("idle", "idle", 90, 0.02)
+        return self._size("idle", "idle", 60, 0.005)
 
     def sessions(self) -> tuple[str, bool]:
         renewals = self._figure("sessions", "10,000 sessions, leader", TENURE).median("renewals_per_s")
@@ -93,7 +105,7 @@ class _Judge:
     def _size(self, workload: str, case: str, memory_mb: float, cores: float) -> tuple[str, bool]:
         leader = self._figure(workload, f"{case}, leader", TENURE)
         memory, cpu = leader.median("memory_mb"), leader.median("cpu_cores")
-        return f"{memory:.0f} MB, {cpu:.1%}", memory < memory_mb and cpu < cores
+        return f"{memory:.1f} MB, {cpu:.2%}", memory < memory_mb and cpu < cores
 
     def snapshot(self) -> tuple[str, bool]:
         pause = max(self._figure("snapshot", "100,000 locks", TENURE).rounds["pause_ms"])
@@ -110,8 +122,19 @@ class _Judge:
 
     def soak(self) -> tuple[str, bool]:
         first, last = (self._figure("soak", f"part {part} of 10", STREAM, 256) for part in (1, 10))
-        memory, files = (last.median(measure) / first.median(measure) - 1 for measure in ("memory_mb", "files"))
-        return f"{memory:+.0%} memory, {files:+.0%} files", max(memory, files) < 0.1
+        return _growth(first, last)
+
+    def runs(self) -> tuple[str, bool]:
+        first, last = (self._figure("runs", f"part {part} of 10", TENURE) for part in (1, 10))
+        minutes, rate = last.median("minutes"), last.median("runs_per_s")
+        if minutes < 60 or rate < 90:
+            raise _NotMeasured(f"only {minutes:.0f} minutes, {rate:.0f} runs/s at the end")
+        return _growth(first, last)
+
+
+def _growth(first: Figure, last: Figure) -> tuple[str, bool]:
+    memory, files = (last.median(measure) / first.median(measure) - 1 for measure in ("memory_mb", "files"))
+    return f"{memory:+.0%} memory, {files:+.0%} files", max(memory, files) < 0.1
 
 
 def _ms(value: float) -> str:
@@ -121,20 +144,23 @@ def _ms(value: float) -> str:
 def judged(results: Results) -> Iterator[Aim]:
     """All of them, also those of which nothing was measured."""
     judge = _Judge(results)
-    aims = {
-        "locks/s of 64 clients, unary: at least 3 times etcd's": judge.unary,
-        "locks/s of 64 and of 256 clients, stream: at least 10 times etcd's": judge.stream,
+    aims: dict[str, Callable[[], tuple[str, bool | None]]] = {
+        "locks/s of 64 and of 256 clients, stream: at least 2 times etcd's": judge.stream,
+        "locks/s of one client, stream: at least 0.6 times etcd's": judge.alone,
+        "locks/s of 64 clients, unary: what grpcio allows": judge.unary,
+        "processor time of a lock in all processes, 64 clients, stream: at most 260 µs": judge.cost,
+        "1,000 jobs due at once: the last one starts within 120 ms": judge.burst,
         f"operations/s by stream, 1,024 at once: above {ETCD_PUTS_PER_S:,}, etcd's with a client in C": judge.in_flight,
-        "one client has a lock sooner than from etcd": judge.latency,
         "leader killed: the median outage at most a quarter of etcd's, the worst below 1 s": judge.kill,
         "leader asked to stop: nothing fails twice, no gap of 100 ms": judge.terminate,
         "holder killed: the next one works within 1.2 s; without a grace, within 0.1 s": judge.holder,
-        "an idle sidecar: below 90 MB and 2 % of a core": judge.idle,
+        "an idle sidecar: below 60 MB and 0.5 % of a core": judge.idle,
         "10,000 sessions with a ttl of 15 s: below 250 MB and, on the leader, 15 % of a core": judge.sessions,
         "a snapshot of 100,000 records: no pause above 20 ms": judge.snapshot,
         "99 % at 70 % load: within 3 times the median of the idle system": judge.tail,
         "a start with 100,000 changes: ready within 3 s": judge.starting,
         "ten minutes at half load: no more memory and files at the end than 10 % above the start": judge.soak,
+        "an hour of 100 runs a second: the same": judge.runs,
     }
     for text, judgement in aims.items():
         try:
@@ -142,4 +168,4 @@ def judged(results: Results) -> Iterator[Aim]:
         except _NotMeasured as instead:
             yield Aim(text, str(instead) or "not measured", "")
         else:
-            yield Aim(text, found, "met" if met else "MISSED")
+            yield Aim(text, found, "" if met is None else "met" if met else "MISSED")

@@ -16,7 +16,7 @@ HOW_TO_READ = (
     "CPU µs is the processor time of one operation in all processes; the columns after it give each one's part."
 )
 # By the end of a measure's name.
-SHAPES = {"_per_s": "{:,.0f}", "_ms": "{:,.2f}", "_mb": "{:,.0f}", "_cores": "{:.3f}", "_s": "{:.1f}"}
+SHAPES = {"_per_s": "{:,.0f}", "_ms": "{:,.2f}", "_mb": "{:,.0f}", "_cores": "{:.4f}", "_s": "{:.1f}"}
 
 
 class Figure(msgspec.Struct, kw_only=True):
@@ -84,6 +84,47 @@ def table(figures: Sequence[Figure]) -> list[list[str]]:
             rows.append([case, crowd, each.product, *shown, _spread(each), _ratio(each, reference)])
     filled = [any(column[1:]) for column in zip(*rows, strict=True)]
     return [list(itertools.compress(row, filled)) for row in rows]
+
+
+def overview(figures: Sequence[Figure], measures: Mapping[str, Sequence[str]]) -> list[list[str]]:
+    """A column for each product. ``measures``: by workload, which get a row; of other workloads, the first."""
+    products = sorted({each.product for each in figures}, key=lambda name: (not name.startswith("Tenure"), name))
+    cells: dict[tuple[str, str], dict[str, str]] = {}
+    for each in figures:
+        crowd = f", {each.clients:,} client{'s' * (each.clients > 1)}" if each.clients else ""
+        case = each.case if each.workload in each.case else f"{each.workload}: {each.case}"
+        first = next(iter(each.rounds))
+        for name in measures.get(each.workload, [first]):
+            if name in each.rounds:
+                cell = f"{_shown(name, each.median(name))} {_spread(each) if name == first else ''}"
+                cells.setdefault((case + crowd, _heading(name)), {})[each.product] = cell.strip()
+    rows, above = [["case", "measure", *products]], ""
+    for (case, measure), found in cells.items():
+        rows.append(["" if case == above else case, measure, *(found.get(product, "") for product in products)])
+        above = case
+    return rows
+
+
+def merged(runs: Sequence[Results]) -> Results:
+    """Each workload as the last of the runs that has it, so that no table compares figures of two runs.
+
+    Raises ValueError when the runs are of different machines or Pythons."""
+    kinds = {f"{run.machine.processor}, {run.machine.cores} cores, {run.machine.python}" for run in runs}
+    if len(kinds) > 1:
+        raise ValueError(f"the runs are not of one machine and one Python: {'; '.join(sorted(kinds))}")
+    source = {figure.workload: run for run in runs for figure in run.figures}
+    versions = {name: version for run in runs for name, version in run.machine.versions.items()}
+    whole = Results(machine=msgspec.structs.replace(runs[-1].machine, versions=versions))
+    hows: dict[str, list[str]] = {}
+    for workload, run in source.items():
+        whole.figures += run.of(workload)
+        hows.setdefault(run.how, []).append(workload)
+    whole.how = " ".join(
+        f"{how.rstrip('.')} ({', '.join(names)})." if len(hows) > 1 else how for how, names in hows.items()
+    )
+    notes = (note for run in runs for note in run.notes if source.get(note.partition(":")[0], run) is run)
+    whole.notes = list(dict.fromkeys(notes))
+    return whole
 
 
 def _heading(measure: str) -> str:

@@ -54,6 +54,7 @@ class Lateness:
     at_once: int
     p50_ms: float
     p99_ms: float
+    last_ms: float
     per_second: float
     twice: int
     never: int
@@ -113,6 +114,7 @@ def judge(at_once: int, due_ms: dict[str, int], told: work.Told) -> Lateness:
         at_once=at_once,
         p50_ms=share_of(late, 0.50),
         p99_ms=share_of(late, 0.99),
+        last_ms=late[-1],
         per_second=len(starts) / seconds if seconds else 0.0,
         twice=sum(1 for each in starts.values() if len(each) > 1),
         never=len(due_ms) - len(starts),
@@ -139,15 +141,16 @@ async def start_all(contestant: Contestant, due_ms: dict[str, int], work_ms: int
         raise NotMeasured(f"{len(due_ms)} jobs could not be arranged within {contestant.lead_s:.0f} s")
 
 
-async def lateness(contestant: Contestant, load: Load, choice: random.Random) -> Lateness:
-    due_ms = plan(load, contestant.lead_s, f"late-{load[0]}", choice)
+async def lateness(contestant: Contestant, load: Load, choice: random.Random, prefix: str = "late") -> Lateness:
+    due_ms = plan(load, contestant.lead_s, f"{prefix}-{load[0]}", choice)
     await start_all(contestant, due_ms, 0)
     last_s = max(due_ms.values()) / 1_000 - time.time()
 
     def all_started() -> bool:
         return due_ms.keys() <= work.read(contestant.folder).starts.keys()
 
-    await until(all_started, last_s + STARTED_WITHIN_S)
+    await asyncio.sleep(last_s + 0.5)  # reading the notes meanwhile would take a core from the workers
+    await until(all_started, STARTED_WITHIN_S)
     await asyncio.sleep(1.0)  # for whoever starts the same once more
     return judge(load[0], due_ms, work.read(contestant.folder))
 

@@ -13,7 +13,7 @@ from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
 from bench.clients import FAILURES, TIMEOUT_S, opened
 from bench.clusters import Cluster
-from bench.load import HOLD_SESSIONS, READY
+from bench.load import HOLD_SESSIONS, READY, processor_s
 from bench.workloads import FOLLOWER, LEADER, NAMES, Field, need_room, only_tenure
 from sidecar.dev.processes import Process
 
@@ -33,8 +33,7 @@ class Use:
         self._began_s, self._cpu_s, self._written = time.perf_counter(), self._cpu(), self._bytes()
 
     def _cpu(self) -> float:
-        times = self._process.cpu_times()
-        return float(times.user + times.system)
+        return processor_s(self._process.pid)
 
     def _bytes(self) -> int:
         return int(self._process.io_counters().write_bytes)
@@ -48,27 +47,34 @@ class Use:
             "files": self._process.num_fds(),
         }
 
+    @staticmethod
+    def highest(figures: list[dict[str, float]]) -> dict[str, float]:
+        return {measure: max(each[measure] for each in figures) for measure in figures[0]}
 
-async def use_of(field: Field, case: str, cluster: Cluster, seconds: float, *clients: Process) -> None:
+
+async def use_of(field: Field, case: str, cluster: Cluster, seconds: float, *clients: Process, rounds: int = 1) -> None:
     """Of the leader, and of the follower that takes the most, while these clients are at work."""
     leader = await cluster.whole()
-    uses = {node: Use(process.pid) for node, process in cluster.nodes.items()}
-    await asyncio.sleep(seconds)
-    cluster.must_run(*clients)
-    found = {node: use.figures() for node, use in uses.items()}
-    field.add(f"{case}, leader", cluster.name, found.pop(leader))
-    if found:
-        most = {measure: max(each[measure] for each in found.values()) for measure in next(iter(found.values()))}
-        field.add(f"{case}, follower", cluster.name, most)
+    for _ in range(rounds):
+        uses = {node: Use(process.pid) for node, process in cluster.nodes.items()}
+        await asyncio.sleep(seconds)
+        cluster.must_run(*clients)
+        found = {node: use.figures() for node, use in uses.items()}
+        field.add(f"{case}, leader", cluster.name, found.pop(leader))
+        if found:
+            field.add(f"{case}, follower", cluster.name, Use.highest(list(found.values())))
 
 
 async def idle(field: Field) -> None:
-    """Nobody asks for anything."""
+    """Nobody asks for anything. All products are watched in the same seconds."""
+
+    async def watch(cluster: Cluster) -> None:
+        with field.left_out_if_it_fails(cluster.name):
+            await use_of(field, "idle", cluster, min(WATCHED_S, 4 * field.size.seconds), rounds=field.size.rounds)
+
     async with field.clusters() as clusters:
         await asyncio.sleep(SETTLE_S)
-        for cluster in clusters:
-            with field.left_out_if_it_fails(cluster.name):
-                await use_of(field, "idle", cluster, min(WATCHED_S, 5 * field.size.seconds))
+        await asyncio.gather(*map(watch, clusters))
 
 
 async def sessions(field: Field) -> None:
@@ -87,7 +93,8 @@ async def sessions(field: Field) -> None:
                 async with cluster.at_work(READY, "tenure", cluster.names, HOLD_SESSIONS, *options) as client:
                     await asyncio.sleep(SETTLE_S)  # until it has begun to count
                     renewed, began_s = int(client.log_tail(1)), time.perf_counter()
-                    await use_of(field, f"{count:,} sessions", cluster, WATCHED_S, client)
+                    rounds = field.size.rounds
+                    await use_of(field, f"{count:,} sessions", cluster, WATCHED_S / rounds, client, rounds=rounds)
                     rate = (int(client.log_tail(1)) - renewed) / (time.perf_counter() - began_s)
                     field.add(f"{count:,} sessions, leader", cluster.name, {"renewals_per_s": rate})
 

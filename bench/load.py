@@ -12,6 +12,7 @@ import argparse
 import asyncio
 import itertools
 import math
+import os
 import random
 import sys
 import time
@@ -74,6 +75,13 @@ class Measured(msgspec.Struct, frozen=True):
     cpu_us: tuple[float, ...] = ()  # for each thing that was done: of this process, then of each server
 
 
+def processor_s(pid: int) -> float:
+    """Of all threads of a process. psutil counts in steps of 10 ms, which is what an idle sidecar uses in seconds."""
+    if sys.platform == "linux":
+        return time.clock_gettime(~pid << 3 | 2)  # the clock that clock_getcpuclockid(3) names
+    return sum(psutil.Process(pid).cpu_times()[:2])
+
+
 class Load:
     """``rate``: things a second of all clients together; 0: as many as there can be. ``servers``: the ids of the
     processes whose processor time is measured, too."""
@@ -81,7 +89,7 @@ class Load:
     def __init__(
         self, work: Work, clients: Sequence[Client], seconds: float, rate: float, servers: Sequence[int] = ()
     ) -> None:
-        self._processes = [psutil.Process(), *map(psutil.Process, servers)]
+        self._pids = [os.getpid(), *servers]
         self._all_done = 0  # also before and after the time that counts
         self._work, self._clients, self._rate = work, clients, rate
         self._counted_from_s = time.perf_counter() + min(WARM_UP_S, seconds / 4)
@@ -93,7 +101,7 @@ class Load:
         self._due: asyncio.Queue[float] = asyncio.Queue()
 
     def _cpu_s(self) -> list[float]:
-        return [sum(process.cpu_times()[:2]) for process in self._processes]
+        return [processor_s(pid) for pid in self._pids]
 
     async def run(self) -> Measured:
         before_s = self._cpu_s()

@@ -1,4 +1,4 @@
-"""What is left of a run: ``results.json``, ``RESULTS.md`` for people, and a picture as PNG and SVG."""
+"""What is left of a run: ``results.json``, a short ``RESULTS.md``, all tables in ``DETAILS.md``, and a picture."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import platform
 import re
 import statistics
 import subprocess
+import sysconfig
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
@@ -20,10 +21,20 @@ import psutil
 
 from bench.aims import judged
 from bench.clusters import Tenure
-from bench.figures import HOW_TO_READ, Figure, Machine, Results, markdown, medians, table
+from bench.figures import HOW_TO_READ, Figure, Machine, Results, markdown, medians, overview, table
 from bench.workloads import LEADER
 
-PICTURE, FIGURES, PAGE = "latency", "results.json", "RESULTS.md"
+PICTURE, FIGURES, PAGE, DETAILS = "latency", "results.json", "RESULTS.md", "DETAILS.md"
+# What the short page shows of a workload, where that is not its first measure.
+HEADLINES = {
+    "idle": ("memory_mb", "cpu_cores"),
+    "locks": ("done_per_s", "p50_ms", "cpu_µs"),
+    "bursts": ("last_ms", "twice"),
+    "growth": (),
+    "soak": (),
+    "runs": (),
+}
+NOTES_MAX = 6
 # Both legible on white and on black paper.
 COLOURS = {"Tenure, stream": "#1a7f5a", "Tenure, unary": "#3d8fd1", "etcd": "#d1762c", "Redis": "#8c8c8c"}
 
@@ -35,12 +46,24 @@ def machine(programs: Mapping[str, str]) -> Machine:
         cores=os.cpu_count() or 1,
         memory_gb=round(psutil.virtual_memory().total / 1e9),
         system=f"{platform.system()} {platform.release()}",
-        python=platform.python_version(),
+        python=python(),
         fdatasync_ms=fdatasync_ms(),
         versions={name: version(name) for name in ("grpcio", "uvloop", "pysyncobj", "redis")}
         | dict(_version(program) for product, program in programs.items() if product != Tenure.key),
         day=datetime.datetime.now(datetime.UTC).date().isoformat(),
     )
+
+
+def python() -> str:
+    """Which one runs sidecars and clients, and what its build says of optimisation."""
+    flags = " ".join(str(sysconfig.get_config_var(name)) for name in ("CONFIG_ARGS", "PY_CORE_CFLAGS"))
+    name = f"{platform.python_implementation()} {platform.python_version()}"
+    if "--enable-optimizations" in flags or "-fprofile-use" in flags:
+        return f"{name}, optimised (PGO)"
+    # Debian and Ubuntu optimise the program, but record the flags of their shared library.
+    if "deb_system" in sysconfig.get_scheme_names():
+        return f"{name}, optimised (Debian's or Ubuntu's build)"
+    return f"{name}, not optimised (no PGO)"
 
 
 def _processor() -> str:
@@ -77,6 +100,7 @@ def write(results: Results, about: Mapping[str, str], folder: Path) -> Path:
         (new / FIGURES).write_bytes(msgspec.json.format(msgspec.json.encode(results)))
         drawn = draw(results, new)
         (new / PAGE).write_text("\n".join(_page(results, about, drawn)) + "\n")
+        (new / DETAILS).write_text("\n".join(_details(results, about)) + "\n")
         for file in new.iterdir():
             file.replace(folder / file.name)
     return folder / PAGE
@@ -90,17 +114,35 @@ def _page(results: Results, about: Mapping[str, str], drawn: bool) -> Iterator[s
         yield f"![Latency against throughput]({PICTURE}.svg)\n"
     yield "## Aims\n"
     yield from markdown([["aim", "measured", ""], *([aim.text, aim.found, aim.verdict] for aim in judged(results))])
-    yield f"\n## How to read the tables\n\n{HOW_TO_READ}"
+    figures = [figure for workload in about for figure in results.of(workload) if HEADLINES.get(workload) != ()]
+    for title, of_clients in (("Speed", True), ("Size and times", False)):
+        if shown := [figure for figure in figures if bool(figure.clients) == of_clients]:
+            yield f"\n## {title}\n"
+            yield from markdown(overview(shown, HEADLINES))
+    yield "\nA figure is the median of its rounds, ± half of their range. CPU µs is of one operation in all processes."
+    yield f"[{DETAILS}]({DETAILS}) says what each case is, and has all figures and notes."
+    yield from _machine(results.machine)
+    notes = [note for note in results.notes if not re.fullmatch(r"\S+ took \S+ minutes", note)]
+    yield from (f"* {note}" for note in notes[:NOTES_MAX])
+    if len(notes) > NOTES_MAX:
+        yield f"* and {len(notes) - NOTES_MAX} more"
+
+
+def _details(results: Results, about: Mapping[str, str]) -> Iterator[str]:
+    yield f"# All figures\n\n{results.how} {HOW_TO_READ}"
     for workload, text in about.items():
         if figures := results.of(workload):
             yield f"\n## {workload.capitalize()}\n\n{text}\n"
             yield from markdown(table(figures))
-    yield "\n## The machine\n"
-    here = results.machine
-    yield f"{here.processor}, {here.cores} cores that everything shares, {here.memory_gb:.0f} GB, {here.system},"
-    yield f"Python {here.python}, on {here.day}. A small append made durable takes {here.fdatasync_ms:.2f} ms."
-    yield f"{'; '.join(f'{name} {said}' for name, said in here.versions.items())}.\n"
+    yield from _machine(results.machine)
     yield from (f"* {note}" for note in results.notes)
+
+
+def _machine(here: Machine) -> Iterator[str]:
+    yield "\n## The machine\n"
+    yield f"{here.processor}, {here.cores} cores that everything shares, {here.memory_gb:.0f} GB, {here.system},"
+    yield f"{here.python}, on {here.day}. A small append made durable takes {here.fdatasync_ms:.2f} ms."
+    yield f"{'; '.join(f'{name} {said}' for name, said in here.versions.items())}.\n"
 
 
 def _in_words(results: Results) -> Iterator[str]:

@@ -31,9 +31,9 @@ LEADER, FOLLOWER = "at the leader", "at a follower"
 class Size(msgspec.Struct, frozen=True, kw_only=True):
     """How long and how often."""
 
-    rounds: int = 2
+    rounds: int = 5
     seconds: float = 2.0
-    crowds: tuple[int, ...] = (1, 16, 64, 256, 1_024)
+    crowds: tuple[int, ...] = (1, 64, 256, 1_024)
     crowd: int = 64  # where one number must do
     places: tuple[str, ...] = (LEADER, FOLLOWER)
     loads: tuple[int, ...] = (50, 70, 90)  # percent of the maximum
@@ -44,6 +44,7 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
     log_entries: tuple[int, ...] = (1_000, 10_000, 100_000)
     records: int = 100_000
     soak_s: int = 600
+    runs_s: int = 3_600
     members: tuple[int, ...] = (1, 3, 5)
     held: tuple[int, ...] = (10, 1_000, 100_000)
     payloads: tuple[int, ...] = (100, 1_024, 16_384, 65_536)
@@ -52,6 +53,7 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
 QUICK = Size(
     rounds=1, seconds=1.0, crowds=(1, 64), places=(LEADER,), loads=(70,), watchers=100, outages=1, holders=1,
     sessions=(1_000,), log_entries=(1_000,), records=5_000, soak_s=10, members=(1,), held=(1_000,), payloads=(65_536,),
+    runs_s=20,
 )  # fmt: skip
 
 
@@ -189,7 +191,7 @@ async def locks(field: Field) -> None:
     """A lock of one's own, acquired and released. "p50" and "p99" are of the acquire."""
     async with field.clusters() as clusters:
         for at in field.size.places:
-            for clients in field.size.crowds:
+            for clients in field.size.crowds if at == LEADER else (1, field.size.crowd):
                 for _ in range(field.size.rounds):
                     for cluster, kind in _pairs(clusters):
                         if at == LEADER or len(cluster.names) > 1:
@@ -197,7 +199,7 @@ async def locks(field: Field) -> None:
         apart = ("--connections", str(field.size.crowd))
         for _ in range(field.size.rounds):
             for cluster, kind in _pairs(clusters):
-                case = "at the leader, each over a connection of its own"
+                case = "a connection each"
                 await field.measure(case, cluster, kind, "lock", field.size.crowd, *apart)
 
 
@@ -243,12 +245,12 @@ async def open_loop(field: Field) -> None:
             with field.left_out_if_it_fails(NAMES[kind]):
                 options = ("--clients", "256", "--seconds", str(field.size.seconds))
                 leader = await field.place(cluster, LEADER)
-                most[kind] = (await cluster.measured(kind, [leader], "lock", *options)).per_s
+                most[kind + cluster.label] = (await cluster.measured(kind, [leader], "lock", *options)).per_s
         for percent in field.size.loads:
             for _ in range(field.size.rounds):
                 for cluster, kind in _pairs(clusters):
-                    if kind in most:
-                        rate = ("--rate", str(most[kind] * percent / 100))
+                    if rate_max := most.get(kind + cluster.label):
+                        rate = ("--rate", str(rate_max * percent / 100))
                         await field.measure(f"{percent} %", cluster, kind, "lock", 256, *rate)
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+import msgspec
 import pytest
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
@@ -68,10 +69,11 @@ def test_medians_spreads_and_ratios() -> None:
 def test_aims_are_judged_by_what_was_measured_and_by_nothing_else() -> None:
     results = Results(machine=MACHINE)
     assert {(aim.found, aim.verdict) for aim in aims.judged(results)} == {("not measured", "")}
-    lock(results, "etcd", 64, 100)
-    lock(results, "Tenure, unary", 64, 299)
-    unary, *others = aims.judged(results)
-    assert (unary.found, unary.verdict) == ("3.0 times", "MISSED")
+    lock(results, "etcd", 1, 1_000)
+    lock(results, "Tenure, stream", 1, 599)
+    others = list(aims.judged(results))
+    alone = others.pop(1)
+    assert (alone.found, alone.verdict) == ("0.60 times", "MISSED")
     assert {aim.found for aim in others} == {"not measured"}
 
 
@@ -99,9 +101,43 @@ def test_a_report_has_words_tables_and_a_picture(tmp_path: Path) -> None:
     page = report.write(results, {"locks": "What a lock costs."}, tmp_path)
     text = page.read_text()
     assert "One client that wants a free lock has it after 10.0 (etcd), 5.0 (Tenure, stream) ms." in text
-    assert "What a lock costs." in text and "* Redis is left out: not installed" in text
+    assert "| locks: at the leader, 64 clients | done/s | 12,800 | 6,400 |" in text
+    assert "What a lock costs." in (tmp_path / "DETAILS.md").read_text()
+    assert "* Redis is left out: not installed" in text
     assert (tmp_path / "latency.svg").read_text().count("Tenure, stream") and (tmp_path / "latency.png").stat().st_size
     assert len(json.loads((tmp_path / "results.json").read_text())["figures"]) == 4
+
+
+def test_merged_runs_take_each_workload_whole_from_the_last_that_has_it(tmp_path, capsys):
+    def merge(name, results):
+        (tmp_path / name).mkdir()
+        report.write(results, {}, tmp_path / name)
+        return suite.main(["--merge", "--report", str(tmp_path)])
+
+    assert suite.main(["--merge", "--report", str(tmp_path)]) == 2
+    first = Results(machine=MACHINE, how="Long.", notes=["locks: busy", "idle: busy", "soak: nothing was measured"])
+    lock(first, "etcd", 64, 100)
+    first.add("idle", "idle, leader", "etcd", {"memory_mb": 30})
+    second = Results(machine=MACHINE, how="Short.")
+    lock(second, "Redis", 64, 200)
+    assert (merge("1", first), merge("2", second)) == (0, 0)
+    whole = msgspec.json.decode((tmp_path / "results.json").read_bytes(), type=Results)
+    assert [(each.workload, each.product) for each in whole.figures] == [("locks", "Redis"), ("idle", "etcd")]
+    assert (whole.how, whole.notes) == ("Short (locks). Long (idle).", first.notes[1:])
+    assert merge("3", Results(machine=msgspec.structs.replace(MACHINE, python="3.13"))) == 2
+    assert "not of one machine and one Python" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("minutes", "rate", "memory_mb", "verdict"),
+    [(60, 100, 109, "met"), (60, 100, 111, "MISSED"), (1, 100, 100, ""), (60, 0, 100, "")],
+)
+def test_memory_is_judged_only_after_an_hour_in_which_jobs_ran(minutes, rate, memory_mb, verdict):
+    results = Results(machine=MACHINE)
+    results.add("runs", "part 1 of 10", "Tenure", {"memory_mb": 100, "files": 9})
+    last = {"memory_mb": memory_mb, "files": 9, "minutes": minutes, "runs_per_s": rate}
+    results.add("runs", "part 10 of 10", "Tenure", last)
+    assert list(aims.judged(results))[-1].verdict == verdict
 
 
 class Slow(Client):
