@@ -24,7 +24,7 @@ from sidecar.duties.hooks import Hooks
 from sidecar.duties.levels import Levels
 from sidecar.duties.presence import Presence
 from sidecar.duties.scheduler import Scheduler, SchedulerSettings
-from sidecar.duties.timer import DutyTimer
+from sidecar.duties.timer import BeatTimer, DutyTimer
 from sidecar.duties.vitals import VitalsDuty
 from sidecar.duties.webhooks import Webhooks
 from sidecar.observability import logs
@@ -154,8 +154,10 @@ class Assembly:
         webhooks = Webhooks(settings.hooks_allowed, settings.hooks_key, clock)
         self._cleanup.callback(webhooks.stop)
         hooks = Hooks(proposer, node, clock, webhooks.send)
-        duties = (scheduler, levels, Presence(proposer, node, clock), vitals, hooks)
-        self._duties = [DutyTimer(duty, clock) for duty in duties]
+        regular = (levels, Presence(proposer, node, clock), vitals, hooks)
+        timers = [BeatTimer(duty, clock, node.is_leader) for duty in regular]
+        proposer.on_role_change += [timer.role_changed for timer in timers]
+        self._duties = [DutyTimer(scheduler, clock), *timers]
         self.runtime = Runtime(settings, clock, node, proposer, hub, scheduler, levels, vitals, self.metrics)
         self.runtime.started_s = clock.monotonic_s()
         vitals.own = self.runtime.vitals_now

@@ -11,6 +11,7 @@ from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.transport import TransportCounters
 from sidecar.core.events import Event, Kind
+from sidecar.duties.timer import on_beat
 from sidecar.observability.logs import Log
 from sidecar.runtime import Runtime
 from sidecar.server.budget_metrics import BudgetMetrics
@@ -21,6 +22,8 @@ from sidecar.services.reasons import why
 from sidecar.version import VERSION
 
 PROBE_S = 0.1
+# At rest, one probe stands for five. A loop that is later than REST_LAG_S is not at rest.
+REST_PROBES, REST_LAG_S = 5, 0.02
 INTERRUPTS_MAX = 10_000
 READY_EVERY, DISK_EVERY, SKEW_EVERY, CERTIFICATES_EVERY = 2, 10, 50, 600  # in probes
 _OF_JOBS = frozenset(kind for kind in Kind if kind.name.startswith(("OCCURRENCE_", "RUN_")))
@@ -88,22 +91,27 @@ class Sampler:
     async def run(self) -> None:
         """Until cancelled."""
         self.check_certificates()
-        loop = asyncio.get_running_loop()
-        probes = 0
+        loop, clock, proposer = asyncio.get_running_loop(), self._runtime.clock, self._runtime.proposer
+        probes, step = 0, 1
         while True:
-            due_s = loop.time() + PROBE_S
-            await asyncio.sleep(PROBE_S)
-            self._note_lag(max(0.0, loop.time() - due_s))
-            probes += 1
-            if probes % DISK_EVERY == 0:
+            revision, now_s = proposer.machine.revision, clock.monotonic_s()
+            pause_s = on_beat(now_s + step * PROBE_S, step * PROBE_S) - now_s
+            due_s = loop.time() + pause_s
+            await asyncio.sleep(pause_s)
+            lag_s = max(0.0, loop.time() - due_s)
+            self._note_lag(lag_s)
+            probes += step
+            if probes % DISK_EVERY < step:
                 self.check_disk()
-            if probes % READY_EVERY == 0:
+            if probes % READY_EVERY < step:
                 self.check_ready()
-            if probes % SKEW_EVERY == 0:
+            if probes % SKEW_EVERY < step:
                 self.check_skew()
                 self.check_rules()
-            if probes % CERTIFICATES_EVERY == 0:
+            if probes % CERTIFICATES_EVERY < step:
                 self.check_certificates()
+            busy = proposer.in_flight or proposer.machine.revision != revision or lag_s > REST_LAG_S
+            step = 1 if busy or self._reason != "" else REST_PROBES
 
     def _note_lag(self, lag_s: float) -> None:
         self._runtime.proposer.pressure.note_lag(int(lag_s * 1000))

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 
 from sidecar.clock import SystemClock
-from sidecar.duties.timer import DutyTimer
+from sidecar.duties.timer import BeatTimer, DutyTimer
 
 
 async def test_the_timer_survives_a_look_that_fails(caplog: pytest.LogCaptureFixture) -> None:
@@ -31,3 +32,16 @@ async def test_the_timer_survives_a_look_that_fails(caplog: pytest.LogCaptureFix
     assert [await asyncio.wait_for(looked.get(), 10) for _ in range(2)] == [1, 2]
     timer.stop()
     assert "a duty of the leader failed (Failing)" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("leads", "wanted_s", "given_s"),
+    [(True, 10.28, 10.25), (True, 12.03, 12), (True, 10.04, 10.04), (False, 10.28, 11), (False, 12.03, 12)],
+)
+def test_regular_looks_share_their_moments_and_a_new_role_looks_at_once(monkeypatch, leads, wanted_s, given_s):
+    given = []
+    monkeypatch.setattr(DutyTimer, "_schedule", lambda _, when_s: given.append(when_s))
+    timer = BeatTimer(Mock(), Mock(monotonic_s=lambda: 10.03), lambda: leads)
+    timer._schedule(wanted_s)
+    timer.role_changed()
+    assert given == [given_s, 10.03]
