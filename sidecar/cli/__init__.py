@@ -52,7 +52,10 @@ def main() -> None:
     """The same as a function: it ends with SystemExit."""
     named = command_named(sys.argv[1:])
     end_at_once(served=named == "serve")
-    from sidecar.cli.app import run
+    if sys.argv[1:2] == ["serve"] and "--" not in sys.argv:  # only click knows "--"
+        from sidecar.cli.serve import run
+    else:
+        from sidecar.cli.app import run
 
     if named in RUNNERS:
         from sidecar.cli.guarded_child import GuardedChild

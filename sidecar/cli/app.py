@@ -204,7 +204,7 @@ app = Group(
         },
         "Run sidecars": {
             "dev": DEV,
-            "serve": "sidecar.cli.serve:serve",
+            "serve": "sidecar.cli.setup:serve",
             "config": Group("The settings of a sidecar.", {"": {"check": "sidecar.cli.setup:check"}}),
             "certs": "sidecar.cli.setup:certs",
             "auth": AUTH,

@@ -1,20 +1,29 @@
-"""``tenure serve``: run a sidecar."""
+"""``tenure serve``: run a sidecar. What is imported here stays in its memory, so click is not."""
 
 from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-import click
-
-from sidecar.cli.terminal.settings_flags import load_settings, parser, takes_settings
+from sidecar.cli.terminal.settings_flags import load_settings, parser
 
 
-@takes_settings
-def serve(context: click.Context) -> None:
+def run(arguments: Sequence[str]) -> int:
+    """As ``app.run``, for arguments that begin with "serve"."""
+    try:
+        return serve(arguments[1:])
+    except Exception as error:
+        from sidecar.cli.terminal.failures import render
+
+        if (status := render(error, arguments)) is None:
+            raise
+        return status
+
+
+def serve(flags: Sequence[str]) -> int:
     """Run a sidecar until SIGTERM: a voter, or with --join one without a vote."""
-    loaded = load_settings(parser("serve", serve.__doc__ or ""), context.args)
+    loaded = load_settings(parser("serve", serve.__doc__ or ""), flags)
     if loaded.settings.join:
         from sidecar.relay.process import run
     else:
@@ -22,7 +31,7 @@ def serve(context: click.Context) -> None:
         with _hidden("cryptography"):
             from sidecar.server.process import run
 
-    raise SystemExit(run(loaded))
+    return run(loaded)
 
 
 @contextlib.contextmanager

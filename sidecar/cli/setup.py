@@ -90,6 +90,14 @@ def certs(
 
 
 @takes_settings
+def serve(context: click.Context) -> None:
+    """Run a sidecar until SIGTERM: a voter, or with --join one without a vote."""
+    from sidecar.cli.serve import serve
+
+    raise SystemExit(serve(context.args))
+
+
+@takes_settings
 def check(context: click.Context) -> None:
     """Show the settings that 'tenure serve' would use and where each comes from, or every mistake at once."""
     made = parser("config check", check.__doc__ or "")

@@ -67,7 +67,7 @@ main()
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-@pytest.mark.parametrize("module", ["click", "sidecar.config", "sidecar.server.process"])
+@pytest.mark.parametrize("module", ["argparse", "sidecar.config", "sidecar.server.process"])
 def test_a_signal_before_the_sidecar_serves_ends_it_in_order(
     module: str, number: signal.Signals, tmp_path: Path
 ) -> None:

@@ -204,7 +204,9 @@ def test_it_refuses_and_ends_as_a_voter_does():
 def test_it_loads_no_state_machine_and_no_log():
     code = "import sys, sidecar.cli.serve, sidecar.relay.process; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
-    assert not {"sidecar.core.machine", "sidecar.consensus", "pysyncobj", "sqlite3"} & {*loaded}
+    assert not {"sidecar.core.machine", "sidecar.consensus", "pysyncobj", "sqlite3", "cryptography", "pydantic"} & {
+        *loaded
+    }
 
 
 @pytest.mark.parametrize(
