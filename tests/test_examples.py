@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -119,6 +120,14 @@ def test_image_of_the_chaos_suite(tmp_path: Path) -> None:
     environment = os.environ | {"PYTHONPATH": path}
     said = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=environment, text=True)
     assert said.split() == [str(tmp_path / name / "__init__.py") for name in ("chaos", "examples")]
+
+
+def test_the_image_is_built_from_all_that_the_wheel_needs():
+    wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
+    copied = " ".join(re.findall(r"^COPY (.+) /src/\S*$", dockerfile(), re.MULTILINE)).split()
+    allowed = re.findall(r"^!(.+)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
+    for needed in map(Path, (*wheel["packages"], *wheel["force-include"])):
+        assert any(map(needed.is_relative_to, copied)) and any(map(needed.is_relative_to, allowed)), needed
 
 
 def dockerfile() -> str:
