@@ -48,7 +48,8 @@ class Presence:
         self._schedule(now_s + LOOK_S)
         # The sessions of a removed node live on for their ttl.
         lately = {peer: at_s for peer, at_s in self._member_s.items() if at_s > now_s - TTL_MAX_MS / 1000}
-        self._member_s = lately | dict.fromkeys(self._node.status().peers, now_s)
+        members = self._node.status().peers
+        self._member_s = lately | dict.fromkeys(members, now_s)
         if not self._node.is_leader():
             self._leads_since_s = None
             return
@@ -57,13 +58,13 @@ class Presence:
         # A new leader has not heard of anybody yet.
         if self._proposed or now_s < self._leads_since_s + AWAY_MS / 1000:
             return
-        away = self._away()
+        away = self._away(members)
         if self._proposer.machine.level >= SetNodesAway.LEVEL and away != self._proposer.machine.nodes_away:
             self._propose(away)
 
-    def _away(self) -> tuple[str, ...]:
+    def _away(self, members: Mapping[str, tuple[bool, int, int]]) -> tuple[str, ...]:
         """Peers by name, that were removed, are not connected, or have not answered for a while."""
-        peers = sorted({**dict.fromkeys(self._member_s, (False, 0, -1)), **self._node.status().peers}.items())
+        peers = sorted({**dict.fromkeys(self._member_s, (False, 0, -1)), **members}.items())
         return tuple(peer for peer, (connected, _, ms) in peers if not connected or not 0 <= ms <= AWAY_MS)
 
     def _propose(self, away: tuple[str, ...]) -> None:
