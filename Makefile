@@ -67,7 +67,7 @@ run: $(VENV)/.run  ## three sidecars, three agents and their jobs on this machin
 smoke: $(VENV)/.examples  ## the same without a person: kills, a partition, a kill switch; three counts (SMOKE="agent llm")
 	@$(BIN)/python -m chaos smoke $(SMOKE)
 
-bench: $(VENV)/.bench  ## speed and size beside etcd and Redis, 40 minutes (BENCH="locks soak"); --help has more
+bench: $(VENV)/.bench  ## speed and size beside etcd and Redis, an hour (BENCH="locks soak"); --help has more
 	@$(compile)
 	@$(BIN)/python -m bench $(BENCH)
 
