@@ -90,6 +90,14 @@ def certs(
 
 
 @takes_settings
+def serve(context: click.Context) -> None:
+    """Run a sidecar until SIGTERM: a voter, or with --join one without a vote."""
+    from sidecar.cli.serve import serve
+
+    raise SystemExit(serve(context.args))
+
+
+@takes_settings
 def check(context: click.Context) -> None:
     """Show the settings that 'tenure serve' would use and where each comes from, or every mistake at once."""
     made = parser("config check", check.__doc__ or "")
@@ -113,7 +121,8 @@ def check(context: click.Context) -> None:
 
 def check_certificates(settings: Settings) -> None:
     """They fit together, a handshake accepts them now, and those for peers name this node of this cluster."""
-    from sidecar.tls import CertificateError, check_agent_certificate, check_server_files, peer_contexts
+    from sidecar.certs import check_agent_certificate
+    from sidecar.tls import CertificateError, check_server_files, peer_contexts
 
     certificate, key, authority = settings.peer_tls_cert, settings.peer_tls_key, settings.peer_tls_ca
     try:
