@@ -89,6 +89,7 @@ _LENGTH_BYTES = 4
 _WRITE_BYTES = 1 << 20  # handed to the socket's own buffer at a time; the rest waits in our bounded queue
 _ADDRESSES_MAX = 4  # of one name, tried in one dial
 _LOG_INTERVAL_S = 10.0
+_AFTER_HEARTBEAT = 1.1  # of sign_of_life_s: a heartbeat with the same period comes first
 _SIGN_OF_LIFE = bytes(_LENGTH_BYTES)
 
 _log = logging.getLogger("tenure.transport")
@@ -254,6 +255,8 @@ class _Connection(asyncio.Protocol):
             self._buffer += data[used:]
         if self.dead:
             self._buffer.clear()
+        elif self.in_use:
+            self.owner.woken(self.received_at)
 
     def _deliver(self, data: bytes | bytearray) -> int:
         """Deliver the whole frames at the front of ``data``; returns how many bytes they took."""
@@ -465,7 +468,7 @@ class TcpPeerTransport:
         self._begin_accepting()
         for link in self._links.values():
             link.dialing = self._spawn(self._dial_forever(link))
-        self._watch = self.loop.call_later(self.settings.sign_of_life_s / 2, self._look_after, self.loop.time())
+        self._look_in(self.settings.sign_of_life_s / 2)
 
     def _begin_accepting(self) -> None:
         for listener in self._listeners:
@@ -960,9 +963,21 @@ class TcpPeerTransport:
             assert self._events is not None
             self._events.peer_disconnected(link.peer, reset=reset)
 
-    def _look_after(self, due_at: float) -> None:
+    def woken(self, now: float) -> None:
+        """A wake-up costs more than a look. So while heartbeats or their answers arrive, they replace the timer."""
+        if now - self._looked_at >= self.settings.sign_of_life_s / 2 and not self._stopped:
+            self._look_after(again_in_s=self.settings.sign_of_life_s * _AFTER_HEARTBEAT)
+
+    def _look_in(self, delay_s: float) -> None:
+        if self._watch is not None:
+            self._watch.cancel()
+        self._looked_at = self.loop.time()
+        self._look_due_at = self._looked_at + delay_s
+        self._watch = self.loop.call_later(delay_s, self._look_after, self.settings.sign_of_life_s / 2)
+
+    def _look_after(self, again_in_s: float) -> None:
         """Show every peer that we live; doubt those that do not show it, and give them up in the end."""
-        settings, now = self.settings, self.loop.time()
+        settings, now, due_at = self.settings, self.loop.time(), self._look_due_at
         assert self._events is not None
         # We slept, not they: what they sent is still to be read.
         late, stalled = now - due_at > settings.sign_of_life_s, now - due_at > settings.silence_s / 2
@@ -980,10 +995,9 @@ class TcpPeerTransport:
                 continue
             elif not late and connection.falls_silent(now - settings.doubt_s):
                 self._events.peer_silent(link.peer)
-            if now - connection.sent_at >= settings.sign_of_life_s and not connection.queue:
+            if now - connection.sent_at >= settings.sign_of_life_s * _AFTER_HEARTBEAT and not connection.queue:
                 connection.show_life()
-        interval_s = settings.sign_of_life_s / 2
-        self._watch = self.loop.call_later(interval_s, self._look_after, now + interval_s)
+        self._look_in(again_in_s)
 
     # -- what went wrong -----------------------------------------------------------------------------------------------
 

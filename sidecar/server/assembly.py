@@ -82,7 +82,7 @@ class Assembly:
             FileSnapshotStore(settings.data_dir, identity),
             self.transport,
             self.clock,
-            random.SystemRandom(),
+            random.Random(),
             self.loop.wake,
             self.loop.background,
         )

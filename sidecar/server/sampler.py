@@ -52,7 +52,7 @@ class Sampler:
         self._disk_full = ""
         runtime.troubles.append(lambda: self._disk_full)
         runtime.warnings += [reload.warnings for reload in cert_reloads]
-        runtime.proposer.subscribe(self.count)
+        runtime.proposer.subscribe(self.count, kinds=_OF_JOBS)
         jobs = JobMetrics(
             runtime.metrics.registry,
             lambda: runtime.proposer.machine,
@@ -67,7 +67,7 @@ class Sampler:
             runtime.settings.metrics_jobs_max,
         )
         runtime.metrics.before_scrape += [jobs.refresh, limits.refresh, budgets.refresh]
-        runtime.proposer.subscribe(jobs.count)
+        runtime.proposer.subscribe(jobs.count, kinds=_OF_JOBS)
         runtime.metrics.build.info({"version": VERSION})
         runtime.metrics.disk_reserve.set(runtime.settings.disk_reserve_bytes)
         self._show_peers(peers)

@@ -386,6 +386,13 @@ def fork_agent(address: str) -> None:
     use("parent", 2, 3)
 
 
+def fork_uvloop(*arguments: str) -> None:
+    import uvloop
+
+    uvloop.run(fork_async(*arguments))
+    assert isinstance(tenure.home.current().loop, uvloop.Loop) == (sys.platform == "linux")
+
+
 PROGRAMS: dict[str, Callable[..., object]] = {
     "hold": hold,
     "begin": begin,
@@ -394,6 +401,7 @@ PROGRAMS: dict[str, Callable[..., object]] = {
     "serve-forked": serve_forked,
     "fork-sync": fork_sync,
     "fork-async": fork_async,
+    "fork-uvloop": fork_uvloop,
     "fork-reader": fork_reader,
     "fork-first": fork_first,
     "fork-work": fork_work,

@@ -485,7 +485,7 @@ async def test_a_timeout_around_an_idempotent_function_stays_a_timeout(sidecar: 
 # ---- forks -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", ["fork-sync", "fork-async"])
+@pytest.mark.parametrize("kind", ["fork-sync", "fork-async", "fork-uvloop"])
 async def test_forked_children_cannot_use_or_disturb_the_client(sidecar: SidecarProcess, kind: str) -> None:
     """G02."""
     async with tenure.connect(sidecar.address, session=False) as observer:
