@@ -389,8 +389,14 @@ def fork_agent(address: str) -> None:
 def fork_uvloop(*arguments: str) -> None:
     import uvloop
 
-    uvloop.run(fork_async(*arguments))
-    assert isinstance(tenure.home.current().loop, uvloop.Loop) == (sys.platform == "linux")
+    async def forks() -> None:
+        async with tenure.connect(arguments[0]):
+            assert isinstance(tenure.home.current().loop, uvloop.Loop) == (sys.platform == "linux")
+            assert await (await asyncio.create_subprocess_exec("true")).wait() == 0
+        await fork_async(*arguments)
+
+    signal.alarm(100)
+    uvloop.run(forks())
 
 
 PROGRAMS: dict[str, Callable[..., object]] = {

@@ -22,6 +22,7 @@ import gc
 import os
 import signal
 import sys
+import threading
 import time
 import weakref
 from contextlib import suppress
@@ -48,7 +49,7 @@ _does_not_end = False  # another library uses gRPC, too
 _inherited_after_use = False
 _wire_objects: Final[weakref.WeakSet[object]] = weakref.WeakSet()
 _tasks: Final[weakref.WeakSet[asyncio.Task[object]]] = weakref.WeakSet()
-_loops: Final[weakref.WeakSet[asyncio.AbstractEventLoop]] = weakref.WeakSet()
+_loops: Final[weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, int]] = weakref.WeakKeyDictionary()  # their threads
 # Whatever is open and uses gRPC.
 clients: Final[weakref.WeakSet[object]] = weakref.WeakSet()
 
@@ -125,7 +126,7 @@ def keep_from_child(
     if task is not None:
         _tasks.add(task)
     if loop is not None:
-        _loops.add(loop)
+        _loops[loop] = threading.get_ident()
 
 
 def _before_fork() -> None:
@@ -154,8 +155,10 @@ def _after_fork_in_child() -> None:
     _generation += 1
     _inherited_after_use = _inherited_after_use or _used
     unregister = getattr(asyncio.tasks, "_unregister_task", None)
-    for loop in list(_loops):
+    for loop, thread in list(_loops.items()):
         _separate(loop)
+        if thread == threading.get_ident() and loop.is_running():  # another thread may have been inside libuv
+            _separate_uvloop(loop)
     for task in list(_tasks):
         _never_collect(task)
         if unregister is not None:
@@ -165,8 +168,7 @@ def _after_fork_in_child() -> None:
 
 
 def _separate(loop: Any) -> None:
-    """A child that ends its loop runs it once more. It must not take what its parent waits for. (uvloop sees to it by
-    itself.)"""
+    """A child that ends its loop runs it once more. It must not take what its parent waits for."""
     if not isinstance(loop, asyncio.SelectorEventLoop) or getattr(loop, "_selector", None) is None:
         return
     loop._selector = type(loop._selector)()  # type: ignore[attr-defined]
@@ -174,6 +176,18 @@ def _separate(loop: Any) -> None:
     loop._make_self_pipe()  # type: ignore[attr-defined]
     if getattr(loop, "_signal_handlers", None):
         signal.set_wakeup_fd(loop._csock.fileno())  # type: ignore[attr-defined]
+
+
+def _separate_uvloop(loop: object) -> None:
+    """libuv has a function for it, which uvloop calls only for its own subprocesses."""
+    uvloop = sys.modules.get("uvloop.loop")
+    if uvloop is None or not isinstance(loop, uvloop.Loop):
+        return
+    with suppress(AttributeError, OSError):  # a build that hides the function
+        pointer_of = ctypes.pythonapi["PyCapsule_GetPointer"]
+        pointer_of.restype = ctypes.c_void_p
+        pointer = pointer_of(ctypes.py_object(uvloop.libuv_get_loop_t_ptr(loop)), None)
+        ctypes.PyDLL(uvloop.__file__).uv_loop_fork(ctypes.c_void_p(pointer))
 
 
 def _never_collect(thing: object) -> None:
