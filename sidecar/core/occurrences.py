@@ -31,7 +31,6 @@ Rules
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable
 from enum import IntEnum, unique
@@ -85,7 +84,7 @@ LARGE_BYTES = 4_096
 NOT_KEPT = "result_not_kept"
 # Of the job's name in the key of a due time, which is there for people.
 KEY_NAME_MAX = 40
-_UNSAFE = re.compile("[^A-Za-z0-9]")
+_LETTERS_OR_DASHES = bytes(code if chr(code).isalnum() else ord("-") for code in range(256))
 # How long a due time waits for the report of the run before it, and the part of the job's period that this may take.
 REPORT_WAIT_MAX_MS, REPORT_WAIT_PART = 1_000, 10
 # The shortest wait after "not now", and the longest one of which the job's jitter is taken.
@@ -257,7 +256,7 @@ def idempotency_key(row: OfDueTime, identity: Identity) -> str:
     if not identity.cluster or row.due_ms <= identity.since_ms:
         return old_key(row)
     named = "\0".join((identity.cluster, row.tenant, row.job, str(row.due_ms), str(own)))
-    name = _UNSAFE.sub("-", row.job[:KEY_NAME_MAX]).strip("-") or "job"
+    name = row.job[:KEY_NAME_MAX].encode("ascii", "replace").translate(_LETTERS_OR_DASHES).decode().strip("-") or "job"
     return f"{name}-{row.due_ms}-{blake2b(named.encode(), digest_size=12).hexdigest()}"
 
 

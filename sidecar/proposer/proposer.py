@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -300,7 +300,7 @@ class Proposer:
         return max(self._time.now_ms(), self.machine.stamp.cluster_ms)
 
     def subscribe(
-        self, subscriber: Subscriber, on_gap: Callable[[], None] | None = None, kinds: Collection[Kind] = Kind
+        self, subscriber: Subscriber, on_gap: Callable[[], None] | None = None, kinds: Iterable[Kind] = Kind
     ) -> Callable[[], None]:
         """Committed events, in order of revision, after each turn. ``on_gap``: events were skipped by a snapshot and
         are not held any more; look at the state again. A turn without an event of these ``kinds`` is left out.
