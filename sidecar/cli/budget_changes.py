@@ -98,19 +98,30 @@ def back_to(found: Known, job: job_pb2.Job, wall_ms: int) -> list[Change]:
     return changes(found, wanted)
 
 
+def request_of(budget: budget_pb2.Budget, actor: str, reason: str) -> budget_pb2.SetBudgetRequest:
+    from tenure.v1 import budget_pb2
+
+    return budget_pb2.SetBudgetRequest(
+        tenant=budget.tenant, name=budget.name, spec=budget.spec if budget.HasField("spec") else None, actor=actor,
+        reason=reason, source=budget.source, request_id=calls.fresh_request_id(),
+    )  # fmt: skip
+
+
+def together(changed: Iterable[Change], actor: str, reason: str) -> budget_pb2.ApplyFileRequest:
+    """One request for all of them. The caller adds limits and jobs."""
+    from tenure.v1 import budget_pb2
+
+    budgets = [request_of(each.after, actor, reason) for each in changed]
+    return budget_pb2.ApplyFileRequest(budgets=budgets, request_id=calls.fresh_request_id())
+
+
 async def store(
     target: Target, channel: grpc.aio.Channel, budgets: Sequence[budget_pb2.Budget], actor: str, reason: str
 ) -> None:
     """A budget without a specification is removed."""
-    from tenure.v1 import budget_pb2
-
     for number, budget in enumerate(budgets):
-        request = budget_pb2.SetBudgetRequest(
-            tenant=budget.tenant, name=budget.name, spec=budget.spec if budget.HasField("spec") else None, actor=actor,
-            reason=reason, source=budget.source, request_id=calls.fresh_request_id(),
-        )  # fmt: skip
         try:
-            await stub_of(channel).SetBudget(request, timeout=target.timeout)
+            await stub_of(channel).SetBudget(request_of(budget, actor, reason), timeout=target.timeout)
         except Exception:
             if number:
                 target.say(f"tenure: {number} of {len(budgets)} budgets are done; the same command does the rest")

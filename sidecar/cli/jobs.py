@@ -21,7 +21,7 @@ from sidecar.files import times
 
 if TYPE_CHECKING:
     import grpc.aio
-    from tenure.v1 import job_pb2
+    from tenure.v1 import budget_pb2, job_pb2
 
     from sidecar.files.job_files import Located
 
@@ -53,7 +53,7 @@ async def apply(
     reason: AnyReason = "",
     dry_run: DryRun = False,
 ) -> None:
-    """Create or change the jobs of files: all of them or none. What is equal already stays as it is.
+    """Create or change the jobs, budgets and limits of files: all of them or none. What is equal stays as it is.
 
     A file has 'jobs:', a list; docs/JOBS.md lists the keys, 'tenure job show JOB -o yaml' prints an example.
     An edit never runs a time again that is past, and loses none. Every mistake is reported with its file and line.
@@ -69,24 +69,26 @@ async def apply(
         limit.source = source_of(limit.source)
     for budget in budgets:
         budget.source = source_of(budget.source)
-    parts = job_files.parts_of(located, len(actor.encode()) + len(reason.encode()))
-    done = job_pb2.ApplyJobsResponse()
     async with target.channel() as channel:
         changes = budget_changes.changes(await budget_changes.known(target, channel), budgets) if budgets else []
+        of_limits = await limits.changes(target, channel, wanted, dry_run=dry_run)
+        whole = budget_changes.together(changes, actor, reason)
+        whole.limits.extend(limits.request_of(limit, actor, reason) for limit, _ in of_limits)
+        together = bool(changes or of_limits) and not dry_run
+        parts = job_files.parts_of(located, len(actor.encode()) + len(reason.encode()) + whole.ByteSize())
+        if together and not parts:
+            await budget_changes.stub_of(channel).ApplyFile(whole, timeout=target.timeout)
         # Of several parts each is whole or nothing. So all are tried first, and a refusal stops them all.
-        rounds = [True, False] if (len(parts) > 1 or wanted or changes) and not dry_run else [dry_run]
-        for tried in rounds:
+        for tried in [True, False] if len(parts) > 1 and not dry_run else [dry_run]:
             done = job_pb2.ApplyJobsResponse()
-            # Before the jobs that need them.
-            of_limits = await limits.apply(target, channel, wanted, actor, reason, dry_run=tried)
-            await budget_changes.store(target, channel, [] if tried else [c.after for c in changes], actor, reason)
             for part in parts:
                 request = job_pb2.ApplyJobsRequest(
                     jobs=[each.definition for each in part], actor=actor, reason=reason, dry_run=tried,
                     request_id=calls.fresh_request_id(),
                 )  # fmt: skip
                 try:
-                    response = await named.stub_of(channel).ApplyJobs(request, timeout=target.timeout)
+                    first = together and not tried and part is parts[0]
+                    response = await apply_part(target, channel, request, whole if first else None)
                 except Exception as error:
                     if done.jobs and not tried:
                         said = "are applied already; after that is settled, the same command goes on with the rest"
@@ -106,7 +108,17 @@ async def apply(
         print(markdown(done.jobs, changes, dry_run=dry_run))
     else:
         print_changes(changes, dry_run=dry_run)
-        print_applied(done.jobs, dry_run, of_limits)
+        print_applied(done.jobs, dry_run, [line for _, line in of_limits])
+
+
+async def apply_part(
+    target: Target, channel: grpc.aio.Channel, jobs: job_pb2.ApplyJobsRequest, whole: budget_pb2.ApplyFileRequest | None
+) -> job_pb2.ApplyJobsResponse:
+    """``whole`` has the limits and budgets that change together with these jobs."""
+    if whole is None:
+        return await named.stub_of(channel).ApplyJobs(jobs, timeout=target.timeout)
+    whole.apply.CopyFrom(jobs)
+    return (await budget_changes.stub_of(channel).ApplyFile(whole, timeout=target.timeout)).apply
 
 
 def drop_missing_budgets(jobs: Sequence[job_pb2.AppliedJob], changes: Sequence[budget_changes.Change]) -> None:
@@ -500,9 +512,12 @@ async def rollback(
             tenant=tenant, name=name, to_revision=wanted, actor=actor, reason=reason,
             request_id=calls.fresh_request_id(),
         )  # fmt: skip
-        if reason.strip():  # without one, the sidecar refuses the rollback
-            await budget_changes.store(target, channel, [each.after for each in changes], actor, reason)
-        response = await named.stub_of(channel).RollbackJob(request, timeout=target.timeout)
+        if changes:
+            whole = budget_changes.together(changes, actor, reason)
+            whole.rollback.CopyFrom(request)
+            response = (await budget_changes.stub_of(channel).ApplyFile(whole, timeout=target.timeout)).rollback
+        else:
+            response = await named.stub_of(channel).RollbackJob(request, timeout=target.timeout)
     done = response.job
     print_rollback(target, job, lines, f"revision {done.revision} is what {wanted} was (it was {now} before)", response)
 

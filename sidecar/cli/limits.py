@@ -34,7 +34,7 @@ async def list_(target: Target) -> None:
     rows = [
         (
             limit.name,
-            limit.tenant or "all tenants",
+            limit.tenant or ", ".join(["all tenants", *_trusts(limit)]),
             _used(limit.used.runs_at_once, limit.bounds.runs_at_once),
             _used(limit.used.starts_per_minute, limit.bounds.starts_per_minute),
             _used(limit.used.requests_per_minute, limit.bounds.requests_per_minute),
@@ -49,6 +49,10 @@ async def list_(target: Target) -> None:
     target.print_table(
         ("limit", "of", "runs", "starts/min", "requests/min", "tokens/min", "held"), rows, empty=none, extra=("held",)
     )
+
+
+def _trusts(limit: limit_pb2.Limit) -> list[str]:
+    return [f"trusts {' '.join(limit.trusted_tenants)}"] if limit.trusted_tenants else []
 
 
 def _used(used: int, most: int) -> str:
@@ -66,6 +70,10 @@ async def set_(
     requests: Annotated[int, Option("--requests", metavar="N", min=0, help="Requests of code a minute.")] = 0,
     tokens: Annotated[int, Option("--tokens", metavar="N", min=0, help="Tokens of these requests a minute.")] = 0,
     fleet: OfAll = False,
+    trust: Annotated[
+        list[str] | None,
+        Option("--trust", metavar="TENANT", help="With --fleet: its 429s hold all tenants. Repeatable; '*' for all."),
+    ] = None,
 ) -> None:
     """Set what may run at once, and start in a minute, of all jobs that name this limit. Without any bound it goes."""
     from tenure.v1 import limit_pb2, limit_pb2_grpc
@@ -76,6 +84,7 @@ async def set_(
         bounds=limit_pb2.Bounds(
             runs_at_once=runs, starts_per_minute=starts, requests_per_minute=requests, tokens_per_minute=tokens
         ),
+        trusted_tenants=trust,
         actor=actor,
         reason=reason,
         request_id=calls.fresh_request_id(),
@@ -85,7 +94,7 @@ async def set_(
     if target.json:
         target.print(calls.as_dict(response))
     else:
-        output.line(f"limit {name} is {'set' if runs or starts or requests or tokens else 'removed'}")
+        output.line(f"limit {name} is {'set' if runs or starts or requests or tokens or trust else 'removed'}")
 
 
 @calling
@@ -133,46 +142,40 @@ async def of_tenants(
     return {(limit.tenant, limit.name): limit for response in listed for limit in response.limits}
 
 
-async def apply(
-    target: Target,
-    channel: grpc.aio.Channel,
-    wanted: Sequence[limit_pb2.Limit],
-    actor: str,
-    reason: str,
-    *,
-    dry_run: bool,
-) -> list[str]:
-    """Sets those that differ, and says so."""
+async def changes(
+    target: Target, channel: grpc.aio.Channel, wanted: Sequence[limit_pb2.Limit], *, dry_run: bool
+) -> list[tuple[limit_pb2.Limit, str]]:
+    """Those that differ from the cluster's, each with a line that says so."""
     from tenure.v1 import limit_pb2
 
-    said = []
-    tenants = sorted({limit.tenant or target.tenant for limit in wanted})
-    found = await of_tenants(target, channel, tenants)
+    changed = []
+    found = await of_tenants(target, channel, sorted({limit.tenant or target.tenant for limit in wanted}))
     for limit in wanted:
         before = found.get((limit.tenant, limit.name), limit_pb2.Limit())
-        if (before.bounds, before.source) == (limit.bounds, limit.source):
-            continue
-        change = "changed" if before.bounds.ListFields() else "created"
-        bounds = ", ".join(f"{field.name} {most}" for field, most in limit.bounds.ListFields())
-        said.append(f"limit {limit.name}: {'would be ' if dry_run else ''}{change}, {bounds}")
-        if not dry_run:
-            await _set(target, channel, limit, actor, reason)
-    return said
+        if (_settings(before), before.source) != (_settings(limit), limit.source):
+            change = f"{'would be ' if dry_run else ''}{'changed' if _settings(before) else 'created'}"
+            changed.append((limit, f"limit {limit.name}: {change}, {_settings(limit)}"))
+    return changed
+
+
+def _settings(limit: limit_pb2.Limit) -> str:
+    return ", ".join([*(f"{field.name} {most}" for field, most in limit.bounds.ListFields()), *_trusts(limit)])
 
 
 async def remove(
     target: Target, channel: grpc.aio.Channel, gone: Sequence[limit_pb2.Limit], actor: str, reason: str
 ) -> None:
-    for limit in gone:
-        limit.ClearField("bounds")
-        await _set(target, channel, limit, actor, reason)
-
-
-async def _set(target: Target, channel: grpc.aio.Channel, limit: limit_pb2.Limit, actor: str, reason: str) -> None:
     from tenure.v1 import limit_pb2, limit_pb2_grpc
 
-    request = limit_pb2.SetLimitRequest(
-        tenant=limit.tenant, name=limit.name, bounds=limit.bounds, actor=actor, reason=reason, source=limit.source,
-        request_id=calls.fresh_request_id(),
+    for limit in gone:
+        request = request_of(limit_pb2.Limit(tenant=limit.tenant, name=limit.name), actor, reason)
+        await limit_pb2_grpc.LimitServiceStub(channel).SetLimit(request, timeout=target.timeout)
+
+
+def request_of(limit: limit_pb2.Limit, actor: str, reason: str) -> limit_pb2.SetLimitRequest:
+    from tenure.v1 import limit_pb2
+
+    return limit_pb2.SetLimitRequest(
+        tenant=limit.tenant, name=limit.name, bounds=limit.bounds, trusted_tenants=limit.trusted_tenants, actor=actor,
+        reason=reason, source=limit.source, request_id=calls.fresh_request_id(),
     )  # fmt: skip
-    await limit_pb2_grpc.LimitServiceStub(channel).SetLimit(request, timeout=target.timeout)

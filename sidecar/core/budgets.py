@@ -14,6 +14,7 @@ Rules
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from copy import copy
 from typing import NamedTuple
 
 import msgspec
@@ -209,6 +210,19 @@ class Budgets(Part):
         row = replace(row, revisions=kept[:REVISIONS_MAX], source=command.source, offsets=command.offsets)
         self.table[key] = replace(row, accounts=tuple(accounts))
         return self._redefined()
+
+    def refusal_of(self, commands: Iterable[SetBudget]) -> Refused | None:
+        """Why not all of these can be set, in this order. It tries them on a copy."""
+        trial = copy(self)
+        trial.table = dict(self.table)
+        for command in commands:
+            key = (command.tenant, command.name)
+            assert command.spec is not None, "a file removes no budget"
+            if refusal := trial._cannot_set(key, command.spec):
+                return refusal
+            revision = BudgetRevision(0, command.spec, "", "", 0)
+            trial.table[key] = Budget(tenant=command.tenant, name=command.name, revisions=(revision,))
+        return None
 
     def _cannot_set(self, key: Key, spec: BudgetSpec) -> Refused | None:
         tenant, name = key

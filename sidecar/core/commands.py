@@ -48,6 +48,7 @@ DUE_MAX = 1_000
 BACKFILL_MAX = 1_000
 SERVED_JOBS_MAX, SLOTS_MAX = 1_000, 1_000
 SHARES_MAX = 32
+TRUSTED_MAX = 100
 DETAIL_BYTES_MAX = 4_096
 NOT_KEPT_BYTES_MAX = 256
 RETRY_AFTER_MAX_MS = HOLD_MAX_MS = 86_400_000
@@ -697,23 +698,37 @@ class SetSharedLimit(_Command, frozen=True, tag=90):
     # The file that it stands in.
     source: Name = ""
     reason: Why = ""
+    # Of a fleet limit: a 429 of these tenants holds it for all. "*" means every tenant.
+    trusted: tuple[str, ...] = ()
 
 
 class TakeFromLimit(_Command, frozen=True, tag=92):
-    """So many requests and tokens of this minute, or of a later one within ``wait_max_ms``.
-
-    A refusal with a retry delay of at most ``wait_max_ms`` tells the sidecar to ask again after that delay.
-    """
+    """Takes requests and tokens now, or waits in line for up to ``wait_max_ms``. See limit_lines.py."""
 
     LEVEL = 2
-    REQUIRED = ("name",)
+    REQUIRED = ("tenant", "name", "request")
 
     tenant: Tenant
     name: Name
+    # The name in its request key.
+    request: Name
     requests: Annotated[int, Bound(0, COUNT_MAX)]
     tokens: Annotated[int, Bound(0, COUNT_MAX)]
     # No part of the request's fingerprint: a repeat has less time left.
     wait_max_ms: Annotated[int, Bound(0, WAIT_MAX_MS)]
+    priority: Annotated[int, Bound(PRIORITY_MIN, PRIORITY_MAX)] = 0
+    # If this run exists, the priority of its job counts instead.
+    run: Name = ""
+
+
+class LeaveLimit(_Command, frozen=True, tag=110):
+    """Takes a request out of its line, if it still waits."""
+
+    LEVEL = 2
+    REPEATABLE = True
+
+    tenant: Tenant
+    request: Name
 
 
 class HoldSharedLimit(_Command, frozen=True, tag=91):
@@ -750,6 +765,21 @@ class SetBudget(_Command, frozen=True, tag=93):
     source: Name = ""
     # Of its zone, as the proposing sidecar knows them. No part of the request's fingerprint.
     offsets: Offsets = UTC
+
+
+class ApplyFile(_Command, frozen=True, tag=111):
+    """Does all of these commands, or none. ``tenant``, ``actor`` and ``reason`` are for the audit."""
+
+    LEVEL = 2
+    GROWS = True
+    REQUIRED = ("actor",)
+
+    tenant: Tenant
+    actor: Actor
+    reason: Why = ""
+    limits: tuple[SetSharedLimit, ...] = ()
+    budgets: tuple[SetBudget, ...] = ()  # parents first
+    jobs: ApplyJobs | RollbackJob | None = None
 
 
 class RaiseBudget(_Command, frozen=True, tag=94):
@@ -935,6 +965,8 @@ Command = (
     | SetSharedLimit
     | HoldSharedLimit
     | TakeFromLimit
+    | LeaveLimit
+    | ApplyFile
     | SetBudget
     | RaiseBudget
     | ExtendShare
@@ -1192,10 +1224,8 @@ class RunFailed(_Result, frozen=True, tag=51):
     revision: int
 
 
-class LimitTaken(_Result, frozen=True, tag=61):
-    """``wait_ms``: until then, nothing of it may be used."""
-
-    wait_ms: int
+class LimitQueued(_Result, frozen=True, tag=61):
+    """The request waits in line. LIMIT_WAIT_ENDED follows."""
 
 
 class ShareExtended(_Result, frozen=True, tag=62):
@@ -1233,6 +1263,6 @@ Result = (
     | RunClaimed
     | RunFailed
     | SwitchIsSet
-    | LimitTaken
+    | LimitQueued
     | ShareExtended
 )

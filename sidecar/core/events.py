@@ -44,6 +44,7 @@ class Kind(IntEnum):
     RUN_CHECKPOINTED = 54
     SWITCH_SET = 60  # subject: the switch's id; cause: the mode
     SWITCH_CLEARED = 61  # cause cleared, expired or replaced
+    LIMIT_WAIT_ENDED = 70  # subject: the limit's name; cause granted, timeout, cancelled or limit_lowered
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -56,7 +57,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False
     session: str = ""
     token: int = 0
     attempt: int = 0
-    waiter: str = ""  # for LEASE_GRANTED to a waiter, LEASE_WAITING and LEASE_WAIT_ENDED
+    waiter: str = ""  # for LEASE_GRANTED to a waiter, LEASE_WAITING, LEASE_WAIT_ENDED and LIMIT_WAIT_ENDED
     cause: str = ""
     actor: str = ""
     reason: str = ""

@@ -102,7 +102,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def is_over(self) -> bool:
-        """It will not be due again, and nobody is to clear it away."""
+        """It will not be due again, and the cluster removes it by itself."""
         return (
             self.spec.remove_when_over
             and not self.next_due_ms

@@ -7,35 +7,24 @@ Rules
     of the same name.
   * In no minute, on whatever boundary, begins more than the limit says. A twelfth of it may begin in 5 s, or one thing
     of any size.
-  * Requests and tokens are taken by code, in the order in which it asks. It is told at once from when on it may use
-    them, so it waits without asking again.
-  * Tenants take turns at the requests and tokens of a fleet limit. A tenant may book a twelfth of the limit ahead, or
-    one thing of any size. The rest of its backlog asks again when that turn begins. What the tenant's own limit or
-    hold delays books nothing in the fleet limit, because all other tenants would wait behind it.
+  * Code takes requests and tokens. It waits for them in the lines of limit_lines.py.
   * Somebody who was told "too many requests" holds the limit: nothing that needs it begins for that time. So does a run
     that says "not now" for a certain time, if its job needs one limit only. A later word can make the time longer. Only
     an operator can end it.
+  * A 429 holds the limit of its tenant. It also holds the fleet's limit of that name, if that trusts the tenant.
   * After that the limit opens gradually: one start or request in the first second, two in the next, then four.
-  * A limit that bounds nothing exists only while it is held, and until it is open again.
+  * A limit that bounds nothing and trusts no tenant exists only while it is held, and until it is open again.
   * Who waits for a limit is found by ``Assignment``: priority counts within a tenant, and tenants take turns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import (
-    Done,
-    HoldSharedLimit,
-    LimitTaken,
-    Reason,
-    Refused,
-    SetSharedLimit,
-    TakeFromLimit,
-)
+from sidecar.core.commands import Done, HoldSharedLimit, Reason, Refused, SetSharedLimit, TakeFromLimit
 from sidecar.core.context import Context, full
 from sidecar.core.ordering import Key
 from sidecar.core.part import Handlers, Part
@@ -48,17 +37,11 @@ WINDOW_STEPS = MINUTE_MS // STEP_MS + 1
 OPEN_AGAIN_MS = 30_000
 # Of each tenant: agents make them, too, by holding them.
 SHARED_LIMITS_MAX = 100
+EVERY_TENANT = "*"
+# What a tenant takes of a fleet limit is counted in billionths of the limit.
+WHOLE = 10**9
 
 Used = tuple[tuple[int, int], ...]  # the number of a step (cluster time / STEP_MS), and how much began in it
-
-
-class Turn(msgspec.Struct, frozen=True, array_like=True):
-    """What a tenant has booked ahead in a fleet limit. The last of it begins in ``step``."""
-
-    tenant: str
-    step: int = 0
-    requests: int = 0
-    tokens: int = 0
 
 
 class SharedLimit(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -79,7 +62,9 @@ class SharedLimit(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     started: Used = ()
     requested: Used = ()
     spent: Used = ()  # tokens
-    turns: tuple[Turn, ...] = ()
+    # These two only of a fleet limit.
+    taken_by: tuple[tuple[str, Used], ...] = ()
+    trusted: tuple[str, ...] = ()
 
 
 SHARED_LIMITS = Table(19, list[SharedLimit], since=2)
@@ -91,6 +76,8 @@ class SharedLimits(Part):
         self.table = {(row.tenant, row.name): row for row in context.stored.rows(SHARED_LIMITS)}
         # Limits at which something may begin that could not before.
         self.opened: dict[Key, None] = {}
+        # Told the name of a limit whose bounds or hold have changed.
+        self.changed: Callable[[str], None] = lambda name: None
         self._opens = context.agenda.kind(8, self._opens_ms, self._open)
         self._fades = context.agenda.kind(9, self._fades_ms, self._fade)
         # Derived: runs that need the limit, by tenant, and under "" of all.
@@ -100,7 +87,7 @@ class SharedLimits(Part):
                 self._fades.arm(key, row.held_until_ms + OPEN_AGAIN_MS)
 
     def handlers(self) -> Handlers:
-        return {SetSharedLimit: self.set, HoldSharedLimit: self.hold, TakeFromLimit: self.take}
+        return {SetSharedLimit: self.set, HoldSharedLimit: self.hold}
 
     def saved(self) -> Saved:
         return {SHARED_LIMITS: list(self.table.values())}
@@ -124,16 +111,31 @@ class SharedLimits(Part):
                 reason=command.reason,
                 wall_ms=self._context.stamp.wall_ms,
                 source=command.source,
+                trusted=command.trusted,
             )
         )
         return Done(revision=self._context.revision)
 
+    def refusal_of(self, commands: Sequence[SetSharedLimit]) -> Refused | None:
+        """Why not all of these can be set."""
+        tenants = [tenant for tenant, _ in dict.fromkeys([*self.table, *((c.tenant, c.name) for c in commands)])]
+        return _full() if any(tenants.count(each.tenant) > SHARED_LIMITS_MAX for each in commands) else None
+
     def hold(self, command: HoldSharedLimit) -> Done | Refused:
-        key = (command.tenant, command.name)
-        refusal = self.hold_for(key, command.for_ms, command.held_by, command.reason)
+        """A person holds only the limit that they name."""
+        hold = self._hold if command.actor or not command.for_ms else self.hold_for
+        refusal = hold((command.tenant, command.name), command.for_ms, command.held_by, command.reason)
         return refusal or Done(revision=self._context.revision)
 
     def hold_for(self, key: Key, for_ms: int, by: str, reason: str) -> Refused | None:
+        """An agent was told to wait. All tenants see a fleet limit, so that gets none of the agent's words."""
+        tenant, name = key
+        refusal, fleet = self._hold(key, for_ms, by, reason), self.table.get(("", name))
+        if fleet is not None and (tenant in fleet.trusted or EVERY_TENANT in fleet.trusted):
+            return self._hold(("", name), for_ms, f"tenant {tenant}", "too many requests")
+        return refusal
+
+    def _hold(self, key: Key, for_ms: int, by: str, reason: str) -> Refused | None:
         row = self._row(key)
         if isinstance(row, Refused):
             return row
@@ -142,60 +144,61 @@ class SharedLimits(Part):
             self._put(replace(row, held_until_ms=until_ms, held_by=by, held_reason=reason, returned=0))
         return None
 
-    def take(self, command: TakeFromLimit) -> LimitTaken | Refused:
-        now_ms = self._context.now_ms
-        fits_ms: dict[str, int] = {}
-        rows = list(self._of(command.tenant, (command.name,)))
-        for row in rows:
-            for most, asked, what in (
-                (row.requests_max, command.requests, "requests"),
-                (row.tokens_max, command.tokens, "tokens"),
-            ):
-                if most and asked > most:
-                    message = f"{asked} {what} are more than limit {row.name} lets through in a minute, {most}"
-                    return Refused(reason=Reason.LIMIT_REACHED, message=message, facts=(("limit", row.name),))
-            requests_ms = _fits_ms(row.requested, row.requests_max, command.requests, now_ms)
-            tokens_ms = _fits_ms(row.spent, row.tokens_max, command.tokens, now_ms)
-            fits_ms[row.tenant] = max(_returns_ms(row), requests_ms, tokens_ms)
-        at_ms = max(fits_ms.values(), default=now_ms)
-        wait_ms = at_ms - now_ms
-        if wait_ms > command.wait_max_ms:
-            return _no_room(command.name, wait_ms)
-        step = at_ms // STEP_MS
-        fleet = self.table.get(("", command.name))
-        turns: tuple[Turn, ...] | Refused = ()
-        if fleet is not None and (fleet.requests_max or fleet.tokens_max):
-            if step > fits_ms[""] // STEP_MS:
-                return _no_room(command.name, wait_ms)
-            turns = _turns_with(fleet, command, step, now_ms)
-        if isinstance(turns, Refused):
-            return turns
-        for row in rows:
-            self.table[(row.tenant, row.name)] = replace(
-                row,
-                requested=_with(row.requested, step, command.requests) if row.requests_max else (),
-                spent=_with(row.spent, step, command.tokens) if row.tokens_max else (),
-                returned=row.returned + 1 if row.held_until_ms else 0,
-                turns=() if row.tenant else turns,
-            )
-        return LimitTaken(wait_ms=wait_ms)
-
     def _row(self, key: Key) -> SharedLimit | Refused:
         row = self.table.get(key)
         if row is None and sum(tenant == key[0] for tenant, _ in self.table) >= SHARED_LIMITS_MAX:
-            return full(Reason.SHARED_LIMITS_FULL, "no room for a limit", "shared_limits_max", SHARED_LIMITS_MAX)
+            return _full()
         return row or SharedLimit(tenant=key[0], name=key[1])
 
     def _put(self, row: SharedLimit) -> None:
         key = (row.tenant, row.name)
         self.opened[key] = None
+        self.changed(row.name)
         self._opens.disarm(key)  # it may open earlier now
         if row.held_until_ms:
             self._fades.arm(key, row.held_until_ms + OPEN_AGAIN_MS)
-        if row.runs_max or row.starts_max or row.requests_max or row.tokens_max or row.held_until_ms:
+        if row.runs_max or row.starts_max or row.requests_max or row.tokens_max or row.trusted or row.held_until_ms:
             self.table[key] = row
         else:
             self.table.pop(key, None)
+
+    # ---- requests of code ----------------------------------------------------------------------------------------
+
+    def too_much(self, wants: TakeFromLimit) -> str:
+        """Why the request can never fit. Empty if it can."""
+        for row in self._of(wants.tenant, (wants.name,)):
+            for most, asked, what in (
+                (row.requests_max, wants.requests, "requests"),
+                (row.tokens_max, wants.tokens, "tokens"),
+            ):
+                if most and asked > most:
+                    return f"{asked} {what} are more than limit {row.name} lets through in a minute, {most}"
+        return ""
+
+    def fits_ms(self, tenant: str, wants: TakeFromLimit) -> int:
+        """When the limit of that tenant, or of the fleet, can answer the request. It can refuse too much at once."""
+        row, now_ms = self.table.get((tenant, wants.name)), self._context.now_ms
+        if row is None or self.too_much(wants):
+            return now_ms
+        requests_ms = _fits_ms(row.requested, row.requests_max, wants.requests, now_ms)
+        return max(_returns_ms(row), requests_ms, _fits_ms(row.spent, row.tokens_max, wants.tokens, now_ms))
+
+    def take(self, wants: TakeFromLimit) -> None:
+        """The request begins now."""
+        step = self._context.now_ms // STEP_MS
+        for row in self._of(wants.tenant, (wants.name,)):
+            self.table[(row.tenant, row.name)] = replace(
+                row,
+                requested=_with(row.requested, step, wants.requests) if row.requests_max else (),
+                spent=_with(row.spent, step, wants.tokens) if row.tokens_max else (),
+                returned=row.returned + 1 if row.held_until_ms else 0,
+                taken_by=() if row.tenant else _taken_with(row, wants, step),
+            )
+
+    def taken_by_tenants(self, name: str) -> dict[str, int]:
+        """What each has taken of the fleet's limit in the last minute."""
+        fleet, now_ms = self.table.get(("", name)), self._context.now_ms
+        return {tenant: used_in_minute(used, now_ms) for tenant, used in fleet.taken_by} if fleet else {}
 
     # ---- runs ----------------------------------------------------------------------------------------------------
 
@@ -280,26 +283,20 @@ class SharedLimits(Part):
 
 
 def used_in_minute(used: Used, now_ms: int) -> int:
-    """What is promised for later counts, too."""
     return sum(amount for step, amount in used if step > now_ms // STEP_MS - WINDOW_STEPS)
 
 
-def _no_room(name: str, wait_ms: int) -> Refused:
-    message = f"limit {name} has no room for this in the next {wait_ms} ms"
-    return Refused(reason=Reason.LIMIT_REACHED, message=message, facts=(("limit", name),), retry_delay_ms=wait_ms)
+def _full() -> Refused:
+    return full(Reason.SHARED_LIMITS_FULL, "no room for a limit", "shared_limits_max", SHARED_LIMITS_MAX)
 
 
-def _turns_with(fleet: SharedLimit, command: TakeFromLimit, step: int, now_ms: int) -> tuple[Turn, ...] | Refused:
-    """The turns still to come, with this booking for ``step``. Refuses if the tenant's turn is full."""
-    turns = {turn.tenant: turn for turn in fleet.turns if turn.step * STEP_MS > now_ms}
-    if step * STEP_MS > now_ms:
-        turn = turns.get(command.tenant, Turn(command.tenant))
-        requests = turn.requests + command.requests if fleet.requests_max else 0
-        tokens = turn.tokens + command.tokens if fleet.tokens_max else 0
-        if turn.step and (requests > _step_max(fleet.requests_max) or tokens > _step_max(fleet.tokens_max)):
-            return _no_room(command.name, min(turn.step, step) * STEP_MS - now_ms)
-        turns[command.tenant] = Turn(command.tenant, max(turn.step, step), requests, tokens)
-    return tuple(turns.values())
+def _taken_with(fleet: SharedLimit, wants: TakeFromLimit, step: int) -> tuple[tuple[str, Used], ...]:
+    """A request counts with its part of the requests or of the tokens, whichever is larger."""
+    asked = ((wants.requests, fleet.requests_max), (wants.tokens, fleet.tokens_max))
+    part = max([1, *(amount * WHOLE // most for amount, most in asked if most)])
+    taken = {tenant: used for tenant, used in fleet.taken_by if used[-1][0] > step - WINDOW_STEPS}
+    taken[wants.tenant] = _with(taken.get(wants.tenant, ()), step, part)
+    return tuple(taken.items())
 
 
 def _step_max(most: int) -> int:
@@ -313,10 +310,10 @@ def _returns_ms(row: SharedLimit) -> int:
 
 
 def _fits_ms(used: Used, most: int, amount: int, now_ms: int) -> int:
-    """When so much more may begin, behind all that was let in before. It must be at most ``most``."""
+    """When this amount may begin. It must be at most ``most``."""
     if not (most and amount):
         return now_ms
-    step = max([now_ms // STEP_MS, *(each for each, _ in used[-1:])])
+    step = now_ms // STEP_MS
     in_step = sum(begun for each, begun in used if each == step)
     if in_step and in_step + amount > _step_max(most):
         step += 1

@@ -1,12 +1,12 @@
 """``limits`` in a file of jobs: a list of what its jobs share. Each has a ``name``, and bounds as the API calls them.
-``fleet: true`` bounds all tenants together."""
+``fleet: true`` bounds all tenants together, and a 429 of its ``trusted_tenants`` holds them all."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from sidecar.files.job_fields import Fields, Report
-from sidecar.files.yaml_nodes import Items, Mapping, Node
+from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node
 
 if TYPE_CHECKING:
     from tenure.v1 import limit_pb2
@@ -31,8 +31,13 @@ def read(node: Node, tenant: str, report: Report) -> list[limit_pb2.Limit]:
         name = fields.text(entries.pop("name"), "name")
         of_all = "fleet" in entries and fields.truth(entries.pop("fleet"), "fleet")
         limit = limit_pb2.Limit(tenant="" if of_all else tenant, name=name or "", source=report.file)
+        if trusted := entries.pop("trusted_tenants", None):
+            nodes = trusted.value.items if isinstance(trusted.value, Items) else [trusted.value]
+            limit.trusted_tenants.extend(fields.text(Entry(each.line, each), "trusted_tenants") or "" for each in nodes)
+            if not of_all:
+                report.wrong(trusted.line, "only a limit of the fleet can trust tenants: add 'fleet: true'")
         fields.fill(limit.bounds, entries, "", "a limit", {})
-        if not any(value > 0 for _, value in limit.bounds.ListFields()):
+        if not limit.trusted_tenants and not any(value > 0 for _, value in limit.bounds.ListFields()):
             report.wrong(item.line, f"limit {limit.name} bounds nothing: {SHOULD_BE}")
         if any((each.tenant, each.name) == (limit.tenant, limit.name) for each in limits):
             report.wrong(item.line, f"limit {limit.name} stands there twice")

@@ -24,16 +24,7 @@ class Budgets(Resource):
 
     @fleet_too
     def set_budget(self, request: budget_pb2.SetBudgetRequest, caller: Caller, answer: Answer) -> None:
-        spec = budget_of(request.spec, "spec") if request.HasField("spec") else None
-        command = commands.SetBudget(
-            tenant=caller.tenant,
-            name=check.job_name(request.name),
-            spec=spec,
-            actor=caller.actor_of(request.actor),
-            reason=check.text(request.reason, "reason", commands.REASON_BYTES_MAX),
-            source=check.text(request.source, "source", commands.NAME_BYTES_MAX),
-            offsets=offsets_of(spec.zone, self._runtime.clock.wall_ms()) if spec else (),
-        )
+        command = budget_command(request, caller, self._runtime.clock.wall_ms())
         self._change(command, request, caller, answer, revised(budget_pb2.SetBudgetResponse))
 
     @fleet_too
@@ -81,3 +72,16 @@ class Budgets(Resource):
             reason="" if session else check.reason(request.reason),
         )
         self._change(command, request, caller, answer, revised(budget_pb2.SettleRunResponse))
+
+
+def budget_command(request: budget_pb2.SetBudgetRequest, caller: Caller, wall_ms: int) -> commands.SetBudget:
+    spec = budget_of(request.spec, "spec") if request.HasField("spec") else None
+    return commands.SetBudget(
+        tenant=caller.tenant,
+        name=check.job_name(request.name),
+        spec=spec,
+        actor=caller.actor_of(request.actor),
+        reason=check.text(request.reason, "reason", commands.REASON_BYTES_MAX),
+        source=check.text(request.source, "source", commands.NAME_BYTES_MAX),
+        offsets=offsets_of(spec.zone, wall_ms) if spec else (),
+    )

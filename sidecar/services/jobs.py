@@ -52,9 +52,18 @@ class Jobs(Resource):
     # ---- definitions ------------------------------------------------------------------------------------------------
 
     def apply_jobs(self, request: job_pb2.ApplyJobsRequest, caller: Caller, answer: Answer) -> Running | None:
-        later = self._machine.level >= 2
+        command, applied = self.applying(request, caller)
+        if request.dry_run:
+            self._read_then(caller, answer, lambda _: answer(self._dry_run(command)))
+            return None
+        if request.from_code and self._machine.level >= 2:
+            return self._define(command.jobs, request, caller, answer)
+        return self._change_patiently(command, request, caller, answer, applied)
+
+    def applying(self, request: job_pb2.ApplyJobsRequest, caller: Caller) -> tuple[commands.ApplyJobs, Told]:
+        """The command, and what makes the response."""
         jobs = _definitions(request, caller)
-        if not later:  # it may be asked for by programs that do not ask for anything else that is new
+        if self._machine.level < 2:  # it may be asked for by programs that do not ask for anything else that is new
             jobs = tuple(replace(each, spec=replace(each.spec, remove_when_over=False), source="") for each in jobs)
         reason = check.text(request.reason, "reason", commands.REASON_BYTES_MAX)
         command = commands.ApplyJobs(
@@ -62,16 +71,7 @@ class Jobs(Resource):
             actor=caller.actor_of(request.actor.strip(), UNKNOWN_ACTOR),
             reason=BY_CODE if request.from_code else reason,
         )
-        if request.from_code and later and not request.dry_run:
-            return self._define(jobs, request, caller, answer)
-
-        def applied(result: commands.JobsApplied) -> Message:
-            return self._applied(command, result.jobs, result.revision)
-
-        if request.dry_run:
-            self._read_then(caller, answer, lambda _: answer(self._dry_run(command)))
-            return None
-        return self._change_patiently(command, request, caller, answer, applied)
+        return command, lambda result: self._applied(command, result.jobs, result.revision)
 
     def _define(
         self,
@@ -159,6 +159,11 @@ class Jobs(Resource):
         return self._change_patiently(command, request, caller, answer, revised(job_pb2.DeleteJobResponse))
 
     def rollback_job(self, request: job_pb2.RollbackJobRequest, caller: Caller, answer: Answer) -> Running:
+        command, rolled_back = self.rolling_back(request, caller)
+        return self._change_patiently(command, request, caller, answer, rolled_back)
+
+    def rolling_back(self, request: job_pb2.RollbackJobRequest, caller: Caller) -> tuple[commands.RollbackJob, Told]:
+        """The command, and what makes the response."""
         to_revision = 0
         if request.HasField("to_revision"):
             to_revision = check.number(request.to_revision, "to_revision", 1, commands.COUNT_MAX)
@@ -174,7 +179,7 @@ class Jobs(Resource):
             job = self._views.job(self._job(caller.tenant, command.name))
             return job_pb2.RollbackJobResponse(job=job, from_revision=result.from_revision, revision=result.revision)
 
-        return self._change_patiently(command, request, caller, answer, rolled_back)
+        return command, rolled_back
 
     def get_job(self, request: job_pb2.GetJobRequest, caller: Caller, answer: Answer) -> None:
         name = check.job_name(request.name)

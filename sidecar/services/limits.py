@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -10,16 +11,23 @@ from tenure.v1 import lease_pb2, limit_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import RequestKey
+from sidecar.core.events import Event
 from sidecar.core.identity import Role
-from sidecar.core.shared_limits import SharedLimit, used_in_minute
+from sidecar.core.limit_lines import GRANTED, waiter_of
+from sidecar.core.shared_limits import EVERY_TENANT, SharedLimit, used_in_minute
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, fleet_too
 from sidecar.services.calls.errors import Problem, problem, unsuccessful
+from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.resource import Resource, revised
-from sidecar.services.calls.waiting import Once, Running, derived
+from sidecar.services.calls.waiting import INSIST_TIMEOUT_MS, Once, Running, derived
+from sidecar.services.runs import RUN_ID_BYTES_MAX
 
 if TYPE_CHECKING:
     from sidecar.proposer import AsyncProposer, Outcome
+
+# A wait ends this long before the deadline of its call, so that the caller still hears why.
+ANSWER_MS = 250
 
 
 class Limits(Resource):
@@ -32,18 +40,7 @@ class Limits(Resource):
 
     @fleet_too
     def set_limit(self, request: limit_pb2.SetLimitRequest, caller: Caller, answer: Answer) -> None:
-        bounds, most = request.bounds, commands.COUNT_MAX
-        command = commands.SetSharedLimit(
-            tenant=caller.tenant,
-            name=check.lease_name(request.name),
-            actor=caller.actor_of(request.actor),
-            runs_max=check.number(bounds.runs_at_once, "bounds.runs_at_once", 0, most),
-            starts_max=check.number(bounds.starts_per_minute, "bounds.starts_per_minute", 0, most),
-            requests_max=check.number(bounds.requests_per_minute, "bounds.requests_per_minute", 0, most),
-            tokens_max=check.number(bounds.tokens_per_minute, "bounds.tokens_per_minute", 0, most),
-            reason=check.text(request.reason, "reason", commands.REASON_BYTES_MAX),
-            source=check.text(request.source, "source", commands.NAME_BYTES_MAX),
-        )
+        command = limit_command(request, caller, self._runtime.settings.tenants)
         self._change(command, request, caller, answer, revised(limit_pb2.SetLimitResponse))
 
     @fleet_too
@@ -67,11 +64,14 @@ class Limits(Resource):
         command = commands.TakeFromLimit(
             tenant=caller.tenant,
             name=check.lease_name(request.name),
+            request=caller.key(request.request_id).name,
             requests=check.number(request.requests, "requests", 0, commands.COUNT_MAX),
             tokens=check.number(request.tokens, "tokens", 0, commands.COUNT_MAX),
             wait_max_ms=check.number(request.wait_ms, "wait_ms", 0, commands.WAIT_MAX_MS),
+            priority=check.number(request.priority, "priority", commands.PRIORITY_MIN, commands.PRIORITY_MAX),
+            run=check.optional_identifier(request.run_id, "run_id", RUN_ID_BYTES_MAX),
         )
-        return Taking(self._proposer, command, caller.key(request.request_id), caller.timeout_ms, answer)
+        return Taking(self._proposer, self._notices, command, caller.timeout_ms, answer)
 
     def shown(self, row: SharedLimit, running: int) -> limit_pb2.Limit:
         now_ms = self._proposer.cluster_now_ms()
@@ -97,64 +97,88 @@ class Limits(Resource):
             reason=row.reason,
             set_wall_ms=row.wall_ms,
             source=row.source,
+            trusted_tenants=row.trusted,
         )
 
 
-class Taking:
-    """Answers when what was taken may be used. If the limit is held by then, it is taken anew.
+def limit_command(
+    request: limit_pb2.SetLimitRequest, caller: Caller, tenants: Sequence[str]
+) -> commands.SetSharedLimit:
+    trusted, field = request.trusted_tenants, "trusted_tenants"
+    check.number(len(trusted), field, 0, commands.TRUSTED_MAX)
+    if trusted and caller.tenant:
+        message = "only a limit of the fleet can trust tenants: say --fleet, or 'fleet: true' in a file"
+        raise problem(Problem.FIELD_INVALID, message, field=field)
+    bounds, most = request.bounds, commands.COUNT_MAX
+    return commands.SetSharedLimit(
+        tenant=caller.tenant,
+        name=check.lease_name(request.name),
+        actor=caller.actor_of(request.actor),
+        runs_max=check.number(bounds.runs_at_once, "bounds.runs_at_once", 0, most),
+        starts_max=check.number(bounds.starts_per_minute, "bounds.starts_per_minute", 0, most),
+        requests_max=check.number(bounds.requests_per_minute, "bounds.requests_per_minute", 0, most),
+        tokens_max=check.number(bounds.tokens_per_minute, "bounds.tokens_per_minute", 0, most),
+        reason=check.text(request.reason, "reason", commands.REASON_BYTES_MAX),
+        source=check.text(request.source, "source", commands.NAME_BYTES_MAX),
+        trusted=tuple(each if each == EVERY_TENANT else check.tenant(each, tenants, field) for each in trusted),
+    )
 
-    If it is not the tenant's turn at a fleet limit, this asks again at the time that the cluster names.
-    """
+
+class Taking:
+    """Answers when the cluster grants the request. If the limit is held by then, the request joins the line again."""
 
     def __init__(
         self,
         proposer: AsyncProposer,
+        notices: Notices,
         command: commands.TakeFromLimit,
-        key: RequestKey,
         timeout_ms: int,
         answer: Answer,
     ) -> None:
-        self._proposer, self._command, self._key = proposer, command, key
-        self._answer, self._round = Once(answer), 0
+        self._proposer, self._notices, self._command, self._answer = proposer, notices, command, Once(answer)
         self._loop = asyncio.get_running_loop()
         self._deadline_s = self._loop.time() + timeout_ms / 1000
-        self._wait_until_s = self._loop.time() + command.wait_max_ms / 1000
-        self._propose()
+        self._wait_until_s = self._loop.time() + min(command.wait_max_ms, timeout_ms - ANSWER_MS) / 1000
+        self._join(RequestKey(command.tenant, "", command.request))
 
     def give_up(self) -> None:
-        """What was taken is not given back: nobody can tell whether it was used."""
-        self._answer(problem(Problem.WAIT_CANCELLED, "the wait for a limit was given up"))
+        """Leaves the line. A grant is not given back, because the caller may have used it."""
+        if not self._answer.answered:
+            leave = commands.LeaveLimit(tenant=self._key.tenant, request=self._key.name)
+            self._proposer.submit(leave, lambda _: None, timeout_ms=INSIST_TIMEOUT_MS)
+        self.drop()
 
     def drop(self) -> None:
-        self.give_up()
+        self._stop_listening()
+        self._answer(problem(Problem.WAIT_CANCELLED, "the wait for a limit was given up"))
+
+    def _join(self, key: RequestKey) -> None:
+        self._key = key
+        self._stop_listening = self._notices.waiters.add(waiter_of(key.tenant, key.name), self._noticed)
+        self._propose()
 
     def _propose(self) -> None:
-        if self._answer.answered:
-            return
-        now_s = self._loop.time()
-        wait_ms = max(0, int((min(self._wait_until_s, self._deadline_s) - now_s) * 1000))
+        key, now_s = self._key, self._loop.time()
+        command = replace(self._command, request=key.name, wait_max_ms=max(0, int((self._wait_until_s - now_s) * 1000)))
         timeout_ms = max(1, int((self._deadline_s - now_s) * 1000))
-        key = derived(self._key, self._round) if self._round else self._key
-        self._command = replace(self._command, wait_max_ms=wait_ms)
-        self._proposer.submit(self._command, self._decided, timeout_ms=timeout_ms, key=key)
+        self._proposer.submit(command, lambda outcome: self._decided(key, outcome), timeout_ms=timeout_ms, key=key)
 
-    def _decided(self, outcome: Outcome) -> None:
-        if isinstance(outcome, commands.LimitTaken):
-            self._loop.call_later(outcome.wait_ms / 1000, self._use)
-        elif (
-            isinstance(outcome, commands.Refused)
-            and outcome.reason is commands.Reason.LIMIT_REACHED
-            and 0 < outcome.retry_delay_ms <= self._command.wait_max_ms
-        ):
-            self._loop.call_later(outcome.retry_delay_ms / 1000, self._propose)
+    def _noticed(self, event: Event | None) -> None:
+        """Without a grant, a repeat finds out why. It also finds a grant that a snapshot has hidden."""
+        if event is not None and event.cause == GRANTED:
+            self._decided(self._key, commands.Done())
         else:
-            self._answer(unsuccessful(outcome))
-
-    def _use(self) -> None:
-        machine, command = self._proposer.machine, self._command
-        rows = [machine.shared_limit(tenant, command.name) for tenant in (command.tenant, "")]
-        if any(row is not None and row.held_until_ms > self._proposer.cluster_now_ms() for row in rows):
-            self._round += 1
             self._propose()
+
+    def _decided(self, key: RequestKey, outcome: Outcome) -> None:
+        if key != self._key or self._answer.answered or isinstance(outcome, commands.LimitQueued):
+            return
+        self._stop_listening()
+        machine = self._proposer.machine
+        rows = [machine.shared_limit(tenant, self._command.name) for tenant in (key.tenant, "")]
+        if not isinstance(outcome, commands.Done):
+            self._answer(unsuccessful(outcome))
+        elif any(row is not None and row.held_until_ms > machine.stamp.cluster_ms for row in rows):
+            self._join(derived(key, 1))
         else:
             self._answer(limit_pb2.TakeFromLimitResponse())

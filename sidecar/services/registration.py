@@ -31,7 +31,7 @@ from sidecar.services.access import Access
 from sidecar.services.approvals import Approvals
 from sidecar.services.audit import Audit
 from sidecar.services.budgets import Budgets
-from sidecar.services.calls.caller import Entrance, Operation
+from sidecar.services.calls.caller import Caller, Entrance, Operation
 from sidecar.services.calls.doors import OPEN, Door
 from sidecar.services.calls.handlers import Handlers
 from sidecar.services.calls.notices import Notices
@@ -39,6 +39,7 @@ from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.spelling import Spelling
 from sidecar.services.calls.wire import SERVER_OPTIONS as SERVER_OPTIONS
 from sidecar.services.cluster import Cluster
+from sidecar.services.files import Files
 from sidecar.services.health import Health, Reflection
 from sidecar.services.jobs import Jobs
 from sidecar.services.leases import Leases
@@ -79,7 +80,8 @@ class Api:
             lambda digest: machine.token(digest, runtime.clock.wall_ms()),
         )
         self.notices, reads = Notices(runtime.proposer), Reads(runtime)
-        resources = [kind(runtime, self.notices, reads) for kind in RESOURCES]
+        resources: list[Any] = [kind(runtime, self.notices, reads) for kind in RESOURCES]
+        resources.append(Files(runtime, resources[RESOURCES.index(Jobs)], self._admit_part))
         self.services = [service for file in API for service in file.DESCRIPTOR.services_by_name.values()]
         self.operations = {
             method.name: Operation(method, _served_by(method, resources))
@@ -90,6 +92,9 @@ class Api:
         connect = Streams(runtime, self.notices, self.entrance, self.operations.values()).operation
         self.operations[connect.name] = connect
         self._runtime = runtime
+
+    def _admit_part(self, method: str, part: object, caller: Caller) -> Caller:
+        return self.entrance.admit(self.operations[method], part, caller.peer, caller.timeout_ms)
 
     def add_to(self, server: grpc.aio.Server, door: Door) -> None:
         """Register all services, health and reflection, for those who come through that door. Called in the event loop,

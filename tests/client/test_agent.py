@@ -210,7 +210,7 @@ async def test_a_replica_says_why_its_function_is_not_called(
 async def test_jobs_are_checked_where_they_stand_and_served_wherever_work_is_called(pretended: Cluster) -> None:
     agent = tenure.Agent("shop", tenant="acme")
     with pytest.raises(TypeError, match="run_timeout"):
-        agent.job("digest", timeout=5, **JOB)  # type: ignore[call-arg]
+        agent.job("digest", timeout=5, run_timeout=5, **JOB)
     with pytest.raises(ValueError, match="acme"):
         agent.job("other/digest")
     with pytest.raises(TypeError, match="no option"):

@@ -22,7 +22,7 @@ def spec(**options: Any) -> job_pb2.JobSpec:
 
 
 def test_durations_are_seconds_and_what_is_not_given_stays_unset() -> None:
-    made = spec(schedule="0 9 * * *", zone="Europe/Berlin", run_timeout=1.5, retry_initial=0.25, attempts_max=2)
+    made = spec(schedule="0 9 * * *", zone="Europe/Berlin", timeout=1.5, retry_initial=0.25, attempts_max=2)
     assert (made.schedule.cron, made.schedule.zone, made.timeout_ms) == ("0 9 * * *", "Europe/Berlin", 1_500)
     assert (made.retry.initial_ms, made.retry.attempts_max) == (250, 2)
     assert not made.HasField("starting_deadline_ms")
@@ -70,7 +70,7 @@ def test_every_field_of_a_specification_can_be_said() -> None:
 @pytest.mark.parametrize(
     ("options", "error", "words"),
     [
-        ({"timeout": 5}, TypeError, "did you mean run_timeout"),
+        ({"initial": 5}, TypeError, "did you mean retry_initial"),
         ({"ownr": "x"}, TypeError, r"did you mean owner\?"),
         ({"schedule": "every 5 minutes"}, ValueError, "schedule must be a duration such as '90s'"),
         ({"schedule": datetime(2030, 1, 1)}, ValueError, "time zone"),

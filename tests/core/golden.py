@@ -161,8 +161,9 @@ class Scenario:
         return c.SetSharedLimit(tenant=tenant, name=line.words[0], actor="ann", **most)
 
     def read_take(self, line: Line, tenant: str) -> c.Command:
-        requests, tokens, wait_ms = line.number("requests", 1), line.number("tokens"), line.number("wait")
-        return c.TakeFromLimit(tenant=tenant, name=line.words[0], requests=requests, tokens=tokens, wait_max_ms=wait_ms)
+        numbers = {"tokens": line.number("tokens"), "priority": line.number("priority"), "requests": 1}
+        name, request = line.words
+        return c.TakeFromLimit(tenant=tenant, name=name, request=request, wait_max_ms=line.number("wait"), **numbers)
 
     def read_hold(self, line: Line, tenant: str) -> c.Command:
         return c.HoldSharedLimit(

@@ -119,12 +119,12 @@ def test_limits_and_tags_are_what_they_were() -> None:
         "SetShares": 80, "SetHooks": 81, "TellLate": 82, "HookTried": 83,
         "SetSharedLimit": 90, "HoldSharedLimit": 91, "TakeFromLimit": 92,
         "SetBudget": 93, "RaiseBudget": 94, "ExtendShare": 95, "SettleRun": 96, "DecideApproval": 97,
-        "AddApprovalLink": 98,
+        "AddApprovalLink": 98, "LeaveLimit": 110, "ApplyFile": 111,
     }  # fmt: skip
     results = {kind.__name__: kind.__struct_config__.tag for kind in get_args(c.Result)}
     assert results == {
         "Done": 1, "Refused": 2, "SessionOpened": 10, "SessionsRenewed": 11, "SessionAttached": 12,
         "LeaseGranted": 20, "LeaseQueued": 21, "LeaseTransferred": 22, "RecordBegun": 30, "RecordCompleted": 31,
         "JobsApplied": 40, "JobRolledBack": 41, "OccurrenceCreated": 42, "Backfilled": 43,
-        "RunClaimed": 50, "RunFailed": 51, "SwitchIsSet": 60, "LimitTaken": 61, "ShareExtended": 62,
+        "RunClaimed": 50, "RunFailed": 51, "SwitchIsSet": 60, "LimitQueued": 61, "ShareExtended": 62,
     }  # fmt: skip

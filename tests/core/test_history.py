@@ -61,6 +61,7 @@ def test_the_logs_are_worth_replaying() -> None:
                 result, events = machine.apply(batch.stamp, request)
                 kinds.extend(event.kind for event in events)
                 reasons.append(getattr(result, "reason", None))
-    assert [kind for kind in Kind if kind not in kinds] == [Kind.APPROVAL_ASKED, Kind.APPROVAL_DECIDED], "level 2"
+    of_level_2 = [Kind.APPROVAL_ASKED, Kind.APPROVAL_DECIDED, Kind.LIMIT_WAIT_ENDED]
+    assert [kind for kind in Kind if kind not in kinds] == of_level_2
     never = {reason for reason in Reason if reason not in reasons and not reason.name.endswith("_FULL")}
     assert never == NEW | {reason for reason in Reason if reason.name.startswith(("BUDGET_", "APPROVAL_"))}

@@ -18,6 +18,38 @@ async def set_budget(stubs, tenant="default", amount=1_000_000, **spec):
     await budget_pb2_grpc.BudgetServiceStub(stubs.channel).SetBudget(request, timeout=DEADLINE_S)
 
 
+async def test_a_file_is_applied_whole_or_not_at_all(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stub, state = budget_pb2_grpc.BudgetServiceStub(cluster.stubs(local=True).channel), machine(cluster)
+    own, caps = (
+        {"tenant": "default", **BY},
+        [{"unit": "BUDGET_UNIT_TOKENS", "window": "BUDGET_WINDOW_DAY", "amount": 9}],
+    )
+
+    def apply_file(parent="top", limits=1, **jobs):
+        request = budget_pb2.ApplyFileRequest(
+            limits=[{"name": f"l{each}", "bounds": {"runs_at_once": 1}, **own} for each in range(limits)],
+            budgets=[{"name": n, "spec": {"caps": caps, "parent": p}, **own} for n, p in (("top", ""), ("b", parent))],
+            **(jobs or {"apply": {"jobs": [definition("j", budget="b")], **BY}}),
+        )
+        return stub.ApplyFile(request, timeout=DEADLINE_S)
+
+    stale = definition("j")
+    stale.expected_revision = 7
+    for reason, wrong in {
+        "BUDGET_NOT_FOUND": {"parent": "missing"},
+        "SHARED_LIMITS_FULL": {"limits": 101},
+        "JOB_REVISION_MISMATCH": {"apply": {"jobs": [stale]}},
+        "JOB_NOT_FOUND": {"rollback": {"name": "j", **own}},
+        "FIELD_INVALID": {"apply": {"jobs": [definition("j")], "dry_run": True}},
+    }.items():
+        assert (await refused(apply_file(**wrong))).reason == reason
+        assert not (state.budgets.table or state.shared_limits("default") or state.job("default", "j"))
+    assert not (await apply_file()).apply.jobs[0].warnings
+    audited = [f"{row.call} {row.objects[0]}" for row in state.audited(0, 0)]
+    assert audited[:4] == ["ApplyJobs j", "SetBudget b", "SetBudget top", "SetLimit l0"]
+
+
 async def test_a_run_has_a_share_and_others_wait_for_it(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs(local=True)
@@ -85,6 +117,24 @@ async def test_a_link_survives_a_restart_and_decides_one_approval_once(cluster):
         assert [each.approval_id for each in (await overview(cluster)).approvals] == [two]
     change = next(machine(cluster).audited(0, 0))
     assert (change.identity, change.objects) == ("approval link of anybody", ("one",))
+
+
+async def test_a_link_ends_when_the_job_changes_and_opening_it_decides_nothing(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs = cluster.stubs(local=True)
+    approvals = approval_pb2_grpc.ApprovalServiceStub(stubs.channel)
+    await apply(stubs, definition("j", approval={}))
+    old = (await trigger(stubs, "j")).approval_id
+    request = approval_pb2.CreateApprovalLinkRequest(tenant="default", approval_id=old, **BY)
+    link = (await approvals.CreateApprovalLink(request, timeout=DEADLINE_S)).link
+    await approvals.OpenApprovalLink(approval_pb2.OpenApprovalLinkRequest(link=link), timeout=DEADLINE_S)
+    assert machine(cluster).approval(old)
+    assert link.partition(".")[2] not in repr(machine(cluster).approval(old))
+    await apply(stubs, definition("j", approval={}, payload=b"other"))
+    (new,) = (await overview(cluster)).approvals
+    for text in (link, link.replace(old, new.approval_id, 1)):
+        request = approval_pb2.RedeemApprovalLinkRequest(link=text, decision=job_pb2.DECISION_APPROVE)
+        assert (await refused(approvals.RedeemApprovalLink(request, timeout=DEADLINE_S))).code == Code.NOT_FOUND
 
 
 async def test_a_hook_gets_a_link_but_not_for_a_budget_of_the_fleet():

@@ -12,11 +12,12 @@ from tenure.v1 import limit_pb2
 
 from sidecar.core.commands import HoldSharedLimit, Request, SetLevel, SetSharedLimit, Stamp, TakeFromLimit
 from sidecar.core.levels import LEVEL
+from sidecar.core.limit_lines import TAKERS
 from sidecar.core.machine import Machine
 from sidecar.server.limit_metrics import LimitMetrics
 from tests.services.calls import DEADLINE_S, refused
 from tests.services.cluster import Cluster
-from tests.services.work import apply, definition, explain, trigger, worker
+from tests.services.work import apply, definition, explain, machine, trigger, worker
 from tests.waiting import eventually
 
 
@@ -46,7 +47,7 @@ async def test_metrics_say_how_full_a_limit_is() -> None:
     for command in (
         SetLevel(level=LEVEL, release="0", actor="ann"),
         SetSharedLimit(tenant="t", name="openai", actor="ann", requests_max=60),
-        TakeFromLimit(tenant="t", name="openai", requests=6, tokens=0, wait_max_ms=0),
+        TakeFromLimit(tenant="t", name="openai", request="r", requests=6, tokens=0, wait_max_ms=0),
         HoldSharedLimit(tenant="t", name="only held", held_by="a", for_ms=9),
     ):
         machine.apply(Stamp(0, 0), Request(command=command))
@@ -126,10 +127,57 @@ async def test_a_repeat_with_less_time_left_takes_once(cluster: Cluster) -> None
     assert (await refused(stub.TakeFromLimit(request, timeout=DEADLINE_S))).reason == "REQUEST_ID_REUSED"
 
 
-async def test_a_backlog_at_a_fleet_limit_waits_for_its_next_turn(cluster: Cluster) -> None:
-    await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
-    stub, bounds = cluster.stubs().limit, limit_pb2.Bounds(requests_per_minute=12)
-    await stub.SetLimit(limit_pb2.SetLimitRequest(name="turns", bounds=bounds, actor="ann"), timeout=DEADLINE_S)
+def priorities(cluster):
+    return sorted(row.priority for row in machine(cluster).saved()[TAKERS])
+
+
+async def test_requests_wait_in_the_cluster_with_the_priority_of_their_job(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs, done = cluster.stubs(), []
+    await apply(stubs, definition("task", priority=7), definition("thread", priority=8))
+    await stubs.limit.SetLimit(
+        limit_pb2.SetLimitRequest(name="api", trusted_tenants=["other"], actor="ann"), timeout=DEADLINE_S
+    )
+    await stubs.limit.HoldLimit(
+        limit_pb2.HoldLimitRequest(tenant="other", name="api", for_ms=600_000), timeout=DEADLINE_S
+    )
     async with tenure.connect(cluster[0].socket) as client:
-        await asyncio.gather(*(client.limit("turns").take() for _ in range(3)))
-    assert (await limits(cluster))[-1].used.requests_per_minute == 3
+
+        @client.job("task")
+        async def task(run):
+            done.extend(await asyncio.gather(*(client.limit("api", priority=p).take(wait=900) for p in (None, 0))))
+
+        @client.job("thread")
+        def thread(run):
+            with tenure.connect_sync(cluster[0].socket) as own, own.limit("api", wait=900):
+                done.append(None)
+
+        working = asyncio.create_task(client.work(slots=2))
+        leaving = asyncio.create_task(client.limit("api", priority=-3).take(wait=900))
+        for job in ("task", "thread"):
+            await trigger(stubs, job)
+        await eventually(lambda: priorities(cluster) == [-3, 0, 7, 8])
+        leaving.cancel()
+        await eventually(lambda: priorities(cluster) == [0, 7, 8])
+        assert not done
+        await stubs.limit.HoldLimit(limit_pb2.HoldLimitRequest(name="api"), timeout=DEADLINE_S)
+        await eventually(lambda: len(done) == 3)
+        client.stop_work()
+        await working
+
+
+async def test_a_wait_behind_another_ends_with_its_reason(cluster):
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stub, bounds = cluster.stubs().limit, {"tokens_per_minute": 1_200}
+    await stub.SetLimit(limit_pb2.SetLimitRequest(name="api", bounds=bounds, actor="ann"), timeout=DEADLINE_S)
+    async with tenure.connect(cluster[0].socket) as client:
+        await client.limit("api").take(tokens=1)
+        large = asyncio.create_task(client.limit("api").take(tokens=1_200, wait=900))
+        await eventually(lambda: priorities(cluster))
+        with pytest.raises(tenure.LimitReached, match="others are ahead"):
+            await client.limit("api").take(tokens=1, wait=0.1)
+        await stub.SetLimit(
+            limit_pb2.SetLimitRequest(name="api", bounds={"tokens_per_minute": 9}, actor="ann"), timeout=DEADLINE_S
+        )
+        with pytest.raises(tenure.LimitReached, match="1200 tokens are more than"):
+            await large

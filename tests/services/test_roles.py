@@ -8,7 +8,7 @@ import pytest
 from google.protobuf.descriptor import MethodDescriptor
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
-from tenure.v1 import job_pb2, session_pb2
+from tenure.v1 import budget_pb2, job_pb2, session_pb2
 
 from sidecar.core.identity import Role
 from sidecar.observability.metrics import Metrics
@@ -96,6 +96,25 @@ def test_the_fleet_needs_a_role_in_all_tenants() -> None:
             let_in(methods[name], Role.OPERATOR, "default", named="")
     for name in ("GetSwitch", "ListSwitches", "Watch"):
         assert let_in(methods[name], Role.VIEWER, "other", named="").tenants == ("other",)
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        {"limits": [{"tenant": ""}]},
+        {"limits": [{"tenant": "other"}]},
+        {"budgets": [{"tenant": "", "spec": {}}]},
+        {"budgets": [{"tenant": "other", "spec": {}}]},
+        {"apply": {"jobs": [{"tenant": "other"}]}},
+        {"rollback": {"tenant": "other"}},
+    ],
+)
+def test_each_part_of_a_file_needs_its_own_rights(part):
+    operation = api_with(Noting()).operations["ApplyFile"]
+    request = budget_pb2.ApplyFileRequest(**{"limits": [{"tenant": "default", "name": "own", "actor": "ann"}]} | part)
+    with pytest.raises(ApiError) as caught:
+        operation.serve(request, let_in(operation.method, Role.OPERATOR, "default"), None)
+    assert caught.value.reason == "NOT_ALLOWED"
 
 
 def test_every_field_that_can_hold_a_secret_is_known() -> None:

@@ -52,7 +52,7 @@ _TABLE: Mapping[Role, str] = {
         AccessService.CreateToken AccessService.RevokeToken AccessService.ListTokens
         DedupService.ResolveRecord
         LimitService.SetLimit
-        BudgetService.SetBudget BudgetService.RaiseBudget
+        BudgetService.SetBudget BudgetService.RaiseBudget BudgetService.ApplyFile
         ApprovalService.DecideApproval ApprovalService.CreateApprovalLink
         TenantService.SetTenantHooks
         JobService.RollbackJob JobService.BackfillJob JobService.ResolveOccurrence JobService.InterruptRun

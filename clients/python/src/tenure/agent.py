@@ -31,7 +31,7 @@ from tenure.connection import Connection
 from tenure.dedup import BeginResult, OwnerLoss, Serializer
 from tenure.durations import Seconds
 from tenure.handlers import Handler, Handlers, job_name, to_be_awaited
-from tenure.jobs import JobOptions, job_spec
+from tenure.jobs import HandlerOptions, JobOptions, job_spec
 from tenure.lease import Lease, LeaseContext
 from tenure.limits import Limit
 from tenure.scheduling import FINISH_TIMEOUT, JobDecorator
@@ -241,11 +241,11 @@ class Agent:
 
     # ---- jobs --------------------------------------------------------------------------------------------------
 
-    def job(self, name: str, *, replace: bool = False, **define: Unpack[JobOptions]) -> JobDecorator:
+    def job(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
         """Decorator: the function is the handler of a job, and stays as it is. See `Client.job`."""
         return self._registered(name, define, lambda client: client.job(name, replace=replace, **define))
 
-    def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[JobOptions]) -> JobDecorator:
+    def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
         """Decorator: a function that every replica calls at each due time of a job. See `Client.on_every_replica`."""
         return self._registered(name, define, lambda client: client.on_every_replica(name, replace=replace, **define))
 
@@ -365,13 +365,13 @@ class Agent:
         """``async with agent.guard(job)``: see `Client.guard`."""
         return AgentGuard(self, job)
 
-    def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0) -> Limit:
+    def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None) -> Limit:
         """``async with agent.limit(name, tokens=...)``: a request to what all replicas share. See `Limit`."""
 
         async def reach() -> Connection:
             return (await self._reach()).client._connection
 
-        return Limit(reach, name, tokens, wait)
+        return Limit(reach, name, tokens, wait, priority)
 
     def idempotent(
         self, *, key: Callable[..., str], **options: Unpack[IdempotentOptions]

@@ -4,7 +4,7 @@ Rules:
 
 * A run starts with a share of its budgets. Within the share, this process decides alone.
 * Beyond the share, one caller at a time asks the cluster for twice as much. Without an answer, nothing is reserved.
-* A reservation that nobody settles counts in full, unless the provider has refused the call.
+* An unsettled reservation counts in full, unless the provider has refused the call.
 * The cluster is told totals, so a repeated message counts nothing twice.
 * If a budget bounds a unit that the handler never names, the run's share of that unit counts as spent.
 """

@@ -235,13 +235,13 @@ class Client(Scheduling):
         connection.home.open[self] = functools.partial(self._begin_close, threading.main_thread())
         connection.on_orphaned = self._begin_close
 
-    def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0) -> Limit:
+    def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None) -> Limit:
         """``async with client.limit(name):`` a request to what all replicas share. See `Limit`."""
 
         async def reach() -> Connection:
             return self._connection
 
-        return Limit(reach, name, tokens, wait)
+        return Limit(reach, name, tokens, wait, priority)
 
     # ---- life --------------------------------------------------------------------------------------------------
 

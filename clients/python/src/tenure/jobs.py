@@ -20,6 +20,7 @@ from tenure.v1 import job_pb2
 __all__ = [
     "ApprovalOptions",
     "CanaryOptions",
+    "HandlerOptions",
     "JobInfo",
     "JobOptions",
     "OccurrenceInfo",
@@ -48,7 +49,7 @@ class ApprovalOptions(TypedDict, total=False):
     within: Seconds
     """How long it waits. A day when not given."""
     otherwise: Literal["approve", "reject"]
-    """What happens if nobody answers. It is rejected when not given."""
+    """What happens if no decision comes in time. The default is ``reject``."""
     notify: str
     """Who is told that it waits, as for ``on_failure``."""
 
@@ -148,12 +149,20 @@ class JobOptions(TypedDict, total=False):
     """The job goes when it will never be due again and its history is over. `apply_job` says so of one-shots."""
 
 
+class HandlerOptions(JobOptions, total=False):
+    """The options of the decorators. In `apply_job`, ``timeout`` is how long that call waits for its answer."""
+
+    timeout: Seconds
+    """The same as ``run_timeout``, under its name in a file of jobs."""
+
+
 _DAY_MS = 86_400_000
 # The field of each, and the longest that it can be.
 _SECONDS = {
     "jitter": ("jitter_ms", _DAY_MS),
     "catch_up_window": ("catch_up_window_ms", 31 * _DAY_MS),
     "starting_deadline": ("starting_deadline_ms", 31 * _DAY_MS),
+    "timeout": ("timeout_ms", 7 * _DAY_MS),
     "run_timeout": ("timeout_ms", 7 * _DAY_MS),
     "interrupt_grace": ("interrupt_grace_ms", 600_000),
     "history_age": ("history_age_ms", 366 * _DAY_MS),
@@ -188,7 +197,7 @@ def given_options(options: JobOptions) -> JobOptions:
 
 def job_spec(options: JobOptions) -> job_pb2.JobSpec:
     """The message for these options. Raises TypeError for an unknown one, ValueError for one that cannot be said."""
-    unknown = sorted(options.keys() - JobOptions.__annotations__.keys())
+    unknown = sorted(options.keys() - HandlerOptions.__annotations__.keys())
     if unknown:
         known = list(JobOptions.__annotations__)
         near = [match for name in unknown for match in _near(name, known)]
@@ -196,6 +205,8 @@ def job_spec(options: JobOptions) -> job_pb2.JobSpec:
         raise TypeError(f"a job has no option {', '.join(unknown)}{meant}; it has: {', '.join(known)}")
     options = given_options(options)
     given: dict[str, object] = dict(options)
+    if "timeout" in given and "run_timeout" in given:
+        raise TypeError("timeout and run_timeout are the same option: give one of them")
     spec = job_pb2.JobSpec(schedule=_schedule(options))
     for name in _PLAIN:
         if name in given:
@@ -261,7 +272,7 @@ def _named(name: str, value: object) -> Iterator[None]:
 
 
 def _near(name: str, known: list[str]) -> list[str]:
-    """Also what a file of jobs calls otherwise: its ``timeout`` is ``run_timeout`` here."""
+    """Also what a file of jobs calls otherwise: its ``initial`` is ``retry_initial`` here."""
     ends = [each for each in known if each.endswith(f"_{name}")]
     return ends or difflib.get_close_matches(name, known, n=1)
 

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from tenure import errors
 from tenure.async_with import NeedsAsyncWith
 from tenure.durations import Seconds, milliseconds, seconds
+from tenure.effects import current
 from tenure.providers import not_now
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
@@ -36,16 +37,28 @@ class Limit(NeedsAsyncWith):
 
     An error that leaves the body and says "too many requests" with a time (429 and 503 of model APIs, or `NotNow` with
     ``after=``) holds the limit for so long, for all replicas.
+
+    Requests wait in the cluster by ``priority`` (-100 to 100, higher first). In a run, the default is that of its job.
     """
 
     _written = "async with agent.limit(name)"
 
-    def __init__(self, reach: Callable[[], Awaitable[Connection]], name: str, tokens: int, wait: Seconds) -> None:
-        self._reach, self.name, self._tokens, self._wait = reach, name, tokens, wait
+    def __init__(
+        self, reach: Callable[[], Awaitable[Connection]], name: str, tokens: int, wait: Seconds, priority: int | None
+    ) -> None:
+        self._reach, self.name, self._tokens, self._wait, self._priority = reach, name, tokens, wait, priority
 
     async def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = 60.0) -> None:
         """Returns when so many requests and tokens may be used. Raises LimitReached when that would take longer than
         ``wait`` seconds, or if the limit never lets so much through."""
+        await self._taking(requests, tokens, wait)()
+
+    def _taking(self, requests: int, tokens: int, wait: Seconds) -> Callable[[], Coroutine[Any, Any, None]]:
+        """Finds the caller's run here, because the work may go on in another thread."""
+        run = current.get(None) if self._priority is None else None
+        return lambda: self._take(requests, tokens, wait, "" if run is None else run.run_id)
+
+    async def _take(self, requests: int, tokens: int, wait: Seconds, run_id: str) -> None:
         connection, time = await self._reach(), seconds(wait, "wait") + ANSWER_S
         request = limit_pb2.TakeFromLimitRequest(
             tenant=connection.options.tenant,
@@ -53,6 +66,8 @@ class Limit(NeedsAsyncWith):
             requests=requests,
             tokens=tokens,
             wait_ms=milliseconds(wait, "wait", HOLD_MAX_MS),
+            priority=self._priority or 0,
+            run_id=run_id,
             request_id=uuid.uuid4().hex,
         )
         await connection.unary(

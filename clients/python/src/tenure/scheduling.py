@@ -18,7 +18,17 @@ from tenure.connection import Connection
 from tenure.durations import LONGEST, Seconds, milliseconds, seconds
 from tenure.everywhere import Everywhere
 from tenure.handlers import job_name
-from tenure.jobs import JobInfo, JobOptions, OccurrenceInfo, given_options, job_info, job_spec, occurrence_info, wall_ms
+from tenure.jobs import (
+    HandlerOptions,
+    JobInfo,
+    JobOptions,
+    OccurrenceInfo,
+    given_options,
+    job_info,
+    job_spec,
+    occurrence_info,
+    wall_ms,
+)
 from tenure.run import encoded
 from tenure.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
@@ -65,7 +75,7 @@ class Scheduling:
 
     # ---- working -----------------------------------------------------------------------------------------------
 
-    def job(self, name: str, *, replace: bool = False, **define: Unpack[JobOptions]) -> JobDecorator:
+    def job(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
         """Decorator: the function is the handler of a job; ``await client.work()`` then serves it.
 
         ``name`` is NAME or TENANT/NAME, or a beginning of names with ``*`` at its end. The handler gets a `Run`; an
@@ -100,7 +110,7 @@ class Scheduling:
 
         return JobDecorator(lambda function: self._worker.register(own, function, apply))
 
-    def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[JobOptions]) -> JobDecorator:
+    def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
         """Decorator: a function that every open client calls at each due time of a job, to read a cache anew for
         example. It gets the due time, a datetime.
 

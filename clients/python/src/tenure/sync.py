@@ -32,7 +32,7 @@ from tenure.dedup import (
 from tenure.durations import Seconds, seconds
 from tenure.handlers import is_async
 from tenure.home import Home
-from tenure.jobs import JobInfo, JobOptions, OccurrenceInfo
+from tenure.jobs import HandlerOptions, JobInfo, JobOptions, OccurrenceInfo
 from tenure.lease import Lease
 from tenure.limits import TOO_MANY, Limit
 from tenure.scheduling import DELETE_REASON, FINISH_TIMEOUT, TRIGGER_REASON, JobDecorator
@@ -128,13 +128,13 @@ class SyncLimit:
         self._limit, self._home = limit, home
 
     def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = 60.0) -> None:
-        self._home.run(lambda: self._limit.take(requests=requests, tokens=tokens, wait=wait))
+        self._home.run(self._limit._taking(requests, tokens, wait))
 
     def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
         self._home.run(lambda: self._limit.hold(after, reason))
 
     def __enter__(self) -> None:
-        self._home.run(self._limit.__aenter__)
+        self.take(tokens=self._limit._tokens, wait=self._limit._wait)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -200,7 +200,7 @@ class SyncClient:
 
     # ---- jobs --------------------------------------------------------------------------------------------------
 
-    def job(self, name: str, *, replace: bool = False, **define: Unpack[JobOptions]) -> JobDecorator:
+    def job(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
         """Decorator: the function is the handler of a job; ``client.work()`` then serves it. See `Client.job`.
 
         The handler runs in a thread of its own, one for each run, and gets a `SyncRun`. A thread cannot be cancelled:
@@ -214,7 +214,7 @@ class SyncClient:
 
         return JobDecorator(register)
 
-    def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[JobOptions]) -> JobDecorator:
+    def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
         """Decorator: a function that every open client calls at each due time of a job. See `Client`."""
         decorator = self._client.on_every_replica(name, replace=replace, **define)
 
@@ -316,9 +316,9 @@ class SyncClient:
         """See `Client.went_on_unknown`."""
         return self._client.went_on_unknown
 
-    def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0) -> SyncLimit:
+    def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None) -> SyncLimit:
         """``with client.limit(name):`` a request to what all replicas share. See `Client.limit`."""
-        return SyncLimit(self._client.limit(name, tokens=tokens, wait=wait), self._home)
+        return SyncLimit(self._client.limit(name, tokens=tokens, wait=wait, priority=priority), self._home)
 
     def set_switch(
         self,

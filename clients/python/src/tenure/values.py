@@ -99,6 +99,7 @@ class EventKind(Enum):
     RUN_CHECKPOINTED = 54
     SWITCH_SET = 60
     SWITCH_CLEARED = 61
+    LIMIT_WAIT_ENDED = 70
 
 
 @dataclass(frozen=True, slots=True)

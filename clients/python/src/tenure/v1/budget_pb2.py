@@ -15,9 +15,10 @@ _sym_db = _symbol_database.Default()
 
 from tenure.v1 import job_pb2 as tenure_dot_v1_dot_job__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
+from tenure.v1 import limit_pb2 as tenure_dot_v1_dot_limit__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/budget.proto\x12\ttenure.v1\x1a\x13tenure/v1/job.proto\x1a\x15tenure/v1/lease.proto\"i\n\tBudgetCap\x12#\n\x04unit\x18\x01 \x01(\x0e\x32\x15.tenure.v1.BudgetUnit\x12\'\n\x06window\x18\x02 \x01(\x0e\x32\x17.tenure.v1.BudgetWindow\x12\x0e\n\x06\x61mount\x18\x03 \x01(\x03\"\xd9\x01\n\nBudgetSpec\x12\"\n\x04\x63\x61ps\x18\x01 \x03(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0e\n\x06parent\x18\x03 \x01(\t\x12\x10\n\x08\x61ll_jobs\x18\x04 \x01(\x08\x12(\n\nwhen_spent\x18\x05 \x01(\x0e\x32\x14.tenure.v1.WhenSpent\x12)\n\x10\x64\x65\x66\x61ult_estimate\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\r\n\x05owner\x18\x07 \x01(\t\x12\x13\n\x0brunbook_url\x18\x08 \x01(\t\"\xad\x01\n\tBudgetUse\x12!\n\x03\x63\x61p\x18\x01 \x01(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0e\n\x06raised\x18\x02 \x01(\x03\x12\r\n\x05spent\x18\x03 \x01(\x03\x12\x10\n\x08in_doubt\x18\x04 \x01(\x03\x12\x10\n\x08reserved\x18\x05 \x01(\x03\x12\x0c\n\x04left\x18\x06 \x01(\x03\x12\x16\n\x0estarts_wall_ms\x18\x07 \x01(\x03\x12\x14\n\x0c\x65nds_wall_ms\x18\x08 \x01(\x03\"w\n\x0e\x42udgetRevision\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12#\n\x04spec\x18\x02 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07wall_ms\x18\x05 \x01(\x03\"\x97\x01\n\x0cUnsettledRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12!\n\x08reported\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x14\n\x0clost_wall_ms\x18\x06 \x01(\x03\"L\n\rBudgetSpender\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\"\xf5\x02\n\x06\x42udget\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\"\n\x04uses\x18\x04 \x03(\x0b\x32\x14.tenure.v1.BudgetUse\x12\x0e\n\x06source\x18\x05 \x01(\t\x12,\n\trevisions\x18\x06 \x03(\x0b\x32\x19.tenure.v1.BudgetRevision\x12\x1c\n\x14raised_until_wall_ms\x18\x07 \x01(\x03\x12\x11\n\traised_by\x18\x08 \x01(\t\x12\x15\n\rraised_reason\x18\t \x01(\t\x12\x0f\n\x07waiting\x18\n \x01(\x05\x12\x15\n\rskipped_total\x18\x0b \x01(\x03\x12*\n\tunsettled\x18\x0c \x03(\x0b\x32\x17.tenure.v1.UnsettledRun\x12*\n\x08spenders\x18\r \x03(\x0b\x32\x18.tenure.v1.BudgetSpender\"Q\n\x12ListBudgetsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\\\n\x13ListBudgetsResponse\x12\"\n\x07\x62udgets\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Budget\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\x98\x01\n\x10SetBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x0e\n\x06source\x18\x07 \x01(\t\"%\n\x11SetBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\x92\x01\n\x12RaiseBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x1b\n\x02\x62y\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x0e\n\x06\x66or_ms\x18\x04 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\"\'\n\x13RaiseBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xcd\x01\n\x12\x45xtendShareRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nsession_id\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\x03\x12\x1e\n\x05spent\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06needed\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06wanted\x18\x07 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nrequest_id\x18\x08 \x01(\t\"\x93\x01\n\x13\x45xtendShareResponse\x12\x1f\n\x05share\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Share\x12\x12\n\nrefused_by\x18\x02 \x01(\t\x12\x13\n\x0b\x65xplanation\x18\x03 \x01(\t\x12\x1a\n\x12new_window_wall_ms\x18\x04 \x01(\x03\x12\x16\n\x0eheld_by_others\x18\x05 \x01(\x08\"\x99\x01\n\x10SettleRunRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nsession_id\x18\x04 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\"%\n\x11SettleRunResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03*u\n\x0c\x42udgetWindow\x12\x1d\n\x19\x42UDGET_WINDOW_UNSPECIFIED\x10\x00\x12\x16\n\x12\x42UDGET_WINDOW_HOUR\x10\x01\x12\x15\n\x11\x42UDGET_WINDOW_DAY\x10\x02\x12\x17\n\x13\x42UDGET_WINDOW_MONTH\x10\x03*]\n\nBudgetUnit\x12\x1b\n\x17\x42UDGET_UNIT_UNSPECIFIED\x10\x00\x12\x1a\n\x16\x42UDGET_UNIT_USD_MICROS\x10\x01\x12\x16\n\x12\x42UDGET_UNIT_TOKENS\x10\x02*e\n\tWhenSpent\x12\x1a\n\x16WHEN_SPENT_UNSPECIFIED\x10\x00\x12\x13\n\x0fWHEN_SPENT_SKIP\x10\x01\x12\x13\n\x0fWHEN_SPENT_WAIT\x10\x02\x12\x12\n\x0eWHEN_SPENT_ASK\x10\x03\x32\x89\x03\n\rBudgetService\x12L\n\x0bListBudgets\x12\x1d.tenure.v1.ListBudgetsRequest\x1a\x1e.tenure.v1.ListBudgetsResponse\x12\x46\n\tSetBudget\x12\x1b.tenure.v1.SetBudgetRequest\x1a\x1c.tenure.v1.SetBudgetResponse\x12L\n\x0bRaiseBudget\x12\x1d.tenure.v1.RaiseBudgetRequest\x1a\x1e.tenure.v1.RaiseBudgetResponse\x12L\n\x0b\x45xtendShare\x12\x1d.tenure.v1.ExtendShareRequest\x1a\x1e.tenure.v1.ExtendShareResponse\x12\x46\n\tSettleRun\x12\x1b.tenure.v1.SettleRunRequest\x1a\x1c.tenure.v1.SettleRunResponseBh\n\ttenure.v1B\x0b\x42udgetProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/budget.proto\x12\ttenure.v1\x1a\x13tenure/v1/job.proto\x1a\x15tenure/v1/lease.proto\x1a\x15tenure/v1/limit.proto\"i\n\tBudgetCap\x12#\n\x04unit\x18\x01 \x01(\x0e\x32\x15.tenure.v1.BudgetUnit\x12\'\n\x06window\x18\x02 \x01(\x0e\x32\x17.tenure.v1.BudgetWindow\x12\x0e\n\x06\x61mount\x18\x03 \x01(\x03\"\xd9\x01\n\nBudgetSpec\x12\"\n\x04\x63\x61ps\x18\x01 \x03(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0e\n\x06parent\x18\x03 \x01(\t\x12\x10\n\x08\x61ll_jobs\x18\x04 \x01(\x08\x12(\n\nwhen_spent\x18\x05 \x01(\x0e\x32\x14.tenure.v1.WhenSpent\x12)\n\x10\x64\x65\x66\x61ult_estimate\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\r\n\x05owner\x18\x07 \x01(\t\x12\x13\n\x0brunbook_url\x18\x08 \x01(\t\"\xad\x01\n\tBudgetUse\x12!\n\x03\x63\x61p\x18\x01 \x01(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0e\n\x06raised\x18\x02 \x01(\x03\x12\r\n\x05spent\x18\x03 \x01(\x03\x12\x10\n\x08in_doubt\x18\x04 \x01(\x03\x12\x10\n\x08reserved\x18\x05 \x01(\x03\x12\x0c\n\x04left\x18\x06 \x01(\x03\x12\x16\n\x0estarts_wall_ms\x18\x07 \x01(\x03\x12\x14\n\x0c\x65nds_wall_ms\x18\x08 \x01(\x03\"w\n\x0e\x42udgetRevision\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12#\n\x04spec\x18\x02 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07wall_ms\x18\x05 \x01(\x03\"\x97\x01\n\x0cUnsettledRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12!\n\x08reported\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x14\n\x0clost_wall_ms\x18\x06 \x01(\x03\"L\n\rBudgetSpender\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\"\xf5\x02\n\x06\x42udget\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\"\n\x04uses\x18\x04 \x03(\x0b\x32\x14.tenure.v1.BudgetUse\x12\x0e\n\x06source\x18\x05 \x01(\t\x12,\n\trevisions\x18\x06 \x03(\x0b\x32\x19.tenure.v1.BudgetRevision\x12\x1c\n\x14raised_until_wall_ms\x18\x07 \x01(\x03\x12\x11\n\traised_by\x18\x08 \x01(\t\x12\x15\n\rraised_reason\x18\t \x01(\t\x12\x0f\n\x07waiting\x18\n \x01(\x05\x12\x15\n\rskipped_total\x18\x0b \x01(\x03\x12*\n\tunsettled\x18\x0c \x03(\x0b\x32\x17.tenure.v1.UnsettledRun\x12*\n\x08spenders\x18\r \x03(\x0b\x32\x18.tenure.v1.BudgetSpender\"Q\n\x12ListBudgetsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\\\n\x13ListBudgetsResponse\x12\"\n\x07\x62udgets\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Budget\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\x98\x01\n\x10SetBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x0e\n\x06source\x18\x07 \x01(\t\"%\n\x11SetBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xf9\x01\n\x10\x41pplyFileRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12*\n\x06limits\x18\x03 \x03(\x0b\x32\x1a.tenure.v1.SetLimitRequest\x12,\n\x07\x62udgets\x18\x04 \x03(\x0b\x32\x1b.tenure.v1.SetBudgetRequest\x12,\n\x05\x61pply\x18\x05 \x01(\x0b\x32\x1b.tenure.v1.ApplyJobsRequestH\x00\x12\x31\n\x08rollback\x18\x06 \x01(\x0b\x32\x1d.tenure.v1.RollbackJobRequestH\x00\x42\x06\n\x04jobs\"~\n\x11\x41pplyFileResponse\x12-\n\x05\x61pply\x18\x01 \x01(\x0b\x32\x1c.tenure.v1.ApplyJobsResponseH\x00\x12\x32\n\x08rollback\x18\x02 \x01(\x0b\x32\x1e.tenure.v1.RollbackJobResponseH\x00\x42\x06\n\x04jobs\"\x92\x01\n\x12RaiseBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x1b\n\x02\x62y\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x0e\n\x06\x66or_ms\x18\x04 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\"\'\n\x13RaiseBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xcd\x01\n\x12\x45xtendShareRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nsession_id\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\x03\x12\x1e\n\x05spent\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06needed\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06wanted\x18\x07 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nrequest_id\x18\x08 \x01(\t\"\x93\x01\n\x13\x45xtendShareResponse\x12\x1f\n\x05share\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Share\x12\x12\n\nrefused_by\x18\x02 \x01(\t\x12\x13\n\x0b\x65xplanation\x18\x03 \x01(\t\x12\x1a\n\x12new_window_wall_ms\x18\x04 \x01(\x03\x12\x16\n\x0eheld_by_others\x18\x05 \x01(\x08\"\x99\x01\n\x10SettleRunRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nsession_id\x18\x04 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\"%\n\x11SettleRunResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03*u\n\x0c\x42udgetWindow\x12\x1d\n\x19\x42UDGET_WINDOW_UNSPECIFIED\x10\x00\x12\x16\n\x12\x42UDGET_WINDOW_HOUR\x10\x01\x12\x15\n\x11\x42UDGET_WINDOW_DAY\x10\x02\x12\x17\n\x13\x42UDGET_WINDOW_MONTH\x10\x03*]\n\nBudgetUnit\x12\x1b\n\x17\x42UDGET_UNIT_UNSPECIFIED\x10\x00\x12\x1a\n\x16\x42UDGET_UNIT_USD_MICROS\x10\x01\x12\x16\n\x12\x42UDGET_UNIT_TOKENS\x10\x02*e\n\tWhenSpent\x12\x1a\n\x16WHEN_SPENT_UNSPECIFIED\x10\x00\x12\x13\n\x0fWHEN_SPENT_SKIP\x10\x01\x12\x13\n\x0fWHEN_SPENT_WAIT\x10\x02\x12\x12\n\x0eWHEN_SPENT_ASK\x10\x03\x32\xd1\x03\n\rBudgetService\x12L\n\x0bListBudgets\x12\x1d.tenure.v1.ListBudgetsRequest\x1a\x1e.tenure.v1.ListBudgetsResponse\x12\x46\n\tSetBudget\x12\x1b.tenure.v1.SetBudgetRequest\x1a\x1c.tenure.v1.SetBudgetResponse\x12\x46\n\tApplyFile\x12\x1b.tenure.v1.ApplyFileRequest\x1a\x1c.tenure.v1.ApplyFileResponse\x12L\n\x0bRaiseBudget\x12\x1d.tenure.v1.RaiseBudgetRequest\x1a\x1e.tenure.v1.RaiseBudgetResponse\x12L\n\x0b\x45xtendShare\x12\x1d.tenure.v1.ExtendShareRequest\x1a\x1e.tenure.v1.ExtendShareResponse\x12\x46\n\tSettleRun\x12\x1b.tenure.v1.SettleRunRequest\x1a\x1c.tenure.v1.SettleRunResponseBh\n\ttenure.v1B\x0b\x42udgetProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,46 +26,50 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.budget_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\013BudgetProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_BUDGETWINDOW']._serialized_start=2427
-  _globals['_BUDGETWINDOW']._serialized_end=2544
-  _globals['_BUDGETUNIT']._serialized_start=2546
-  _globals['_BUDGETUNIT']._serialized_end=2639
-  _globals['_WHENSPENT']._serialized_start=2641
-  _globals['_WHENSPENT']._serialized_end=2742
-  _globals['_BUDGETCAP']._serialized_start=81
-  _globals['_BUDGETCAP']._serialized_end=186
-  _globals['_BUDGETSPEC']._serialized_start=189
-  _globals['_BUDGETSPEC']._serialized_end=406
-  _globals['_BUDGETUSE']._serialized_start=409
-  _globals['_BUDGETUSE']._serialized_end=582
-  _globals['_BUDGETREVISION']._serialized_start=584
-  _globals['_BUDGETREVISION']._serialized_end=703
-  _globals['_UNSETTLEDRUN']._serialized_start=706
-  _globals['_UNSETTLEDRUN']._serialized_end=857
-  _globals['_BUDGETSPENDER']._serialized_start=859
-  _globals['_BUDGETSPENDER']._serialized_end=935
-  _globals['_BUDGET']._serialized_start=938
-  _globals['_BUDGET']._serialized_end=1311
-  _globals['_LISTBUDGETSREQUEST']._serialized_start=1313
-  _globals['_LISTBUDGETSREQUEST']._serialized_end=1394
-  _globals['_LISTBUDGETSRESPONSE']._serialized_start=1396
-  _globals['_LISTBUDGETSRESPONSE']._serialized_end=1488
-  _globals['_SETBUDGETREQUEST']._serialized_start=1491
-  _globals['_SETBUDGETREQUEST']._serialized_end=1643
-  _globals['_SETBUDGETRESPONSE']._serialized_start=1645
-  _globals['_SETBUDGETRESPONSE']._serialized_end=1682
-  _globals['_RAISEBUDGETREQUEST']._serialized_start=1685
-  _globals['_RAISEBUDGETREQUEST']._serialized_end=1831
-  _globals['_RAISEBUDGETRESPONSE']._serialized_start=1833
-  _globals['_RAISEBUDGETRESPONSE']._serialized_end=1872
-  _globals['_EXTENDSHAREREQUEST']._serialized_start=1875
-  _globals['_EXTENDSHAREREQUEST']._serialized_end=2080
-  _globals['_EXTENDSHARERESPONSE']._serialized_start=2083
-  _globals['_EXTENDSHARERESPONSE']._serialized_end=2230
-  _globals['_SETTLERUNREQUEST']._serialized_start=2233
-  _globals['_SETTLERUNREQUEST']._serialized_end=2386
-  _globals['_SETTLERUNRESPONSE']._serialized_start=2388
-  _globals['_SETTLERUNRESPONSE']._serialized_end=2425
-  _globals['_BUDGETSERVICE']._serialized_start=2745
-  _globals['_BUDGETSERVICE']._serialized_end=3138
+  _globals['_BUDGETWINDOW']._serialized_start=2830
+  _globals['_BUDGETWINDOW']._serialized_end=2947
+  _globals['_BUDGETUNIT']._serialized_start=2949
+  _globals['_BUDGETUNIT']._serialized_end=3042
+  _globals['_WHENSPENT']._serialized_start=3044
+  _globals['_WHENSPENT']._serialized_end=3145
+  _globals['_BUDGETCAP']._serialized_start=104
+  _globals['_BUDGETCAP']._serialized_end=209
+  _globals['_BUDGETSPEC']._serialized_start=212
+  _globals['_BUDGETSPEC']._serialized_end=429
+  _globals['_BUDGETUSE']._serialized_start=432
+  _globals['_BUDGETUSE']._serialized_end=605
+  _globals['_BUDGETREVISION']._serialized_start=607
+  _globals['_BUDGETREVISION']._serialized_end=726
+  _globals['_UNSETTLEDRUN']._serialized_start=729
+  _globals['_UNSETTLEDRUN']._serialized_end=880
+  _globals['_BUDGETSPENDER']._serialized_start=882
+  _globals['_BUDGETSPENDER']._serialized_end=958
+  _globals['_BUDGET']._serialized_start=961
+  _globals['_BUDGET']._serialized_end=1334
+  _globals['_LISTBUDGETSREQUEST']._serialized_start=1336
+  _globals['_LISTBUDGETSREQUEST']._serialized_end=1417
+  _globals['_LISTBUDGETSRESPONSE']._serialized_start=1419
+  _globals['_LISTBUDGETSRESPONSE']._serialized_end=1511
+  _globals['_SETBUDGETREQUEST']._serialized_start=1514
+  _globals['_SETBUDGETREQUEST']._serialized_end=1666
+  _globals['_SETBUDGETRESPONSE']._serialized_start=1668
+  _globals['_SETBUDGETRESPONSE']._serialized_end=1705
+  _globals['_APPLYFILEREQUEST']._serialized_start=1708
+  _globals['_APPLYFILEREQUEST']._serialized_end=1957
+  _globals['_APPLYFILERESPONSE']._serialized_start=1959
+  _globals['_APPLYFILERESPONSE']._serialized_end=2085
+  _globals['_RAISEBUDGETREQUEST']._serialized_start=2088
+  _globals['_RAISEBUDGETREQUEST']._serialized_end=2234
+  _globals['_RAISEBUDGETRESPONSE']._serialized_start=2236
+  _globals['_RAISEBUDGETRESPONSE']._serialized_end=2275
+  _globals['_EXTENDSHAREREQUEST']._serialized_start=2278
+  _globals['_EXTENDSHAREREQUEST']._serialized_end=2483
+  _globals['_EXTENDSHARERESPONSE']._serialized_start=2486
+  _globals['_EXTENDSHARERESPONSE']._serialized_end=2633
+  _globals['_SETTLERUNREQUEST']._serialized_start=2636
+  _globals['_SETTLERUNREQUEST']._serialized_end=2789
+  _globals['_SETTLERUNRESPONSE']._serialized_start=2791
+  _globals['_SETTLERUNRESPONSE']._serialized_end=2828
+  _globals['_BUDGETSERVICE']._serialized_start=3148
+  _globals['_BUDGETSERVICE']._serialized_end=3613
 # @@protoc_insertion_point(module_scope)

@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from tenure.v1 import job_pb2 as _job_pb2
 from tenure.v1 import lease_pb2 as _lease_pb2
+from tenure.v1 import limit_pb2 as _limit_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -476,6 +477,81 @@ class SetBudgetResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetBudgetResponse: _TypeAlias = SetBudgetResponse  # noqa: Y015
+
+@_typing.final
+class ApplyFileRequest(_message.Message):
+    """Each part names its own tenant and actor, and needs the same rights as a call of its own. The request ids of the parts do not count."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    BUDGETS_FIELD_NUMBER: _builtins.int
+    APPLY_FIELD_NUMBER: _builtins.int
+    ROLLBACK_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """The tenant in which `request_id` counts. Empty: that of the jobs, or else of the first budget or limit."""
+    request_id: _builtins.str
+    @_builtins.property
+    def limits(self) -> _containers.RepeatedCompositeFieldContainer[_limit_pb2.SetLimitRequest]:
+        """Together 1 to 1,000."""
+
+    @_builtins.property
+    def budgets(self) -> _containers.RepeatedCompositeFieldContainer[Global___SetBudgetRequest]:
+        """Parents first. Each needs a `spec`."""
+
+    @_builtins.property
+    def apply(self) -> _job_pb2.ApplyJobsRequest:
+        """Without `dry_run` and `from_code`."""
+
+    @_builtins.property
+    def rollback(self) -> _job_pb2.RollbackJobRequest: ...
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        limits: _abc.Iterable[_limit_pb2.SetLimitRequest] | None = ...,
+        budgets: _abc.Iterable[Global___SetBudgetRequest] | None = ...,
+        apply: _job_pb2.ApplyJobsRequest | None = ...,
+        rollback: _job_pb2.RollbackJobRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "jobs", b"jobs", "rollback", b"rollback"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "budgets", b"budgets", "jobs", b"jobs", "limits", b"limits", "request_id", b"request_id", "rollback", b"rollback", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_jobs: _TypeAlias = _typing.Literal["apply", "rollback"]  # noqa: Y015
+    _WhichOneofArgType_jobs: _TypeAlias = _typing.Literal["jobs", b"jobs"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_jobs) -> _WhichOneofReturnType_jobs | None: ...
+
+Global___ApplyFileRequest: _TypeAlias = ApplyFileRequest  # noqa: Y015
+
+@_typing.final
+class ApplyFileResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    APPLY_FIELD_NUMBER: _builtins.int
+    ROLLBACK_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def apply(self) -> _job_pb2.ApplyJobsResponse: ...
+    @_builtins.property
+    def rollback(self) -> _job_pb2.RollbackJobResponse: ...
+    def __init__(
+        self,
+        *,
+        apply: _job_pb2.ApplyJobsResponse | None = ...,
+        rollback: _job_pb2.RollbackJobResponse | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "jobs", b"jobs", "rollback", b"rollback"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "jobs", b"jobs", "rollback", b"rollback"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_jobs: _TypeAlias = _typing.Literal["apply", "rollback"]  # noqa: Y015
+    _WhichOneofArgType_jobs: _TypeAlias = _typing.Literal["jobs", b"jobs"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_jobs) -> _WhichOneofReturnType_jobs | None: ...
+
+Global___ApplyFileResponse: _TypeAlias = ApplyFileResponse  # noqa: Y015
 
 @_typing.final
 class RaiseBudgetRequest(_message.Message):

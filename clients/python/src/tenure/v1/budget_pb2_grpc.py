@@ -24,6 +24,10 @@ class BudgetServiceStub:
                 '/tenure.v1.BudgetService/SetBudget',
                 request_serializer=tenure_dot_v1_dot_budget__pb2.SetBudgetRequest.SerializeToString,
                 response_deserializer=tenure_dot_v1_dot_budget__pb2.SetBudgetResponse.FromString)
+        self.ApplyFile = channel.unary_unary(
+                '/tenure.v1.BudgetService/ApplyFile',
+                request_serializer=tenure_dot_v1_dot_budget__pb2.ApplyFileRequest.SerializeToString,
+                response_deserializer=tenure_dot_v1_dot_budget__pb2.ApplyFileResponse.FromString)
         self.RaiseBudget = channel.unary_unary(
                 '/tenure.v1.BudgetService/RaiseBudget',
                 request_serializer=tenure_dot_v1_dot_budget__pb2.RaiseBudgetRequest.SerializeToString,
@@ -50,6 +54,13 @@ class BudgetServiceServicer:
 
     def SetBudget(self, request, context):
         """Creates, changes or removes a budget. A change keeps what was spent. Audited.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ApplyFile(self, request, context):
+        """Changes limits and budgets together with jobs: all of them, or none. Audited.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -88,6 +99,11 @@ def add_BudgetServiceServicer_to_server(servicer, server):
                     servicer.SetBudget,
                     request_deserializer=tenure_dot_v1_dot_budget__pb2.SetBudgetRequest.FromString,
                     response_serializer=tenure_dot_v1_dot_budget__pb2.SetBudgetResponse.SerializeToString,
+            ),
+            'ApplyFile': grpc.unary_unary_rpc_method_handler(
+                    servicer.ApplyFile,
+                    request_deserializer=tenure_dot_v1_dot_budget__pb2.ApplyFileRequest.FromString,
+                    response_serializer=tenure_dot_v1_dot_budget__pb2.ApplyFileResponse.SerializeToString,
             ),
             'RaiseBudget': grpc.unary_unary_rpc_method_handler(
                     servicer.RaiseBudget,
@@ -158,6 +174,32 @@ class BudgetService:
             '/tenure.v1.BudgetService/SetBudget',
             tenure_dot_v1_dot_budget__pb2.SetBudgetRequest.SerializeToString,
             tenure_dot_v1_dot_budget__pb2.SetBudgetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata)
+
+    @staticmethod
+    def ApplyFile(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tenure.v1.BudgetService/ApplyFile',
+            tenure_dot_v1_dot_budget__pb2.ApplyFileRequest.SerializeToString,
+            tenure_dot_v1_dot_budget__pb2.ApplyFileResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -36,6 +36,8 @@ class BudgetServiceStub:
     ListBudgets: _grpc.UnaryUnaryMultiCallable[_budget_pb2.ListBudgetsRequest, _budget_pb2.ListBudgetsResponse]
     SetBudget: _grpc.UnaryUnaryMultiCallable[_budget_pb2.SetBudgetRequest, _budget_pb2.SetBudgetResponse]
     """Creates, changes or removes a budget. A change keeps what was spent. Audited."""
+    ApplyFile: _grpc.UnaryUnaryMultiCallable[_budget_pb2.ApplyFileRequest, _budget_pb2.ApplyFileResponse]
+    """Changes limits and budgets together with jobs: all of them, or none. Audited."""
     RaiseBudget: _grpc.UnaryUnaryMultiCallable[_budget_pb2.RaiseBudgetRequest, _budget_pb2.RaiseBudgetResponse]
     """Adds to a budget for a time. It replaces an earlier raise. Audited."""
     ExtendShare: _grpc.UnaryUnaryMultiCallable[_budget_pb2.ExtendShareRequest, _budget_pb2.ExtendShareResponse]
@@ -51,6 +53,8 @@ class BudgetServiceAsyncStub(BudgetServiceStub):
     ListBudgets: _aio.UnaryUnaryMultiCallable[_budget_pb2.ListBudgetsRequest, _budget_pb2.ListBudgetsResponse]  # type: ignore[assignment]
     SetBudget: _aio.UnaryUnaryMultiCallable[_budget_pb2.SetBudgetRequest, _budget_pb2.SetBudgetResponse]  # type: ignore[assignment]
     """Creates, changes or removes a budget. A change keeps what was spent. Audited."""
+    ApplyFile: _aio.UnaryUnaryMultiCallable[_budget_pb2.ApplyFileRequest, _budget_pb2.ApplyFileResponse]  # type: ignore[assignment]
+    """Changes limits and budgets together with jobs: all of them, or none. Audited."""
     RaiseBudget: _aio.UnaryUnaryMultiCallable[_budget_pb2.RaiseBudgetRequest, _budget_pb2.RaiseBudgetResponse]  # type: ignore[assignment]
     """Adds to a budget for a time. It replaces an earlier raise. Audited."""
     ExtendShare: _aio.UnaryUnaryMultiCallable[_budget_pb2.ExtendShareRequest, _budget_pb2.ExtendShareResponse]  # type: ignore[assignment]
@@ -75,6 +79,14 @@ class BudgetServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_budget_pb2.SetBudgetResponse, _abc.Awaitable[_budget_pb2.SetBudgetResponse]]:
         """Creates, changes or removes a budget. A change keeps what was spent. Audited."""
+
+    @_abc_1.abstractmethod
+    def ApplyFile(
+        self,
+        request: _budget_pb2.ApplyFileRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_budget_pb2.ApplyFileResponse, _abc.Awaitable[_budget_pb2.ApplyFileResponse]]:
+        """Changes limits and budgets together with jobs: all of them, or none. Audited."""
 
     @_abc_1.abstractmethod
     def RaiseBudget(

@@ -65,6 +65,7 @@ class Limit(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     SET_WALL_MS_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    TRUSTED_TENANTS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty: it bounds all tenants together."""
     name: _builtins.str
@@ -84,6 +85,8 @@ class Limit(_message.Message):
     def used(self) -> Global___Bounds:
         """Now, and in the last minute."""
 
+    @_builtins.property
+    def trusted_tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -98,10 +101,11 @@ class Limit(_message.Message):
         reason: _builtins.str = ...,
         set_wall_ms: _builtins.int = ...,
         source: _builtins.str = ...,
+        trusted_tenants: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bounds", b"bounds", "held_by", b"held_by", "held_for_ms", b"held_for_ms", "held_reason", b"held_reason", "name", b"name", "reason", b"reason", "set_wall_ms", b"set_wall_ms", "source", b"source", "tenant", b"tenant", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bounds", b"bounds", "held_by", b"held_by", "held_for_ms", b"held_for_ms", "held_reason", b"held_reason", "name", b"name", "reason", b"reason", "set_wall_ms", b"set_wall_ms", "source", b"source", "tenant", b"tenant", "trusted_tenants", b"trusted_tenants", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -166,6 +170,7 @@ class SetLimitRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    TRUSTED_TENANTS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty: the limit bounds all tenants together."""
     name: _builtins.str
@@ -176,6 +181,12 @@ class SetLimitRequest(_message.Message):
     """The file that it stands in, so that limits which have left the file are found. At most 256 bytes."""
     @_builtins.property
     def bounds(self) -> Global___Bounds: ...
+    @_builtins.property
+    def trusted_tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only for a limit of all tenants. If an agent of one of these tenants holds its limit of this name, that holds all tenants.
+        "*" means every tenant. At most 100.
+        """
+
     def __init__(
         self,
         *,
@@ -186,10 +197,11 @@ class SetLimitRequest(_message.Message):
         reason: _builtins.str = ...,
         request_id: _builtins.str = ...,
         source: _builtins.str = ...,
+        trusted_tenants: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bounds", b"bounds", "name", b"name", "reason", b"reason", "request_id", b"request_id", "source", b"source", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bounds", b"bounds", "name", b"name", "reason", b"reason", "request_id", b"request_id", "source", b"source", "tenant", b"tenant", "trusted_tenants", b"trusted_tenants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -284,6 +296,8 @@ class TakeFromLimitRequest(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     requests: _builtins.int
@@ -291,6 +305,11 @@ class TakeFromLimitRequest(_message.Message):
     wait_ms: _builtins.int
     """At most until the call's deadline. LIMIT_REACHED, when it would take longer."""
     request_id: _builtins.str
+    """A repeat keeps its place in line, and takes once."""
+    priority: _builtins.int
+    """Within a tenant, higher goes first. -100 to 100."""
+    run_id: _builtins.str
+    """If this run of the tenant exists, the priority of its job counts instead."""
     def __init__(
         self,
         *,
@@ -300,10 +319,12 @@ class TakeFromLimitRequest(_message.Message):
         tokens: _builtins.int = ...,
         wait_ms: _builtins.int = ...,
         request_id: _builtins.str = ...,
+        priority: _builtins.int = ...,
+        run_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request_id", b"request_id", "requests", b"requests", "tenant", b"tenant", "tokens", b"tokens", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "priority", b"priority", "request_id", b"request_id", "requests", b"requests", "run_id", b"run_id", "tenant", b"tenant", "tokens", b"tokens", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

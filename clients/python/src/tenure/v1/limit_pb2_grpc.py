@@ -46,7 +46,7 @@ class LimitServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetLimit(self, request, context):
-        """Makes or changes a limit. Without any bound, the limit goes.
+        """Makes or changes a limit. Without any bound or trusted tenant, the limit goes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -36,7 +36,7 @@ class LimitServiceStub:
     ListLimits: _grpc.UnaryUnaryMultiCallable[_limit_pb2.ListLimitsRequest, _limit_pb2.ListLimitsResponse]
     """Those of the tenant, and those that bound all tenants together."""
     SetLimit: _grpc.UnaryUnaryMultiCallable[_limit_pb2.SetLimitRequest, _limit_pb2.SetLimitResponse]
-    """Makes or changes a limit. Without any bound, the limit goes."""
+    """Makes or changes a limit. Without any bound or trusted tenant, the limit goes."""
     TakeFromLimit: _grpc.UnaryUnaryMultiCallable[_limit_pb2.TakeFromLimitRequest, _limit_pb2.TakeFromLimitResponse]
     """Takes requests and tokens of the minute, for code that calls the API itself. Answered when the request may begin."""
     HoldLimit: _grpc.UnaryUnaryMultiCallable[_limit_pb2.HoldLimitRequest, _limit_pb2.HoldLimitResponse]
@@ -52,7 +52,7 @@ class LimitServiceAsyncStub(LimitServiceStub):
     ListLimits: _aio.UnaryUnaryMultiCallable[_limit_pb2.ListLimitsRequest, _limit_pb2.ListLimitsResponse]  # type: ignore[assignment]
     """Those of the tenant, and those that bound all tenants together."""
     SetLimit: _aio.UnaryUnaryMultiCallable[_limit_pb2.SetLimitRequest, _limit_pb2.SetLimitResponse]  # type: ignore[assignment]
-    """Makes or changes a limit. Without any bound, the limit goes."""
+    """Makes or changes a limit. Without any bound or trusted tenant, the limit goes."""
     TakeFromLimit: _aio.UnaryUnaryMultiCallable[_limit_pb2.TakeFromLimitRequest, _limit_pb2.TakeFromLimitResponse]  # type: ignore[assignment]
     """Takes requests and tokens of the minute, for code that calls the API itself. Answered when the request may begin."""
     HoldLimit: _aio.UnaryUnaryMultiCallable[_limit_pb2.HoldLimitRequest, _limit_pb2.HoldLimitResponse]  # type: ignore[assignment]
@@ -77,7 +77,7 @@ class LimitServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _limit_pb2.SetLimitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_limit_pb2.SetLimitResponse, _abc.Awaitable[_limit_pb2.SetLimitResponse]]:
-        """Makes or changes a limit. Without any bound, the limit goes."""
+        """Makes or changes a limit. Without any bound or trusted tenant, the limit goes."""
 
     @_abc_1.abstractmethod
     def TakeFromLimit(

@@ -59,6 +59,8 @@ class _EventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventKind.V
     EVENT_KIND_RUN_CHECKPOINTED: _EventKind.ValueType  # 54
     EVENT_KIND_SWITCH_SET: _EventKind.ValueType  # 60
     EVENT_KIND_SWITCH_CLEARED: _EventKind.ValueType  # 61
+    EVENT_KIND_LIMIT_WAIT_ENDED: _EventKind.ValueType  # 70
+    """A request has left the line of a shared limit. `cause`: granted, timeout, cancelled or limit_lowered."""
 
 class EventKind(_EventKind, metaclass=_EventKindEnumTypeWrapper): ...
 
@@ -96,6 +98,8 @@ EVENT_KIND_RUN_INTERRUPT_ACKNOWLEDGED: EventKind.ValueType  # 53
 EVENT_KIND_RUN_CHECKPOINTED: EventKind.ValueType  # 54
 EVENT_KIND_SWITCH_SET: EventKind.ValueType  # 60
 EVENT_KIND_SWITCH_CLEARED: EventKind.ValueType  # 61
+EVENT_KIND_LIMIT_WAIT_ENDED: EventKind.ValueType  # 70
+"""A request has left the line of a shared limit. `cause`: granted, timeout, cancelled or limit_lowered."""
 Global___EventKind: _TypeAlias = EventKind  # noqa: Y015
 
 @_typing.final

@@ -1,0 +1,39 @@
+"""Changes the limits, budgets and jobs of a file in one entry of the log: all of them, or none."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.audit import Audit
+from sidecar.core.budgets import Budgets
+from sidecar.core.commands import ApplyFile, ApplyJobs, JobRolledBack, JobsApplied, Refused, SetBudget, SetSharedLimit
+from sidecar.core.jobs import Jobs
+from sidecar.core.part import Handlers, Part
+from sidecar.core.shared_limits import SharedLimits
+
+
+class Files(Part):
+    def handlers(self) -> Handlers:
+        return {ApplyFile: self.apply}
+
+    def apply(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Refused:
+        """The jobs are the last thing that can be refused. Runs start only after the whole command."""
+        limits, budgets = self._context.part(SharedLimits), self._context.part(Budgets)
+        result = limits.refusal_of(command.limits) or budgets.refusal_of(command.budgets) or self._jobs(command)
+        if isinstance(result, Refused):
+            return result
+        changes: tuple[SetSharedLimit | SetBudget, ...] = (*command.limits, *command.budgets)
+        for each in changes:
+            if isinstance(each, SetBudget):
+                call, done = "SetBudget", budgets.set(each)
+            else:
+                call, done = "SetLimit", limits.set(each)
+            if (by := self._context.by) is not None:
+                self._context.part(Audit).note(replace(by, call=call, object=each.name), each, done)
+        return result
+
+    def _jobs(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Refused:
+        jobs, change = self._context.part(Jobs), command.jobs
+        if change is None:
+            return JobsApplied(jobs=(), revision=self._context.revision)
+        return jobs.apply(change) if isinstance(change, ApplyJobs) else jobs.rollback(change)

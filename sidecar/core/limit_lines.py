@@ -1,0 +1,179 @@
+"""The lines in which code waits for the requests and tokens of a shared limit.
+
+Rules
+  * A request takes from a limit at the moment when it may begin. So a later hold or a higher priority still counts.
+  * Each tenant has one line for a limit, by priority and then by arrival. A request of a run has its job's priority.
+  * At a limit of the fleet, the tenant that has taken least in the last minute is next. Smaller requests do not pass
+    the next one. A tenant that waits for its own limit delays no other tenant.
+  * A request is refused at once if it would not fit in time even without a line.
+  * A repeat keeps its place. After the grant it takes nothing more. After a wait that ended ungranted it is new.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import count
+
+import msgspec
+
+from sidecar.core.commands import Done, LeaveLimit, LimitQueued, Reason, Refused, RequestKey, TakeFromLimit
+from sidecar.core.context import Context
+from sidecar.core.events import Kind
+from sidecar.core.jobs import Jobs
+from sidecar.core.ordering import Key, Sorted
+from sidecar.core.part import Handlers, Part
+from sidecar.core.requests import Requests
+from sidecar.core.runs import Runs
+from sidecar.core.shared_limits import STEP_MS, SharedLimits
+from sidecar.core.snapshot import Saved, Table
+
+WAITING_MAX = 10_000  # of each tenant
+GRANTED = "granted"
+Place = tuple[int, int, Key]  # lowered priority, arrival, tenant and request: sorts as a line goes
+
+
+class Taker(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    wants: TakeFromLimit
+    priority: int
+    until_ms: int
+
+
+TAKERS = Table(27, list[Taker], since=2)
+WAKES = Table(28, list[tuple[str, int]], since=2)
+
+
+def waiter_of(tenant: str, request: str) -> str:
+    """Names a request in events."""
+    return f"{tenant}/{request}"
+
+
+class LimitLines(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._limits, self._requests = context.part(SharedLimits), context.part(Requests)
+        self._runs, self._jobs = context.part(Runs), context.part(Jobs)
+        self._limits.changed = self._wake
+        self._table: dict[Key, Taker] = {}  # in order of arrival
+        # By the name of a limit: when its lines are served next.
+        self._wakes_ms: dict[str, int] = {}
+        # Derived. The lines are by the name of the limit, then by tenant.
+        self._lines: dict[str, dict[str, Sorted[Place]]] = {}
+        self._places: dict[Key, Place] = {}
+        self._arrivals, self._waiting = count(), Counter[str]()
+        self._wakes = context.agenda.kind(10, self._wakes_ms.get, self._serve)
+        self._timeouts = context.agenda.kind(11, self._until_ms, lambda key: self._end(key, "timeout"))
+        for row in context.stored.rows(TAKERS):
+            self._add(row)
+        for name, at_ms in context.stored.rows(WAKES):
+            self._wake(name, at_ms)
+
+    def handlers(self) -> Handlers:
+        return {TakeFromLimit: self.take, LeaveLimit: self.leave}
+
+    def saved(self) -> Saved:
+        return {TAKERS: list(self._table.values()), WAKES: sorted(self._wakes_ms.items())}
+
+    def take(self, command: TakeFromLimit) -> Done | LimitQueued | Refused:
+        key, now_ms = (command.tenant, command.request), self._context.now_ms
+        if key in self._table:
+            return LimitQueued()
+        if too_much := self._limits.too_much(command):
+            return _refused(command, too_much, 0)
+        wait_ms = max(self._limits.fits_ms(tenant, command) for tenant in (command.tenant, "")) - now_ms
+        if wait_ms > command.wait_max_ms:
+            return _refused(command, f"limit {command.name} has no room for this in the next {wait_ms} ms", wait_ms)
+        self._add(Taker(command, self._priority(command), now_ms + command.wait_max_ms))
+        self._serve(command.name, key)
+        if key not in self._table:
+            return Done(revision=self._context.revision)
+        if command.wait_max_ms and self._waiting[command.tenant] <= WAITING_MAX:
+            return LimitQueued()
+        self._remove(key)
+        why = f"{WAITING_MAX} requests of the tenant wait already" if command.wait_max_ms else "others are ahead"
+        return _refused(command, f"limit {command.name} has no room for this: {why}", STEP_MS)
+
+    def leave(self, command: LeaveLimit) -> Done:
+        if (key := (command.tenant, command.request)) in self._table:
+            self._end(key, "cancelled")
+        return Done(revision=self._context.revision)
+
+    def _priority(self, command: TakeFromLimit) -> int:
+        run = self._runs.table.get(command.run)
+        job = self._jobs.table.get((run.tenant, run.job)) if run and run.tenant == command.tenant else None
+        return command.priority if job is None else job.spec.priority
+
+    def _serve(self, name: str, asking: Key | None = None) -> None:
+        """Grants all that fits now. The request that is ``asking`` gets its answer at once, and needs no event."""
+        while name in self._lines:
+            key, at_ms = self._next(name)
+            if key is None:
+                self._wake(name, at_ms)
+                return
+            wants = self._table[key].wants
+            if self._limits.too_much(wants):
+                self._end(key, "limit_lowered")
+                continue
+            self._limits.take(wants)
+            if key == asking:
+                self._remove(key)
+            else:
+                self._end(key, GRANTED)
+
+    def _next(self, name: str) -> tuple[Key | None, int]:
+        """The request that may begin now. Otherwise None, and the time to look again."""
+        limits, now_ms = self._limits, self._context.now_ms
+        ready, later_ms, taken = [], [], limits.taken_by_tenants(name)
+        for tenant, line in self._lines[name].items():
+            _, arrival, key = next(iter(line))
+            if (at_ms := limits.fits_ms(tenant, self._table[key].wants)) > now_ms:
+                later_ms.append(at_ms)
+            else:
+                ready.append((taken.get(tenant, 0), arrival, key))
+        if ready:
+            key = min(ready)[-1]
+            if (at_ms := limits.fits_ms("", self._table[key].wants)) <= now_ms:
+                return key, now_ms
+            later_ms.append(at_ms)
+        return None, min(later_ms)
+
+    def _wake(self, name: str, at_ms: int = 0) -> None:
+        """Serves the lines of a limit at that time, or else within this apply."""
+        if name in self._lines:
+            self._wakes_ms[name] = at_ms or self._context.now_ms
+            self._wakes.arm(name, self._wakes_ms[name])
+
+    def _until_ms(self, key: Key) -> int | None:
+        return self._table[key].until_ms if key in self._table else None
+
+    def _end(self, key: Key, cause: str) -> None:
+        name, asked = self._table[key].wants.name, RequestKey(key[0], "", key[1])
+        self._remove(key)
+        revision = self._context.emit(Kind.LIMIT_WAIT_ENDED, key[0], name, waiter=waiter_of(*key), cause=cause)
+        if cause == GRANTED:
+            self._requests.amend(asked, Done(revision=revision))
+        else:
+            self._requests.forget(asked)
+
+    def _add(self, row: Taker) -> None:
+        tenant, _ = key = (row.wants.tenant, row.wants.request)
+        self._table[key], self._places[key] = row, (-row.priority, next(self._arrivals), key)
+        self._lines.setdefault(row.wants.name, {}).setdefault(tenant, Sorted()).add(self._places[key])
+        self._waiting[tenant] += 1
+        self._timeouts.arm(key, row.until_ms)
+
+    def _remove(self, key: Key) -> None:
+        tenant, name = key[0], self._table.pop(key).wants.name
+        self._timeouts.disarm(key)
+        self._waiting[tenant] -= 1
+        self._wake(name)
+        lines = self._lines[name]
+        lines[tenant].remove(self._places.pop(key))
+        if not lines[tenant]:
+            del lines[tenant]
+        if not lines:
+            del self._lines[name], self._wakes_ms[name]
+
+
+def _refused(command: TakeFromLimit, message: str, delay_ms: int) -> Refused:
+    facts = (("limit", command.name),)
+    return Refused(reason=Reason.LIMIT_REACHED, message=message, facts=facts, retry_delay_ms=delay_ms)

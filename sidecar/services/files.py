@@ -1,0 +1,69 @@
+"""Applies the limits, budgets and jobs of a file together. Each part needs the same rights as a call of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from google.protobuf.message import Message
+from msgspec.structs import replace
+from tenure.v1 import budget_pb2
+
+from sidecar.core import commands
+from sidecar.services.budgets import budget_command
+from sidecar.services.calls import fields as check
+from sidecar.services.calls.caller import Answer, Caller, fleet_too
+from sidecar.services.calls.errors import Problem, problem
+from sidecar.services.calls.recorded import object_of, recorded
+from sidecar.services.calls.resource import answering
+from sidecar.services.calls.waiting import Running
+from sidecar.services.jobs import Jobs, Patient
+from sidecar.services.limits import limit_command
+
+if TYPE_CHECKING:
+    from sidecar.runtime import Runtime
+
+
+class Files:
+    def __init__(self, runtime: Runtime, jobs: Jobs, admit: Callable[[str, Message, Caller], Caller]) -> None:
+        """``admit`` checks a part as a call of the named method."""
+        self._runtime, self._jobs, self._admit = runtime, jobs, admit
+
+    @fleet_too
+    def apply_file(self, request: budget_pb2.ApplyFileRequest, caller: Caller, answer: Answer) -> Running:
+        proposer, command = self._runtime.proposer, self._without_jobs(request, caller)
+        part, by = request.WhichOneof("jobs"), caller.author("")
+        if part is not None:
+            method = "ApplyJobs" if part == "apply" else "RollbackJob"
+            inner = self._admit(method, getattr(request, part), caller)
+            jobs, told = (
+                self._jobs.applying(request.apply, inner)
+                if part == "apply"
+                else self._jobs.rolling_back(request.rollback, inner)
+            )
+            by = inner.author(object_of(proposer.machine, jobs))
+            command = replace(command, jobs=jobs, tenant=inner.tenant, actor=jobs.actor, reason=jobs.reason)
+
+        def applied(result: commands.Result) -> Message:
+            response = budget_pb2.ApplyFileResponse()
+            if part is not None:
+                getattr(response, part).CopyFrom(told(result))
+            return response
+
+        done = recorded(by, command, answering(answer, applied))
+        key = replace(caller, tenant=caller.tenant or command.tenant).key(request.request_id)
+        return Patient(proposer, command, key, caller.timeout_ms, done, by)
+
+    def _without_jobs(self, request: budget_pb2.ApplyFileRequest, caller: Caller) -> commands.ApplyFile:
+        check.number(len(request.limits) + len(request.budgets), "limits and budgets", 1, commands.APPLY_JOBS_MAX)
+        if request.apply.dry_run or request.apply.from_code:
+            raise problem(Problem.FIELD_INVALID, "dry_run and from_code need a call of ApplyJobs", field="apply")
+        if not all(each.HasField("spec") for each in request.budgets):
+            raise problem(Problem.FIELD_INVALID, "each budget needs a spec. SetBudget removes one", field="budgets")
+        tenants, wall_ms = self._runtime.settings.tenants, self._runtime.clock.wall_ms()
+        limits = tuple(limit_command(each, self._admit("SetLimit", each, caller), tenants) for each in request.limits)
+        budgets = tuple(budget_command(b, self._admit("SetBudget", b, caller), wall_ms) for b in request.budgets)
+        first = (budgets or limits)[0]
+        return commands.ApplyFile(
+            tenant=first.tenant, actor=first.actor, reason=first.reason, limits=limits, budgets=budgets
+        )
