@@ -322,6 +322,8 @@ class Agents:
 
         Without a subject: of one for which others stand by, if there is one. When agents are tried: only one of them.
         """
+        if subject == "volunteer":
+            return file.read_text() if (file := self._folder.with_name(subject)).exists() else ""
         found = [
             (belief.subject.startswith(AWAITED), belief.until_us, name)
             for name in self.names()

@@ -20,6 +20,7 @@
 ==================  ================================================================================================
 
 For a fault of agents they mean the agents beside those nodes; ``holder`` and ``random`` mean one agent.
+``volunteer`` waits until an agent has written its name into the file ``{folder}/volunteer``.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from sidecar.dev.errors import DevError
 from sidecar.dev.links import WHOLE, Condition, Direction
 
 # How long a fault waits for somebody to lead, or to hold something, before it strikes whoever there is.
-FIND_S = 5.0
+FIND_S, VOLUNTEER_S = 5.0, 60.0
 POLL_S = 0.02
 WORDS = ("leader", "follower", "holder", "minority", "majority", "all", "random")
 
@@ -98,7 +99,7 @@ def check_target(name: str, target: str, nodes: int) -> None:
     """``DevError`` for one that cannot be in a cluster of so many nodes. Which agents there are shows only then."""
     names = [f"n{number}" for number in range(1, nodes + 1)]
     for word in filter(None, (word.strip() for word in target.split(","))):
-        if word not in (*WORDS, *names) and not (find(name).of_agents and word.startswith("a")):
+        if word not in (*WORDS, *names) and not (find(name).of_agents and word.startswith(("a", "volunteer"))):
             near = difflib.get_close_matches(word, (*WORDS, *names), n=1)
             hint = f"; did you mean {near[0]}?" if near else ""
             raise DevError(f"{name} cannot strike {word}: there are {', '.join((*WORDS, *names))}{hint}")
@@ -215,6 +216,8 @@ class Faults:
             return [word]
         if word == "all":
             return names
+        if word == "volunteer":
+            return (await self._known(lambda: self._agents.holder(word), VOLUNTEER_S)).split()
         if word == "holder" and (holder := await self._known(self._agents.holder)):
             return [holder]
         if word in ("random", "holder"):
@@ -247,10 +250,10 @@ class Faults:
                 return [self._rng.choice(rest)] if rest else []
         raise DevError(f"nobody is called {word}: there are {', '.join([*WORDS, *nodes, *self._agents.names()])}")
 
-    async def _known(self, who: Callable[[], str]) -> str:
+    async def _known(self, who: Callable[[], str], within_s: float = FIND_S) -> str:
         """Somebody, as soon as there is one; "" when there is none for long."""
         loop = asyncio.get_running_loop()
-        end_s = loop.time() + FIND_S
+        end_s = loop.time() + within_s
         while True:
             if (name := who()) or loop.time() > end_s:
                 return name

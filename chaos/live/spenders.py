@@ -1,16 +1,19 @@
 """The agent of the smoke test with a model, and the check of what it has spent.
 
 ``agent`` serves the jobs of examples/model_agent.py and examples/research_agent.py, and notes each call of the model.
-``check FOLDER TOKENS`` compares these notes and the model's own count with the limit and the budget of ``explore``.
+The first answered call of ``research`` keeps its reservation open, and its agent volunteers for the kill.
+``check FOLDER TOKENS ADDRESS`` compares these notes with the limit, the model's own count, and the cluster's budgets.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -22,7 +25,7 @@ from tenure.answers import retry_after
 from examples.digest_agent import arguments, serve
 from examples.model_agent import ModelAgent
 from examples.model_stand_in import now_ms
-from examples.research_agent import Researcher
+from examples.research_agent import PRICE, Researcher
 
 Note = dict[str, Any]
 # Timers and clocks round to milliseconds.
@@ -31,22 +34,35 @@ call: ContextVar[Note] = ContextVar("call")
 
 
 class Watched(Researcher):
+    name: str
+
     async def ask(self, run: tenure.Run, question: str) -> str:
         call.set({"job": run.job, "wanted_ms": now_ms()})
         try:
             return await super().ask(run, question)
         except aiohttp.ClientResponseError as error:
             if error.status == 429:  # the limit has passed it on to the cluster by now
-                self._note("reported", until_ms=call.get()["sent_ms"] + 1_000 * (retry_after(error) or 0))
+                self._note("reported", until_ms=call.get()["answered_ms"] + 1_000 * (retry_after(error) or 0))
             raise
         except tenure.OverBudget:
             self._note("over budget")
             raise
 
     async def post(self, run: tenure.Run, question: str) -> Any:
-        call.get()["sent_ms"] = now_ms()
         self._note("sent")
-        return await super().post(run, question)
+        try:
+            answer = await super().post(run, question)
+        finally:
+            call.get()["answered_ms"] = now_ms()
+        if run.job == "research":
+            with suppress(FileExistsError), self.outbox.with_name("volunteer").open("x") as file:
+                self._note("volunteered", run=run.run_id, usd_micros=PRICE.most(answer["usage"]["total_tokens"]))
+                print(self.name, end="", file=file, flush=True)
+                try:
+                    await asyncio.Event().wait()
+                finally:  # it was not killed, so another call must volunteer
+                    self.outbox.with_name("volunteer").unlink()
+        return answer
 
     def _note(self, event: str, **facts: object) -> None:
         with self.outbox.with_name("calls.jsonl").open("a") as notes:
@@ -65,6 +81,7 @@ async def agent(words: Sequence[str]) -> None:
     ):
         with options.history.open("a", buffering=1) as history:
             researcher = Watched(client, http, options.url, "stand-in", options.ledger.with_name("outbox.jsonl"))
+            researcher.name = options.name
             client.job("summarize")(ModelAgent(options, history, http).summarize)
             client.job("research")(researcher.research)
             client.job("explore")(researcher.explore)
@@ -72,13 +89,15 @@ async def agent(words: Sequence[str]) -> None:
 
 
 def complaints(calls: Sequence[Note], billed: Sequence[Note], tokens_a_month: int) -> Iterator[str]:
-    """A call that asked the limit before a 429 was reported may be under way already, and is not judged."""
-    reports = [each for each in calls if each["event"] == "reported"]
-    for report in reports:
-        for each in calls:
-            early_ms = report["until_ms"] - each["at_ms"]
-            if each["event"] == "sent" and each["wanted_ms"] > report["at_ms"] and early_ms > ROUNDING_MS:
-                yield f"a call of {each['job']} began {early_ms:.0f} ms before the time that a reported 429 had named"
+    """A 429 binds a call that asks the limit later, or that still waits for an earlier 429. Others may be under way."""
+    reports = sorted((each["at_ms"], each["until_ms"]) for each in calls if each["event"] == "reported")
+    for each in (each for each in calls if each["event"] == "sent"):
+        free_ms = each["wanted_ms"]
+        for at_ms, until_ms in reports:
+            free_ms = max(free_ms, until_ms - ROUNDING_MS) if at_ms < free_ms else free_ms
+        if each["at_ms"] < free_ms:
+            early_ms = free_ms + ROUNDING_MS - each["at_ms"]
+            yield f"a call of {each['job']} began {early_ms:.0f} ms before the time that a reported 429 had named"
     allowed = tokens_a_month * len({time.gmtime(each["at_ms"] / 1_000).tm_mon for each in calls})
     if (used := sum(each["tokens"] for each in billed)) > allowed:
         yield f"the model has counted {used} tokens of explore, whose budget is {allowed}"
@@ -86,17 +105,27 @@ def complaints(calls: Sequence[Note], billed: Sequence[Note], tokens_a_month: in
         yield "nothing was tried: no 429 was reported, or explore has used no token"
 
 
-def check(folder: Path, tokens_a_month: int) -> bool:
+def lost_reservation(calls: Sequence[Note], budgets: Sequence[Note]) -> Iterator[str]:
+    doubts = {run["run_id"]: run["in_doubt"]["usd_micros"] for each in budgets for run in each["unsettled"]}
+    if not any(doubts.get(each["run"], 0) >= each["usd_micros"] for each in calls if each["event"] == "volunteered"):
+        yield "no agent was killed in an open reservation, or that reservation does not count as spent"
+    if any(use["reserved"] for each in budgets for use in each["uses"]):
+        yield "a reservation has outlived its run"
+
+
+def check(folder: Path, tokens_a_month: int, address: str) -> bool:
     calls, asked = (
         list(map(json.loads, (folder / name).read_text().splitlines())) for name in ("calls.jsonl", "requests.jsonl")
     )
     billed = [each for each in asked if each["event"] == "asked" and each["key"] == "explore"]
     wrong, events = list(complaints(calls, billed, tokens_a_month)), [each["event"] for each in calls]
+    listing = [sys.executable, "-m", "sidecar", "budget", "ls", "--json", "--address", address, "--timeout", "60"]
+    wrong += lost_reservation(calls, json.loads(subprocess.check_output(listing)))
     print(
         "; ".join(wrong)
         or f"{events.count('sent')} calls kept to {events.count('reported')} reported 429s; explore used "
         f"{sum(each['tokens'] for each in billed)} of {tokens_a_month} tokens, "
-        f"and {events.count('over budget')} reservations were refused"
+        f"and {events.count('over budget')} reservations were refused; a killed reservation counts as spent"
     )
     return not wrong
 
@@ -105,4 +134,4 @@ if __name__ == "__main__":
     if sys.argv[1] == "agent":
         asyncio.run(agent(sys.argv[2:]))
     else:
-        sys.exit(not check(Path(sys.argv[2]), int(sys.argv[3])))
+        sys.exit(not check(Path(sys.argv[2]), int(sys.argv[3]), sys.argv[4]))

@@ -36,7 +36,9 @@ class Program(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     effects: str | tuple[str, ...]  # the files in which all agents note their effects: see sidecar/dev/effects.py
     beside: str = ""  # another program, which the agents need and no fault strikes
     before: str = ""  # a command that prepares the cluster, with budgets for example
-    check: str = ""  # a command that runs at the end. If it fails, its last line is a finding
+    check: str = (
+        ""  # a command that runs at the end, with a sidecar at {address}. If it fails, its last line is a finding
+    )
 
 
 class Theirs:
@@ -62,6 +64,7 @@ class Theirs:
 
     async def prepare(self, address: str) -> None:
         """Runs ``before``, once the new cluster has reached its feature level. ``DevError`` if it fails."""
+        self._words["address"] = address
         if not self._program.before:
             return
         async with self._access.channel(address) as channel:

@@ -1,48 +1,55 @@
 """What budgets and approvals promise, judged by the one history.
 
 The ledger keeps books of its own, from commands and events alone, and compares them with the state after each entry.
-It knows the budgets that simulated operators make: one in each tenant below one of the fleet, with money for an hour.
+It follows both units, all windows and all parents. It assumes that only a job's own budget asks a person.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 
 from chaos.sim.checkers import Checkers
 from sidecar.core import commands as c
+from sidecar.core.costs import NOTHING, BudgetSpec, Cost, Unit, Window
 from sidecar.core.events import Event, Kind
 from sidecar.core.machine import Machine
 from sidecar.core.specification import Decision, Delivery, JobSpec, Required
 
-TEAM, FLEET = "team", "fleet"
-HOUR_MS, RECENT_RUNS = 3_600_000, 8
+TEAM, RECENT_RUNS = "team", 8
+WINDOW_NAMES = {Window.HOUR: "%Y%m%d%H", Window.DAY: "%Y%m%d", Window.MONTH: "%Y%m"}
 Key = tuple[str, str]
 
 
 @dataclass
+class Page:
+    name: str  # of its window
+    spent: Cost = NOTHING
+    in_doubt: dict[str, Cost] = field(default_factory=dict)  # by run
+
+
+@dataclass
 class Book:
+    spec: BudgetSpec
     offset_ms: int
-    cap: int = 0
-    hour: int = 0
-    spent: int = 0
-    raised: int = 0
+    pages: dict[Window, Page] = field(default_factory=dict)
+    raised: Cost = NOTHING
     raised_until_ms: int = 0
-    in_doubt: dict[str, int] = field(default_factory=dict)  # by run
 
 
 @dataclass
 class Held:
     budgets: tuple[Key, ...]
-    granted: int
-    reported: int = 0
+    granted: Cost
+    reported: Cost = NOTHING
 
 
 @dataclass
 class JobBook:
     spec: JobSpec
     unapproved: bool = False
-    recent: list[int] = field(default_factory=list)
+    recent: list[Cost] = field(default_factory=list)
 
 
 @dataclass
@@ -50,8 +57,8 @@ class DueBook:
     question: Event | None = None
     approved: bool = False
     may_exceed: bool = False
-    needed: int = 0
-    asked_for: int = 0
+    needed: Cost = NOTHING
+    asked_for: Cost = NOTHING
 
 
 class BudgetLedger:
@@ -99,35 +106,43 @@ class BudgetLedger:
 
     def _follow_clock(self, wall_ms: int) -> None:
         for book in self._books.values():
-            hour = (wall_ms + book.offset_ms) // HOUR_MS
-            if hour > book.hour:
-                self._reach("new window of a budget")
-                book.hour, book.spent, book.in_doubt = hour, 0, {}
+            local = datetime.fromtimestamp((wall_ms + book.offset_ms) // 1_000, UTC)
+            for window, form in WINDOW_NAMES.items():
+                page = Page(local.strftime(form))
+                if page.name > book.pages.setdefault(window, page).name:
+                    self._reach(f"new {window.name.lower()} of a budget")
+                    book.pages[window] = page
             if wall_ms >= book.raised_until_ms:
-                book.raised = 0
+                book.raised = NOTHING
+
+    def _pages(self, held: Held) -> list[Page]:
+        return [page for key in held.budgets for page in self._books[key].pages.values()]
+
+    def _covering(self, tenant: str, name: str) -> tuple[Key, ...]:
+        """Each parent is a budget of the fleet."""
+        return ((tenant, name), *self._covering("", self._books[tenant, name].spec.parent)) if name else ()
 
     def _command(self, host: str, wall_ms: int, command: c.Command | None, result: c.Result) -> None:
-        if isinstance(command, c.SetBudget) and command.spec is not None:
-            offset_ms = command.offsets[0][1]
-            new = Book(offset_ms, hour=(wall_ms + offset_ms) // HOUR_MS)
-            self._books.setdefault((command.tenant, command.name), new).cap = command.spec.caps[0].amount
+        if isinstance(command, c.SetBudget) and (spec := command.spec):
+            self._books.setdefault((command.tenant, command.name), Book(spec, command.offsets[0][1])).spec = spec
+            self._follow_clock(wall_ms)
         elif isinstance(command, c.RaiseBudget):
             book = self._books[command.tenant, command.name]
-            book.raised, book.raised_until_ms = command.by.usd_micros, wall_ms + command.for_ms
+            book.raised, book.raised_until_ms = command.by, wall_ms + command.for_ms
         elif isinstance(command, c.DeliverRun):
             self._undelivered.discard(command.run)
         elif isinstance(command, c.ExtendShare) and isinstance(result, c.ShareExtended):
             held = self._held[command.run]
-            self._report(held, command.spent.usd_micros)
-            self._fits(host, command.run, held.budgets, result.granted.usd_micros - held.granted)
-            held.granted = result.granted.usd_micros
+            self._report(held, command.spent)
+            self._fits(host, command.run, held.budgets, result.granted - held.granted)
+            held.granted = result.granted
             self._reach("share refused" if result.refused_by else "share extended")
         elif isinstance(command, c.SettleRun):
             self._reach("lost run settled")
-            more = max(0, command.spent.usd_micros - self._lost.pop(command.run).reported)
-            for book in self._books.values():
-                if command.run in book.in_doubt:
-                    book.spent += more - book.in_doubt.pop(command.run)
+            held = self._lost.pop(command.run)
+            for page in self._pages(held):
+                if command.run in page.in_doubt:
+                    page.spent = page.spent - page.in_doubt.pop(command.run) + (command.spent - held.reported)
 
     # ---- approvals -----------------------------------------------------------------------------------------------
 
@@ -168,58 +183,59 @@ class BudgetLedger:
         always = job.spec.approval is not None and job.spec.approval.required is Required.ALWAYS
         if job.unapproved or (always and not due.approved):
             self._violation("unapproved", host, f"{event.run} of {event.subject} starts without an approval")
-        budgets = ((event.tenant, TEAM), ("", FLEET)) if job.spec.budget else ()
+        budgets = self._covering(event.tenant, job.spec.budget)
         need = due.asked_for if due.may_exceed else self._need(event)
         self._fits(host, event.run, budgets[1:] if due.may_exceed else budgets, need)
-        self._held[event.run], due.may_exceed, due.needed = Held(budgets, need), False, 0
+        self._held[event.run], due.may_exceed, due.needed = Held(budgets, need), False, NOTHING
         if job.spec.delivery is Delivery.AT_MOST_ONCE and not claimed:
             self._undelivered.add(event.run)
 
-    def _need(self, event: Event) -> int:
-        job = self._jobs[event.tenant, event.subject]
-        if not job.spec.budget:
-            return 0
-        caps = (self._books[key].cap for key in ((event.tenant, TEAM), ("", FLEET)))
-        estimate = min(sum(job.recent) // len(job.recent), *caps) if job.recent else job.spec.estimated_cost_micros
-        return max(1, estimate, self._of(event).needed)
+    def _need(self, event: Event) -> Cost:
+        job, amounts = self._jobs[event.tenant, event.subject], []
+        caps = [cap for key in self._covering(event.tenant, job.spec.budget) for cap in self._books[key].spec.caps]
+        for unit, stated in zip(Unit, (job.spec.estimated_cost_micros, job.spec.estimated_tokens), strict=True):
+            most, total = [cap.amount for cap in caps if cap.unit is unit], sum(each.of(unit) for each in job.recent)
+            amounts.append(max(int(bool(most)), min([total // len(job.recent), *most]) if job.recent else stated))
+        return Cost(*amounts).at_least(self._of(event).needed) if caps else NOTHING
 
-    def _fits(self, host: str, run: str, budgets: Sequence[Key], more: int) -> None:
-        for key in budgets if more else ():
+    def _fits(self, host: str, run: str, budgets: Sequence[Key], more: Cost) -> None:
+        for key in budgets:
             book = self._books[key]
-            left = book.cap + book.raised - book.spent - self._reserved(key)
-            if more > left:
-                self._violation("over-budget", host, f"{run} gets {more} of {key}, which has {left} left")
+            for cap in book.spec.caps:
+                used = (book.pages[cap.window].spent + self._reserved(key)).of(cap.unit)
+                if more.of(cap.unit) > max(0, cap.amount + book.raised.of(cap.unit) - used):
+                    self._violation("over-budget", host, f"{run} gets {more} of {key}, which has used {used} of {cap}")
 
-    def _reserved(self, key: Key) -> int:
-        return sum(held.granted - held.reported for held in self._held.values() if key in held.budgets)
+    def _reserved(self, key: Key) -> Cost:
+        return sum((held.granted - held.reported for held in self._held.values() if key in held.budgets), NOTHING)
 
-    def _report(self, held: Held, total: int) -> None:
-        for key in held.budgets:
-            self._books[key].spent += max(0, total - held.reported)
-        held.reported, held.granted = max(held.reported, total), max(held.granted, total)
+    def _report(self, held: Held, total: Cost) -> None:
+        for page in self._pages(held):
+            page.spent += total - held.reported
+        held.reported, held.granted = held.reported.at_least(total), held.granted.at_least(total)
 
     def _ended(self, event: Event, command: c.Command | None) -> None:
         held = self._held.pop(event.run)
         if isinstance(command, c.CompleteRun | c.FailRun | c.AcknowledgeInterrupt) and command.run == event.run:
-            unsaid = 0 if event.cause == "not_now" else held.granted
-            self._report(held, unsaid if command.spent is None else command.spent.usd_micros)
+            unsaid = NOTHING if event.cause == "not_now" else held.granted
+            self._report(held, unsaid if command.spent is None else command.spent)
             job = self._jobs[event.tenant, event.subject]
             if event.cause == "succeeded" and command.spent is not None:
                 job.recent = [*job.recent, held.reported][-RECENT_RUNS:]
             if event.cause == "not_now" and isinstance(command, c.FailRun):
-                self._of(event).needed = command.needed.usd_micros
+                self._of(event).needed = command.needed
         elif event.run not in self._undelivered:
             self._lost[event.run] = held
-            for key in held.budgets:
+            for page in self._pages(held):
                 self._reach("share of a lost run in doubt")
-                self._books[key].spent += held.granted - held.reported
-                self._books[key].in_doubt[event.run] = held.granted - held.reported
+                page.spent += held.granted - held.reported
+                page.in_doubt[event.run] = held.granted - held.reported
 
     def compare(self, host: str, machine: Machine) -> None:
         for key, book in self._books.items():
-            account, reserved = machine.budgets.table[key].accounts[0], machine.budgets.reserved(key).usd_micros
-            if reserved != self._reserved(key):
+            if (reserved := machine.budgets.reserved(key)) != self._reserved(key):
                 self._violation("reservation", host, f"{key} has {reserved} reserved, runs hold {self._reserved(key)}")
-            found = (account.spent.usd_micros, account.in_doubt.usd_micros)
-            if found != (expected := (book.spent, sum(book.in_doubt.values()))):
-                self._violation("spent", host, f"{key} has {found} spent and in doubt, the history says {expected}")
+            for account in machine.budgets.table[key].accounts:
+                page = book.pages[account.window]
+                if (account.spent, account.in_doubt) != (page.spent, sum(page.in_doubt.values(), NOTHING)):
+                    self._violation("spent", host, f"{key} has {account}, the history says {page}")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from chaos.sim.checkers import Checkers
-from sidecar.core.commands import HoldSharedLimit, Refused, Request, Result, SetSharedLimit
+from sidecar.core import commands as c
 from sidecar.core.events import Event, Kind
 
 MINUTE_MS = 60_000
@@ -15,58 +15,68 @@ MINUTE_MS = 60_000
 
 @dataclass
 class LimitLife:
-    runs_max: int = 0
-    starts_max: int = 0
+    most: dict[str, int] = field(default_factory=dict)  # of what it bounds
+    trusted: tuple[str, ...] = ()
     held_until_ms: int = 0
-    running: dict[str, None] = field(default_factory=dict)
-    # Since the limit of starts counts.
-    starts: deque[int] = field(default_factory=deque)
+    running: set[str] = field(default_factory=set)
+    begun: list[tuple[int, str, int]] = field(default_factory=list)  # when, what and how much, since that is bounded
 
 
 class LimitLedger:
     def __init__(self, checkers: Checkers) -> None:
-        self._checkers = checkers
-        self._limits: dict[tuple[str, str], LimitLife] = {}
+        self._violation, self._reach = checkers.violation, checkers.world.reach
+        self._limits: dict[tuple[str, str], LimitLife] = defaultdict(LimitLife)
+        self._line: dict[str, c.TakeFromLimit] = {}  # in order of arrival
 
-    def applied(self, cluster_ms: int, request: Request, result: Result) -> None:
-        """Before the events of the request are judged: a run may start with it."""
-        command = request.command
-        if isinstance(result, Refused):
+    def applied(self, host: str, now_ms: int, command: c.Command, result: c.Result, events: Sequence[Event]) -> None:
+        """Before runs are judged, because a run may start with the command."""
+        for event in events:
+            if event.kind is Kind.LIMIT_WAIT_ENDED:
+                if event.cause == "granted":  # beside a new bound, the old one or the new one may have counted
+                    self._granted(host, now_ms, self._line[event.waiter], not isinstance(command, c.SetSharedLimit))
+                del self._line[event.waiter]
+        if isinstance(result, c.Refused):
             return
-        if isinstance(command, SetSharedLimit):
-            life = self._limits.setdefault((command.tenant, command.name), LimitLife())
-            if not life.starts_max:
-                life.starts.clear()
-            life.runs_max, life.starts_max = command.runs_max, command.starts_max
-        elif isinstance(command, HoldSharedLimit):
-            life = self._limits.setdefault((command.tenant, command.name), LimitLife())
-            until_ms = cluster_ms + command.for_ms
-            life.held_until_ms = max(life.held_until_ms, until_ms) if command.for_ms else 0
+        if isinstance(command, c.TakeFromLimit) and isinstance(result, c.LimitQueued):
+            self._line[f"{command.tenant}/{command.request}"] = command
+        elif isinstance(command, c.TakeFromLimit):
+            self._granted(host, now_ms, command, True)
+        elif isinstance(command, c.SetSharedLimit):
+            life = self._limits[command.tenant, command.name]
+            life.most = {what: getattr(command, f"{what}_max") for what in ("runs", "starts", "requests", "tokens")}
+            life.trusted, life.begun = command.trusted, [each for each in life.begun if life.most[each[1]]]
+        elif isinstance(command, c.HoldSharedLimit):
+            own, fleet = self._limits[command.tenant, command.name], self._limits["", command.name]
+            for life in (own, fleet) if command.tenant in fleet.trusted else (own,):
+                life.held_until_ms = max(life.held_until_ms, now_ms + command.for_ms)
+
+    def _granted(self, host: str, now_ms: int, wants: c.TakeFromLimit, counts: bool) -> None:
+        line = [each for each in (*self._line.values(), wants) if each.tenant == wants.tenant]
+        if (first := max(line, key=lambda each: each.priority)) != wants:
+            self._violation("limit-order", host, f"{wants} is granted before {first}")
+        amounts = {"requests": wants.requests, "tokens": wants.tokens} if counts else {}
+        for tenant in (wants.tenant, ""):
+            self._begin(host, now_ms, wants.request, (tenant, wants.name), amounts)
 
     def started(self, host: str, event: Event, names: Sequence[str]) -> None:
-        for name in names:
-            for tenant in (event.tenant, ""):
-                life = self._limits.setdefault((tenant, name), LimitLife())
-                self._judge(host, event, f"{tenant}/{name}", life)
-                life.running[event.run] = None
+        for key in ((tenant, name) for name in names for tenant in (event.tenant, "")):
+            self._begin(host, event.cluster_ms, event.run, key, {"starts": 1})
+            life = self._limits[key]
+            life.running.add(event.run)
+            if 0 < life.most.get("runs", 0) < len(life.running):
+                self._violation("shared-limit", host, f"{event.run} is run {len(life.running)} of {key}: {life.most}")
 
-    def _judge(self, host: str, event: Event, name: str, life: LimitLife) -> None:
-        starts, now_ms = life.starts, event.cluster_ms
-        starts.append(now_ms)
-        while starts[0] <= now_ms - MINUTE_MS:
-            starts.popleft()
-        if life.runs_max and len(life.running) >= life.runs_max:
-            text = f"{event.run} starts, and {len(life.running)} of {life.runs_max} runs need limit {name}"
-            self._checkers.violation("shared-limit", host, text)
-        if life.starts_max and len(starts) > life.starts_max:
-            text = f"{event.run} is start {len(starts)} in a minute, limit {name} has {life.starts_max}"
-            self._checkers.violation("shared-limit", host, text)
+    def _begin(self, host: str, now_ms: int, who: str, key: tuple[str, str], amounts: dict[str, int]) -> None:
+        life = self._limits[key]
+        for what in filter(life.most.get, amounts):
+            self._reach(f"{what} within a limit")
+            life.begun.append((now_ms, what, amounts[what]))
+            used = sum(amount for at_ms, kind, amount in life.begun if kind == what and at_ms > now_ms - MINUTE_MS)
+            if used > life.most[what]:
+                self._violation("shared-limit", host, f"{who} makes {used} {what} in a minute of {key}: {life.most}")
         if now_ms < life.held_until_ms:
-            text = f"{event.run} starts {life.held_until_ms - now_ms} ms before limit {name} opens"
-            self._checkers.violation("held-limit", host, text)
-        self._checkers.world.reach("started within a limit" if life.runs_max or life.starts_max else "no limit")
+            self._violation("held-limit", host, f"{who} begins {life.held_until_ms - now_ms} ms before {key} opens")
 
     def ended(self, event: Event) -> None:
-        if event.kind is Kind.RUN_ENDED:
-            for life in self._limits.values():
-                life.running.pop(event.run, None)
+        for life in self._limits.values() if event.kind is Kind.RUN_ENDED else ():
+            life.running.discard(event.run)

@@ -43,6 +43,7 @@ from sidecar.core.events import Kind
 from sidecar.core.jobs import Jobs
 from sidecar.core.leases import Leases
 from sidecar.core.levels import LEVEL
+from sidecar.core.limit_lines import LimitLines
 from sidecar.core.machine import Machine
 from sidecar.core.occurrences import Occurrences
 from sidecar.core.records import Record, Records, RecordState
@@ -720,6 +721,12 @@ def forget_who_uses_a_limit() -> Patches:
 def go_on_after_too_many_requests() -> Patches:
     """A limit that is held bounds what it always does, and lets the rest through."""
     yield shared_limits, "_returns_ms", lambda row: 0
+
+
+@mistake("jobs-limits", breaks="limit-order")
+def serve_requests_by_arrival_alone() -> Patches:
+    """An urgent request waits behind all earlier ones."""
+    yield LimitLines, "_priority", lambda self, command: 0
 
 
 @mistake("jobs-budgets", breaks="reservation")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from chaos.sim.agents import Agent, Reader, Step
-from chaos.sim.budgets import FLEET, HOUR_MS, TEAM
+from chaos.sim.budgets import TEAM
 from chaos.sim.core import TENANT, CoreProcess
 from chaos.sim.due_times import due_times
 from chaos.sim.job_ledger import JobKey
@@ -41,6 +41,7 @@ from sidecar.core.commands import (
     SetSwitch,
     SettleRun,
     SwitchMode,
+    TakeFromLimit,
     TriggerJob,
 )
 from sidecar.core.costs import BudgetSpec, Cap, Cost, Unit, WhenSpent, Window
@@ -61,11 +62,14 @@ from sidecar.core.specification import (
     Schedule,
     ScheduleKind,
 )
+from sidecar.core.windows import DAY_MS, HOUR_MS
 
 if TYPE_CHECKING:
     from chaos.sim.clients import Client
 
 TENANTS = (TENANT, "two")
+# Parents first: a budget may have any of the fleet's before it as its parent.
+BUDGETS = (("", "fleet"), ("", "lab"), *((tenant, TEAM) for tenant in TENANTS))
 LIMIT = "api"  # that some jobs share
 MANUAL = Schedule(kind=ScheduleKind.MANUAL)
 _CRONS = ("* * * * *", "*/2 * * * *", "0,30 * * * *", "30 2 * * *", "30 1,2 * * *", "*/7 2 * * *", "0 */2 * * *")
@@ -146,6 +150,7 @@ class SpecMaker:
             spec,
             budget=TEAM if world.chance(850) else "",
             estimated_cost_micros=world.between(1, 60),
+            estimated_tokens=world.between(1, 60),
             approval=approval if world.chance(400) else None,
         )
 
@@ -190,8 +195,8 @@ class Operator(Agent):
 
     def _live(self) -> Step:
         world = self._world
-        for tenant in ("", *TENANTS) if world.shape.budgets else ():
-            while not isinstance((yield from self._set_budget(tenant, world.between(100, 400))), Done):
+        for key in BUDGETS if world.shape.budgets else ():
+            while not isinstance((yield from self._set_budget(key, world.between(100, 400))), Done):
                 yield self._sleep(200 * MILLISECOND)
         for key in self._jobs:
             yield from self._insist(lambda key=key: self._define(key))  # type: ignore[misc]
@@ -325,38 +330,46 @@ class Operator(Agent):
         yield from self._set_shares(tenant, ())
 
     def _limit(self) -> Step:
-        """So little may run at once, or start in a minute, for a while; or nothing."""
+        """Bounds the limit for a while, holds it, or both. Requests line up meanwhile."""
         world, tenant = self._world, "" if self._world.chance(500) else self._job()[0]
-        if world.chance(300):
-            hold = HoldSharedLimit(tenant=tenant, name=LIMIT, for_ms=world.between(1, 2_000), held_by=self.name)
-            yield from self._insist(lambda: hold)
-            return
-        yield from self._set_limit(tenant, world.between(0, 2), world.between(0, 20))
+        most = {"runs_max": 2, "starts_max": 20, "requests_max": 4, "tokens_max": 99} if world.chance(800) else {}
+        yield from self._set_limit(tenant, **{name: world.between(0, high) for name, high in most.items()})
+        if world.chance(350):
+            held, for_ms = world.rng.choice(("", *TENANTS)), world.between(1, 2_000)
+            yield from self._call(HoldSharedLimit(tenant=held, name=LIMIT, for_ms=for_ms, held_by="a"), natural=True)
+        for _ in range(world.between(0, 6)):
+            take = TakeFromLimit(
+                tenant=self._job()[0], name=LIMIT, request=str(world.between(0, 10**12)), priority=world.between(-1, 1),
+                requests=1, tokens=world.between(0, 40), wait_max_ms=world.between(0, 9_000),
+            )  # fmt: skip
+            yield from self._call(take, natural=True)
         yield self._sleep(world.between(0, 2 * SECOND))
-        yield from self._set_limit(tenant, 0, 0)
+        yield from self._set_limit(tenant)
 
-    def _set_limit(self, tenant: str, runs: int, starts: int) -> Step:
-        command = SetSharedLimit(tenant=tenant, name=LIMIT, actor=self.name, runs_max=runs, starts_max=starts)
+    def _set_limit(self, tenant: str, **most: Any) -> Step:
+        command = SetSharedLimit(tenant=tenant, name=LIMIT, actor=self.name, trusted=TENANTS[: bool(most)], **most)
         self._note_off((yield from self._insist(lambda: command)))
 
     def _budget(self) -> Step:
         world = self._world
-        tenant = world.rng.choice(("", *TENANTS))
+        tenant, name = key = world.rng.choice(BUDGETS)
         if world.chance(500):
-            yield from self._set_budget(tenant, world.between(50, 600))
+            yield from self._set_budget(key, world.between(50, 600))
             return
-        name, by, for_ms = TEAM if tenant else FLEET, Cost(world.between(0, 300)), world.between(1_000, 4_000)
+        by, for_ms = Cost(world.between(0, 300), world.between(0, 300)), world.between(1_000, 4_000)
         yield from self._call(RaiseBudget(tenant=tenant, name=name, by=by, for_ms=for_ms, actor=self.name, reason="x"))
 
-    def _set_budget(self, tenant: str, amount: int) -> Step:
-        """Its zone is such that a new hour begins 9 s after the world. The fleet's budget never asks."""
+    def _set_budget(self, key: JobKey, amount: int) -> Step:
+        """In its zone, a new hour or day begins 9 s after the world. A budget of the fleet never asks."""
+        world, (tenant, name), at = self._world, key, BUDGETS.index(key)
+        caps = [Cap(unit, window, amount if tenant else 2 * amount) for unit in Unit for window in Window]
         spec = BudgetSpec(
-            caps=(Cap(Unit.USD_MICROS, Window.HOUR, amount if tenant else 2 * amount),),
-            parent=FLEET if tenant else "",
-            when_spent=WhenSpent(self._world.between(1, 3 if tenant else 2)),
+            caps=tuple(world.rng.sample(caps, world.between(1, 3))),
+            parent=world.rng.choice(["", *(parent for owner, parent in BUDGETS[:at] if not owner)]),
+            when_spent=WhenSpent(world.between(1, 3 if tenant else 2)),
         )
-        offsets = ((0, -(self._world.epoch_us // MILLISECOND + 9_000) % HOUR_MS),)
-        command = SetBudget(tenant=tenant, name=TEAM if tenant else FLEET, spec=spec, actor=self.name, offsets=offsets)
+        offsets = ((0, -(world.epoch_us // MILLISECOND + 9_000) % (HOUR_MS if at % 2 else DAY_MS)),)
+        command = SetBudget(tenant=tenant, name=name, spec=spec, actor=self.name, offsets=offsets)
         return (yield from self._insist(lambda: command))
 
     def _decide(self) -> Step:
@@ -368,7 +381,7 @@ class Operator(Agent):
             self._note_off((yield from self._call(command)))
 
     def _settle_run(self) -> Step:
-        tenant, spent = self._job()[0], Cost(self._world.between(0, 60))
+        tenant, spent = self._job()[0], Cost(self._world.between(0, 60), self._world.between(0, 60))
         runs = yield from self._look(lambda machine: list(machine.spending.unsettled.get(tenant, ())))
         if runs:
             yield from self._call(SettleRun(tenant=tenant, run=runs[-1], spent=spent, actor=self.name, reason="sim"))
@@ -386,14 +399,14 @@ class Operator(Agent):
 
     def _tidy_up(self) -> Step:
         keeps_pause = self._world.chance(500)
-        for tenant in ("", *TENANTS) if self._world.shape.budgets else ():
-            yield from self._set_budget(tenant, 10**9)
+        for key in BUDGETS if self._world.shape.budgets else ():
+            yield from self._set_budget(key, 10**9)
         for key in self._jobs:
             yield from self._end_schedule(key)
             yield from self._set_shares(key[0], ())
             if self._world.shape.limited_per_thousand:
-                yield from self._set_limit(key[0], 0, 0)
-                yield from self._set_limit("", 0, 0)
+                yield from self._set_limit(key[0])
+                yield from self._set_limit("")
         switches = yield from self._insist_looking(lambda machine: machine.switches(None, False, "", 100))
         for switch in switches:
             if not (keeps_pause and switch.mode is SwitchMode.PAUSE):

@@ -68,6 +68,7 @@ _JOBS = {
     "anothers-switch": "a switch ends only what is in its scope",
     "shared-limit": "no more of what needs a shared limit runs or starts than it says",
     "held-limit": "nothing that needs a shared limit starts while the limit is held",
+    "limit-order": "the requests of a tenant get through a shared limit by priority, then by arrival",
     "over-budget": "no run gets a share that a budget has no room for, unless a person allows it",
     "reservation": "a budget has reserved exactly what its runs hold",
     "spent": "a budget counts each reported cost once, and the share of a lost run until that is settled",

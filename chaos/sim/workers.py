@@ -132,7 +132,7 @@ class Work:
     failed: bool = False  # that came to nothing
     dropped: bool = False  # nothing is done for it any more
     spent: Cost | None = None
-    granted: int = 0  # the share that it has asked for later
+    granted: Cost = NOTHING  # the share that it has asked for later
     needed: Cost = NOTHING  # a share that was refused
     wake: list[Callable[[Any], None]] = field(default_factory=list)
 
@@ -507,9 +507,9 @@ class Worker(Agent):
         run, world, spent = work.run, self._world, work.spent or NOTHING
         if run.token % 7 == 0:  # this one reports nothing
             return True
-        most = world.between(1, 30)
-        needed = spent + Cost(most)
-        if run.HasField("share") and needed.usd_micros > max(work.granted, run.share.usd_micros):
+        most = world.between(1, 30), world.between(1, 30)
+        needed, share = spent + Cost(*most), work.granted.at_least(Cost(run.share.usd_micros, run.share.tokens))
+        if run.HasField("share") and not needed.fits(share):
             extend = ExtendShare(
                 tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, spent=spent, needed=needed,
                 wanted=needed + needed,
@@ -518,8 +518,8 @@ class Worker(Agent):
             if not isinstance(result, ShareExtended) or result.refused_by:
                 work.needed = needed
                 return False
-            work.granted = result.granted.usd_micros
-        work.spent = spent + Cost(world.between(0, most))
+            work.granted = result.granted
+        work.spent = spent + Cost(*(world.between(0, each) for each in most))
         return True
 
     def _block(self, delay_us: int) -> Step:

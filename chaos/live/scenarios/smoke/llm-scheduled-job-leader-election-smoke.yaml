@@ -13,8 +13,8 @@ agent:
   jobs: chaos/live/scenarios/smoke/jobs/summarize.yaml
   effects: ["{folder}/ledger.db", "{folder}/outbox.jsonl"]
   before: python -m sidecar job apply -f chaos/live/scenarios/smoke/jobs/budgets.yaml --actor smoke
-  check: python -m chaos.live.spenders check {folder} 2000
+  check: python -m chaos.live.spenders check {folder} 2000 {address}
 faults:
-  - {kind: agent-kill, target: holder, at: 6s}
+  - {kind: agent-kill, target: volunteer, at: 6s}
   - {kind: kill, target: leader, at: 10s, lasts: 2s}
   - {kind: job-kill, at: 16s, lasts: 7s}
