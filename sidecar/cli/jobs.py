@@ -312,7 +312,7 @@ def print_job(job: job_pb2.Job) -> None:
         output.line(f"{line('budgets')}{', '.join(job.cost.budgets)}")
     for number, each in enumerate(job.recent):
         output.line(f"{line('' if number else 'recent')}{named.both(each.due_wall_ms, zone)}: {named.outcome(each)}")
-    output.line(f"{line('changed')}{named.utc_short(job.changed_wall_ms)} by {job.changed_by or 'nobody who is known'}")
+    output.line(f"{line('changed')}{named.utc_short(job.changed_wall_ms)} by {job.changed_by or 'an unknown actor'}")
     if job.warnings:
         from sidecar.files.job_files import in_words
 

@@ -5,7 +5,7 @@ Rules
   * The first decision counts. Without one, the default counts at the deadline. A rejected due time is skipped. One
     that is rejected by default is missed, so hooks and alerts tell of it.
   * An approval counts for one due time and one revision of the job, with all retries. A change of the job withdraws
-    open questions and asks again under a new id. So nobody approves a definition that they have not seen.
+    open questions and asks again under a new id. So a person approves only the definition that they saw.
   * A change is judged by the policy from before it. So a change cannot remove its own need of an approval.
   * An approval to exceed a budget counts for one attempt, one budget, and the amount that was asked for. Its default is
     always to reject.

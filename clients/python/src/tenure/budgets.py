@@ -61,8 +61,10 @@ class Account:
         with self._lock:
             if self._closed:
                 raise errors.RunEnded(f"run {self._run.run_id} of {self._run.job} has ended", reason="RUN_NOT_FOUND")
-            self._usd_named |= usd is not None
-            self._tokens_named |= tokens is not None
+            if usd is not None:
+                self._usd_named = True
+            if tokens is not None:
+                self._tokens_named = True
             usd, tokens = self._open_usd + (usd or 0), self._open_tokens + (tokens or 0)
             if self._usd + usd > self._share[0] or self._tokens + tokens > self._share[1]:
                 return False
@@ -78,7 +80,8 @@ class Account:
                 self._tokens, self._tokens_named = self._tokens + tokens, True
             self._open_usd -= freed_usd
             self._open_tokens -= freed_tokens
-            if self._reporting or not self._overdrawn():
+            within = (usd or 0) <= freed_usd and (tokens or 0) <= freed_tokens
+            if within or self._reporting or not self._overdrawn():
                 return
             self._reporting = True
         self.connection.home.post(lambda: self.connection.spawn(self._report()))
@@ -222,7 +225,9 @@ class Reservation:
         if not self._open:
             raise RuntimeError("settle a reservation once, inside its with block. run.spend(...) adds further cost")
         usd, tokens = _amounts(usage, usd, tokens, self._price)
-        self._end(self._usd if usd is None else usd, self._tokens if tokens is None else tokens)
+        most_usd, most_tokens, self._open = self._usd, self._tokens, False
+        usd, tokens = most_usd if usd is None else usd, most_tokens if tokens is None else tokens
+        self._account.charge(usd, tokens, most_usd or 0, most_tokens or 0)
 
     def _end(self, usd: int | None = None, tokens: int | None = None) -> None:
         self._open = False

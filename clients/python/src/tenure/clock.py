@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 
 __all__ = ["Clock", "Validity", "margin", "now"]
 
@@ -26,7 +27,7 @@ def _pick() -> Clock:
     clock_id: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
     if clock_id is None:
         return time.monotonic
-    return lambda: time.clock_gettime(clock_id)
+    return partial(time.clock_gettime, clock_id)
 
 
 _read = _pick()
@@ -99,7 +100,7 @@ class Validity:
     @property
     def safe_until(self) -> float:
         """The holder may act before this moment, and not at it or later."""
-        return min(self._renewed_until, self._cut_until)
+        return self._renewed_until if self._cut_at is None else min(self._renewed_until, self._cut_until)
 
     @property
     def cancel_at(self) -> float:

@@ -67,7 +67,7 @@ def counted(tokens: object) -> int:
 
 def read(usage: object, price: Price | None) -> tuple[int | None, int]:
     """Millionths of a dollar (None without a price) and tokens, of a usage object or of the response that has it."""
-    get = _fields(usage)
+    get: Callable[[str], Any] = usage.get if type(usage) is dict else _fields(usage)
     if (given := get("prompt_tokens")) is not None:  # OpenAI's chat and embeddings, vLLM
         made, details = get("completion_tokens"), get("prompt_tokens_details")
     elif (given := get("input_tokens")) is not None:  # OpenAI's responses, Anthropic
@@ -91,8 +91,9 @@ def read(usage: object, price: Price | None) -> tuple[int | None, int]:
     if price is None:
         return None, tokens
     money = given * price.input + made * price.output
-    money += cached * (price.input if price.cache_read is None else price.cache_read)
-    money += written * (price.input if price.cache_write is None else price.cache_write)
+    if cached or written:
+        money += cached * (price.input if price.cache_read is None else price.cache_read)
+        money += written * (price.input if price.cache_write is None else price.cache_write)
     return math.ceil(money * (1 - 1e-15)), tokens
 
 
