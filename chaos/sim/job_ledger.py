@@ -163,7 +163,7 @@ class JobLedger:
     def applied(self, host: str, stamp: Stamp, request: Request, result: Result, events: Sequence[Event]) -> None:
         command = request.command
         self._tenants.applied(host, request, result, events, self._is_prompt)
-        self._limits.applied(host, stamp.cluster_ms, command, result, events)
+        self._limits.applied(host, stamp.cluster_ms, request, result, events)
         self._note_command(command, result)
         claimed = result.run if isinstance(command, ClaimRun) and isinstance(result, RunClaimed) else ""
         self._settlement_events = []

@@ -27,9 +27,11 @@ class LimitLedger:
         self._violation, self._reach = checkers.violation, checkers.world.reach
         self._limits: dict[tuple[str, str], LimitLife] = defaultdict(LimitLife)
         self._line: dict[str, c.TakeFromLimit] = {}  # in order of arrival
+        self._answered: set[c.RequestKey | None] = set()
 
-    def applied(self, host: str, now_ms: int, command: c.Command, result: c.Result, events: Sequence[Event]) -> None:
+    def applied(self, host: str, now_ms: int, request: c.Request, result: c.Result, events: Sequence[Event]) -> None:
         """Before runs are judged, because a run may start with the command."""
+        command = request.command
         for event in events:
             if event.kind is Kind.LIMIT_WAIT_ENDED:
                 if event.cause == "granted":  # beside a new bound, the old one or the new one may have counted
@@ -41,7 +43,8 @@ class LimitLedger:
             self._line[f"{command.tenant}/{command.request}"] = command
         elif isinstance(command, c.TakeFromLimit):
             self._granted(host, now_ms, command, True)
-        elif isinstance(command, c.SetSharedLimit):
+        elif isinstance(command, c.SetSharedLimit) and request.key not in self._answered:
+            self._answered.add(request.key)
             life = self._limits[command.tenant, command.name]
             life.most = {what: getattr(command, f"{what}_max") for what in ("runs", "starts", "requests", "tokens")}
             life.trusted, life.begun = command.trusted, [each for each in life.begun if life.most[each[1]]]

@@ -116,7 +116,8 @@ async def apply_part(
 ) -> job_pb2.ApplyJobsResponse:
     """``whole`` has the limits and budgets that change together with these jobs."""
     if whole is None:
-        return await named.stub_of(channel).ApplyJobs(jobs, timeout=target.timeout)
+        done: job_pb2.ApplyJobsResponse = await named.stub_of(channel).ApplyJobs(jobs, timeout=target.timeout)
+        return done
     whole.apply.CopyFrom(jobs)
     return (await budget_changes.stub_of(channel).ApplyFile(whole, timeout=target.timeout)).apply
 

@@ -22,6 +22,7 @@ def spec(**options: Any) -> job_pb2.JobSpec:
 
 
 def test_durations_are_seconds_and_what_is_not_given_stays_unset() -> None:
+    assert spec(schedule="manual").schedule.HasField("manual")
     made = spec(schedule="0 9 * * *", zone="Europe/Berlin", timeout=1.5, retry_initial=0.25, attempts_max=2)
     assert (made.schedule.cron, made.schedule.zone, made.timeout_ms) == ("0 9 * * *", "Europe/Berlin", 1_500)
     assert (made.retry.initial_ms, made.retry.attempts_max) == (250, 2)

@@ -285,7 +285,7 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
         if kind is not None:
             raise ValueError("schedule and after both say when the job is due: leave one of them out")
         schedule.once_after_ms = milliseconds(options["after"], "after", 366 * _DAY_MS)
-    elif kind is None:
+    elif kind is None or kind == "manual":
         schedule.manual.SetInParent()
     elif isinstance(kind, str):
         if kind.strip().lower().startswith("every "):
