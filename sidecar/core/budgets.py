@@ -14,7 +14,6 @@ Rules
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from copy import copy
 from typing import NamedTuple
 
 import msgspec
@@ -212,17 +211,19 @@ class Budgets(Part):
         return self._redefined()
 
     def refusal_of(self, commands: Iterable[SetBudget]) -> Refused | None:
-        """Why not all of these can be set, in this order. It tries them on a copy."""
-        trial = copy(self)
-        trial.table = dict(self.table)
-        for command in commands:
-            key = (command.tenant, command.name)
-            assert command.spec is not None, "a file removes no budget"
-            if refusal := trial._cannot_set(key, command.spec):
-                return refusal
-            revision = BudgetRevision(0, command.spec, "", "", 0)
-            trial.table[key] = Budget(tenant=command.tenant, name=command.name, revisions=(revision,))
-        return None
+        """Why not all of these can be set, in this order. It tries them on a copy of the table."""
+        kept, self.table = self.table, dict(self.table)
+        try:
+            for command in commands:
+                key = (command.tenant, command.name)
+                assert command.spec is not None, "a file removes no budget"
+                if refusal := self._cannot_set(key, command.spec):
+                    return refusal
+                revision = BudgetRevision(0, command.spec, "", "", 0)
+                self.table[key] = Budget(tenant=command.tenant, name=command.name, revisions=(revision,))
+            return None
+        finally:
+            self.table = kept
 
     def _cannot_set(self, key: Key, spec: BudgetSpec) -> Refused | None:
         tenant, name = key
