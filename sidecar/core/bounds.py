@@ -235,6 +235,18 @@ def _budget_problem(command: c.SetBudget) -> str | None:
     return _texts_problem(spec, "", texts) or _costs_problem(spec.default_estimate, *amounts)
 
 
+def _trusted_problem(command: c.SetSharedLimit) -> str | None:
+    fits = len(command.trusted) <= c.TRUSTED_MAX and all(_fits(each, 1, c.TENANT_BYTES_MAX) for each in command.trusted)
+    return None if fits else f"trusted must be at most {c.TRUSTED_MAX} tenants"
+
+
+def _file_problem(command: c.ApplyFile) -> str | None:
+    if len(command.limits) + len(command.budgets) > c.APPLY_JOBS_MAX or not all(each.spec for each in command.budgets):
+        return f"limits and budgets must be at most {c.APPLY_JOBS_MAX}, and each budget needs a spec"
+    parts: list[c.Command | None] = [*command.limits, *command.budgets, command.jobs]
+    return next(filter(None, (problem(c.Request(command=each), command.LEVEL) for each in parts if each)), None)
+
+
 _ACROSS_FIELDS: dict[type, Callable[[Any], str | None]] = {
     c.SetLimits: _limits_problem,
     c.OpenSession: _open_problem,
@@ -258,6 +270,8 @@ _ACROSS_FIELDS: dict[type, Callable[[Any], str | None]] = {
     c.SettleRun: lambda command: _costs_problem(command.spent) or _operator_problem(command),
     c.RaiseBudget: lambda command: _costs_problem(command.by),
     c.SetBudget: _budget_problem,
+    c.SetSharedLimit: _trusted_problem,
+    c.ApplyFile: _file_problem,
     c.SetSwitch: _switch_problem,
     c.SetHooks: lambda command: _texts_problem(command.hooks, "hooks.", _HOOKS),
 }

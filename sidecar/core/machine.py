@@ -72,11 +72,13 @@ from sidecar.core.commands import (
 from sidecar.core.context import Context
 from sidecar.core.definitions import Definitions
 from sidecar.core.events import Event, Kind
+from sidecar.core.files import Files
 from sidecar.core.gates import Gates
 from sidecar.core.hooks import Hooks, Scope, Told
 from sidecar.core.jobs import Job, JobRevision, Jobs, job_not_found
 from sidecar.core.leases import Lease, Leases
 from sidecar.core.levels import FeatureLevel
+from sidecar.core.limit_lines import LimitLines
 from sidecar.core.occurrences import Occurrence, Occurrences, OccurrenceState
 from sidecar.core.part import EndedSession, Part
 from sidecar.core.records import Record, Records, RecordState
@@ -115,6 +117,8 @@ PARTS: tuple[type[Part], ...] = (
     Definitions,
     Restoration,
     Hooks,
+    LimitLines,
+    Files,
 )
 
 # Nobody waits for the end of a retention, so ticks for it are bundled: many records end with one.

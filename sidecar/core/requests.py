@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from sidecar.core.commands import (
     AcquireLease,
+    ApplyFile,
     BeginRecord,
     Command,
     HoldSharedLimit,
@@ -68,6 +69,8 @@ def fingerprint_of(command: Command) -> bytes:
     """Equal for a command and its honest repeat."""
     if chosen := _CHOSEN.get(type(command)):
         command = replace(command, **chosen)
+    elif type(command) is ApplyFile:
+        command = replace(command, budgets=tuple(replace(each, offsets=()) for each in command.budgets))
     return blake2b(_ENCODER.encode(written(command)), digest_size=_FINGERPRINT_BYTES).digest()
 
 
