@@ -79,7 +79,7 @@ def _or_nothing(call: Callable[..., Any]) -> Callable[..., Any]:
         try:
             return call(*arguments)
         except OSError:
-            return 0
+            return len(arguments[1]) if len(arguments) > 1 else None  # a write claims that it wrote everything
 
     return careless
 
