@@ -2,6 +2,8 @@
 
 The history is read by rules of its own (``due_times``, whether a settlement fits, which switch is in force), never by
 the machine's tables. Only at the end of a run are the tables compared with it.
+
+This is the one account of jobs: the simulator and the random walks of tests/core both feed it.
 """
 
 from __future__ import annotations
@@ -33,19 +35,19 @@ from sidecar.core.commands import (
     SetLevel,
     SetSwitch,
     SettleDue,
-    Settlement,
     Stamp,
-    SwitchIsSet,
     SwitchMode,
     TriggerJob,
 )
+from sidecar.core.definitions import BY_CODE
 from sidecar.core.events import Event, Kind
 from sidecar.core.machine import Machine
 from sidecar.core.occurrences import is_canary
 from sidecar.core.specification import STARTING_DEADLINE_MAX_MS, Delivery, JobSpec, Mode, Overlap
+from sidecar.dev import effects
+from sidecar.dev.effects import OPEN
 
 PARTS = 3  # of the effect of an occurrence
-OPEN = ("pending", "running", "retrying")
 # An agent that was told nothing acts on a run for at most this long after a kill: see the agents' rules.
 STALENESS_US = 1_500_000
 _SLACK_US = 50_000
@@ -69,7 +71,6 @@ class JobLife:
     specs: dict[int, JobSpec]
     revision: int
     settled_ms: int
-    created_us: int
     counts: dict[str, int] = field(default_factory=dict)
 
     @property
@@ -82,17 +83,18 @@ class OccurrenceLife:
     life: JobLife
     origin: str
     spec: JobSpec  # at its creation
-    created_ms: int
     state: str = "pending"
     reason: str = ""
     run: str = ""  # the present one
     attempts: int = 0
     uncounted: int = 0  # of these, how many ended with their workers, or with "not now"
-    handed: bool = False  # a run of it may have reached an agent, and done something
+    handed: bool = False  # its last run may have reached an agent, and done something
     not_before_ms: int = 0  # what its last run was told, if that has said "not now"
     waited_ms: int = 0  # without a run, since the beginning or a failure
     waits_since_ms: int = 0
     reopened: bool = False
+    once: bool = False  # its job said "at most once" throughout its last run
+    despite_pause: bool = False
     patience_ms: int = 0  # it must have started by then, counted from its creation
     checkpoint: bytes = b""
     gated: bool = False  # a budget or an approval may have moved its starting deadline
@@ -121,24 +123,26 @@ class SwitchInForce(NamedTuple):
 
 
 class JobLedger:
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, tables: Machine | None = None) -> None:
+        """``tables`` tell what no command spells out: merged definitions, and which job has paused itself."""
         self._world = world
+        self._tables = tables
         self._checkers = world.checkers
         self.jobs: dict[JobKey, JobLife] = {}
         self.occurrences: dict[OccurrenceKey, OccurrenceLife] = {}
         self.runs: dict[str, RunLife] = {}
         self._settled_before: dict[JobKey, int] = {}  # by deleted jobs of the same name
         self._open: dict[OccurrenceKey, None] = {}
-        self._live_runs: dict[str, None] = {}
-        self._in_force: dict[str, SwitchInForce] = {}
+        self.live_runs: dict[str, None] = {}
+        self.in_force: dict[str, SwitchInForce] = {}
         self._ended_sessions: dict[str, None] = {}
         # Of agents that have crashed, were stopped, or were forgotten on the way: they may lose their runs.
         self.excused: dict[str, None] = {}
         self._no_failure = False  # says the present request
         self._named_ms = 0  # the wait that it asks for
-        self._order_given = False  # the same
+        self._trigger: TriggerJob | None = None  # the present request, if it is one
         self._serving: dict[str, tuple[tuple[str, ...], int]] = {}
-        self._labels: dict[str, tuple[tuple[str, str], ...]] = {}
+        self._labels: dict[str, dict[str, str]] = {}
         self._starts: deque[int] = deque()
         self._last_token = 0
         self._level = 1  # the cluster's feature level
@@ -169,8 +173,8 @@ class JobLedger:
         self._settlement_events = []
         self._no_failure = isinstance(command, FailRun) and (command.worker_stopped or command.not_now)
         self._named_ms = command.retry_after_ms if isinstance(command, FailRun) else 0
-        # From level 2 on, what somebody has ordered waits for as long as it takes.
-        self._order_given = self._level > 1 and isinstance(command, TriggerJob) and command.payload is not None
+        self._trigger = command if isinstance(command, TriggerJob) else None
+        expected = self._settle(host, command) if isinstance(command, SettleDue) else {}
         for event in events:
             if event.kind is Kind.JOB_APPLIED:
                 self._job_applied(host, stamp, event, command)
@@ -178,20 +182,18 @@ class JobLedger:
                 self._job_deleted(host, stamp, event)
             elif event.kind is Kind.RUN_ASSIGNED:
                 self._assigned(host, stamp, event, claimed=event.run == claimed)
-            elif event.kind is Kind.SWITCH_SET and isinstance(command, SetSwitch):
-                self._in_force[event.subject] = SwitchInForce(command.tenant, command.job, command.mode)
-                self.reach(f"switch set: {command.mode.name.lower()}")
+            elif event.kind is Kind.SWITCH_SET:
+                self._switch_set(event, command)
             elif event.kind is Kind.SWITCH_CLEARED:
-                self._in_force.pop(event.subject, None)
+                self.in_force.pop(event.subject, None)
                 self.reach(f"switch {event.cause}")
             elif event.kind in (Kind.SESSION_EXPIRED, Kind.SESSION_CLOSED):
                 self._ended_sessions[event.session] = None
             elif event.kind in _HANDLERS:
                 _HANDLERS[event.kind](self, host, event)
-        if isinstance(command, SettleDue):
-            self._settle(host, stamp, command)
-        elif self._settlement_events:
-            self.violation("due-invented", host, f"{command} has created {self._settlement_events[0]}")
+        for key in dict.fromkeys((*expected, *(_key(event)[:2] for event in self._settlement_events))):
+            happened = [event for event in self._settlement_events if _key(event)[:2] == key]
+            self._each_once(host, key, expected.get(key, []), happened)
         if isinstance(command, CheckpointRun) and any(event.kind is Kind.RUN_CHECKPOINTED for event in events):
             self.occurrences[self.runs[command.run].key].checkpoint = command.state
         if self._world.shape.budgets:
@@ -214,9 +216,8 @@ class JobLedger:
         if isinstance(command, ServeJobs):
             self._serving[command.session] = (command.jobs, command.slots)
         elif isinstance(command, OpenSession) and isinstance(result, SessionOpened):
-            self._labels[result.session] = command.labels
-        elif isinstance(command, SetSwitch):
-            assert isinstance(result, SwitchIsSet)
+            own = {"agent": command.agent, "version": command.version, "host": command.host}
+            self._labels[result.session] = dict(command.labels) | own
         elif isinstance(command, DeliverRun):
             self.occurrences[self.runs[command.run].key].handed = True
         elif isinstance(command, SetLevel):
@@ -227,16 +228,14 @@ class JobLedger:
 
     def _job_applied(self, host: str, stamp: Stamp, event: Event, command: object) -> None:
         key = (event.tenant, event.subject)
-        life = self.jobs.get(key)
+        life, spec = self.jobs.get(key), self._spec_of(event, command)
         if event.cause == "created":
             if life is not None:
                 self.violation("created-twice", host, f"job {event.subject}")
-            spec = _spec_of(command, key)
-            self.jobs[key] = JobLife({1: spec}, 1, self._counts_from_ms(spec, stamp.wall_ms), self._world.now_us)
+            self.jobs[key] = JobLife({1: spec}, 1, self._counts_from_ms(spec, stamp.wall_ms))
             self._not_silenced(host, key, stamp.wall_ms)
             return
         assert life is not None, f"{event.subject} is no job"
-        spec = life.specs[_target(command, life)] if isinstance(command, RollbackJob) else _spec_of(command, key)
         if event.sequence != life.revision + 1:
             self.violation("revision", host, f"job {event.subject}: {event.sequence} after {life.revision}")
         if spec.schedule != life.spec.schedule:
@@ -246,8 +245,18 @@ class JobLedger:
             self._not_silenced(host, key, stamp.wall_ms)
         life.revision = event.sequence
         life.specs[life.revision] = spec
-        for each in self._open if spec.budget else ():
-            self.occurrences[each].gated |= each[:2] == key
+        for row in (self.occurrences[each] for each in self._open if each[:2] == key):
+            row.gated |= bool(spec.budget)
+            row.once &= spec.delivery is Delivery.AT_MOST_ONCE
+
+    def _spec_of(self, event: Event, command: object) -> JobSpec:
+        key = (event.tenant, event.subject)
+        if self._tables is not None and event.reason == BY_CODE:
+            return next(row.spec for row in self._tables.job_revisions(*key) if row.revision == event.sequence)
+        if isinstance(command, RollbackJob):
+            return self.jobs[key].specs[command.to_revision or self.jobs[key].revision - 1]
+        assert isinstance(command, ApplyJobs), f"{command} has changed a job"
+        return next(each.spec for each in command.jobs if (each.tenant, each.name) == key)
 
     def _counts_from_ms(self, spec: JobSpec, wall_ms: int, life: JobLife | None = None) -> int:
         """From now on. From level 2 on, a one-shot whose time has just passed is due at once, but not a second time."""
@@ -283,7 +292,8 @@ class JobLedger:
 
     # ---- due times -----------------------------------------------------------------------------------------------
 
-    def _settle(self, host: str, stamp: Stamp, command: SettleDue) -> None:
+    def _settle(self, host: str, command: SettleDue) -> dict[JobKey, list[int]]:
+        """The due times that the command must deal with."""
         expected: dict[JobKey, list[int]] = {}
         for settlement in command.settlements:
             key = (settlement.tenant, settlement.name)
@@ -295,20 +305,14 @@ class JobLedger:
             due = due_times(life.spec.schedule, life.settled_ms, settlement.through_ms)
             # A one-shot may come back with a rollback. What has become of it stays.
             expected.setdefault(key, []).extend(at for at in due if not self._is_known(life, (*key, at, 0)))
-            self._not_early(host, key, settlement, due)
+            self._not_early(host, key, due)
             life.settled_ms = settlement.through_ms
-        by_job: dict[JobKey, list[Event]] = {key: [] for key in expected}
-        for event in self._settlement_events:
-            by_job.setdefault((event.tenant, event.subject), []).append(event)
-        for key, happened in by_job.items():
-            self._each_once(host, key, expected.get(key, []), happened)
+        return expected
 
     def _is_known(self, life: JobLife, key: OccurrenceKey) -> bool:
-        """Since before the present request."""
-        fresh = any(_key(event) == key for event in self._settlement_events)
-        return not fresh and key in self.occurrences and self.occurrences[key].life is life
+        return key in self.occurrences and self.occurrences[key].life is life
 
-    def _not_early(self, host: str, key: JobKey, settlement: Settlement, due: list[int]) -> None:
+    def _not_early(self, host: str, key: JobKey, due: list[int]) -> None:
         """In worlds in which a majority of clocks is right all the time."""
         limit_ms = self._world.wall_error_max_ms
         if limit_ms and due and due[-1] > self._world.true_wall_ms() + limit_ms:
@@ -345,12 +349,14 @@ class JobLedger:
         key = _key(event)
         life = self.jobs[key[:2]]
         known = self.occurrences.get(key)
-        if known is not None and known.life is life:
+        if known is not None and (known.life is life or known.state in OPEN):
             self.violation("created-twice", host, f"{key}")
-        patience_ms = STARTING_DEADLINE_MAX_MS if self._order_given else life.spec.starting_deadline_ms
-        self.occurrences[key] = OccurrenceLife(life, event.cause, life.spec, event.cluster_ms, patience_ms=patience_ms)
-        self.occurrences[key].waits_since_ms = event.cluster_ms
-        self.occurrences[key].gated = bool(life.spec.budget)
+        row = self.occurrences[key] = OccurrenceLife(life, event.cause, life.spec, waits_since_ms=event.cluster_ms)
+        row.patience_ms, row.gated = life.spec.starting_deadline_ms, bool(life.spec.budget)
+        if self._trigger is not None:
+            row.despite_pause = self._trigger.despite_pause
+            if self._level > 1 and self._trigger.payload is not None:  # an order waits for as long as it takes
+                row.patience_ms = STARTING_DEADLINE_MAX_MS
         self._open[key] = None
         self.reach(f"created: {event.cause}")
         if event.cause in ("schedule", "catch_up"):
@@ -412,7 +418,8 @@ class JobLedger:
             self.violation("ran-after-end", host, f"{event.run} is a run of {key}, which {was}")
             return
         self._may_start(host, stamp, event, key, row)
-        self._fits_worker(host, event, key, claimed=claimed)
+        if not (self.fits(event.session, key) and (claimed or self.has_slot(event.session, key[1]))):
+            self.violation("wrong-worker", host, f"{event.run} of {key} goes to {event.session}")
         self._keeps_rate(host, event)
         self._limits.started(host, event, self.jobs[key[:2]].spec.limits)
         if event.token <= self._last_token:
@@ -420,20 +427,23 @@ class JobLedger:
         self._last_token = event.token
         row.state, row.run, row.attempts = "running", event.run, row.attempts + 1
         # From level 2 on, what is pushed is marked before it leaves: by DeliverRun.
-        row.handed = row.handed or claimed or self._level < 2
+        row.handed = claimed or self._level < 2
+        row.once = self.jobs[key[:2]].spec.delivery is Delivery.AT_MOST_ONCE
         self.runs[event.run] = RunLife(key, event.session, event.token, event.attempt, claimed)
-        self._live_runs[event.run] = None
+        self.live_runs[event.run] = None
         self.reach("run claimed" if claimed else "run assigned")
 
     def _may_start(self, host: str, stamp: Stamp, event: Event, key: OccurrenceKey, row: OccurrenceLife) -> None:
         spec = self.jobs[key[:2]].spec
-        running = sum(1 for run in self._live_runs if self.runs[run].key[:2] == key[:2])
+        running = sum(1 for run in self.live_runs if self.runs[run].key[:2] == key[:2])
         most = spec.concurrent_max if spec.overlap is Overlap.ALLOW else 1
         if running >= most:
             self.violation("overlap", host, f"{event.run} of {key} starts while {running} of {most} run")
-        modes = {each.mode for each in self._in_force.values() if each.covers(key[:2])}
+        modes = {each.mode for each in self.in_force.values() if each.covers(key[:2])}
         if row.state == "retrying":
             modes.discard(SwitchMode.DRAIN)
+        elif row.despite_pause:
+            modes.discard(SwitchMode.PAUSE)
         if modes:
             self.violation("started-while-off", host, f"{event.run} of {key}, under {sorted(modes)}")
         if spec.mode is Mode.SHADOW:
@@ -460,20 +470,17 @@ class JobLedger:
         if event.attempt != row.attempts + 1:
             self.violation("attempts", host, f"{event.run} of {key} is attempt {event.attempt} after {row.attempts}")
 
-    def _fits_worker(self, host: str, event: Event, key: OccurrenceKey, *, claimed: bool) -> None:
-        jobs, slots = self._serving.get(event.session, ((), 0))
-        spec, labels = self.jobs[key[:2]].spec, dict(self._labels.get(event.session, ()))
-        fits = all(labels.get(label) in values for label, values in spec.selector)
-        if spec.canary is not None:
-            wanted = is_canary(spec, *key[:3])
-            fits = fits and (labels.get(spec.canary.label) == spec.canary.value) == wanted
-        if not claimed:
-            busy = [run for run in self._live_runs if self.runs[run].session == event.session]
-            busy = [run for run in busy if not self.runs[run].claimed]
-            served = any(key[1] == job or (job.endswith("*") and key[1].startswith(job[:-1])) for job in jobs)
-            fits = fits and served and len(busy) < slots
-        if not fits:
-            self.violation("wrong-worker", host, f"{event.run} of {key} goes to {event.session} ({jobs}, {slots})")
+    def fits(self, session: str, key: OccurrenceKey) -> bool:
+        """Whether the session has the labels that the selector and the canary ask for."""
+        spec, labels = self.jobs[key[:2]].spec, self._labels.get(session, {})
+        if spec.canary and (labels.get(spec.canary.label) == spec.canary.value) != is_canary(spec, *key[:3]):
+            return False
+        return all(labels.get(label) in values for label, values in spec.selector)
+
+    def has_slot(self, session: str, job: str) -> bool:
+        jobs, slots = self._serving.get(session, ((), 0))
+        busy = sum(self.runs[run].session == session and not self.runs[run].claimed for run in self.live_runs)
+        return serves(jobs, job) and busy < slots
 
     def _keeps_rate(self, host: str, event: Event) -> None:
         starts = self._starts
@@ -492,7 +499,7 @@ class JobLedger:
             self.violation("outcome-changed", host, f"{event.run} of {key} ends twice, or is another's")
             return
         run.ended, run.unacknowledged = True, event.reason.endswith("no acknowledgement")
-        del self._live_runs[event.run]
+        del self.live_runs[event.run]
         self._limits.ended(event)
         row = self.occurrences[key]
         row.run, row.state = "", "retrying"
@@ -518,28 +525,34 @@ class JobLedger:
 
     # ---- switches ------------------------------------------------------------------------------------------------
 
-    def _effective(self, key: JobKey) -> SwitchMode | None:
-        return max((each.mode for each in self._in_force.values() if each.covers(key)), default=None)
+    def _switch_set(self, event: Event, command: object) -> None:
+        if isinstance(command, SetSwitch) and event.actor != "tenure":
+            self.in_force[event.subject] = SwitchInForce(command.tenant, command.job, command.mode)
+            self.reach(f"switch set: {command.mode.name.lower()}")
+        elif self._tables is not None:  # a job that failed too often has paused itself
+            row = self._tables.switch(event.tenant, event.subject)
+            assert row is not None and row.actor == "tenure"
+            self.in_force[event.subject] = SwitchInForce(row.tenant, row.job, SwitchMode.PAUSE)
+
+    def effective(self, key: JobKey) -> SwitchMode | None:
+        return max((each.mode for each in self.in_force.values() if each.covers(key)), default=None)
 
     def _between_items(self, host: str) -> None:
         """What must be true after each request."""
-        for run in self._live_runs:
+        for run in self.live_runs:
             if self.runs[run].session in self._ended_sessions:
                 self.violation("run-of-the-dead", host, f"{run} of {self.runs[run].session}, which has ended")
         for key in self._open:
             row = self.occurrences[key]
-            mode = self._effective(key[:2])
+            mode = self.effective(key[:2])
+            if row.despite_pause and mode is SwitchMode.PAUSE:
+                mode = None
             if mode is not None and (row.state == "pending" or (row.state == "retrying" and mode is SwitchMode.KILL)):
                 self.violation("pending-while-off", host, f"{key} is {row.state}, and its job is {mode.name}")
             if mode is SwitchMode.KILL and row.state == "running" and not self.runs[row.run].cause:
                 self.violation("not-interrupted", host, f"{row.run} of {key}, which is killed")
-            if row.state == "retrying" and not row.reopened:
-                self._may_retry(host, key, row)
-
-    def _may_retry(self, host: str, key: OccurrenceKey, row: OccurrenceLife) -> None:
-        spec = row.spec
-        if row.handed and spec.delivery is Delivery.AT_MOST_ONCE:
-            self.violation("attempts", host, f"{key} is delivered at most once, and retried after {row.attempts}")
+            if row.state == "retrying" and row.handed and row.once and not row.reopened:
+                self.violation("attempts", host, f"{key} is delivered at most once, and retried after {row.attempts}")
 
     def kill_bound_us(self, run: RunLife, grace_us: int, silence_us: int) -> int:
         """Until when an agent may act on a run that was killed."""
@@ -598,7 +611,7 @@ class JobLedger:
         return [
             f"{key} is {self.occurrences[key].state}"
             for key in self._open
-            if not (self.occurrences[key].state == "retrying" and self._effective(key[:2]) is not None)
+            if not (self.occurrences[key].state == "retrying" and self.effective(key[:2]) is not None)
         ]
 
     def compare(self, host: str, machine: Machine) -> None:
@@ -645,7 +658,7 @@ class Effects:
     def __init__(self, ledger: JobLedger) -> None:
         self._ledger = ledger
         self._highest: dict[tuple[object, ...], int] = {}
-        self._parts: dict[OccurrenceKey, dict[int, list[int]]] = {}
+        self._made: dict[OccurrenceKey, list[effects.Effect]] = {}
 
     def open(self, run: str) -> bool:
         """The store learns of the token. False: fenced."""
@@ -664,7 +677,8 @@ class Effects:
             return False
         life = self._ledger.runs[run]
         self._judge_write(agent, run, life, grace_us, silence_us)
-        self._parts.setdefault(life.key, {}).setdefault(part, []).append(life.token)
+        effect = effects.Effect(job=life.key[1], due_ms=life.key[2], token=life.token, part=part, parts=PARTS)
+        self._made.setdefault(life.key, []).append(effect)
         return True
 
     def _judge_write(self, agent: str, run: str, life: RunLife, grace_us: int, silence_us: int) -> None:
@@ -672,8 +686,7 @@ class Effects:
         row = ledger.occurrences[life.key]
         if row.state == "succeeded" and row.reason != "resolved":
             ledger.violation("effect-twice", agent, f"{run} acts for {life.key}, which has succeeded")
-        tokens = [token for written in self._parts.get(life.key, {}).values() for token in written]
-        others = [token for token in tokens if token != life.token]
+        others = [each.token for each in self._made.get(life.key, ()) if each.token != life.token]
         if others and row.spec.delivery is Delivery.AT_MOST_ONCE and not row.reopened:
             ledger.violation(
                 "effect-twice", agent, f"{run} acts for {life.key} after {others}, at most once is allowed"
@@ -685,21 +698,18 @@ class Effects:
     def judge(self, host: str, key: OccurrenceKey, *, recorded: bool) -> None:
         """It has succeeded: by the word of an agent, or because its record says that the effect of this due time is
         made, maybe for another occurrence of it."""
-        made_for = [other for other in self._parts if other[:3] == key[:3]] if recorded else [key]
-        parts = dict.fromkeys(part for each in made_for for part in self._parts.get(each, {}))
-        if not parts:
-            self._ledger.violation("effect-never", host, f"{key} has succeeded without an effect")
-        elif len(parts) < PARTS:
-            self._ledger.violation("effect-partial", host, f"{key} has succeeded with parts {sorted(parts)}")
+        made_for = [other for other in self._made if other[:3] == key[:3]] if recorded else [key]
+        account = effects.Account()
+        for effect in (effect for each in made_for for effect in self._made.get(each, ())):
+            account.take(effect)
+        for wrong in effects.judge(effects.Told(("succeeded",), noted=True), account):
+            if wrong.count != "twice":  # these agents may repeat work that the cluster never heard of
+                kind = "effect-never" if wrong.count == "never" else "effect-partial"
+                self._ledger.violation(kind, host, f"{key}: {wrong.text}")
 
 
-def _spec_of(command: object, key: JobKey) -> JobSpec:
-    assert isinstance(command, ApplyJobs), f"{command} has changed a job"
-    return next(each.spec for each in command.jobs if (each.tenant, each.name) == key)
-
-
-def _target(command: RollbackJob, life: JobLife) -> int:
-    return command.to_revision or life.revision - 1
+def serves(patterns: Sequence[str], name: str) -> bool:
+    return any(name == each or (each.endswith("*") and name.startswith(each[:-1])) for each in patterns)
 
 
 def _key(event: Event) -> OccurrenceKey:
