@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import random
 from typing import Any
-
-import msgspec
 
 from sidecar.consensus.node import Node
 from sidecar.consensus.ports import Clock
@@ -66,25 +63,12 @@ class ProposingHost(Host):
 
     def boot(self, **changes: Any) -> Node:
         assert isinstance(self.cluster, ProposingCluster)
-        settings = msgspec.structs.replace(self.cluster.settings_of(self.name), **changes)
         self.machine = Machine()
         self.proposer = Proposer(
             self.machine, self.clock, self.name, self.store.incarnation, settings=self.cluster.proposer_settings
         )
-        self.tasks.clear()
-        self.woken = True
         self.poll_s = NEVER
-        self.node = Node(
-            settings,
-            self.proposer,
-            self.store,
-            self.snapshots,
-            self,
-            self.clock,
-            random.Random(f"{self.cluster.seed}/{self.name}/{self.store.incarnation}"),
-            self._wake,
-            lambda work, done: self.tasks.append((work, done)),
-        )
+        self.boot_with(self.proposer, changes)
         self.proposer.attach(self.node, self._wake, self._schedule)
         self.events_seen = []
         self.gaps = 0

@@ -1,7 +1,7 @@
 """The checkers: what must be true of every run, checked as it happens. ``promises.py`` says what each violation breaks.
 
 They look at a run from outside: what is written to the stores, what is applied, who says that it leads, what clients
-are told. They know nothing of the code under test, so the library's own class is judged by the very same checks.
+are told. They know nothing of the code under test.
 """
 
 from __future__ import annotations

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Sequence
-from typing import Protocol
 
 from chaos.sim.checkers import Checkers
 from chaos.sim.images import LogImage, Operation
@@ -24,16 +23,10 @@ class SimCrash(BaseException):
     """The process ends here, in the middle of whatever it did. Not an ``Exception``: no handler may swallow it."""
 
 
-class Volume(Protocol):
-    """What a kind of process keeps on a disk: it knows what a crash leaves of itself."""
-
-    def crash(self, world: Timeline, *, power: bool) -> None: ...
-
-
 class Disk:
     """One machine's disk: the volume on it, its speed, its faults."""
 
-    def __init__(self, world: Timeline, host: str, volume: Volume) -> None:
+    def __init__(self, world: Timeline, host: str, volume: LogVolume) -> None:
         self.world = world
         self.host = host
         self.volume = volume
@@ -69,7 +62,7 @@ class Disk:
 
 
 class LogVolume:
-    """The files of one node of ours: the durable image of its log store, what is queued behind it, and snapshots."""
+    """The files of one node: the durable image of its log store, what is queued behind it, and snapshots."""
 
     def __init__(self, host: str, checkers: Checkers | None = None, *, ideal: bool = False) -> None:
         self.host = host
@@ -117,10 +110,10 @@ class LogVolume:
 class SimLogStore:
     """The port ``LogStore`` in memory, one per life of a process."""
 
-    def __init__(self, disk: Disk, volume: LogVolume, checkers: Checkers, wall_ms: int) -> None:
+    def __init__(self, disk: Disk, checkers: Checkers, wall_ms: int) -> None:
         """``wall_ms``: the time by the machine's clock, now that the store is opened."""
         self._disk = disk
-        self._volume = volume
+        self._volume = volume = disk.volume
         self._checkers = checkers
         self._fresh = not volume.durable.created
         self._unsafe = 0  # queued changes that must be durable before a message leaves
@@ -265,9 +258,9 @@ class SimLogStore:
 class SimSnapshotStore:
     """The port ``SnapshotStore`` in memory. A file without ``.tmp`` is complete and durable."""
 
-    def __init__(self, disk: Disk, volume: LogVolume) -> None:
+    def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._volume = volume
+        self._volume = disk.volume
         self._incoming: SnapshotMeta | None = None
         self._unrecorded: dict[str, int] = {}  # written in this life -> index
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from chaos.sim.core import TENANT, CoreProcess
-from chaos.sim.disk import NO_SPACE, LogVolume
+from chaos.sim.disk import NO_SPACE
 from chaos.sim.profiles import MILLISECOND, SECOND
 from chaos.sim.world import Host, HostState, World
 from sidecar.core.commands import SetSwitch, SwitchMode
@@ -289,18 +289,16 @@ class Faults:
         """A disk is lost, one at a time: not before the last one that was lost belongs to a voter again."""
         hosts = list(self._world.hosts.values())
         volumes = [host.disk.volume for host in hosts]
-        sound = all(isinstance(volume, LogVolume) and volume.durable.amnesiac_term != 0 for volume in volumes)
-        fresh = any(isinstance(volume, LogVolume) and not volume.durable.entries for volume in volumes)
+        sound = all(volume.durable.amnesiac_term != 0 for volume in volumes)
+        fresh = any(not volume.durable.entries for volume in volumes)
         if len(hosts) < 3 or not sound or fresh or not self._world.checkers.acks:
             return
         host = self._target()
-        volume = host.disk.volume
-        assert isinstance(volume, LogVolume)
         if host.state is HostState.DOWN:
             return
         self._note(f"{host.name} loses its disk")
         host.crash("its disk is lost", power=True)
-        volume.wipe()
+        host.disk.volume.wipe()
         self._world.checkers.wiped(host.name)
 
     def _cut_off_and_kill(self) -> None:

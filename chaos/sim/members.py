@@ -6,7 +6,6 @@ host runs on, with its data or without. When the faults have ended, every host m
 
 from __future__ import annotations
 
-from chaos.sim.disk import LogVolume
 from chaos.sim.process import NodeProcess
 from chaos.sim.profiles import MILLISECOND
 from chaos.sim.world import Host, World
@@ -69,15 +68,10 @@ class MemberOperator:
         world = self._world
         if not committed.index or any(roster.index > committed.index for roster in world.checkers.rosters):
             return
-        disks = (_volume(world.hosts[voter]).durable for voter in committed.voters)
+        disks = (world.hosts[voter].disk.volume.durable for voter in committed.voters)
         sound = all(disk.entries and disk.amnesiac_term != 0 for disk in disks)
         if host.name not in committed.addresses or (sound and len(committed.voters) >= _VOTERS_TO_LOSE_A_DISK):
             world.reach("a disk is lost while members change")
             host.crash("its disk is lost", power=True)
-            _volume(host).wipe()
+            host.disk.volume.wipe()
             world.checkers.wiped(host.name)
-
-
-def _volume(host: Host) -> LogVolume:
-    assert isinstance(host.disk.volume, LogVolume)
-    return host.disk.volume

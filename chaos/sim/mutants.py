@@ -137,7 +137,7 @@ def vote_with_an_empty_disk() -> Patches:
 def count_lives_anew() -> Patches:
     """A node with a new disk begins to count its lives from one: old log entries answer its new callers."""
     init = SimLogStore.__init__
-    yield SimLogStore, "__init__", lambda self, disk, volume, checkers, wall_ms: init(self, disk, volume, checkers, 0)
+    yield SimLogStore, "__init__", lambda self, disk, checkers, wall_ms: init(self, disk, checkers, 0)
 
 
 @mistake("lost-disks", breaks="storm")

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from chaos.sim.checkers import Checkers
-from chaos.sim.disk import LogVolume, SimLogStore, SimSnapshotStore
+from chaos.sim.disk import SimLogStore, SimSnapshotStore
 from chaos.sim.images import LogImage
 from chaos.sim.register import RegisterApplication
 from chaos.sim.versions import Version, today
@@ -81,11 +81,8 @@ class NodeRunner:
         self.host = host
         world = host.world
         shape = world.shape
-        volume = host.disk.volume
-        assert isinstance(volume, LogVolume)
-        self.volume = volume
-        self.store = SimLogStore(host.disk, volume, world.checkers, host.clock.wall_ms())
-        self.snapshots = SimSnapshotStore(host.disk, volume)
+        self.store = SimLogStore(host.disk, world.checkers, host.clock.wall_ms())
+        self.snapshots = SimSnapshotStore(host.disk)
         self._turning = False
         self._wake_at_us: int | None = None
         self._wake_number = 0
@@ -329,12 +326,7 @@ def acknowledge(world: World, host: str, command: int, index: int) -> None:
 def check_copies(world: World, host: str, index: int) -> None:
     """When a client is told, a majority of the voters has the entry on disk (disks lost since then count)."""
     term = world.checkers.committed_term(index)
-    copies = set()
-    for each in world.hosts.values():
-        volume = each.disk.volume
-        assert isinstance(volume, LogVolume)
-        if term is not None and volume.covers(index, term):
-            copies.add(each.name)
+    copies = {name for name, each in world.hosts.items() if term is not None and each.disk.volume.covers(index, term)}
     voters = max(_voters_since(world, host, index), key=lambda some: len(copies.intersection(some)) / len(some))
     world.checkers.quorum(host, index, len(copies.intersection(voters)), len(voters))
 

@@ -10,14 +10,18 @@ from __future__ import annotations
 import hashlib
 import random
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 import msgspec
 
+from chaos.sim.checkers import Checkers
+from chaos.sim.disk import Disk, LogVolume, SimLogStore, SimSnapshotStore
+from chaos.sim.profiles import Shape
+from chaos.sim.timeline import Timeline
 from sidecar.consensus.messages import Body, Envelope, decode, encode
 from sidecar.consensus.node import Node, NodeSettings
-from sidecar.consensus.ports import Entry, Introduction, PeerEvents, Role, SnapshotMeta, StoreError
+from sidecar.consensus.ports import Introduction, PeerEvents, Role, StoreError
 from sidecar.consensus.raft import Raft
 
 FRAME_BYTES_MAX = 64 << 20
@@ -51,199 +55,38 @@ class SharedClock:
         return self.clock.wall_ms() + self.wall_ahead_ms
 
 
-class MemoryStore:
-    """LogStore in memory. ``crash`` keeps what was synced and the first ``keep`` of the queued changes."""
+def new_disk(**durable: Any) -> Disk:
+    """The simulator's disk. ``durable``: what an earlier life has left in its log store."""
+    disk = Disk(Timeline(0, Shape()), "test", LogVolume("test"))
+    vars(disk.volume.durable).update(durable, incarnation=-1)
+    return disk
 
-    def __init__(self) -> None:
-        self.durable: dict[str, Any] = {
-            "log": [],
-            "term": 0,
-            "vote": None,
-            "commit_index": 0,
-            "snapshot": None,
-            "amnesiac_term": None,
-            "common": (0, 0),
-        }
-        self.queued: list[tuple[str, Any]] = []
-        self.untaken = 0
-        self.incarnation = 0
-        self.fresh = True
-        self.sync_error: StoreError | None = None
-        self.state = self._copy()
 
-    def _copy(self) -> dict[str, Any]:
-        return {**self.durable, "log": list(self.durable["log"])}
-
-    @staticmethod
-    def _apply(state: dict[str, Any], kind: str, value: Any) -> None:
-        if kind == "append":
-            state["log"].append(value)
-        elif kind == "truncate_from":
-            del state["log"][value:]
-        elif kind == "truncate_to":
-            del state["log"][:value]
-        elif kind == "reset":
-            state["log"] = list(value)
-        elif kind == "term":
-            state["term"], state["vote"] = value
-        else:
-            state[kind] = value
-
-    def _change(self, kind: str, value: Any) -> None:
-        self._apply(self.state, kind, value)
-        self.queued.append((kind, value))
+class MemoryStore(SimLogStore):
+    def __init__(self, disk: Disk | None = None) -> None:
+        self.disk = disk or new_disk()
+        super().__init__(self.disk, Checkers(self.disk.world), 0)
 
     def reopen(self, keep: int = 0) -> MemoryStore:
-        """What the next life finds."""
-        for kind, value in self.queued[:keep]:
-            self._apply(self.durable, kind, value)
-        after = MemoryStore()
-        after.durable = self.durable
-        after.state = after._copy()
-        after.incarnation = self.incarnation + 1
-        after.fresh = False
-        return after
-
-    def __len__(self) -> int:
-        return len(self.state["log"])
-
-    def entry(self, position: int) -> Entry:
-        assert position >= 0
-        entry: Entry = self.state["log"][position]
-        return entry
-
-    def entries(self, start: int, stop: int) -> list[Entry]:
-        assert start >= 0
-        return list(self.state["log"][start:stop])
-
-    @property
-    def size_bytes(self) -> int:
-        return sum(len(entry.command) for entry in self.state["log"])
-
-    @property
-    def term(self) -> int:
-        return int(self.state["term"])
-
-    @property
-    def vote(self) -> str | None:
-        vote: str | None = self.state["vote"]
-        return vote
-
-    @property
-    def commit_index(self) -> int:
-        return int(self.state["commit_index"])
-
-    @property
-    def snapshot(self) -> SnapshotMeta | None:
-        meta: SnapshotMeta | None = self.state["snapshot"]
-        return meta
-
-    @property
-    def amnesiac_term(self) -> int | None:
-        term: int | None = self.state["amnesiac_term"]
-        return term
-
-    @property
-    def common(self) -> tuple[int, int]:
-        level, since_wall_ms = self.state["common"]
-        return level, since_wall_ms
-
-    def append(self, entry: Entry) -> None:
-        self._change("append", entry)
-
-    def truncate_from(self, position: int) -> None:
-        self._change("truncate_from", position)
-
-    def truncate_to(self, position: int) -> None:
-        self._change("truncate_to", position)
-
-    def reset(self, entries: list[Entry]) -> None:
-        self._change("reset", entries)
-
-    def set_term(self, term: int, vote: str | None) -> None:
-        self._change("term", (term, vote))
-
-    def set_commit_index(self, index: int) -> None:
-        self._change("commit_index", index)
-
-    def set_snapshot(self, meta: SnapshotMeta) -> None:
-        self._change("snapshot", meta)
-
-    def set_amnesiac_term(self, term: int | None) -> None:
-        self._change("amnesiac_term", term)
-
-    def set_common(self, level: int, since_wall_ms: int) -> None:
-        self._change("common", (level, since_wall_ms))
-
-    @property
-    def dirty(self) -> bool:
-        return any(kind not in ("commit_index", "common") for kind, _ in self.queued)
-
-    def take(self) -> Callable[[], None]:
-        def sync() -> None:
-            if self.sync_error is not None:
-                raise self.sync_error
-            for kind, value in self.queued:
-                self._apply(self.durable, kind, value)
-            self.queued.clear()
-
-        return sync
-
-    def close(self) -> None: ...
+        """What the next life finds: all that was synced, and the first ``keep`` of the queued changes."""
+        self.disk.volume.settle(keep)
+        self.disk.volume.queued.clear()
+        self.disk.full = False
+        return MemoryStore(self.disk)
 
 
-class MemorySnapshots:
+class MemorySnapshots(SimSnapshotStore):
     def __init__(self) -> None:
-        self.files: dict[str, bytes] = {}
-        self.incoming: SnapshotMeta | None = None
-        self.received = b""
+        self.disk = new_disk()
+        super().__init__(self.disk)
+        self.files = self.disk.volume.files
         self.corrupt_next = False
-        self.full = False
         self.received_bytes = 0
 
-    def write(self, index: int, term: int, previous_term: int, pieces: Sequence[bytes]) -> SnapshotMeta:
-        if self.full:
-            raise StoreError("no space left on the device")
-        name, payload = f"own-{index}", b"".join(pieces)
-        self.files[name] = payload
-        return SnapshotMeta(index, term, previous_term, name, len(payload), _checksum(payload))
-
-    def read(self, meta: SnapshotMeta) -> bytes:
-        payload = self.files.get(meta.file)
-        if payload is None or _checksum(payload) != meta.checksum:
-            raise StoreError(f"{meta.file} is missing or corrupt")
-        return payload
-
-    def chunk(self, meta: SnapshotMeta, offset: int, size: int) -> bytes:
-        return self.files[meta.file][offset : offset + size]
-
-    def receive_begin(self, meta: SnapshotMeta) -> None:
-        self.incoming, self.received = meta, b""
-
     def receive_chunk(self, offset: int, data: bytes) -> None:
-        assert offset == len(self.received)
-        self.received += data
+        super().receive_chunk(offset, bytes(len(data)) if self.corrupt_next else data)
+        self.corrupt_next = False
         self.received_bytes += len(data)
-
-    def receive_end(self) -> SnapshotMeta:
-        meta, payload = self.incoming, self.received
-        assert meta is not None
-        self.incoming, self.received = None, b""
-        if self.corrupt_next:
-            self.corrupt_next = False
-            raise StoreError("checksum differs")
-        if _checksum(payload) != meta.checksum:
-            raise StoreError("checksum differs")
-        name = f"received-{meta.index}"
-        self.files[name] = payload
-        return SnapshotMeta(meta.index, meta.term, meta.previous_term, name, meta.size_bytes, meta.checksum)
-
-    def retain(self, keep: SnapshotMeta) -> None:
-        self.files = {name: payload for name, payload in self.files.items() if name == keep.file}
-
-
-def _checksum(payload: bytes) -> str:
-    return hashlib.blake2b(payload, digest_size=32).hexdigest()
 
 
 class CapturedList:
@@ -327,9 +170,6 @@ class Host:
         self.events: PeerEvents | None = None
         self.tasks: deque[tuple[Callable[[], object], Callable[[object | BaseException], None]]] = deque()
         self.hold_background = False
-        self.on_sent: Callable[[str, Envelope], None] | None = None
-        self.sent: list[tuple[str, Envelope]] = []
-        self.flushes = 0
 
     # ---- PeerTransport
 
@@ -342,19 +182,22 @@ class Host:
     def connected(self, peer: str) -> bool:
         return self.cluster.is_connected(self.name, peer)
 
-    def flush(self) -> None:
-        self.flushes += 1
+    def flush(self) -> None: ...
 
     # ---- life
 
     def boot(self, **changes: Any) -> Node:
-        settings = msgspec.structs.replace(self.cluster.settings_of(self.name), **changes)
         self.application = ListApplication()
+        self.application.compare = self.boot_with(self.application, changes).compare
+        return self.node
+
+    def boot_with(self, application: Any, changes: dict[str, Any]) -> Node:
+        settings = msgspec.structs.replace(self.cluster.settings_of(self.name), **changes)
         self.tasks.clear()
         self.woken = True
         self.node = Node(
             settings,
-            self.application,
+            application,
             self.store,
             self.snapshots,
             self,
@@ -363,7 +206,6 @@ class Host:
             self._wake,
             lambda work, done: self.tasks.append((work, done)),
         )
-        self.application.compare = self.node.compare
         return self.node
 
     def _wake(self) -> None:

@@ -77,7 +77,7 @@ def cluster_has_applied_all(cluster: Cluster) -> bool:
 def right(cluster: Cluster) -> list[bytes]:
     """What was proposed, in order."""
     host = cluster.leader()
-    log = host.store.state["log"]
+    log = host.store.image.entries
     return [entry.command[1:] for entry in log if entry.command[1:]]
 
 

@@ -93,7 +93,7 @@ def test_no_promise_leaves_before_it_is_durable() -> None:
 def test_a_failed_sync_stops_the_node_and_promises_nothing() -> None:
     cluster = Cluster(3)
     leader, follower = cluster.leader(), cluster.followers()[0]
-    follower.store.sync_error = StoreError("log.db: no space left on the device")
+    follower.store.disk.full = True
     leader.application.to_propose.append(b"x")
     leader.turn()
     cluster.log.clear()
@@ -541,7 +541,7 @@ def test_a_snapshot_on_request() -> None:
 def test_a_snapshot_that_cannot_be_written_is_reported_and_tried_again_later() -> None:
     cluster = Cluster(1, compact_entries=10)
     host = cluster.leader()
-    host.snapshots.full = True
+    host.snapshots.disk.full = True
     results: list[tuple[int, int, str | None]] = []
     assert host.node is not None
     for number in range(20):
@@ -550,7 +550,7 @@ def test_a_snapshot_that_cannot_be_written_is_reported_and_tried_again_later() -
     cluster.settle()
     assert results
     assert results[0][2] is not None
-    host.snapshots.full = False
+    host.snapshots.disk.full = False
     cluster.run(3_000)
     cluster.propose(b"x")
     assert host.store.snapshot is not None

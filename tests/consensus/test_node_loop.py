@@ -173,7 +173,7 @@ def test_an_idle_node_sleeps(run: Runner) -> None:
 def test_what_ends_the_node_is_raised(run: Runner) -> None:
     async def main() -> None:
         (member,) = await cluster(1)
-        member.store.sync_error = StoreError("log.db: no space left on the device")
+        member.store.disk.full = True
         member.propose(b"x")
         with pytest.raises(StoreError, match="no space left"):
             await member.task
@@ -211,7 +211,7 @@ def test_cancelling_waits_for_the_sync_that_is_going_on(run: Runner) -> None:
         member.task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await member.task
-        assert not member.store.queued
+        assert not member.store.disk.volume.queued
         timer.join()
 
     run(main())

@@ -32,7 +32,7 @@ from sidecar.consensus.messages import (
 from sidecar.consensus.ports import Entry, Role, SnapshotMeta, StoreError
 from sidecar.consensus.progress import Progress
 from sidecar.consensus.raft import NO_ANSWER
-from tests.consensus.harness import Cluster, Host, MemoryStore
+from tests.consensus.harness import Cluster, Host, MemoryStore, new_disk
 
 CHECKSUM = "0" * 64
 
@@ -40,9 +40,7 @@ CHECKSUM = "0" * 64
 def follower_of(cluster: Cluster, term: int = 1) -> Host:
     """A voter that has met a leader of ``term``, alone with the test."""
     host = cluster["n1"]
-    host.store = MemoryStore()
-    host.store.durable["term"] = term  # a store with a past: it is a voter
-    host.store.state = host.store._copy()
+    host.store = MemoryStore(new_disk(term=term))  # a store with a past: it is a voter
     host.boot()
     assert host.events is not None
     for peer in cluster.names:
@@ -606,13 +604,8 @@ def snapshot_of(host: Host, index: int, term: int, items: list[bytes]) -> Snapsh
 
 
 def stored(log: list[tuple[int, int]], *, term: int = 3, commit: int = 0) -> MemoryStore:
-    store = MemoryStore()
-    store.durable["log"] = [Entry(index, entry_term, NO_OP) for index, entry_term in log]
-    store.durable["term"] = term
-    store.durable["commit_index"] = commit
-    store.state = store._copy()
-    store.fresh = False
-    return store
+    entries = [Entry(index, entry_term, NO_OP) for index, entry_term in log]
+    return MemoryStore(new_disk(entries=entries, term=term, commit_index=commit, created=True))
 
 
 def test_k1_a_crash_between_snapshot_and_compaction_loses_nothing() -> None:
@@ -620,8 +613,7 @@ def test_k1_a_crash_between_snapshot_and_compaction_loses_nothing() -> None:
     host = cluster["n1"]
     meta = snapshot_of(host, 8, 1, [b"a"])
     host.store = stored([(1, 0)] + [(index, 1) for index in range(2, 11)], commit=8)
-    host.store.durable["snapshot"] = meta
-    host.store.state = host.store._copy()
+    host.store.disk.volume.durable.snapshot = host.store.image.snapshot = meta
     host.boot()
     assert log_of(host)[-1] == (10, 1)
     assert host.application.applied == [b"a"]
@@ -634,8 +626,7 @@ def test_k1_a_crash_while_a_snapshot_replaced_the_log_is_completed(log: list[tup
     host = cluster["n1"]
     meta = snapshot_of(host, 8, 3, [b"a"])
     host.store = stored(log)
-    host.store.durable["snapshot"] = meta
-    host.store.state = host.store._copy()
+    host.store.disk.volume.durable.snapshot = host.store.image.snapshot = meta
     host.boot()
     assert log_of(host) == [(7, 3), (8, 3)]
     assert (host.raft.applied_index(), host.raft.commit_index()) == (8, 8)
@@ -659,8 +650,7 @@ def test_k2_a_log_without_its_beginning_is_refused() -> None:
     with pytest.raises(StoreError, match="no snapshot of what came before"):
         host.boot()
     host.store = stored([(17, 1), (18, 1)])
-    host.store.durable["snapshot"] = snapshot_of(host, 8, 1, [])
-    host.store.state = host.store._copy()
+    host.store.disk.volume.durable.snapshot = host.store.image.snapshot = snapshot_of(host, 8, 1, [])
     with pytest.raises(StoreError, match="entries 9 to 16 are missing"):
         host.boot()
 
@@ -670,10 +660,9 @@ def test_k3_an_unreadable_snapshot_stops_the_start() -> None:
     host = cluster["n1"]
     meta = snapshot_of(host, 8, 1, [b"a"])
     host.store = stored([(7, 1), (8, 1)])
-    host.store.durable["snapshot"] = meta
-    host.store.state = host.store._copy()
+    host.store.disk.volume.durable.snapshot = host.store.image.snapshot = meta
     host.snapshots.files[meta.file] = b"garbage"
-    with pytest.raises(StoreError, match="corrupt"):
+    with pytest.raises(StoreError, match="checksum is wrong"):
         host.boot()
 
 
@@ -793,7 +782,7 @@ def test_k5_a_finished_snapshot_of_its_own_does_not_replace_a_newer_one() -> Non
     assert host.store.snapshot is not None
     assert host.store.snapshot.index == 9
     assert host.raft.applied_index() == 9
-    assert list(host.snapshots.files) == ["received-9"]
+    assert list(host.snapshots.files) == [host.store.snapshot.file]
 
 
 def test_n_snapshot_messages_never_move_the_commit_index() -> None:
