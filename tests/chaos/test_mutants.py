@@ -15,31 +15,10 @@ from chaos.sim.profiles import PROFILES
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
-# One of each kind that is found soon. `python -m chaos mutants` looks for all of them.
-SOON = (
-    "acknowledge-before-fsync",
-    "forget-the-vote-at-restart",
-    "append-to-another-past",
-    "read-without-a-barrier",
-    "forget-requests",
-    "acknowledge-renewals-without-a-commit",
-    "let-two-hold-one-lease",
-    "cut-who-cannot-know",
-    "say-yours-from-memory",
-    "forget-what-was-given-up",
-    "accept-a-late-completion",
-    "ignore-the-fence",
-    "leave-out-a-due-time",
-    "key-an-occurrence-without-its-due-time",
-    "assign-an-occurrence-twice",
-    "leave-what-waits-under-a-switch",
-)
 
-
-@pytest.mark.parametrize("name", SOON)
-def test_a_mistake_is_found(name: str) -> None:
-    found = hunt.hunt(name)
-    assert found.kind, f"{name} survives {found.runs} runs"
+def test_a_mistake_is_found() -> None:
+    """`make mutants` looks for all of them."""
+    assert hunt.main(["let-two-hold-one-lease", "--jobs", "1"]) == hunt.EXIT_CAUGHT
 
 
 def test_there_are_enough_of_them_and_each_says_what_is_wrong() -> None:

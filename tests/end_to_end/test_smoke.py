@@ -3,30 +3,31 @@ is done twice, never or partially."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from chaos.checking import judge
-from chaos.history import History
-from chaos.live import scenario
-from chaos.live.run import Run
+from chaos.history import History, load
 from chaos.live.spenders import complaints
 from chaos.verdict import Verdict
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-async def run(name: str, folder: Path) -> tuple[History, Verdict]:
-    chosen = scenario.find(name)
-    history = await Run(chosen, 1, "", folder / "run", print).on_a_cluster_of_ours("proxies")
+def run(name: str, folder: Path) -> tuple[History, Verdict]:
+    """As `make smoke` does."""
+    command = [sys.executable, "-m", "chaos", "smoke", name, "--seed", "1", "--state-dir", folder / "run"]
+    subprocess.run([*command, "--report", folder / "report"], cwd=ROOT, check=True, timeout=600)
+    history = load(next(folder.glob("report/histories/*")))
     return history, judge(history)
 
 
 @pytest.mark.parametrize("name", ["agent", "llm"])
-async def test_smoke(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(ROOT)
-    history, verdict = await run(f"{name}-scheduled-job-leader-election-smoke", tmp_path)
+def test_smoke(name: str, tmp_path: Path) -> None:
+    history, verdict = run(name, tmp_path)
     assert verdict.findings == ()
     assert {fault.kind for fault in history.faults} >= {"agent-kill", "kill"}
     done = {(each.job, each.due_ms) for each in history.effects if each.part == each.parts - 1}
