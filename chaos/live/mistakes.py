@@ -96,13 +96,13 @@ def _impatient() -> None:
 @mistake("one-try")
 def _one_try() -> None:
     """A node that was not found once is never looked up again."""
-    from sidecar.consensus.transport import TcpPeerTransport
+    from sidecar.consensus.transport import TcpPeerTransport, _Link
 
     dial = TcpPeerTransport._dial
 
-    async def dial_once(self: TcpPeerTransport, link: Any) -> Any:
+    async def dial_once(self: TcpPeerTransport, link: _Link) -> Any:
         try:
-            await self.loop.getaddrinfo(*link.address, type=socket.SOCK_STREAM)
+            await self.loop.getaddrinfo(*link.addresses[0], type=socket.SOCK_STREAM)
         except OSError:
             await asyncio.Event().wait()
         return await dial(self, link)
@@ -175,11 +175,11 @@ def _own_monotonic_clock() -> None:
 @mistake("old-copies-are-welcome")
 def _old_copies_are_welcome() -> None:
     """A node is let in that has forgotten what it acknowledged."""
-    from sidecar.consensus.transport import TcpPeerTransport
+    from sidecar.consensus.transport import TcpPeerTransport, _Connection, _Link
 
     turned_away = TcpPeerTransport._turned_away
 
-    def whoever(self: TcpPeerTransport, connection: Any, link: Any, *, tell: bool) -> bool:
+    def whoever(self: TcpPeerTransport, connection: _Connection, link: _Link, *, tell: bool) -> bool:
         connection.continues = 0
         return turned_away(self, connection, link, tell=tell)
 
