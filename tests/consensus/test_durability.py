@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from sidecar.consensus.files import new_file
 from sidecar.consensus.log_store import SqliteLogStore
-from sidecar.consensus.ports import Entry, SnapshotMeta, StoreIdentity
+from sidecar.consensus.ports import Entry, SnapshotMeta, StoreError, StoreIdentity
 from sidecar.consensus.snapshots import FileSnapshotStore
 
 IDENTITY = StoreIdentity("cluster-a", "n1")
@@ -86,3 +89,103 @@ def test_a_snapshot_is_synced_before_it_is_named_and_the_name_before_it_is_told(
     (what, draft), named, folder = asked[-3:]
     assert (what, draft.endswith(".tmp")) == ("sync", True)
     assert (named, folder) == (("rename", meta.file), ("sync", "snapshots"))
+
+
+def test_a_backup_is_whole_and_synced_before_it_is_named(tmp_path, asked, monkeypatch):
+    sync, sizes = os.fsync, []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size) or sync(descriptor))
+    with new_file(tmp_path / "b") as stream:
+        stream.write(b"state")
+    assert asked == [("sync", "b.part"), ("rename", "b"), ("sync", tmp_path.name)] and sizes[0] == 5
+
+
+def test_a_disk_that_takes_one_byte_at_a_time_gets_everything(tmp_path, monkeypatch):
+    write, pwrite = os.write, os.pwrite
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", lambda descriptor, data: write(descriptor, data[:1]))
+        patch.setattr(os, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:1], offset))
+        SqliteLogStore(tmp_path, IDENTITY).close()
+        snapshots, other = (FileSnapshotStore(tmp_path / name, IDENTITY) for name in ("one", "two"))
+        meta = _received(snapshots, other)
+    SqliteLogStore(tmp_path, IDENTITY).close()
+    assert snapshots.read(meta) == b"state"
+
+
+@pytest.fixture
+def store(tmp_path):
+    with closing(SqliteLogStore(tmp_path / "data", IDENTITY)) as opened:
+        for index in (1, 2, 3):
+            opened.append(Entry(index, 1, b"acknowledged"))
+        opened.sync()
+        yield opened
+
+
+def killed(tmp_path):
+    """The folder as a kill would leave it: `close` has written nothing."""
+    return shutil.copytree(tmp_path / "data", tmp_path / "copy")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        ("append", Entry(4, 1, b"x")),
+        ("truncate_from", 1),
+        ("truncate_to", 1),
+        ("truncate_to", 3),
+        ("reset", []),
+        ("set_term", 2, None),
+        ("set_term", 0, "n2"),
+        ("set_snapshot", SnapshotMeta(2, 1, 1, "file", 1, "")),
+        ("set_amnesiac_term", 0),
+        ("set_met", "n2", 7),
+    ],
+    ids=lambda change: change[0],
+)
+def test_each_change_alone_asks_for_a_sync_and_survives(store, tmp_path, change):
+    def content(log):
+        return log.entries(0, 9), log.size_bytes, log.term, log.vote, log.snapshot, log.amnesiac_term, log.met
+
+    getattr(store, change[0])(*change[1:])
+    assert store.dirty
+    store.sync()
+    with closing(SqliteLogStore(killed(tmp_path), IDENTITY)) as after:
+        assert content(after) == content(store)
+
+
+def test_what_the_last_life_left_in_the_page_cache_is_written_again_at_the_start(store, tmp_path):
+    database = killed(tmp_path) / "log.sqlite3"
+    assert b"acknowledged" not in database.read_bytes()
+    with closing(SqliteLogStore(database.parent, IDENTITY)):
+        assert b"acknowledged" in database.read_bytes()
+
+
+def test_the_watermark_is_never_ahead_of_the_database(store, tmp_path):
+    watermark, seen = tmp_path / "data" / "log.watermark", {}
+    before = watermark.read_bytes()
+    store._connection.set_trace_callback(lambda sql: seen.update({sql: watermark.read_bytes()}))
+    store.set_term(2, None)
+    store.sync()
+    assert seen["COMMIT"] == before != watermark.read_bytes()
+
+
+@pytest.mark.parametrize("pragma", ["fullfsync", "checkpoint_fullfsync"])
+def test_a_sync_goes_through_the_cache_of_the_drive(store, pragma):
+    assert store._connection.execute(f"PRAGMA {pragma}").fetchone() == (1,)
+
+
+@pytest.mark.parametrize("lost_too", ["log.watermark", "log.sqlite3-wal"])
+def test_any_one_trace_of_a_lost_database_keeps_the_node_from_starting_empty(store, tmp_path, lost_too):
+    folder = killed(tmp_path)
+    for name in ("log.sqlite3", lost_too):
+        (folder / name).unlink()
+    with pytest.raises(StoreError, match="the file is missing, but"):
+        SqliteLogStore(folder, IDENTITY)
+
+
+def test_lives_count_upwards_after_a_lost_disk_and_after_a_clock_that_stepped_back(tmp_path, monkeypatch):
+    lives = []
+    for folder, now_s in (("lost", 100), ("new", 200), ("new", 50)):
+        monkeypatch.setattr("time.time_ns", lambda now_s=now_s: now_s * 10**9)
+        with closing(SqliteLogStore(tmp_path / folder, IDENTITY)) as opened:
+            lives.append(opened.incarnation)
+    assert lives[0] < lives[1] < lives[2]

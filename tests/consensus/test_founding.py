@@ -69,3 +69,15 @@ def test_a_node_is_admitted_when_it_holds_what_there_was_once_its_question_was_c
     assert admission.message(confirmed_round=7, last_index=12, match=11) is None
     assert admission.message(confirmed_round=9, last_index=20, match=11) is None
     assert admission.message(confirmed_round=9, last_index=20, match=12) == Admit(12)
+
+
+def test_an_admitted_node_votes_only_in_later_terms(founding: Founding) -> None:
+    founding.admit(5)
+    assert [founding.may_vote_in(term) for term in (4, 5, 6)] == [False, False, True]
+
+
+def test_a_node_that_has_received_entries_founds_nothing(founding: Founding) -> None:
+    founding._store.append(Entry(2, 1, b""))
+    for peer in ("n2", "n3"):
+        founding.on_hello(peer, 0, Hello(1, False))
+    assert not founding.completes()

@@ -4,6 +4,7 @@ import pytest
 
 from sidecar.consensus.members import entry_of
 from sidecar.consensus.messages import (
+    MEMBERS_MAX,
     Action,
     Append,
     Change,
@@ -101,6 +102,58 @@ def test_a_new_leader_changes_nothing_before_it_has_committed_in_its_term():
     cluster.crash(old.name)
     cluster.run_until(cluster.leaders)
     assert ask(cluster, Action.REMOVE, old.name, cluster.leaders()[0])[0] is Verdict.LATER
+
+
+def test_of_two_requests_at_once_the_second_waits():
+    cluster, said = Cluster(), {}
+    leader = cluster.leader()
+    for node in ("n4", "n5"):
+        leader.node.change_members(
+            Change(0, Action.ADD, node, f"{node}:1"), lambda how, _, n=node: said.update({n: how})
+        )
+    cluster.run(500)
+    assert said == {"n4": Verdict.APPENDED, "n5": Verdict.LATER}
+
+
+def test_a_learner_that_answers_but_lacks_entries_gets_no_vote():
+    cluster = Cluster()
+    new = learner(cluster, "n4")
+    cluster.drop = lambda source, target, envelope: target == "n4" and carries_entries(source, target, envelope)
+    cluster.propose(b"committed without it")
+    leader, said = cluster.leader(), []
+    leader.node.change_members(Change(new.raft.roster.index, Action.PROMOTE, "n4", ""), lambda *told: said.append(told))
+    cluster.run(5)
+    leader.raft.progress["n4"].echoed_round = leader.raft.round
+    cluster.run_until(lambda: said)
+    assert said[0][0] is Verdict.LATER and "catching up" in said[0][1]
+
+
+def test_a_voter_that_has_just_lost_its_disk_is_no_part_of_the_new_majority():
+    cluster = Cluster()
+    well, empty = cluster.followers()
+    cluster.lose_disk(empty.name)
+    cluster.restart(empty.name)
+    assert ask(cluster, Action.REMOVE, well.name)[0] is Verdict.REFUSED
+
+
+def test_a_leader_that_begins_to_hand_over_drops_the_change():
+    cluster, said = Cluster(), []
+    leader, successor = cluster.leader(), cluster.followers()[0]
+    successor.paused = True
+    leader.node.change_members(Change(0, Action.ADD, "n4", "n4:1"), lambda verdict, _: said.append(verdict))
+    leader.node.transfer_leadership(successor.name, lambda _: None)
+    cluster.run(500)
+    assert said == [Verdict.LATER] and leader.raft.roster.index == 0
+
+
+def test_a_leader_refuses_what_does_not_fit_the_roster():
+    cluster = Cluster(1)
+    assert "no member" in ask(cluster, Action.PROMOTE, "n2")[1]
+    assert "member already" in ask(cluster, Action.ADD, "n1")[1]
+    assert "only voter" in ask(cluster, Action.REMOVE, "n1")[1]
+    verdicts = [ask(cluster, Action.ADD, f"m{number}")[0] for number in range(MEMBERS_MAX)]
+    assert verdicts == [Verdict.APPENDED] * (MEMBERS_MAX - 1) + [Verdict.REFUSED]
+    assert ask(cluster, Action.MOVE, "n1")[0] is ask(cluster, Action.REMOVE, "m0")[0] is Verdict.APPENDED
 
 
 def test_a_late_request_changes_nothing():
