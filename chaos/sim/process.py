@@ -300,7 +300,8 @@ class RegisterProcess(NodeProcess):
         padding = bytes(self._world.between(*self._world.shape.command_bytes))
 
         def settled(index: int) -> None:
-            acknowledge(self._world, self._host.name, command, index)
+            self._world.checkers.acknowledged(self._host.name, command, index)
+            check_copies(self._world, self._host.name, index)
             done("acked")
 
         self._application.propose(command, padding, settled)
@@ -315,12 +316,6 @@ class RegisterProcess(NodeProcess):
 
     def holds(self, command: int) -> bool:
         return command in self._application.places
-
-
-def acknowledge(world: World, host: str, command: int, index: int) -> None:
-    """A client is told that ``command`` is done: from now on it must never be lost."""
-    world.checkers.acknowledged(host, command, index)
-    check_copies(world, host, index)
 
 
 def check_copies(world: World, host: str, index: int) -> None:

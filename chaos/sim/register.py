@@ -52,9 +52,6 @@ class RegisterApplication:
         self._waiting[command] = (item, done)
         self._pass_on(command, item)
 
-    def give_up(self, command: int) -> None:
-        self._waiting.pop(command, None)
-
     def _pass_on(self, command: int, item: bytes) -> None:
         if self.leading():
             self._queue[command] = item

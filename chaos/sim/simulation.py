@@ -9,21 +9,22 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
-from chaos.sim.checkers import Checkers, Violation
+from chaos.sim.agents import populate
+from chaos.sim.checkers import Violation
+from chaos.sim.core import CoreProcess
 from chaos.sim.disk import Disk, LogVolume
 from chaos.sim.faults import Faults
+from chaos.sim.job_ledger import JobLedger
+from chaos.sim.ledger import Ledger
 from chaos.sim.members import MemberOperator
 from chaos.sim.network import Network
+from chaos.sim.operators import JobPopulation
+from chaos.sim.process import RegisterProcess
 from chaos.sim.profiles import MILLISECOND, PROFILES, SECOND, Profile, Shape
 from chaos.sim.timeline import Enough
 from chaos.sim.workload import RegisterClient
 from chaos.sim.world import Host, HostClock, HostState, Process, World
-
-if TYPE_CHECKING:
-    from chaos.sim.ledger import Ledger
-    from chaos.sim.operators import JobPopulation
 
 _POPULATION = ("clients", "agents", "workers", "programs", "job_count")
 _POLL_US = 100 * MILLISECOND
@@ -72,7 +73,6 @@ class Simulation:
         if part.luck:
             self.world.rng.seed(f"{seed}, luck {part.luck}")
         self.world.network = Network(self.world, self.shape)
-        self.world.checkers = Checkers(self.world)
         self.core = self.shape.application in ("core", "jobs")
         self.ledger: Ledger | None = None  # of the applications core and jobs
         self.population: JobPopulation | None = None
@@ -107,9 +107,6 @@ class Simulation:
 
     def _boot(self) -> Callable[[Host], Process]:
         if self.core:
-            from chaos.sim.core import CoreProcess
-            from chaos.sim.ledger import Ledger
-
             ledger = self.ledger = Ledger(self.world)
             if self.shape.release:
                 from chaos.sim.upgrades import Upgrades
@@ -121,8 +118,6 @@ class Simulation:
 
                 return lambda host: ApiProcess(host, ledger)
             return lambda host: CoreProcess(host, ledger)
-        from chaos.sim.process import RegisterProcess
-
         return RegisterProcess
 
     # ---- the story
@@ -157,16 +152,11 @@ class Simulation:
         self._converge()
 
     def _populate_with_agents(self) -> None:
-        from chaos.sim.agents import populate
-
         assert self.ledger is not None
         self.world.documents = {}
         if self.shape.application == "core":
             populate(self.world, self.ledger)
             return
-        from chaos.sim.job_ledger import JobLedger
-        from chaos.sim.operators import JobPopulation
-
         self.ledger.jobs = JobLedger(self.world)
         self.population = JobPopulation(self.world, self.ledger)
         self.population.start()
@@ -245,8 +235,6 @@ class Simulation:
 
     def _nothing_leaks(self) -> None:
         """All agents have gone: their sessions, leases and places in line must end, on all nodes."""
-        from chaos.sim.core import CoreProcess
-
         counts: dict[str, int] = {}
         for _ in range(40):
             self.world.run_until(self.world.now_us + SECOND)

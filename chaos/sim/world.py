@@ -250,11 +250,11 @@ class World(Timeline):
     """The hosts, what is between them, and who looks on."""
 
     network: Connections
-    checkers: Checkers
     documents: dict[str, int]  # applications core and jobs only: lease -> number of the document that is next
 
     def __init__(self, seed: int, shape: Shape, *, verbose: bool = False, about: frozenset[str] = frozenset()) -> None:
         super().__init__(seed, shape, verbose=verbose, about=about)
+        self.checkers = Checkers(self)
         self.hosts: dict[str, Host] = {}
         self.crash_listeners: list[Callable[[Host], None]] = []
         self.commands = 0  # numbers of commands given out to clients

@@ -21,7 +21,7 @@ from chaos.sim.profiles import Shape
 from chaos.sim.timeline import Timeline
 from sidecar.consensus.messages import Body, Envelope, decode, encode
 from sidecar.consensus.node import Node, NodeSettings
-from sidecar.consensus.ports import Introduction, PeerEvents, Role, StoreError
+from sidecar.consensus.ports import Entry, Introduction, PeerEvents, Role, StoreError
 from sidecar.consensus.raft import Raft
 
 FRAME_BYTES_MAX = 64 << 20
@@ -66,6 +66,14 @@ class MemoryStore(SimLogStore):
     def __init__(self, disk: Disk | None = None) -> None:
         self.disk = disk or new_disk()
         super().__init__(self.disk, Checkers(self.disk.world), 0)
+
+    def entry(self, position: int) -> Entry:
+        assert position >= -1
+        return super().entry(position)
+
+    def entries(self, start: int, stop: int) -> list[Entry]:
+        assert start >= 0
+        return super().entries(start, stop)
 
     def reopen(self, keep: int = 0) -> MemoryStore:
         """What the next life finds: all that was synced, and the first ``keep`` of the queued changes."""

@@ -71,9 +71,7 @@ def test_a_campaign_comes_to_where_bugs_live() -> None:
 
 
 def checkers() -> Checkers:
-    world = World(0, Shape())
-    world.checkers = Checkers(world)
-    return world.checkers
+    return World(0, Shape()).checkers
 
 
 def image(*terms: int) -> LogImage:

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from chaos.sim.checkers import Checkers
 from chaos.sim.core import TENANT
 from chaos.sim.ledger import Applied, Belief, Ledger
 from chaos.sim.profiles import SECOND, Shape
@@ -37,7 +36,6 @@ NOW = Stamp(9_000, 9_000)
 def ledger() -> Ledger:
     world = World(0, Shape())
     world.now_us = 10 * SECOND
-    world.checkers = Checkers(world)
     return Ledger(world)
 
 

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.sim.checkers import Checkers
 from chaos.sim.due_times import due_times
 from chaos.sim.job_ledger import STALENESS_US, JobLedger, RunBelief
 from chaos.sim.mutants import mutated
@@ -133,7 +132,6 @@ class History:
     def __init__(self, *, shape: Shape | None = None) -> None:
         self.world = World(0, shape or Shape(starts_per_second=2))
         self.world.now_us = 10 * SECOND
-        self.world.checkers = Checkers(self.world)
         self.ledger = JobLedger(self.world)
         self.cluster_ms = 5_000
         self._revision = 0

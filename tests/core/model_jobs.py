@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from chaos.sim.checkers import Checkers
 from chaos.sim.job_ledger import OPEN, JobLedger, serves
 from chaos.sim.profiles import Shape
 from chaos.sim.world import World
@@ -28,8 +27,7 @@ Step = tuple[c.Stamp, c.Request]
 
 
 ALL = 1_000_000
-# No agent makes effects here, and the judge of turns needs the steady ticks of a leader.
-NOT_JUDGED = {"effect-never", "turns"}
+NOT_JUDGED = {"effect-never"}  # no agent makes effects here
 
 
 @dataclass
@@ -52,7 +50,6 @@ class Judge:
     def __post_init__(self) -> None:
         self.machine, self.shadow = Machine(self.limits), Machine(self.limits)
         world = World(0, Shape(starts_per_second=self.limits.starts_per_second_max))
-        world.checkers = Checkers(world)
         self.ledger, self.violations = JobLedger(world, self.machine), world.checkers.violations
 
     # ---- the way in ------------------------------------------------------------------------------------------------
