@@ -1,7 +1,9 @@
-about: One packet of ten is lost between all nodes.
-duration: 14s
+about: One packet of five is lost between all nodes.
+duration: 46s
 standstill_max: 5s
+elections_max: 1
 mistake: late-packets-end-connections
 cluster: {network: namespaces}
+workload: {rate_per_s: 30}
 faults:
-  - {kind: loss, at: 3s, lasts: 8s}
+  - {kind: loss, at: 3s, lasts: 40s, options: {percent: 20}}
