@@ -198,8 +198,10 @@ class Assignment:
         """The occurrence, if it is (still) the first of its slot, may start, and makes that demand."""
         tenant, name = head[3:5]
         line = self._occurrences.lines.get((tenant, name))
+        if line is None or not line.ready:
+            return None
         row = self._occurrences.table.get((tenant, name, head[2], head[5]))
-        if line is None or row is None:
+        if row is None:
             return None
         slot, place = slot_of(row), place_of(row)
         places = line.ready.get(slot)
@@ -248,7 +250,7 @@ class Assignment:
         changed = self._occurrences.changed
         for key in changed:
             line = self._occurrences.lines.get(key)
-            if line is None:
+            if line is None or not line.ready:
                 continue
             for head, demand in self._heads(line):
                 for group in self.groups.serving(*key):
@@ -302,6 +304,12 @@ class Assignment:
             self._candidate_of[key] = head
             self._count += 1  # so that nothing behind it is ever compared
             heapq.heappush(self._candidates, (self._turn(head[3]), head, self._count, key))
+
+    def at_rest(self) -> bool:
+        """Whether a round would do nothing, as after most requests."""
+        return not (
+            self._occurrences.changed or self._limits.opened or self._eager or self._candidates or self._in_vain
+        )
 
     def begin_round(self) -> None:
         self._in_vain.clear()

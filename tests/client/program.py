@@ -386,6 +386,19 @@ def fork_agent(address: str) -> None:
     use("parent", 2, 3)
 
 
+def fork_uvloop(*arguments: str) -> None:
+    import uvloop
+
+    async def forks() -> None:
+        async with tenure.connect(arguments[0]):
+            assert isinstance(tenure.home.current().loop, uvloop.Loop) == (sys.platform == "linux")
+            assert await (await asyncio.create_subprocess_exec("true")).wait() == 0
+        await fork_async(*arguments)
+
+    signal.alarm(100)
+    uvloop.run(forks())
+
+
 PROGRAMS: dict[str, Callable[..., object]] = {
     "hold": hold,
     "begin": begin,
@@ -394,6 +407,7 @@ PROGRAMS: dict[str, Callable[..., object]] = {
     "serve-forked": serve_forked,
     "fork-sync": fork_sync,
     "fork-async": fork_async,
+    "fork-uvloop": fork_uvloop,
     "fork-reader": fork_reader,
     "fork-first": fork_first,
     "fork-work": fork_work,
