@@ -56,7 +56,7 @@ def test_a_failure_is_never_definite_after_a_snapshot_may_have_skipped_the_entry
 def applied_but_not_delivered():
     cluster = ProposingCluster(1)
     host = cluster.lead()
-    call = host.submit(open_session())
+    call = host.submit(open_session(), "key")
     host.proposer.apply(99, host.proposer.next_entry())
     return host.proposer, call
 

@@ -56,6 +56,7 @@ def test_a_new_stream_cancels_only_the_acquires_that_were_given_up(session):
         session.submit(operation, lease_pb2.AcquireLeaseRequest())
     session.outgoing(0)
     session.abandon(given_up)
+    session.outgoing(0)  # lost with the old stream
     session.resumed()
     assert session.outgoing(0).cancelled_ids == [given_up.id]
 
