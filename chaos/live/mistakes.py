@@ -169,7 +169,7 @@ def _own_monotonic_clock() -> None:
             passed += seen - before
         return passed
 
-    SystemClock.monotonic_s = sum_up  # type: ignore[method-assign]
+    SystemClock.monotonic_s = sum_up  # type: ignore[assignment]
 
 
 @mistake("old-copies-are-welcome")
