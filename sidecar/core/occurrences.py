@@ -523,7 +523,9 @@ class Occurrences(Part):
         if origin in (Origin.SCHEDULE, Origin.CATCH_UP) and not self._make_room(job.tenant):
             self._miss(job, due_ms, due_ms, 1, NO_ROOM)
             return
-        row = replace(self._new(job, due_ms, sequence, origin, payload, actor, reason), traceparent=traceparent)
+        row = self._new(job, due_ms, sequence, origin, payload, actor, reason)
+        if traceparent:
+            row = replace(row, traceparent=traceparent)
         self.emit(Kind.OCCURRENCE_CREATED, row, cause=origin.name.lower(), actor=actor, reason=reason)
         switch = self._switches.effective(job.tenant, job.name) or was_off
         if despite_pause:

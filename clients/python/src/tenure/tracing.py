@@ -39,7 +39,10 @@ def _parent(trace: Any, run: Run) -> Any:
 def in_span(run: Run) -> Iterator[None]:
     """Below whoever triggered the run, or below what the sidecars export of it; else it begins a trace."""
     trace: Any = sys.modules.get("opentelemetry.trace")
-    if trace is None:
+    # Many libraries import it. Without a provider, a span could only pass its parent on.
+    if trace is None or (
+        not run.parent_traceparent and isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    ):
         yield
         return
     attributes = {

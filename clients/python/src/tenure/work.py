@@ -450,8 +450,9 @@ class Worker:
                 self._look_at_guards()
             elif not self._switches.fail_open:
                 nearest = self._switches.stops_at()
+        in_danger = now >= session.validity.cancel_at
         for run in mine:
-            if now >= session.validity.cancel_at:
+            if in_danger:
                 run._cancel("session_in_danger")
             elif now >= run.deadline + DEADLINE_SLACK:
                 run._cancel("timeout")
