@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ import pytest
 from sidecar.cli.app import run
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.ports import StoreIdentity
-from sidecar.consensus.snapshots import FileSnapshotStore
+from sidecar.consensus.snapshots import FileSnapshotStore, opened
 from sidecar.core.commands import Request, Stamp, Tick
 from sidecar.core.machine import Machine
 from sidecar.proposer.proposer import unpacked
@@ -71,6 +72,13 @@ def test_all_nodes_begin_with_the_same(tmp_path: Path, monkeypatch: pytest.Monke
         assert run(["backup", "restore", str(KEPT), "--node-id", node, "--data-dir", str(tmp_path / node)]) == 0
         digests.add(begun(tmp_path / node, node).digest())
     assert len(digests) == 1
+
+
+def test_the_new_cluster_begins_at_the_entry_of_the_backup(tmp_path: Path) -> None:
+    header, _ = opened(KEPT, KEPT.read_bytes())
+    assert run(["backup", "restore", str(KEPT)]) == 0
+    with closing(SqliteLogStore(tmp_path / "data", StoreIdentity("again", "n2"), ("n1", "n2", "n3"))) as store:
+        assert (store.commit_index, store.term) == (header.index, header.term)
 
 
 def test_a_new_cluster_is_told_its_first_token(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -148,6 +148,18 @@ def test_two_nodes_that_differ_wait_for_the_third_only_for_a_while() -> None:
     assert differing(cluster) == sorted([leader.name, follower.name])
 
 
+@pytest.mark.parametrize("size", [4, 5])
+def test_a_majority_is_more_than_half_of_all_voters_not_of_those_that_spoke(size: int) -> None:
+    cluster = filled(size)
+    follower, _, *away = cluster.followers()
+    for host in away:
+        cluster.crash(host.name)
+    damage(follower)
+    compare(cluster)
+    cluster.run(1_000)
+    assert not cluster.bodies(StateRequest)
+
+
 def test_a_node_that_catches_up_compares_nothing() -> None:
     cluster = filled()
     follower = cluster.followers()[0]
@@ -254,6 +266,17 @@ def test_two_of_five_are_repaired() -> None:
     compare(cluster)
     cluster.run_until(lambda: repaired(cluster))
     assert [host.application.restored for host in wrong] == [1, 1]
+
+
+@pytest.mark.parametrize("which", [0, -1])
+def test_a_leader_that_differs_hands_over_to_a_node_with_the_right_digest(which: int) -> None:
+    cluster = filled(5)
+    leader, also_wrong = cluster.leader(), cluster.followers()[which]
+    damage(leader)
+    damage(also_wrong)
+    compare(cluster)
+    cluster.run_until(lambda: any(host.raft.leads() for host in cluster.running() if host is not leader))
+    assert not also_wrong.raft.leads()
 
 
 def test_a_long_transfer_in_small_pieces_and_a_lost_connection() -> None:

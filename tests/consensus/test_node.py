@@ -787,6 +787,8 @@ def test_decoding_never_fails_in_another_way(frame: bytes) -> None:
         Append(0, 0, 1),
         Append(1, 0, 1, (LogEntry(9, b"\x01"),)),  # of a later term than the message
         Append(5, 3, 1, (LogEntry(2, b"\x01"),)),  # terms that go back
+        Append(5, 1, 1, (LogEntry(3, b"\x01"), LogEntry(2, b"\x01"))),
+        SnapshotChunk(5, 1, 1, 1_000, "0" * 64, 0, bytes(1_000)),  # a frame that is too long
         Append(1, 0, 1, (LogEntry(1, b""),)),
         Append(1, 0, 1, (LogEntry(1, b"\x01x"),)),
         SnapshotChunk(1, 1, 1, 10, "0" * 64, 0, b"x"),

@@ -7,6 +7,7 @@ import random
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from unittest.mock import Mock
 
 import pytest
 import uvloop
@@ -228,3 +229,17 @@ def test_wake_from_another_thread() -> None:
         await stop([member])
 
     asyncio.run(main())
+
+
+async def test_a_node_that_always_has_work_lets_others_run_after_each_turn() -> None:
+    loop, order = NodeLoop(SystemClock()), []
+
+    def end_turn(_: object) -> float:
+        order.append("turn")
+        asyncio.get_running_loop().call_soon(order.append, "other")
+        if order.count("turn") == 3:
+            loop.stop()
+        return 0.0
+
+    await loop.run(Mock(begin_turn=lambda: Mock(durable=None), end_turn=end_turn))
+    assert order == ["turn", "other"] * 3

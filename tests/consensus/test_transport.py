@@ -868,6 +868,7 @@ def test_after_the_introduction_the_frame_limit_holds(run: Run) -> None:
             raw.writer.write(frame(bytes(1_000_000)) + struct.pack(">I", 1_000_001))
             assert await raw.closed()
             assert [len(body) for _, body in node.frames] == [1_000_000]
+            assert one.counters.refused == {"oversized": 1}  # silence would end it, too
             await eventually(lambda: node.heard == [("connected", "n2"), ("given up", "n2")])
             await raw.close()
 
@@ -1059,7 +1060,8 @@ def black_hole() -> Iterator[tuple[str, int]]:
 
 def test_a_dial_gives_up_in_time_and_tries_again(run: Run, black_hole: tuple[str, int]) -> None:
     async def scenario() -> None:
-        async with transport("n1", ["n2"], connect_timeout_s=0.1) as (one, _), transport("n2", ["n1"]) as (other, _):
+        times = {"connect_timeout_s": 0.1, "silence_s": 60.0}  # after silence_s the kernel would give up, too
+        async with transport("n1", ["n2"], **times) as (one, _), transport("n2", ["n1"]) as (other, _):
             one.set_address("n2", black_hole)
             failed = one.counters.dials_failed
             await eventually(lambda: one.counters.dials_failed >= failed + 2)

@@ -90,6 +90,16 @@ def test_a_cluster_that_restarts_as_a_whole_does_not_begin_the_time_again(size: 
     assert {common(cluster, name) for name in cluster.names} == {(2, 6)}
 
 
+def test_a_node_that_has_not_known_the_time_learns_it_from_its_peers() -> None:
+    cluster = cluster_of(NEW, NEW, NEW)
+    cluster.connect("n1", "n2")
+    cluster.connect("n1", "n3")
+    cluster.clock.now_s += 5.5 * HOUR_S
+    cluster.restart("n3", **NEW)
+    cluster.settle()
+    assert common(cluster, "n3") == (2, 5)
+
+
 def test_what_was_known_of_another_level_is_of_the_past() -> None:
     """A node that was away still says that all understand the next level, for long."""
     cluster = cluster_of(NEW, NEW, NEW)

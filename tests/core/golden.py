@@ -163,7 +163,8 @@ class Scenario:
     def read_take(self, line: Line, tenant: str) -> c.Command:
         numbers = {"tokens": line.number("tokens"), "priority": line.number("priority"), "requests": 1}
         name, request = line.words
-        return c.TakeFromLimit(tenant=tenant, name=name, request=request, wait_max_ms=line.number("wait"), **numbers)
+        numbers["wait_max_ms"] = line.number("wait")
+        return c.TakeFromLimit(tenant=tenant, name=name, request=request, run=line.text("run"), **numbers)
 
     def read_hold(self, line: Line, tenant: str) -> c.Command:
         return c.HoldSharedLimit(

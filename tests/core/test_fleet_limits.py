@@ -81,3 +81,17 @@ def test_a_hold_can_be_repeated_over_another_way_in():
     machine, key = fleet(), c.RequestKey("a", "", "once")
     for by in ("socket", "certificate"):
         assert isinstance(do(machine, c.HoldSharedLimit(tenant="a", name="api", for_ms=9, held_by=by), 0, key), c.Done)
+
+
+def test_a_smaller_request_does_not_pass_the_next_one():
+    grants = served(fleet(tokens_max=500), "bab", a={"tokens": 500})
+    assert "".join(tenant for _, tenant in grants) == "bab"
+
+
+def test_a_repeat_after_a_wait_that_ended_ungranted_stands_in_line_again():
+    machine = fleet(requests_max=12)
+    take(machine, "a", 0)
+    take(machine, "a", 1)
+    do(machine, c.LeaveLimit(tenant="a", request="1"))
+    take(machine, "a", 1)
+    assert served(machine, "") == [(5_000, "a")]

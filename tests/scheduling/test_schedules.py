@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sidecar.core.specification import WALL_MAX_MS, DstPolicy, Schedule, ScheduleKind
+from sidecar.scheduling.cron import pattern
 from sidecar.scheduling.schedules import ScheduleError, clock_change_marks, compile_schedule
 from tests.scheduling.times import DAY, HOUR, MINUTE, K, N, S, V, compiled, cron, every, iso, ms, once
 
@@ -208,6 +209,7 @@ def test_times_that_never_exist_are_given_up() -> None:
 
 def test_a_date_that_does_not_exist_is_never_due_and_no_loop() -> None:
     # cronsim takes it: the 1st or the 21st, if it is also the last Monday of the month.
+    assert pattern("0 0 */20 * 1L").days.empty  # known without a search to the end of the calendar
     schedule = compiled("0 0 */20 * 1L", "Europe/Berlin")
     assert schedule.next_after(0) is schedule.previous_at_or_before(WALL_MAX_MS) is None
     assert schedule.count(0, ms("2100-01-01")) == 0
