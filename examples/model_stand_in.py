@@ -141,6 +141,7 @@ async def main() -> None:
         stop = asyncio.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        print(f"the stand-in answers at http://127.0.0.1:{options.port}", flush=True)
         await stop.wait()
         await runner.cleanup()
 

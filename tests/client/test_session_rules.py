@@ -1,5 +1,6 @@
 """Rules at the top of clock.py and session.py: what a session does with each message, and when it looks again."""
 
+import runpy
 import time
 from unittest.mock import Mock
 
@@ -20,7 +21,7 @@ def session():
 def test_time_goes_on_while_the_machine_is_suspended(monkeypatch):
     before, read = clock.now(), time.clock_gettime
     monkeypatch.setattr(time, "clock_gettime", lambda which: read(which) + 3_600 * (which == time.CLOCK_BOOTTIME))
-    assert clock.now() >= before + 3_599
+    assert runpy.run_path(clock.__file__)["now"]() >= before + 3_599  # it takes its clock when it is loaded
 
 
 def test_the_grace_that_the_cluster_grants_counts_and_not_the_one_asked_for():

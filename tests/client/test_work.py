@@ -795,7 +795,10 @@ async def test_runs_go_on_while_the_cluster_is_away_and_the_session_is_safe(serv
             await passes(client, server, clock, 11.0)
             assert handler.runs[0].valid
             assert not handler.ended
-            await passes(client, server, clock, 3.0)
+            # The clock stops at the cancellation: further on the session would expire before the report has left.
+            latest = clock.now + 3.0
+            while handler.runs[0].valid and clock.now < latest:
+                await passes(client, server, clock, 0.25)
             what, request = await server.until_reported(run)
             assert (what, request.error, request.retryable) == ("fail", "cancelled: session_in_danger", True)
 

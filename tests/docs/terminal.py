@@ -109,9 +109,11 @@ class Terminal:
         assert all(status in allowed for status in statuses), f"{text}\n---- ended badly:\n{self.output}"
 
     async def close(self) -> None:
-        if self.busy:
-            await self.press("^C")
-        self._shell.send_signal(signal.SIGHUP)  # it passes this on to what it has in the background
-        self._shell.wait()
-        asyncio.get_running_loop().remove_reader(self._master)
-        os.close(self._master)
+        try:
+            if self.busy:
+                await self.press("^C")
+        finally:
+            self._shell.send_signal(signal.SIGHUP)  # it passes this on to what it has in the background
+            self._shell.wait()
+            asyncio.get_running_loop().remove_reader(self._master)
+            os.close(self._master)

@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -104,8 +104,9 @@ async def reading(page: Path) -> AsyncIterator[Reader]:
         try:
             yield reader
         finally:
-            for terminal in reversed(reader.terminals.values()):
-                await terminal.close()
+            async with AsyncExitStack() as closing:  # all of them, also if one ends badly
+                for terminal in reader.terminals.values():
+                    closing.push_async_callback(terminal.close)
 
 
 @pytest.mark.parametrize("name", [name for name in PAGES if any(part.is_block for part in parts(ROOT / name))])
