@@ -49,8 +49,8 @@ class Contestant(ABC):
     async def arrange(self, due_ms: Mapping[str, int], work_ms: int) -> None:
         """See to it that these jobs are due at these times (UTC wall milliseconds), and that three workers are up."""
 
-    def worker(self, name: str, module: str, *arguments: str) -> Process:
-        environment = {work.FOLDER: str(self.folder), work.WORKER: name}
+    def worker(self, name: str, module: str, *arguments: str, **variables: str) -> Process:
+        environment = {work.FOLDER: str(self.folder), work.WORKER: name, **variables}
         command = [sys.executable, "-m", module, *arguments]
         process = Process(name, command, environment, self.folder / f"{name}.log", lambda _: None)
         self.workers[name] = process

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import random
 import tempfile
 from collections.abc import AsyncIterator
@@ -19,11 +20,12 @@ AT_ONCE, EACH_SECOND, PARTS = 1_000, 100, 10
 
 
 @contextlib.asynccontextmanager
-async def _at_work(field: Field) -> AsyncIterator[Tenure]:
+async def _at_work(field: Field, checkout: Path | None = None) -> AsyncIterator[Tenure]:
     if Tenure.key not in field.products:
         raise NotMeasured("Tenure is not among what is measured")
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         tenure = Tenure(Path(folder))
+        tenure.checkout = checkout
         async with workers_of(tenure):
             yield tenure
 
@@ -31,8 +33,9 @@ async def _at_work(field: Field) -> AsyncIterator[Tenure]:
 async def bursts(field: Field) -> None:
     """Jobs that are due at once, with three workers: from the due time until the last one has started. The limit of
     starts a second is raised, or it would decide the figure."""
-    async with _at_work(field) as tenure:
-        for number in range(field.size.rounds):
+    async with contextlib.AsyncExitStack() as stack:
+        versions = [await stack.enter_async_context(_at_work(field, each)) for each in (None, *field.beside)]
+        for number, tenure in itertools.product(range(field.size.rounds), versions):
             late = await jobs.lateness(tenure, (AT_ONCE, 1, 0), random.Random(number), f"burst-{number}")
             tenure.need_servers()
             times = {"last_ms": late.last_ms, "p50_ms": late.p50_ms, "twice": late.twice, "never": late.never}

@@ -31,20 +31,22 @@ FAR_MS = 4_000_000_000_000  # a due time that no measurement reaches
 class Tenure(Contestant):
     key, name = "tenure", "Tenure"
     how = f"three sidecars, an agent beside each; limit raised to {STARTS_PER_SECOND_MAX:,} starts a second"
+    checkout: Path | None = None  # run its sidecar and its client, not ours
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         limits = {"TENURE_LIMITS_STARTS_PER_SECOND_MAX": str(STARTS_PER_SECOND_MAX)}
         folder = Folder(self.folder / "cluster")
         folder.open(keep=False)
-        cluster = clusters.Tenure(folder, settings=limits)
+        cluster = clusters.Tenure(folder, settings=limits, checkout=self.checkout)
+        self.name = cluster.name
         try:
             await cluster.start()
             await cluster.whole()
             self.servers = list(cluster.nodes.values())
             self.address = cluster.addresses["n1"]
             for worker, address in zip(WORKERS, cluster.addresses.values(), strict=True):
-                self.worker(worker, "bench.tenure_peer", address)
+                self.worker(worker, "bench.tenure_peer", address, **cluster.client_variables)
             await self.start_workers()
             yield
         finally:

@@ -59,15 +59,12 @@ async def do_fenced(name: str, work_ms: int, token: int) -> None:
 def note(what: str, name: str) -> None:
     now_ms = time.time() * 1_000
     line = f"{what} {name} {now_ms:.3f}\n".encode()
-    descriptor = os.open(starts_path(), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+    path = f"{os.environ[FOLDER]}/{os.environ[WORKER]}.notes"  # pathlib would cost more than the rest of a run
+    descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
         os.write(descriptor, line)  # one write of a short line: whole, or not there
     finally:
         os.close(descriptor)
-
-
-def starts_path() -> Path:
-    return Path(os.environ[FOLDER]) / f"{os.environ[WORKER]}.notes"
 
 
 def write(key: str, token: int | None) -> bool:
