@@ -2,6 +2,7 @@
 
     wait for: a frame, a proposal, or the next timer
     feed frames and one batch of proposals to pysyncobj; doTick(0)
+    a leader tells of a large commit before it applies it: its followers apply while it does
     a leader sends new entries to its followers at once: their disks work while its own does
     settle: answer those who wait for what was applied                              (a leader with new entries)
     if the log store has unsynced writes: make them durable, off the event loop     (group commit)
@@ -207,6 +208,7 @@ class Node:
         self._raft = Raft(_raft_settings(settings), application, store, snapshots, clock, rng)
         self.began_empty = self._raft.last_index() <= 1
         self._raft.on_role_checked = self._announce_role
+        self._raft.before_long_apply = self._send_early
 
         self._inbox: list[_Message | _Connected | _Disconnected | _Silent] = []
         self._inbox_bytes = 0
@@ -429,6 +431,10 @@ class Node:
             self._changes.asked_by(peer, body)
         elif isinstance(body, ChangeAnswer):
             self._changes.answered(body)
+
+    def _send_early(self) -> None:
+        if self._only_replicates():
+            self._send_all()
 
     def _only_replicates(self) -> bool:
         """A leader's term is on its disk: it had asked for votes in it. The only voter has asked no node, so its

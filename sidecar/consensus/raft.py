@@ -86,6 +86,8 @@ ROUNDS_REMEMBERED = 4_096
 NO_ANSWER = 0  # the round of a message that only tells what is committed
 # A follower whose agents wait for nothing hears of it with the next entry, or so much later.
 COMMIT_TOLD_WITHIN_S = 0.002
+# Followers hear of the commit of such an entry before the leader applies it, so all nodes apply it at the same time.
+TOLD_FIRST_BYTES = 8 << 10
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -156,6 +158,7 @@ class Raft(Library):
         self.connected_peers: set[str] = set()  # never iterated
         self.take_entries = True  # False while leadership is being handed over
         self.on_role_checked: Callable[[], None] = lambda: None
+        self.before_long_apply: Callable[[], None] = lambda: None
 
         self._votes: set[str] = set()  # never iterated
         self._campaign_until_s = 0.0
@@ -381,6 +384,10 @@ class Raft(Library):
         first, size_bytes = self.first_index(), 0
         stop = min(committed, applied + APPLY_ENTRIES_PER_TURN) + 1
         for entry in self.store.entries(applied + 1 - first, max(stop - first, 0)):
+            if len(entry.command) >= TOLD_FIRST_BYTES and self.leads():
+                self._tell_commit_s = -math.inf
+                self._tell_commit()
+                self.before_long_apply()
             self._apply(entry.command)
             self.applied = entry.index
             size_bytes += len(entry.command)

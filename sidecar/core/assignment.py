@@ -163,7 +163,7 @@ class Assignment:
             group = self.groups.add(key)
             for line in self._ready_lines(key):
                 for head, demand in self._heads(line):
-                    self._queue(group, head, demand)
+                    heapq.heappush(group.queues.setdefault(demand, []), head)
         return group
 
     def _drop_if_unused(self, group: Group) -> None:
@@ -194,6 +194,9 @@ class Assignment:
                 lowered, ready_ms, due_ms, sequence = places[0]
                 yield (lowered, ready_ms, due_ms, *line.key, sequence), demand_of(job, slot[1])
 
+    def _of(self, head: Head) -> Occurrence:
+        return self._occurrences.table[(head[3], head[4], head[2], head[5])]
+
     def _row(self, head: Head, demand: Demand) -> Occurrence | None:
         """The occurrence, if it is (still) the first of its slot, may start, and makes that demand."""
         tenant, name = head[3:5]
@@ -212,9 +215,8 @@ class Assignment:
             return None
         return row if self._occurrences.may_start(line, slot[0]) else None
 
-    def _queue(self, group: Group, head: Head, demand: Demand) -> None:
-        queue = group.queues.setdefault(demand, [])
-        heapq.heappush(queue, head)
+    def _clear_stale(self, group: Group, demand: Demand) -> None:
+        queue = group.queues.get(demand, [])
         if len(queue) > group.queues_max.get(demand, _SLACK):
             queue = [each for each in dict.fromkeys(queue) if self._row(each, demand) is not None]
             heapq.heapify(queue)
@@ -248,15 +250,19 @@ class Assignment:
     def offer(self) -> None:
         """What changed since: to be called before ``next`` and before ``poll``."""
         changed = self._occurrences.changed
+        grown: dict[QueueKey, None] = {}
         for key in changed:
             line = self._occurrences.lines.get(key)
             if line is None or not line.ready:
                 continue
             for head, demand in self._heads(line):
                 for group in self.groups.serving(*key):
-                    self._queue(group, head, demand)
-                    self._eager[(group.key, demand)] = None
+                    if (group.key, demand) not in grown:  # once, as what comes now is not stale
+                        grown[(group.key, demand)] = None
+                        self._clear_stale(group, demand)
+                    heapq.heappush(group.queues.setdefault(demand, []), head)
         changed.clear()
+        self._eager |= grown
         for limit in self._limits.opened:
             self._eager.update(self._limited.pop(limit, {}))
         self._limits.opened.clear()
@@ -270,6 +276,7 @@ class Assignment:
         for key in self._eager:
             self._nominate(key)
         self._eager.clear()
+        just_seen = None
         while self._candidates:
             turn, head, count, key = self._candidates[0]
             if self._candidate_of.get(key) == head:
@@ -277,13 +284,14 @@ class Assignment:
                 if now > turn:  # the tenant has started something since
                     heapq.heapreplace(self._candidates, (now, head, count, key))
                     continue
-                row = self._row(head, key[1])
-                worker = None if row is None or self._is_limited(key) else self._worker_for(row)
+                row = self._of(head) if head is just_seen else self._row(head, key[1])
+                worker = None if row is None or self._is_limited(key) else self._worker_for(row, key[1])
                 if row is not None and worker is not None:
                     return row, worker
                 del self._candidate_of[key]
                 if row is None:
-                    self._nominate(key)
+                    heapq.heappop(self._candidates)
+                    just_seen = self._nominate(key)
                     continue
             heapq.heappop(self._candidates)
         return None
@@ -296,7 +304,7 @@ class Assignment:
             self._limited.setdefault(self._limits.watch(limit), {})[key] = None
         return limit is not None
 
-    def _nominate(self, key: QueueKey) -> None:
+    def _nominate(self, key: QueueKey) -> Head | None:
         """The head of a queue becomes its candidate."""
         group = self.groups.table.get(key[0])
         head = None if group is None else self._head(group, key[1])
@@ -304,6 +312,7 @@ class Assignment:
             self._candidate_of[key] = head
             self._count += 1  # so that nothing behind it is ever compared
             heapq.heappush(self._candidates, (self._turn(head[3]), head, self._count, key))
+        return head
 
     def at_rest(self) -> bool:
         """Whether a round would do nothing, as after most requests."""
@@ -323,11 +332,8 @@ class Assignment:
         """It was given the last pair's occurrence, and has a slot less."""
         self._list_free(session)
 
-    def _worker_for(self, row: Occurrence) -> Session | None:
+    def _worker_for(self, row: Occurrence, demand: Demand) -> Session | None:
         """The least busy of those that fit."""
-        job = self._job((row.tenant, row.job))
-        assert job is not None, f"{row.job} may start and is no job"
-        demand = demand_of(job, row.canary)
         best: Free | None = None
         for group in self.groups.serving(row.tenant, row.job):
             if (group.key, demand) in self._in_vain:
@@ -351,7 +357,7 @@ class Assignment:
                 found = free
             else:
                 passed.append(heapq.heappop(group.free))
-        for free in dict.fromkeys(passed):
+        for free in dict.fromkeys(passed) if passed else ():
             heapq.heappush(group.free, free)
         return found
 
@@ -369,7 +375,7 @@ class Assignment:
             oldest = next(iter(self._polled))
             del self._polled[oldest]
             self._drop_if_unused(self.groups.table[oldest])
-        return None if head is None else self._occurrences.table[(head[3], head[4], head[2], head[5])]
+        return None if head is None else self._of(head)
 
     # ---- reads ---------------------------------------------------------------------------------------------------
 
@@ -386,8 +392,8 @@ class Assignment:
 
 def needed_limits(job: Job) -> tuple[str, ...]:
     """A shadow needs none: nothing runs."""
-    limits: tuple[str, ...] = () if job.spec.mode is Mode.SHADOW else job.spec.limits
-    return limits
+    limits: tuple[str, ...] = job.spec.limits
+    return () if limits and job.spec.mode is Mode.SHADOW else limits
 
 
 def demand_of(job: Job, canary: bool) -> Demand:
@@ -399,7 +405,7 @@ def fits(session: Session, demand: Demand) -> bool:
     selector, canary, wanted, _ = demand
     if canary is not None and ((canary.label, canary.value) in session.labels) != wanted:
         return False
-    return all(_attribute(session, key) in values for key, values in selector)
+    return not selector or all(_attribute(session, key) in values for key, values in selector)
 
 
 def _attribute(session: Session, key: str) -> str | None:

@@ -65,7 +65,7 @@ BEHIND_RETRY_DELAY_MS = 100
 REVISION_OVERHEAD_BYTES = 512
 
 
-class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """Wall times are UTC milliseconds."""
 
     tenant: str

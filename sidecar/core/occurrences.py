@@ -352,7 +352,7 @@ class Occurrences(Part):
         self.lines: dict[Key, Line] = {}
         self.line_order = SortedKeys()
         self.ready_order = SortedKeys()  # of lines in which something is ready
-        self.open_order = SortedKeys()  # of lines in which something is unfinished
+        self.open: dict[Key, None] = {}  # lines in which something is unfinished
         self._held: dict[str, dict[OccurrenceKey, None]] = {}
         # Rows that are set aside: by approval, and by budget under their lowered priority and due time.
         self.asking: dict[str, OccurrenceKey] = {}
@@ -890,7 +890,7 @@ class Occurrences(Part):
         if job:
             line = self.lines.get((tenant, job))
             return [line.key] if line is not None and line.unfinished else []
-        return list(self.open_order.after(tenant, "", "") if tenant else self.open_order)
+        return sorted(key for key in self.open if tenant in ("", key[0]))
 
     # ---- reads ---------------------------------------------------------------------------------------------------
 
@@ -979,8 +979,7 @@ class Occurrences(Part):
                     self._large.setdefault(row.tenant, Sorted()).add((row.ended_ms, *key))
                 self._arm_expiry(line)
             return
-        if not line.unfinished:
-            self.open_order.add(line.key)
+        self.open[line.key] = None
         line.unfinished[key[2:]] = None
         line.running += row.state is OccurrenceState.RUNNING
         line.retrying += row.state is OccurrenceState.RETRYING
@@ -1015,7 +1014,7 @@ class Occurrences(Part):
             return
         del line.unfinished[key[2:]]
         if not line.unfinished:
-            self.open_order.remove(line.key)
+            del self.open[line.key]
         line.running -= row.state is OccurrenceState.RUNNING
         line.retrying -= row.state is OccurrenceState.RETRYING
         if row.state is OccurrenceState.PENDING:

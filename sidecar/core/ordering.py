@@ -27,6 +27,9 @@ class Sorted(Generic[Entry]):
     def __len__(self) -> int:
         return sum(map(len, self._chunks))
 
+    def __bool__(self) -> bool:
+        return bool(self._chunks)
+
     def __iter__(self) -> Iterator[Entry]:
         return chain.from_iterable(self._chunks)
 
@@ -34,7 +37,7 @@ class Sorted(Generic[Entry]):
         if not self._chunks:
             self._chunks, self._lasts = [[key]], [key]
             return
-        index = min(bisect_left(self._lasts, key), len(self._lasts) - 1)
+        index = bisect_left(self._lasts, key, 0, len(self._lasts) - 1)
         chunk = self._chunks[index]
         insort(chunk, key)
         self._lasts[index] = chunk[-1]
@@ -44,7 +47,7 @@ class Sorted(Generic[Entry]):
             self._lasts[index : index + 1] = [chunk[middle - 1], chunk[-1]]
 
     def remove(self, key: Entry) -> None:
-        index = bisect_left(self._lasts, key)
+        index = bisect_left(self._lasts, key, 0, len(self._lasts) - 1)
         chunk = self._chunks[index]
         position = bisect_left(chunk, key)
         assert chunk[position] == key, f"{key!r} is not among the sorted keys"

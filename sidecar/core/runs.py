@@ -309,7 +309,7 @@ class Runs(Part):
         if first and row.origin is Origin.SCHEDULE and late_ms > job.spec.starting_deadline_ms:
             self._occurrences.end(row, OccurrenceState.MISSED, "starting_deadline")
             return False
-        if job.spec.mode is Mode.SHADOW:
+        if job.spec.mode is Mode.SHADOW or not self._records.table:
             return True
         record = self._records.find(row.tenant, self._occurrences.key_of(row))
         record = record or self._records.find(row.tenant, old_key(row))

@@ -59,11 +59,11 @@ class StartRate(Part):
     def _left_at(self, step: int) -> int:
         """Should nothing more start until then."""
         per_second = self._context.limits.starts_per_second_max - self._reserve()
-        in_step = next((count for each, count in self.started if each == step), 0)
+        in_step = dict(self.started).get(step, 0)
         return min(-(-per_second * STEP_MS // 1_000) - in_step, per_second - self._in_window(step))
 
     def _in_window(self, step: int) -> int:
-        return sum(count for each, count in self.started if each > step - WINDOW_STEPS)
+        return sum([count for each, count in self.started if each > step - WINDOW_STEPS])
 
     def _reserve(self) -> int:
         limit = self._context.limits.starts_per_second_max

@@ -87,6 +87,8 @@ class Room:
 
     def add(self, tenant: str, change: int) -> None:
         """There is so much more, or less, of it."""
+        if not change:
+            return
         self.total += change
         used = self.used.get(tenant, 0) + change
         if used:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
 from itertools import islice
 from typing import NamedTuple
 
@@ -63,6 +64,7 @@ class JobMetrics(Collector):
         self._without = 0
         self._started: OrderedDict[str, int] = OrderedDict()  # by run: when, in cluster milliseconds
         self._owners: set[tuple[str, str]] = set()
+        self._labelled = cache(Histogram.labels)
         self._lateness = Histogram(
             "tenure_job_start_lateness_seconds",
             "from a due time to the start of its first run",
@@ -100,7 +102,7 @@ class JobMetrics(Collector):
         if whose not in self._owners and len(self._owners) >= OWNERS_MAX:
             whose = ("", "")
         self._owners.add(whose)
-        histogram.labels(*whose).observe(max(0, took_ms) / 1_000)
+        self._labelled(histogram, *whose).observe(max(0, took_ms) / 1_000)
 
     def describe(self) -> Iterator[Metric]:
         """Nothing: asked at registration, when there is no state yet."""

@@ -602,6 +602,21 @@ def test_followers_hear_what_is_committed_with_the_next_entry_unless_their_agent
     assert len(cluster.sent(Append)) == 2, "an entry to each, and nothing that only tells of a commit"
 
 
+def test_followers_hear_of_a_large_commit_before_the_leader_applies_it(monkeypatch) -> None:
+    cluster = Cluster(3)
+    leader, told = cluster.leader(), []
+    cluster.run(500)
+
+    def apply(index, payload):
+        told.extend(target for _, target, sent in cluster.sent(Append) if sent.body.commit_index >= index)
+
+    monkeypatch.setattr(leader.application, "apply", apply)
+    leader.application.to_propose.append(bytes(10_000))
+    leader.woken = True
+    cluster.settle()
+    assert sorted(told) == sorted(host.name for host in cluster.followers())
+
+
 def test_a_follower_acknowledges_before_it_applies() -> None:
     cluster = Cluster(3)
     leader, follower = cluster.leader(), cluster.followers()[0]

@@ -72,7 +72,7 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
         "lines": lines,
         "line order": list(occurrences.line_order),
         "ready": list(occurrences.ready_order),
-        "open": list(occurrences.open_order),
+        "open": sorted(occurrences.open),
         "held": {tenant: sorted(held) for tenant, held in sorted(occurrences._held.items())},
         "pending": (occurrences.pending, occurrences._history),
         "expiries": sorted(occurrences.expiries._armed),
