@@ -97,3 +97,20 @@ def test_both_ends_agree_on_pings_and_notice_a_dead_one_in_time() -> None:
     assert int(client["grpc.keepalive_time_ms"]) > server["grpc.http2.min_ping_interval_without_data_ms"]
     for end in (server, client):
         assert sum(int(end[name]) for name in TIMES[::2]) <= NOTICED_WITHIN_MS
+
+
+async def test_thousands_of_calls_that_come_at_once_are_all_answered() -> None:
+    async def echo(request, context):
+        return request
+
+    methods = {"Echo": grpc.unary_unary_rpc_method_handler(echo)}
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("Test", methods)], options=SERVER_OPTIONS)
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            call = channel.unary_unary("/Test/Echo")
+            answers = await asyncio.gather(*(call(b"x", timeout=60) for _ in range(3_500)), return_exceptions=True)
+        assert answers.count(b"x") == 3_500
+    finally:
+        await server.stop(None)

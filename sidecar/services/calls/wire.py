@@ -11,6 +11,8 @@ RELAYED_TENANT = "tenure-relayed-tenant"
 ATTACH_WAIT_S = 10.0
 SILENCE_MAX_S = 7.0  # clients send a keepalive at least every five seconds
 MESSAGE_BYTES_MAX = 4 << 20
+# Calls that Python has not yet taken from gRPC. By default gRPC cancels some from the thousandth on, without a reason.
+CALLS_WAITING_MAX = 20_000
 
 # For grpc.aio.server: the bound of a message (RESOURCE_EXHAUSTED beyond it, by gRPC itself), pings of quiet clients
 # tolerated every five seconds and a dead one found in half a minute, and never two servers on one port.
@@ -26,4 +28,6 @@ SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
     ("grpc.http2.max_ping_strikes", 0),
     ("grpc.so_reuseport", 0),
+    ("grpc.server.max_pending_requests", CALLS_WAITING_MAX),
+    ("grpc.server.max_pending_requests_hard_limit", CALLS_WAITING_MAX),
 )
