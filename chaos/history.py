@@ -310,7 +310,7 @@ def _within(belief: Belief, end_us: int | None) -> Belief:
 
 
 def read_lines(path: Path) -> Iterator[Line]:
-    """The lines of a file. Its last one may be torn (its writer was killed), no other."""
+    """The lines of a file. Its last one may be torn (its writer was killed, or is at work), no other."""
     torn = ""
     with _open(path) as file:
         for number, text in enumerate(file, 1):
@@ -321,6 +321,8 @@ def read_lines(path: Path) -> Iterator[Line]:
             except msgspec.MsgspecError as error:
                 _check_version(path, text)
                 torn = f"line {number} is no line of a history: {error}"
+            if not text.endswith(b"\n"):
+                return  # what the writer has added meanwhile is the rest of this line
 
 
 def _check_version(path: Path, text: bytes) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import msgspec
@@ -62,3 +63,9 @@ def test_a_verdict_with_a_finding_is_not_clean() -> None:
     verdict = Verdict(findings=(finding,))
     assert (verdict.count("twice"), verdict.count("never"), verdict.clean) == (1, 0, False)
     assert Verdict().clean
+
+
+def test_a_line_that_is_completed_while_it_is_read_is_no_damage(monkeypatch, tmp_path):
+    line = b'{"type": "belief", "client": "a", "from_us": 1, "until_us": 2, "subject": "lease/x", "token": 8}\n'
+    monkeypatch.setattr("chaos.history._open", lambda _: nullcontext([line, line[:30], line[30:]]))
+    assert [each.token for each in read_lines(tmp_path)] == [8]

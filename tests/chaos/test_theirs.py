@@ -49,7 +49,7 @@ class Noted:
         return (last["due_ms"], last["token"]) if half else (0, 0)
 
     def _lines(self) -> list[dict[str, int]]:
-        return [json.loads(line) for line in self._path.read_text().splitlines()] if self._path.exists() else []
+        return [json.loads(line) for line in self._path.read_text().split("\n")[:-1]] if self._path.exists() else []
 
 
 @pytest.mark.parametrize("checked", [True, False])

@@ -68,7 +68,7 @@ async def test_a_hang_of_the_model_is_cut_and_a_refusal_is_waited_for(address: s
     def asked() -> dict[str, list[dict[str, Any]]]:
         """The questions with each key, with their ends."""
         found: defaultdict[str, dict[int, dict[str, Any]]] = defaultdict(dict)
-        for line in map(json.loads, log.read_text().splitlines() if log.exists() else ()):
+        for line in map(json.loads, log.read_text().split("\n")[:-1] if log.exists() else ()):
             known = found[line["key"]].setdefault(line["number"], line)
             known |= {"until_ms": line["at_ms"], "end": line["event"]} if line["event"] != "asked" else {}
         return {key: list(mine.values()) for key, mine in found.items()}
