@@ -89,7 +89,7 @@ class Process:
         return status, json.loads(body) if path.endswith("z") else body.decode()
 
     def lines(self) -> list[str]:
-        return self.log.read_text().splitlines() if self.log.exists() else []
+        return self.log.read_text().split("\n")[:-1] if self.log.exists() else []  # the last may be half written
 
     def events(self) -> list[dict[str, Any]]:
         """Its log, line by line."""
