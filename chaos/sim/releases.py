@@ -68,7 +68,8 @@ def _unpack(commit: str, folder: Path) -> None:
     with tempfile.TemporaryDirectory(dir=folder.parent) as temporary:
         made = Path(temporary) / "made"
         with tarfile.open(fileobj=io.BytesIO(_archive(commit))) as archive:
-            archive.extractall(made, filter="data")
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
+            archive.extractall(made)
         _describe(made, commit)
         compileall.compile_dir(made, quiet=2)
         try:
