@@ -171,13 +171,16 @@ async def test_a_program_that_nobody_reads_waits_alone(unread: tuple[int, Outlet
     there, onward = unread
     written = tmp_path / "written"
     size = 20 * FULL_BYTES
+    os.set_blocking(onward.fileno(), False)
+    before = os.write(onward.fileno(), bytes(size))  # an empty pipe could take all that fills the outlet
+    os.set_blocking(onward.fileno(), True)
     async with process(f"head -c {size} /dev/zero >&2; touch {written}; echo the end >&2", onward=onward) as run:
         await eventually(lambda: onward.full)
         ending = asyncio.ensure_future(run.ended())
         assert not await asyncio.to_thread(onward.drain, 0.5)
         assert not written.exists()
         heard = await asyncio.to_thread(read_until, there, b"the end\n")
-        assert len(heard) == size + len(b"the end\n")
+        assert len(heard) == before + size + len(b"the end\n")
         assert (await ending).succeeded
 
 
