@@ -133,7 +133,7 @@ class Incoming:
 
 
 class Raft(Library):
-    """One member of the cluster. Driven by node.py, on one thread. ``outbox`` is emptied by it after each sync."""
+    """One member of the cluster. Driven by node.py, on one thread. ``outbox`` is emptied by it, as its rules allow."""
 
     def __init__(
         self,

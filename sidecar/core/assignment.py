@@ -276,7 +276,7 @@ class Assignment:
         for key in self._eager:
             self._nominate(key)
         self._eager.clear()
-        just_seen = None
+        just_seen = None  # a head that ``_nominate`` has checked, so it needs no second check
         while self._candidates:
             turn, head, count, key = self._candidates[0]
             if self._candidate_of.get(key) == head:
@@ -305,7 +305,7 @@ class Assignment:
         return limit is not None
 
     def _nominate(self, key: QueueKey) -> Head | None:
-        """The head of a queue becomes its candidate."""
+        """Makes the head of a queue its candidate, and returns it."""
         group = self.groups.table.get(key[0])
         head = None if group is None else self._head(group, key[1])
         if head is not None and self._candidate_of.get(key) != head:
@@ -357,7 +357,7 @@ class Assignment:
                 found = free
             else:
                 passed.append(heapq.heappop(group.free))
-        for free in dict.fromkeys(passed) if passed else ():
+        for free in dict.fromkeys(passed):
             heapq.heappush(group.free, free)
         return found
 
