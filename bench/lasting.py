@@ -66,7 +66,7 @@ async def use_of(field: Field, case: str, cluster: Cluster, seconds: float, *cli
 
 
 async def idle(field: Field) -> None:
-    """Nobody asks for anything. All products are watched in the same seconds."""
+    """No client sends a request. The benchmark watches all products in the same seconds."""
 
     async def watch(cluster: Cluster) -> None:
         with field.left_out_if_it_fails(cluster.name):
@@ -100,7 +100,7 @@ async def sessions(field: Field) -> None:
 
 
 async def starting(field: Field) -> None:
-    """A follower is killed and started again: until it serves, with so many changes in its log."""
+    """How long a killed follower takes from its restart until it serves, by the number of changes in its log."""
     async with field.clusters() as clusters:
         for cluster in [each for each in clusters if len(each.names) > 1]:
             done = 0
