@@ -11,11 +11,9 @@ import grp
 import ipaddress
 import os
 import re
-import tomllib
 import unicodedata
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from difflib import get_close_matches
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -309,7 +307,9 @@ class Settings:
     tenants: tuple[str, ...] = _setting(_tenants, ("default",), "tenants that agents may name")
     require_deadline: bool = _setting(_truth, True, "refuse requests without a deadline")
     # Timing.
-    heartbeat_ms: int = _number(100, 10, 10_000, "between heartbeats of the leader")
+    heartbeat_ms: int = _number(
+        100, 10, 10_000, "between heartbeats of the leader; up to 2.5 times as long while nothing is written"
+    )
     election_min_ms: int = _number(
         800, 50, 60_000, "silence of the leader before an election, shortest; half when it shows no life"
     )
@@ -592,6 +592,8 @@ def _badly_written(values: Mapping[str, object], sources: Mapping[str, str]) -> 
 
 
 def _read_file(file: Path, problems: list[Problem]) -> Mapping[str, object]:
+    import tomllib  # only for a sidecar that has a file
+
     text = ""
     try:
         text = written.decoded(file.read_bytes())
@@ -626,6 +628,8 @@ def unknown_variables(environment: Mapping[str, str]) -> Iterator[Problem]:
 
 
 def _no_such(name: str, known: Mapping[str, object] | set[str]) -> str:
+    from difflib import get_close_matches  # only for a mistake
+
     close = get_close_matches(name, sorted(known), 1, cutoff=0.7)
     return "there is no such setting" + (f"; did you mean {close[0]}?" if close else "")
 

@@ -23,6 +23,7 @@ The duties of whoever drives a node (loop.py in production, the simulator in tes
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -114,6 +115,10 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError("append_bytes_max must be larger than entry_bytes_max")
         if min(self.compact_entries, self.compact_bytes, self.snapshot_chunk_bytes, self.reads_max) < 1:
             raise ValueError("bounds must be positive")
+
+    def rest_ms(self) -> int:
+        """Between heartbeats while nothing is written. Three of them still fit into an election timeout."""
+        return max(self.heartbeat_ms, min(self.heartbeat_ms * 5 // 2, self.election_min_ms * 5 // 16))
 
     def frame_bytes_max(self) -> int:
         """No frame between nodes with these settings is longer."""
@@ -209,10 +214,11 @@ class Node:
         self.began_empty = self._raft.last_index() <= 1
         self._raft.on_role_checked = self._announce_role
         self._raft.before_long_apply = self._send_early
+        self._rest_slack_s = (settings.rest_ms() - settings.heartbeat_ms) / 1000
+        self._leader_may_rest = False  # its last message was a heartbeat with everything committed
 
         self._inbox: list[_Message | _Connected | _Disconnected | _Silent] = []
         self._inbox_bytes = 0
-        self._inbox_waits = True  # nothing in it needs a turn of its own
         self.on_aside: Callable[[str, bytes], None] = lambda peer, payload: None
         self.frames_malformed = 0
         self.frames_dropped = 0
@@ -237,6 +243,8 @@ class Node:
             store,
             settings.protocols,
         )
+        # Release 0.1.0 would soon doubt a leader that rests.
+        self._raft.may_rest = lambda peer: self._versions.protocol_with(peer) > 1
         self._finished: deque[Callable[[], None]] = deque()  # background work whose result is to be looked at
         self._reads = Reads(self._raft, clock, settings.reads_max, self._complete)
         self._handover = Handover(self._raft, clock, wake, self._complete)
@@ -344,7 +352,7 @@ class Node:
 
     def next_turn_s(self) -> float:
         """Monotonic time by which the next turn is due even if nothing happens."""
-        if not self._inbox_waits or self._finished or self._completions or self._more_to_do():
+        if self._inbox or self._finished or self._completions or self._more_to_do():
             return self._clock.monotonic_s()
         due_s = min(self._raft.next_timer_s(), self._reads.next_deadline_s(), self._handover.deadline_s())
         return due_s + TIMER_GRAIN_S
@@ -361,7 +369,7 @@ class Node:
             self._raft.woke_late()
         while self._finished:
             self._finished.popleft()()
-        inbox, self._inbox, self._inbox_bytes, self._inbox_waits = self._inbox, [], 0, True
+        inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
         for item in inbox:
             if item.peer not in self._let_in:
                 continue  # a transport lets nobody else in
@@ -501,8 +509,15 @@ class Node:
 
     def _hear(self, item: _Message | _Connected | _Disconnected | _Silent) -> None:
         self._inbox.append(item)
-        self._inbox_waits = False
         self._wake()
+
+    def slack_s(self, peer: str) -> float:
+        """Only a leader's silence is acted on, so followers need few signs of each other."""
+        leader = self._raft.leader()
+        if leader not in (None, peer, self.settings.node_id):
+            return math.inf
+        rests = self._leader_may_rest if leader == peer else self._raft.leads() and self._raft.rests
+        return self._rest_slack_s if rests else 0.0
 
     def frame_received(self, peer: str, frame: bytes) -> None:
         """Beyond its bounds the inbox drops frames: the protocol repairs what is lost, memory would not."""
@@ -519,20 +534,22 @@ class Node:
             self.frames_malformed += 1
             _log_rarely(self.frames_malformed, "%s sent a malformed frame, dropped (%d so far): %s", peer, error)
             return
+        body, now_s = envelope.body, self._clock.monotonic_s()
+        if isinstance(body, Append):
+            self._leader_may_rest = not body.entries and body.commit_index == body.previous_index
+        elif isinstance(body, Appended) and self._needs_no_turn(peer, envelope.term, body):
+            self._raft.on_answer(peer, envelope, now_s)
+            return
         self._inbox_bytes += len(frame)
-        message = _Message(peer, envelope, self._clock.monotonic_s())
-        if self._can_wait(envelope):
-            self._inbox.append(message)
-        else:
-            self._hear(message)
+        self._hear(_Message(peer, envelope, now_s))
 
-    def _can_wait(self, envelope: Envelope) -> bool:
-        """An acknowledgement that nobody waits for: the last ones of an entry, and those of heartbeats. The next turn
-        is a heartbeat away at most."""
+    def _needs_no_turn(self, peer: str, term: int, answer: Appended) -> bool:
+        """Of an acknowledgement that nobody waits for: the last ones of an entry, and those of heartbeats. It is only
+        noted, and never before something that came earlier."""
         return (
-            isinstance(envelope.body, Appended)
-            and self._raft.all_have_all(envelope.body)
-            and envelope.term == self._raft.term()
+            not self._inbox
+            and term == self._raft.term()
+            and self._raft.tells_nothing_new(peer, answer)
             and not (self._reads.need_answers() or self._handover.under_way())
         )
 
@@ -703,6 +720,7 @@ def _raft_settings(settings: NodeSettings) -> Settings:
         addresses=settings.addresses,
         bootstrap=settings.bootstrap,
         heartbeat_s=settings.heartbeat_ms / 1000,
+        rest_s=settings.rest_ms() / 1000,
         election_min_s=settings.election_min_ms / 1000,
         election_max_s=settings.election_max_ms / 1000,
         fast_election_max_s=settings.fast_election_max_ms / 1000,

@@ -221,6 +221,9 @@ class PeerEvents(Protocol):
     def peer_silent(self, peer: str) -> None:
         """Still connected, but nothing came for several signs of life: it hangs, or cannot reach us. Told once."""
 
+    def slack_s(self, peer: str) -> float:
+        """How much longer than usual this node and the peer may be silent to each other now."""
+
     def frame_received(self, peer: str, frame: bytes) -> None:
         """Only from the current connection of an authenticated peer of this cluster."""
 

@@ -128,6 +128,10 @@ class Progress:
             self.admission = None
         self.standing = standing
 
+    def has_all(self, last_index: int) -> bool:
+        """Whether it votes, and needs nothing from the leader."""
+        return self.match == last_index and self.standing is Standing.VOTER and not (self.probing or self.repair)
+
     def has_room(self, bytes_max: int) -> bool:
         if self.probing:
             return not self._in_flight

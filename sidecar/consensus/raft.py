@@ -98,6 +98,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     addresses: Mapping[str, str]
     bootstrap: bool
     heartbeat_s: float
+    rest_s: float
     election_min_s: float
     election_max_s: float
     fast_election_max_s: float
@@ -159,6 +160,8 @@ class Raft(Library):
         self.take_entries = True  # False while leadership is being handed over
         self.on_role_checked: Callable[[], None] = lambda: None
         self.before_long_apply: Callable[[], None] = lambda: None
+        self.may_rest: Callable[[str], bool] = lambda peer: True  # whether that follower expects pauses of rest_s
+        self.rests = False  # of a leader: its last heartbeat found nothing to do, and it has written nothing since
 
         self._votes: set[str] = set()  # never iterated
         self._campaign_until_s = 0.0
@@ -178,7 +181,6 @@ class Raft(Library):
         self._tell_commit_s = math.inf  # when followers hear of it that have not been told
         self._answering_round = 0
         self._matched = 0  # how far this log is known to be the leader's, in this term
-        self._heard_s = clock.monotonic_s()  # when the message that is being handled arrived
         self._applies_later = False
 
         self.incoming: Incoming | None = None
@@ -463,7 +465,6 @@ class Raft(Library):
     def receive(self, peer: str, envelope: Envelope, arrived_s: float) -> Body | None:
         """One message. What is not about elections or the log is handed back, for the node."""
         use_clock(self.clock)
-        self._heard_s = arrived_s
         body = envelope.body
         if isinstance(body, VoteRequest):
             self._on_vote_request(peer, envelope.term, body)
@@ -480,9 +481,9 @@ class Raft(Library):
             # Stock ignores a leader of the past in silence; it goes on believing in itself (hole e).
             self._send(peer, StaleTerm())
             return None
-        return self._dispatch(peer, envelope)
+        return self._dispatch(peer, envelope, arrived_s)
 
-    def _dispatch(self, peer: str, envelope: Envelope) -> Body | None:
+    def _dispatch(self, peer: str, envelope: Envelope, arrived_s: float) -> Body | None:
         body, same_term = envelope.body, envelope.term == self.term()
         match body:
             case Append() | SnapshotChunk():
@@ -495,7 +496,7 @@ class Raft(Library):
                 self._answering_round = 0
             case Appended() | SnapshotReceived():
                 if same_term and self.leads() and peer in self.progress:
-                    self._on_answer(peer, envelope)
+                    self.on_answer(peer, envelope, arrived_s)
             case Vote():
                 if same_term:
                     self._on_vote(peer)
@@ -740,7 +741,14 @@ class Raft(Library):
         """The library decides when a heartbeat is due; what is sent is decided by ``replicate`` at the end of the
         turn."""
         self._heartbeat_due = True
-        self.heartbeat_due_s = self._now() + self.settings.heartbeat_s
+
+    def _plan_heartbeat(self) -> None:
+        """At rest, heartbeats are rarer. They fall on multiples of their period, where the duties wake up, too."""
+        last, now, rest_s = self.last_index(), self._now(), self.settings.rest_s
+        self.rests = self.commit_index() == last and all(
+            progress.has_all(last) and self.may_rest(peer) for peer, progress in self.progress.items()
+        )
+        self.heartbeat_due_s = (now // rest_s + 1) * rest_s if self.rests else now + self.settings.heartbeat_s
 
     def want_round(self) -> int:
         """A new round for every follower in this turn; its number. See ``confirmed_round``."""
@@ -753,7 +761,7 @@ class Raft(Library):
             return
         everyone = self._heartbeat_due or self._round_wanted
         if self._heartbeat_due:
-            self.heartbeat_due_s = self._now() + self.settings.heartbeat_s
+            self._plan_heartbeat()
             self._forget_echoed_rounds()
         self._heartbeat_due = self._round_wanted = False
         shared: dict[int, Append] = {}
@@ -766,6 +774,9 @@ class Raft(Library):
         if sent:
             self.round += 1
             self._rounds_sent_s.append((self.round, self._now()))
+        if self.rests and self.commit_index() < last:
+            self.rests = False
+            self.heartbeat_due_s = min(self.heartbeat_due_s, self._now() + self.settings.heartbeat_s)
 
     def _replicate_to(self, peer: str, progress: Progress, heartbeat: bool, shared: dict[int, Append]) -> bool:
         """Returns whether something was sent that is to be answered."""
@@ -817,11 +828,13 @@ class Raft(Library):
         if peer in self.progress:
             self.progress[peer].awaits_commit = True
 
-    def all_have_all(self, answer: Appended) -> bool:
-        """Whether an acknowledgement tells this leader nothing that it would act on: all is committed, and there."""
+    def tells_nothing_new(self, peer: str, answer: Appended) -> bool:
+        """Whether this node leads, and would not act on an acknowledgement: all is committed, and there."""
         return (
-            answer.match == self.commit_index() == self.last_index()
-            and self.leads()
+            answer.accepted
+            and answer.standing is Standing.VOTER
+            and answer.match == self.commit_index() == self.last_index()
+            and peer in self.progress
             and all(progress.standing is Standing.VOTER and not progress.probing for progress in self.progress.values())
         )
 
@@ -840,7 +853,7 @@ class Raft(Library):
             position += 1
         return Append(index - 1, previous_term, self.commit_index(), tuple(entries))
 
-    def _on_answer(self, peer: str, envelope: Envelope) -> None:
+    def on_answer(self, peer: str, envelope: Envelope, arrived_s: float) -> None:
         """Stock takes any acknowledgement as one of its present term (hole d) and lets each of them send it back
         (N2)."""
         progress, body = self.progress[peer], envelope.body
@@ -849,7 +862,7 @@ class Raft(Library):
             return
         progress.stands(body.standing)
         progress.echoed(envelope.round)
-        self._note_contact(peer, progress, envelope)
+        self._note_contact(peer, progress, envelope, arrived_s)
         if isinstance(body, SnapshotReceived):
             progress.received(body.index, body.checksum, body.offset, self._now())
             return
@@ -865,10 +878,10 @@ class Raft(Library):
         if progress.standing is not Standing.VOTER:
             self._admit_if_ready(peer, progress)
 
-    def _note_contact(self, peer: str, progress: Progress, envelope: Envelope) -> None:
+    def _note_contact(self, peer: str, progress: Progress, envelope: Envelope, heard_s: float) -> None:
         """Check-quorum: an answer is worth one election timeout from its arrival, but no more than two from when the
         question was sent, so a backlog of old answers does not keep a leader in office after a pause."""
-        heard_s = progress.answered_s = self._heard_s
+        progress.answered_s = heard_s
         sent_s = self._round_sent_s(envelope.round)
         if sent_s is None:
             return

@@ -52,6 +52,10 @@ Members that change
   sides must agree on them. The exception is a node that began empty and meets a cluster whose members have changed.
   A node that is no member is told so with Refused, and dials on: it may be added.
 
+Signs of life
+  A side that has sent nothing for ``sign_of_life_s`` sends one, and a peer that is silent for ``doubt_s`` is doubted.
+  The node adds slack to both times while its leader rests, and between two followers.
+
 Bounds: frame, write queue of a peer (over it the connection is dropped: a slow peer has to catch up), strangers in
 introduction (over it the oldest is dropped, so that slow ones cannot lock out the honest), time for connecting and for
 introduction, and time without a sign of life.
@@ -391,6 +395,7 @@ class TcpPeerTransport:
         self._logged_at: dict[tuple[str, str], tuple[float, int]] = {}
         self._life = os.urandom(_NONCE_BYTES)
         self._watch: asyncio.TimerHandle | None = None
+        self._woken_at = float("-inf")
         self._stopped = False
         self._ever_accepted = False
         self.on_displaced: Callable[[str], None] = lambda reason: None  # may be called more than once
@@ -965,26 +970,29 @@ class TcpPeerTransport:
 
     def woken(self, now: float) -> None:
         """A wake-up costs more than a look. So while heartbeats or their answers arrive, they replace the timer."""
-        if now - self._looked_at >= self.settings.sign_of_life_s / 2 and not self._stopped:
-            self._look_after(again_in_s=self.settings.sign_of_life_s * _AFTER_HEARTBEAT)
+        if now - self._woken_at >= self.settings.sign_of_life_s / 2 and not self._stopped:
+            self._woken_at = now
+            self._look_after(woken=True)
 
     def _look_in(self, delay_s: float) -> None:
         if self._watch is not None:
             self._watch.cancel()
-        self._looked_at = self.loop.time()
-        self._look_due_at = self._looked_at + delay_s
-        self._watch = self.loop.call_later(delay_s, self._look_after, self.settings.sign_of_life_s / 2)
+        self._look_due_at = self.loop.time() + delay_s
+        self._watch = self.loop.call_later(delay_s, self._look_after)
 
-    def _look_after(self, again_in_s: float) -> None:
+    def _look_after(self, *, woken: bool = False) -> None:
         """Show every peer that we live; doubt those that do not show it, and give them up in the end."""
         settings, now, due_at = self.settings, self.loop.time(), self._look_due_at
         assert self._events is not None
         # We slept, not they: what they sent is still to be read.
         late, stalled = now - due_at > settings.sign_of_life_s, now - due_at > settings.silence_s / 2
+        sign_s, least_slack_s = settings.sign_of_life_s * _AFTER_HEARTBEAT, settings.silence_s / 4
         for link in self._links.values():
             connection = link.current
             if connection is None:
                 continue
+            slack_s = min(self._events.slack_s(link.peer), settings.silence_s / 4)
+            least_slack_s = min(least_slack_s, slack_s)
             if stalled:
                 connection.received_at = now
             elif now - connection.received_at > settings.silence_s:
@@ -993,11 +1001,11 @@ class TcpPeerTransport:
                 )
                 self.drop(connection, "silent", reset=False)
                 continue
-            elif not late and connection.falls_silent(now - settings.doubt_s):
+            elif not late and connection.falls_silent(now - settings.doubt_s - slack_s):
                 self._events.peer_silent(link.peer)
-            if now - connection.sent_at >= settings.sign_of_life_s * _AFTER_HEARTBEAT and not connection.queue:
+            if now - connection.sent_at >= sign_s + slack_s and not connection.queue:
                 connection.show_life()
-        self._look_in(again_in_s)
+        self._look_in(sign_s + least_slack_s if woken else settings.sign_of_life_s / 2)
 
     # -- what went wrong -----------------------------------------------------------------------------------------------
 

@@ -21,7 +21,6 @@ Rules:
 from __future__ import annotations
 
 import logging
-import statistics
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -32,6 +31,7 @@ from sidecar.consensus.ports import Clock
 from sidecar.core.commands import Due, Missed, Refused, SettleDue, Settlement, SetTzdata
 from sidecar.core.events import Event, Kind
 from sidecar.core.jobs import Job
+from sidecar.duties.timer import on_beat
 from sidecar.proposer import Failed, Outcome, Proposer
 from sidecar.scheduling.misfires import Plan, plan
 from sidecar.scheduling.schedules import compile_schedule
@@ -106,7 +106,7 @@ class Scheduler:
         offsets = dict(self._node.clock_offsets_ms())
         far = self._far(offsets)
         alone = far and self.voters() - len(far) < self.voters() // 2 + 1
-        return self._clock.wall_ms() + (statistics.median_low([0, *offsets.values()]) if alone else 0)
+        return self._clock.wall_ms() + (_middle_ms(offsets) if alone else 0)
 
     def _far(self, offsets: dict[str, int]) -> dict[str, int]:
         return {peer: offset_ms for peer, offset_ms in offsets.items() if abs(offset_ms) > self._settings.skew_max_ms}
@@ -133,7 +133,7 @@ class Scheduler:
             self._doubt_since_s, self._tzdata_proposed, self.held_reason = None, False, ""
             self._in_flight.clear()
             self._refused.clear()
-            self._schedule(now_s + LOOK_S)
+            self._schedule(on_beat(now_s + LOOK_S, LOOK_S))
             return
         self._hold(now_s)
         if self.held_reason:
@@ -145,8 +145,8 @@ class Scheduler:
 
     def _next_s(self, now_s: float, wall_ms: int) -> float:
         due_ms = self._machine.next_due_wall_ms()
-        if due_ms is None:
-            return now_s + LOOK_S
+        if due_ms is None or due_ms - wall_ms > 2_000 * LOOK_S:
+            return on_beat(now_s + LOOK_S, LOOK_S)
         # At least a moment: what is due already is in flight.
         return now_s + min(LOOK_S, max(BREATH_S if due_ms > wall_ms else RETRY_S, (due_ms - wall_ms) / 1000))
 
@@ -197,7 +197,7 @@ class Scheduler:
 
     def _hand_over(self, offsets: dict[str, int]) -> None:
         """To the node whose clock is in the middle of all."""
-        middle_ms = statistics.median_low([0, *offsets.values()])
+        middle_ms = _middle_ms(offsets)
         peer = min(sorted(offsets), key=lambda name: abs(offsets[name] - middle_ms))
         self._node.transfer_leadership(peer, lambda error: None)
 
@@ -279,6 +279,11 @@ class Scheduler:
             tenant, name = min(self._refused)
             found.append(f"due times of {len(self._refused)} jobs (as {tenant}/{name}) cannot be settled: see the log")
         return found
+
+
+def _middle_ms(offsets: dict[str, int]) -> int:
+    """The lower median of all clocks, this node's included."""
+    return sorted([0, *offsets.values()])[len(offsets) // 2]
 
 
 def _settlement(job: Job, wall_ms: int, room: int) -> Settlement:

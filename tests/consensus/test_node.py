@@ -58,17 +58,6 @@ def test_followers_learn_of_a_commit_without_waiting_for_a_heartbeat() -> None:
     assert all(host.application.applied == [b"x"] for host in cluster.running())
 
 
-def test_nothing_but_heartbeats_when_idle() -> None:
-    cluster = Cluster(3)
-    cluster.leader()
-    cluster.run(1000)
-    cluster.log.clear()
-    cluster.run(1000)
-    appends = cluster.sent(Append)
-    assert 18 <= len(appends) <= 22  # ten rounds a second to each of two followers
-    assert len(cluster.log) == 2 * len(appends)  # and their answers
-
-
 def test_no_promise_leaves_before_it_is_durable() -> None:
     """A leader's new entries leave at once, so that all disks work at the same time. Its followers' answers do not."""
     cluster = Cluster(3)
@@ -278,7 +267,7 @@ def test_who_stood_still_does_not_take_old_words_of_the_leader_for_new_ones() ->
         assert sleeper.node.status().leader_contact_ms >= 3_000
     cluster.release(*way)
     cluster.run(300)
-    assert sleeper.node.status().leader_contact_ms <= 110
+    assert sleeper.node.status().leader_contact_ms <= sleeper.node.settings.rest_ms()
 
 
 def test_reads_are_bounded() -> None:

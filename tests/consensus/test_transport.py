@@ -14,6 +14,7 @@ import struct
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -37,6 +38,7 @@ class Node:
         self.heard: list[tuple[str, ...]] = []
         self.frames: list[tuple[str, bytes]] = []
         self.silences: list[str] = []
+        self.slack = 0.0
         self.on_frame: Callable[[], None] = lambda: None
         self.tells = Introduction()
         self.told: dict[str, Introduction] = {}
@@ -53,6 +55,9 @@ class Node:
 
     def peer_silent(self, peer: str) -> None:
         self.silences.append(peer)
+
+    def slack_s(self, peer: str) -> float:
+        return self.slack
 
     def frame_received(self, peer: str, frame: bytes) -> None:
         assert self.of(peer)[-1] == "connected"
@@ -680,6 +685,43 @@ def test_each_silence_of_a_peer_is_told_once(run: Run) -> None:
             await raw.close()
 
     run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("slack_s", "silent_s", "signs", "doubted"),
+    [
+        (0, 0.1, 0, False), (0, 0.12, 1, False), (0, 0.41, 1, True),
+        (0.15, 0.25, 0, False), (0.15, 0.27, 1, False), (0.15, 0.54, 1, False), (0.15, 0.56, 1, True),
+        (float("inf"), 1.1, 0, False), (float("inf"), 1.12, 1, False),
+    ],
+)  # fmt: skip
+async def test_slack_delays_signs_of_life_and_doubt_alike(slack_s, silent_s, signs, doubted) -> None:
+    async with transport() as (one, node):
+        raw = await Raw.dial(one)
+        await raw.join()
+        await eventually(lambda: one.connected("n2"))
+        node.slack, connection, sent = slack_s, one._links["n2"].current, one.counters.bytes_sent
+        node.silences.clear()
+        connection.received_at = connection.sent_at = 100.0
+        one._look_due_at = 100.0 + silent_s
+        with mock.patch.object(one, "loop", mock.Mock(time=lambda: 100.0 + silent_s)):
+            one._look_after()
+        assert (one.counters.bytes_sent - sent, bool(node.silences)) == (4 * signs, doubted)
+        await raw.close()
+
+
+async def test_a_heartbeat_replaces_the_timer_also_right_after_it_has_fired() -> None:
+    """Otherwise one late heartbeat would leave the process waking up twenty times a second, forever."""
+    async with transport(peers=["n2"]) as (one, node):
+        raw = await Raw.dial(one)
+        await raw.join()
+        await eventually(lambda: one.connected("n2"))
+        node.slack, now_s = 0.15, one.loop.time() + 1
+        with mock.patch.object(one, "loop", mock.Mock(time=lambda: now_s)) as loop:
+            one._look_after()
+            one.woken(now_s)
+        assert [call.args[0] for call in loop.call_later.call_args_list] == pytest.approx([0.05, 0.26])
+        await raw.close()
 
 
 def test_a_silent_peer_is_given_up(run: Run) -> None:

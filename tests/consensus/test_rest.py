@@ -1,0 +1,90 @@
+"""A cluster in which nothing is written wakes up less often, and notices a failure as before."""
+
+import math
+
+import pytest
+
+from sidecar.consensus.messages import Append, Appended, Standing, encode
+from sidecar.consensus.node import NodeSettings
+from tests.consensus.harness import Cluster
+
+
+def resting(cluster=None):
+    cluster = cluster or Cluster(3)
+    cluster.leader()
+    cluster.run(1_000)
+    cluster.log.clear()
+    return cluster
+
+
+def heartbeats(cluster, to):
+    """In the next ten seconds."""
+    cluster.log.clear()
+    cluster.run(10_000)
+    return len(cluster.bodies(Append, to.name))
+
+
+def test_an_idle_cluster_says_nothing_but_four_heartbeats_a_second():
+    cluster = resting()
+    assert heartbeats(cluster, cluster.followers()[0]) == 40
+    assert len(cluster.log) == 4 * 40  # to each of two followers, and their answers
+
+
+def test_no_rest_beside_release_0_1():
+    cluster = Cluster(3, boot=False)
+    for name in cluster.names:
+        cluster[name].boot(protocols=(1, 1))
+    cluster.connect_all()
+    assert heartbeats(resting(cluster), cluster.followers()[0]) >= 95
+
+
+def test_no_rest_while_a_follower_lacks_an_entry():
+    cluster = resting()
+    behind, other = cluster.followers()
+    cluster.hold(cluster.leader().name, behind.name)
+    behind.paused = True
+    cluster.propose(b"x")
+    assert heartbeats(cluster, other) >= 95
+
+
+def test_an_entry_ends_the_rest_on_both_sides():
+    cluster = resting()
+    leader, (one, other) = cluster.leader(), cluster.followers()
+    assert leader.node.slack_s(one.name) == one.node.slack_s(leader.name) == 0.15
+    assert one.node.slack_s(other.name) == math.inf
+    cluster.run_until(lambda: cluster.log)  # right after a heartbeat
+    for follower in (one, other):
+        cluster.hold(follower.name, leader.name)
+    cluster.propose(b"x")
+    assert leader.node.slack_s(one.name) == one.node.slack_s(leader.name) == 0
+    assert leader.node.next_turn_s() <= cluster.clock.now_s + 0.101
+
+
+def test_a_node_without_a_leader_gives_no_slack():
+    cluster = Cluster(3)
+    assert cluster["n1"].node.slack_s("n2") == 0
+
+
+def test_the_answer_to_a_heartbeat_counts_at_once_and_needs_no_turn():
+    cluster = resting()
+    leader = cluster.leader()
+    cluster.run_until(lambda: cluster.log)
+    assert leader.node.status().leader_contact_ms <= 5
+    assert not leader.due()
+
+
+@pytest.mark.parametrize(("accepted", "standing"), [(False, Standing.VOTER), (True, Standing.EMPTY)])
+def test_an_answer_with_bad_news_gets_a_turn(accepted, standing):
+    cluster = resting()
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    answer = Appended(accepted, leader.raft.last_index(), 0, standing)
+    leader.node.frame_received(follower.name, encode(leader.raft.term(), leader.raft.round, 0, answer))
+    assert leader.due()
+
+
+@pytest.mark.parametrize(
+    ("heartbeat_ms", "election_ms", "rest_ms"), [(100, 800, 250), (100, 301, 100), (100, 400, 125), (50, 9_000, 125)]
+)
+def test_three_pauses_fit_into_an_election_timeout(heartbeat_ms, election_ms, rest_ms):
+    times = {"heartbeat_ms": heartbeat_ms, "election_min_ms": election_ms, "election_max_ms": 2 * election_ms}
+    assert NodeSettings(cluster_id="c", node_id="n1", peers=(), **times).rest_ms() == rest_ms
