@@ -31,7 +31,8 @@ endif
 
 comma := ,
 # Bytecode of what is ours: where PYTHONDONTWRITEBYTECODE is set, each sidecar and each test would compile it again.
-compile = $(BIN)/python -m compileall -q sidecar clients/python/src chaos bench examples tests
+# An older pip leaves pysyncobj without bytecode, too.
+compile = $(BIN)/python -m compileall -q sidecar clients/python/src chaos bench examples tests $(VENV)/lib/*/site-packages/pysyncobj
 # $(call install,EXTRAS): the sidecar with the client, editable. The marks below are newer than the manifest when that has
 # been done. The installer shows its progress: the first time it is a minute or so, and some 115 MB.
 ifneq ($(UV),)

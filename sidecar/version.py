@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from importlib.metadata import version
+from tenure.version import __version__
 
-VERSION = version("tenure-sidecar")
+VERSION = __version__

@@ -1,12 +1,15 @@
 """What a serving process must not import: each package would stay in the memory of every sidecar."""
 
 import re
+import subprocess
+import sys
 
 from bench.clusters import Tenure
 from sidecar.dev.folder import Folder
 
 # By a module inside, where the package is asked for in vain: Python lists those attempts, too.
 HEAVY = {"pydantic", "cryptography.hazmat", "click", "rich", "yaml", "opentelemetry", "tenure.client"}
+UNUSED = {"http.server", "urllib.request", "email", "importlib.metadata", "tempfile", "difflib", "statistics"}
 
 
 async def test_a_sidecar_that_has_served_with_certificates_has_no_heavy_package(tmp_path):
@@ -21,4 +24,17 @@ async def test_a_sidecar_that_has_served_with_certificates_has_no_heavy_package(
         await cluster.stop()
         folder.close(keep=False)
     assert {"pysyncobj", "sidecar.tls"} <= imported
-    assert not imported & HEAVY
+    assert imported & (HEAVY | UNUSED) == set()
+
+
+def test_code_that_needs_the_replaced_modules_later_gets_the_real_ones():
+    program = (
+        "import sys, sidecar.cli.serve as serve, types\n"
+        "sys.modules['sidecar.relay.process'] = types.SimpleNamespace(run=lambda loaded: 0)\n"
+        "serve.load_settings = lambda *_: types.SimpleNamespace(settings=types.SimpleNamespace(join=['voter:1']))\n"
+        "serve.serve([])\n"
+        "import urllib.request, prometheus_client\n"
+        "print(urllib.request.Request('http://localhost/a').selector, prometheus_client.generate_latest()[:6])\n"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
+    assert done.stdout == "/a b'# HELP'\n"

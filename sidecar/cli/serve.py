@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 from sidecar.cli.terminal.settings_flags import load_settings, parser
+
+# prometheus_client loads these for its own HTTP server and client, which Tenure does not use.
+UNUSED_HTTP = ("http.server", "socketserver", "urllib.error", "urllib.request", "wsgiref.simple_server")
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -24,22 +28,35 @@ def run(arguments: Sequence[str]) -> int:
 def serve(flags: Sequence[str]) -> int:
     """Run a sidecar until SIGTERM: a voter, or with --join one without a vote."""
     loaded = load_settings(parser("serve", serve.__doc__ or ""), flags)
+    # If a later version needs the real modules to load, the next import brings them.
+    with contextlib.suppress(Exception), _replaced(dict.fromkeys(UNUSED_HTTP, _Hollow("unused", (), {}))):
+        import prometheus_client  # noqa: F401
     if loaded.settings.join:
         from sidecar.relay.process import run
     else:
         # pysyncobj would load it for an encryption of its own, which Tenure does not use.
-        with _hidden("cryptography"):
+        with _replaced({"cryptography": None}):
             from sidecar.server.process import run
 
     return run(loaded)
 
 
+class _Hollow(type):
+    """A class that has another such class under every public name."""
+
+    def __getattr__(cls, name: str) -> _Hollow:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return _Hollow(name, (), {})
+
+
 @contextlib.contextmanager
-def _hidden(package: str) -> Iterator[None]:
-    """Meanwhile the package cannot be imported, unless it is loaded already."""
-    sys.modules.setdefault(package, None)  # type: ignore[arg-type]
+def _replaced(stand_ins: Mapping[str, Any]) -> Iterator[None]:
+    """Meanwhile imports of these modules get their stand-ins; None fails them. Loaded modules stay."""
+    absent = {name: stand_in for name, stand_in in stand_ins.items() if name not in sys.modules}
+    sys.modules.update(absent)
     try:
         yield
     finally:
-        if sys.modules[package] is None:
-            del sys.modules[package]
+        for name in absent:
+            del sys.modules[name]

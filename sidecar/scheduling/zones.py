@@ -6,15 +6,16 @@ is wrong around a change; so none leaves this module but as text.
 
 from __future__ import annotations
 
-import difflib
 import re
 from datetime import datetime, timedelta
 from functools import cache, lru_cache
-from importlib import metadata, resources
+from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import msgspec
+import tzdata
 
+_FOLDER = Path(tzdata.__file__).parent
 DAY_MS = 86_400_000
 # Changes are found by probing, in blocks of this many days, which are cached.
 BLOCK_DAYS = 400
@@ -115,7 +116,7 @@ def _load(name: str) -> Zone:
         near = _near(name)
         hint = _about_offset(name) or (f"did you mean {' or '.join(near)}?" if near else "such as Europe/Berlin")
         raise UnknownZoneError(name, f"an IANA name of tzdata {tzdata_version()}; {hint}")
-    with resources.files("tzdata").joinpath("zoneinfo", *name.split("/")).open("rb") as file:
+    with _FOLDER.joinpath("zoneinfo", *name.split("/")).open("rb") as file:
         return Zone(name, ZoneInfo.from_file(file, key=name))
 
 
@@ -141,6 +142,8 @@ def warning(name: str) -> str:
 
 
 def _near(name: str) -> list[str]:
+    import difflib  # here, or it would stay in the memory of every sidecar
+
     if known := ABBREVIATIONS.get(name.strip().upper()):
         return known.split()
     folded = {known.casefold(): known for known in sorted(names())}
@@ -154,13 +157,12 @@ def _near(name: str) -> list[str]:
 @cache
 def names() -> frozenset[str]:
     """All zones there are."""
-    return frozenset(resources.files("tzdata").joinpath("zones").read_text("utf-8").split())
+    return frozenset((_FOLDER / "zones").read_text("utf-8").split())
 
 
-@cache
 def tzdata_version() -> str:
     """Version of the tzdata package, "2026.6" for instance. Nodes with the same one compute the same due times."""
-    return metadata.version("tzdata")
+    return tzdata.__version__
 
 
 def local(due_ms: int, zone_name: str) -> str:

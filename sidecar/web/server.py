@@ -13,14 +13,12 @@ import json
 import logging
 from collections import deque
 from hashlib import sha256
-from importlib import resources
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import grpc
 import h11
-from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from tenure.v1 import overview_pb2
@@ -80,7 +78,7 @@ class PageServer(HttpServer):
         self._api, self._tenant = api, tenant
         self._hosts = ("localhost", "127.0.0.1", "::1", *hosts)
         self._overviews: deque[tuple[Message, bytes]] = deque(maxlen=OVERVIEWS_MAX)
-        folder = resources.files("sidecar.web") / "page"
+        folder = Path(__file__).with_name("page")
         self._files = {f"/{each.name}": each.read_bytes() for each in folder.iterdir() if each.name[-1] != "_"}
         self._files["/"] = self._files["/index.html"]
         self._files |= {f"/{name}": (DOCS / name).read_bytes() for name in RUNBOOKS}
@@ -131,17 +129,17 @@ class PageServer(HttpServer):
         return Peer(address, access, token=sha256(token.encode()).digest() if shown else b"")
 
     async def _called(self, operation: Operation, body: bytes, peer: Peer) -> bytes:
+        from google.protobuf.json_format import MessageToDict, ParseDict, ParseError  # most sidecars never need them
+
         try:
             request = ParseDict(json.loads(body or b"{}"), GetMessageClass(operation.method.input_type)())
         except (ValueError, ParseError, RecursionError) as error:
             raise problem(Problem.MALFORMED_MESSAGE, f"the request could not be read: {error}") from None
         caller = self._api.entrance.admit(operation, request, peer, CALL_MS)
-        return self._encoded(await served(operation, request, caller))
-
-    def _encoded(self, answer: Message) -> bytes:
-        """All open pages are given the same overview, which is large."""
+        answer = await served(operation, request, caller)
         if not isinstance(answer, overview_pb2.GetOverviewResponse):
             return json.dumps(MessageToDict(answer)).encode()
+        # All open pages are given the same overview, which is large.
         if not any(answer is known for known, _ in self._overviews):
             self._overviews.append((answer, json.dumps(MessageToDict(answer)).encode()))
         return next(encoded for known, encoded in self._overviews if answer is known)

@@ -8,8 +8,8 @@ from tests.test_tidy import ROOT, fits, imports
 
 MODULES = ("zones", "cron", "days", "exclusions", "changes", "schedules", "misfires")
 OUTSIDE = {
-    "__future__", "bisect", "collections", "cronsim", "datetime", "difflib", "enum", "functools", "importlib",
-    "msgspec", "re", "typing", "unicodedata", "zoneinfo",
+    "__future__", "bisect", "collections", "cronsim", "datetime", "difflib", "enum", "functools", "msgspec",
+    "pathlib", "re", "typing", "tzdata", "unicodedata", "zoneinfo",
 }  # fmt: skip
 
 
