@@ -58,9 +58,9 @@ class Effect:
         run.raise_if_cancelled()
         which = fingerprint(arguments).hex()[:FINGERPRINT_DIGITS] if key is None else key
         self._run, self._name, self._arguments, self._in_doubt = run, name, arguments, in_doubt
-        self._key = run.key(f"{name}/{which}")
+        self._key = full_key = run.key(f"{name}/{which}")
         owner_loss: Literal["retry", "unknown"] = "unknown" if in_doubt == "raise" else "retry"
-        self.idempotency = Idempotency(lambda: self._key, lambda: "", JsonSerializer(), owner_loss, ())
+        self.idempotency = Idempotency(lambda: full_key, lambda: "", JsonSerializer(), owner_loss, ())
 
     def begin(self) -> Coroutine[Any, Any, BeginResult]:
         """Waits for an attempt that has not ended yet: its process may live, though its run is over."""

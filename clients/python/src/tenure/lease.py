@@ -382,7 +382,8 @@ class Lease:
             self._end(ENDED)
         if self._given_back is None:
             self._given_back = held
-            for tell in self._waiting:
+            waiting, self._waiting = self._waiting, ()
+            for tell in waiting:
                 self._connection.home.deadlines.discard(tell)
                 tell(held)
 

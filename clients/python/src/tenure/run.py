@@ -390,6 +390,7 @@ class Run:
 
     def _end(self) -> None:
         self._over = True
+        self._stop = None  # it leads back here, and the ring would keep payload and result in memory
 
 
 class SyncRun(Run):

@@ -1,0 +1,103 @@
+"""What is over is freed at once. A ring of references would keep payloads and results until Python searches all of the
+program's memory, and would make it search more often."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections import Counter
+from contextlib import contextmanager
+from itertools import count
+
+import pytest
+import tenure
+
+from tests.client.sidecar_process import sidecar_process
+from tests.client.test_jobs_real import MANUAL, until_ended, until_served, working
+
+TIMES = 5
+KEYS = map(str, count())
+
+
+@contextmanager
+def no_garbage():
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        yield
+        gc.collect()
+        names = [f"{type(each).__module__}.{type(each).__name__}" for each in gc.garbage]
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+    assert not Counter(name for name in names if name.startswith("tenure."))
+
+
+@pytest.fixture
+async def address(folder):
+    async with sidecar_process(folder) as running:
+        yield running.address
+
+
+async def acquired(client):
+    await (await client.acquire("lock")).release()
+
+
+async def held(client):
+    async with client.lease("lock"):
+        pass
+
+
+async def done_once(client):
+    @client.idempotent(key=lambda key: key)
+    async def pay(key):
+        return key
+
+    key = next(KEYS)
+    assert await pay(key) == await pay(key)
+
+
+async def guarded(client):
+    async with client.guard():
+        pass
+
+
+@pytest.mark.parametrize("call", [acquired, held, done_once, guarded])
+async def test_a_call_leaves_no_garbage(address, call):
+    async with tenure.connect(address) as client:
+        with no_garbage():
+            for _ in range(TIMES):
+                await call(client)
+
+
+async def test_a_call_of_a_thread_leaves_no_garbage(address):
+    def calls():
+        with tenure.connect_sync(address) as client, no_garbage():
+            for number in range(TIMES):
+                client.acquire("lock").release()
+                with client.lease("lock"):
+                    client.idempotent(key=str)(abs)(number)
+
+    await asyncio.to_thread(calls)
+
+
+async def in_loop(run):
+    await run.checkpoint("half")
+    return await run.once("mail", {}, lambda: "sent")
+
+
+def in_thread(run):
+    run.checkpoint("half")
+    return run.once("mail", {}, lambda: "sent")
+
+
+@pytest.mark.parametrize("handler", [in_loop, in_thread])
+async def test_a_run_leaves_no_garbage(address, handler):
+    async with tenure.connect(address) as client:
+        client.job("report", **MANUAL)(handler)
+        async with working(client):
+            await until_served(client, "report")
+            with no_garbage():
+                for _ in range(TIMES):
+                    await client.trigger_job("report")
+                    await until_ended(client, "report", state="succeeded")
