@@ -454,6 +454,7 @@ class Proposer:
                 own = _renewal_outcome(session, outcome)
                 for renewal in renewals:
                     self._resolve(renewal, own)
+            part.clear()  # its renewals lead back here, and only the garbage collector frees such a ring
 
         everyone = [renewal for _, renewals in part.values() for renewal in renewals]
         timeout_ms = max(1, int((max(renewal.deadline_s for renewal in everyone) - now_s) * 1000))

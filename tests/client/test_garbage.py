@@ -1,12 +1,6 @@
-"""What is over is freed at once. A ring of references would keep payloads and results until Python searches all of the
-program's memory, and would make it search more often."""
-
-from __future__ import annotations
+"""Calls and runs leave nothing for the garbage collector of the agent."""
 
 import asyncio
-import gc
-from collections import Counter
-from contextlib import contextmanager
 from itertools import count
 
 import pytest
@@ -14,23 +8,10 @@ import tenure
 
 from tests.client.sidecar_process import sidecar_process
 from tests.client.test_jobs_real import MANUAL, until_ended, until_served, working
+from tests.garbage import no_garbage
 
 TIMES = 5
 KEYS = map(str, count())
-
-
-@contextmanager
-def no_garbage():
-    gc.collect()
-    gc.set_debug(gc.DEBUG_SAVEALL)
-    try:
-        yield
-        gc.collect()
-        names = [f"{type(each).__module__}.{type(each).__name__}" for each in gc.garbage]
-    finally:
-        gc.set_debug(0)
-        gc.garbage.clear()
-    assert not Counter(name for name in names if name.startswith("tenure."))
 
 
 @pytest.fixture
@@ -65,14 +46,14 @@ async def guarded(client):
 @pytest.mark.parametrize("call", [acquired, held, done_once, guarded])
 async def test_a_call_leaves_no_garbage(address, call):
     async with tenure.connect(address) as client:
-        with no_garbage():
+        with no_garbage("tenure"):
             for _ in range(TIMES):
                 await call(client)
 
 
 async def test_a_call_of_a_thread_leaves_no_garbage(address):
     def calls():
-        with tenure.connect_sync(address) as client, no_garbage():
+        with tenure.connect_sync(address) as client, no_garbage("tenure"):
             for number in range(TIMES):
                 client.acquire("lock").release()
                 with client.lease("lock"):
@@ -97,7 +78,7 @@ async def test_a_run_leaves_no_garbage(address, handler):
         client.job("report", **MANUAL)(handler)
         async with working(client):
             await until_served(client, "report")
-            with no_garbage():
+            with no_garbage("tenure"):
                 for _ in range(TIMES):
                     await client.trigger_job("report")
                     await until_ended(client, "report", state="succeeded")

@@ -138,6 +138,7 @@ def ask(
     timeout_ms: int,
     anew: bool,
     by: Author | None = None,
+    tries: int = 0,
 ) -> None:
     """Propose a change. ``anew``: the caller may have heard that a switch forbids it, and ask again (rule 5)."""
     if not anew:
@@ -146,17 +147,14 @@ def ask(
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_ms / 1000
 
-    def propose(number: int) -> None:
-        def decided(outcome: Outcome) -> None:
-            if is_over(proposer.machine, key.tenant, outcome):
-                propose(number + 1)
-            else:
-                done(outcome)
+    def decided(outcome: Outcome) -> None:
+        if is_over(proposer.machine, key.tenant, outcome):
+            left_ms = int((deadline_s - loop.time()) * 1000)
+            ask(proposer, command, done, key=key, timeout_ms=left_ms, anew=True, by=by, tries=tries + 1)
+        else:
+            done(outcome)
 
-        left_ms = max(1, int((deadline_s - loop.time()) * 1000))
-        proposer.submit(command, decided, timeout_ms=left_ms, key=derived(key, number) if number else key, by=by)
-
-    propose(0)
+    proposer.submit(command, decided, timeout_ms=max(1, timeout_ms), key=derived(key, tries) if tries else key, by=by)
 
 
 def derived(key: RequestKey, number: int) -> RequestKey:

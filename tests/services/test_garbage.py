@@ -1,0 +1,14 @@
+"""Calls that agents make all day leave nothing for the garbage collector."""
+
+from tests.garbage import no_garbage
+from tests.services.calls import acquire, open_session, release
+from tests.services.test_renewals import renew
+
+
+async def test_locks_and_renewals_leave_no_garbage(cluster):
+    stubs = cluster.stubs()
+    session = await open_session(stubs)
+    with no_garbage("sidecar"):
+        for _ in range(5):
+            await release(stubs, session, "lock", (await acquire(stubs, session, "lock")).token)
+            await renew(stubs, session)
