@@ -544,7 +544,7 @@ class Node:
         self._hear(_Message(peer, envelope, now_s))
 
     def _needs_no_turn(self, peer: str, term: int, answer: Appended) -> bool:
-        """Of an acknowledgement that nobody waits for: the last ones of an entry, and those of heartbeats. It is only
+        """Of an acknowledgement that decides nothing: the last ones of an entry, and those of heartbeats. It is only
         noted, and never before something that came earlier."""
         return (
             not self._inbox
