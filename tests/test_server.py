@@ -27,6 +27,7 @@ from sidecar.certs import write_certificates
 from sidecar.config import Settings
 from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.versions import VoterVersion
+from sidecar.core.commands import Tick
 from sidecar.core.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.server.assembly import node_settings
@@ -598,6 +599,32 @@ async def test_a_snapshot_that_cannot_be_encoded_ends_the_process(
         assert await asyncio.wait_for(sidecar.run(), 10) is Status.FAILED
     finally:
         await sidecar.stop()
+
+
+async def test_a_follower_applies_what_it_has_before_it_stops(folder, monkeypatch):
+    """Otherwise it misses a run that has just begun, and takes away the majority that the run's report needs."""
+    monkeypatch.setattr("sidecar.server.process.STOPPED_TOGETHER_S", 1e6)
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip(("n1", "n2"), free_ports(2), strict=True)}
+    calm = {"peers": peers, "insecure": True, "election_min_ms": 2_000, "election_max_ms": 4_000}
+    async with contextlib.AsyncExitStack() as stack:
+        pair = [
+            Sidecar(settings(folder, node_id=name, data_dir=folder / name, socket=f"{folder / name}.sock", **calm))
+            for name in peers
+        ]
+        for sidecar in pair:
+            stack.push_async_callback(sidecar.stop)
+            await sidecar.start()
+        await eventually(lambda: not any(sidecar.runtime.ready() for sidecar in pair), 30)
+        follower, leader = sorted(pair, key=lambda sidecar: sidecar.runtime.node.is_leader())
+        running = asyncio.ensure_future(follower.run())
+        with monkeypatch.context() as slow:
+            slow.setattr(follower.runtime.node._raft, "apply_committed", lambda: None)
+            await leader.runtime.proposer.propose(Tick(), timeout_ms=10_000)
+            follower.signal("SIGTERM")
+            await eventually(lambda: follower.runtime.draining)
+            await leader.runtime.proposer.propose(Tick(), timeout_ms=10_000)
+            assert not running.done()
+        assert await asyncio.wait_for(running, 10) is Status.STOPPED
 
 
 @pytest.mark.parametrize(("bound", "told"), [(0, LEVEL), (1, 1), (LEVEL, LEVEL), (LEVEL + 1, LEVEL)])

@@ -359,7 +359,7 @@ class Sidecar:
 
     async def _drain(self) -> None:
         runtime, timeout_s = self.runtime, self.settings.drain_timeout_ms / 1000
-        began_s = self._clock.monotonic_s()
+        began_s, received = self._clock.monotonic_s(), self._node.status().last_index
         runtime.draining = True
         self._sampler.check_ready()
         for tell in list(runtime.streams.values()):
@@ -370,16 +370,18 @@ class Sidecar:
         await handover
         if self._node.has_other_voters():
             left_s = began_s + timeout_s - self._clock.monotonic_s()
-            await self._until(lambda: self._nobody_reports(began_s), left_s)
+            await self._until(lambda: self._nobody_reports(began_s, received), left_s)
         if not served and not self._failure.done():
             log.warning(
                 "agents are still connected", streams=len(runtime.streams), waited_ms=self.settings.drain_timeout_ms
             )
 
-    def _nobody_reports(self, began_s: float) -> bool:
-        """Agents and sidecars are often stopped together. Agents elsewhere need a majority for their last reports."""
+    def _nobody_reports(self, began_s: float, received: int) -> bool:
+        """Agents and sidecars are often stopped together. Agents elsewhere need a majority for their last reports.
+        A run may have begun in the entries up to ``received``, which a follower applies after its leader."""
         machine = self.runtime.proposer.machine
-        may_stop = self._clock.monotonic_s() < began_s + STOPPED_TOGETHER_S and machine.counts()["runs"] > 0
+        may_run = machine.counts()["runs"] > 0 or self._node.status().applied_index < received
+        may_stop = may_run and self._clock.monotonic_s() < began_s + STOPPED_TOGETHER_S
         return not may_stop and not machine.workers_stopping()
 
     async def _hand_over(self) -> None:
