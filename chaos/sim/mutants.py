@@ -181,14 +181,20 @@ _TWO_MAJORITIES = "commit-without-quorum election-safety leader-completeness sta
 @mistake("members", breaks=_TWO_MAJORITIES)
 def commit_without_the_new_voters() -> Patches:
     """The commit rule forgets voters that are removed, and never learns of those that are promoted."""
-    use = Raft._use_last_roster
+    use, become_leader = Raft._use_last_roster, Raft.become_leader
 
     def only_shrink(self: Raft) -> None:
         before = self.other_voters
         use(self)
         self.other_voters &= before
 
+    def hear_everyone(self: Raft) -> None:
+        """The mistake is in the commit rule alone. The library also takes these times from ``other_voters``."""
+        become_leader(self)
+        self.answered_s = dict.fromkeys(self.members.values(), self._now())
+
     yield Raft, "_use_last_roster", only_shrink
+    yield Raft, "become_leader", hear_everyone
 
 
 @mistake("members", breaks=f"{_TWO_MAJORITIES} no-convergence")
