@@ -741,6 +741,23 @@ async def test_a_run_goes_on_for_as_long_as_everything_is_confirmed(server: Doub
             assert not handler.ended
 
 
+async def test_a_run_that_arrives_after_a_freeze_does_not_begin(server):
+    clock = Clock()
+    async with connected(server, clock) as client:
+        handler, connection = Handler(client), client._connection
+        async with working(client, server):
+            session = connection.session
+
+            async def wake_up():
+                clock.now += 3_600
+                late = session_pb2.RunAssigned(run=job_pb2.Run(run_id="r1", job="digest", token=1))
+                session.received(session_pb2.ConnectResponse(pushes=[session_pb2.Push(run_assigned=late)]))
+                return list(client._worker._runs)
+
+            assert await connection.home.reach(wake_up) == []
+            assert (session.ended, handler.started) == ("expired", [])
+
+
 async def test_the_deadline_is_kept_by_the_clock_where_no_interrupt_comes(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock) as client:

@@ -424,7 +424,9 @@ class Worker:
 
     def pushed(self, session: Session, push: session_pb2.Push) -> None:
         kind = push.WhichOneof("kind")
-        if kind == "run_assigned":
+        if kind == "run_assigned" and not session.valid:
+            session.end("expired")  # this process was frozen, and another agent may have the job by now
+        elif kind == "run_assigned":
             self._assigned(session, push.run_assigned.run)
         elif kind == "switches":
             self._switches.told(session, push.switches)
