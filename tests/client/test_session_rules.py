@@ -19,7 +19,7 @@ def session():
 
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="only Linux has this clock")
 def test_time_goes_on_while_the_machine_is_suspended(monkeypatch):
-    before, read = clock.now(), time.clock_gettime
+    before, read = time.clock_gettime(time.CLOCK_BOOTTIME), time.clock_gettime  # other tests move clock.now()
     monkeypatch.setattr(time, "clock_gettime", lambda which: read(which) + 3_600 * (which == time.CLOCK_BOOTTIME))
     assert runpy.run_path(clock.__file__)["now"]() >= before + 3_599  # it takes its clock when it is loaded
 
