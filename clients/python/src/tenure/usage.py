@@ -11,7 +11,18 @@ from typing import Any, NamedTuple
 from tenure import errors
 from tenure._compat import forward_old_names
 
-__all__ = ["AMOUNT_MAX", "NOTHING", "Cost", "Dollars", "Price", "micros", "read_usage", "validate_tokens"]
+__all__ = [
+    "AMOUNT_MAX",
+    "NOTHING",
+    "Cost",
+    "Dollars",
+    "Price",
+    "highest_cost",
+    "max_cost",
+    "micros",
+    "read_usage",
+    "validate_tokens",
+]
 
 AMOUNT_MAX = 10**15
 Dollars = float | Decimal
@@ -66,7 +77,24 @@ def validate_tokens(tokens: object) -> int:
     return tokens
 
 
-def read_usage(usage: object, price: Price | None) -> tuple[int | None, int]:
+def max_cost(
+    model: str | None, input_tokens: int, output_tokens: int, price: Price | None = None, *, provider: str | None = None
+) -> int | None:
+    """Return the most that a request can cost, in millionths of a dollar, or None if it has no price."""
+    if price is None:
+        return None
+    dearest = max(price.input, price.cache_read or 0, price.cache_write or 0)
+    return math.ceil(input_tokens * dearest + output_tokens * price.output)
+
+
+def highest_cost(model: str | None, tokens: int) -> int | None:
+    """Return the most that this many tokens of any kind can cost, or None if the model has no price."""
+    return max_cost(model, tokens, 0)
+
+
+def read_usage(
+    usage: object, price: Price | None, *, model: str | None = None, provider: str | None = None
+) -> tuple[int | None, int]:
     """Read a usage object or a response. Return millionths of a dollar (None without a price) and model tokens."""
     get: Callable[[str], Any] = usage.get if type(usage) is dict else _fields(usage)
     if (given := get("prompt_tokens")) is not None:  # OpenAI's chat and embeddings, vLLM
