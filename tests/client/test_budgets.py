@@ -14,7 +14,7 @@ import pytest
 import tenure
 from hypothesis import given, strategies
 from tenure import testing
-from tenure.budgets import Account
+from tenure._metering.account import Account
 from tenure.jobs import job_spec
 from tenure.usage import micros, read_usage
 from tenure.v1 import budget_pb2, job_pb2

@@ -19,18 +19,19 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from tenure import durations, errors
 from tenure._compat import forward_old_names
 from tenure._connection.session import CHECKPOINT, Session
+from tenure._metering.account import Account
 from tenure._names import file_name
 from tenure._retry_after import Answer, retry_after
 from tenure._runtime.loop import on_io_thread
 from tenure._serialization import JsonSerializer
 from tenure._steps import Step, StepsOfAttempt
 from tenure._unawaited import Unawaited, must_be_awaited
-from tenure.budgets import Account, Reservation
+from tenure.budgets import Reservation, amounts
 from tenure.dedup import Attempt, Classify, ErrorOutcome
 from tenure.durations import Seconds
 from tenure.effects import Effect, InDoubt, bind_arguments
 from tenure.switches import enum_name
-from tenure.usage import Cost, Dollars, Price
+from tenure.usage import Cost, Dollars, Price, read_usage
 from tenure.v1 import job_pb2, session_pb2
 
 if TYPE_CHECKING:
@@ -376,7 +377,10 @@ class Run:
         Pass a provider's ``usage`` object or response, or the amounts ``usd`` and ``tokens``. Once the cluster has
         reported that a budget is exhausted, this records the cost and then raises OverBudget.
         """
-        self._account.spend(usage, usd, tokens, price)
+        if usage is None and usd is None and tokens is None:
+            # No cost was given. `read_usage` rejects None with an error that lists the accepted arguments.
+            read_usage(usage, price)
+        self._account.spend(*amounts(usage, usd, tokens, price))
 
     @property
     def spent(self) -> Cost:
