@@ -63,6 +63,7 @@ from sidecar.core.commands import (
 )
 from sidecar.core.context import Context
 from sidecar.core.definitions import Definitions
+from sidecar.core.estimates import Estimates
 from sidecar.core.events import Event, Kind
 from sidecar.core.gates import Gates
 from sidecar.core.holds import Holds
@@ -124,6 +125,7 @@ PARTS: tuple[PartFactory, ...] = (
     Restoration,
     Retries,
     Budgets,
+    Estimates,
     Spending,
     with_callbacks(Approvals),
     Gates,

@@ -18,6 +18,7 @@ from sidecar.core.commands import (
 )
 from sidecar.core.context import Context
 from sidecar.core.definitions import Definitions
+from sidecar.core.estimates import Estimates
 from sidecar.core.events import Event
 from sidecar.core.gates import Gates
 from sidecar.core.hooks import Hooks, Scope, Told
@@ -62,6 +63,7 @@ class Reads:
         self._approvals, self._gates = context.part(Approvals), context.part(Gates)
         # Code outside the core may read these two parts, but must not change them.
         self.budgets, self.spending = context.part(Budgets), context.part(Spending)
+        self.estimates = context.part(Estimates)
         self._hooks, self._steps = context.part(Hooks), context.part(Steps)
         self._retries = context.part(Retries)
 

@@ -1,11 +1,8 @@
-"""The reservations and spending of runs, and the cost history of jobs.
+"""The reservations and spending of runs.
 
 Rules
-  * When a run starts, it receives an allowance (``Share``) equal to its estimated cost. The allowance is stored in the
-    run's row.
-  * The estimate is the mean cost of the job's recent successful runs that reported a cost. The fallbacks are the job's
-    own estimate, then the budget's default estimate, then a hundredth of the smallest cap. The mean is limited to the
-    smallest cap, so that one expensive run cannot block a job forever.
+  * When a run starts, it receives an allowance (``Share``) equal to its estimated cost (estimates.py). The allowance
+    is stored in the run's row.
   * A worker reports running totals, and a total never decreases, so nothing is counted twice. A reported cost is
     charged in full, even if it exceeds the allowance.
   * A run that ends without reporting a cost is charged its whole allowance. If the run was lost, the unreported part is
@@ -21,8 +18,9 @@ from msgspec.structs import replace
 from sidecar.core.budgets import Budgets, Shortage
 from sidecar.core.commands import SettleRun
 from sidecar.core.context import Context
-from sidecar.core.costs import NOTHING, Cost, Unit
-from sidecar.core.jobs import Job, Jobs
+from sidecar.core.costs import NOTHING, Cost
+from sidecar.core.estimates import Estimates
+from sidecar.core.jobs import Job
 from sidecar.core.occurrence_rows import OccurrenceKey
 from sidecar.core.occurrences import Occurrences
 from sidecar.core.ordering import Key
@@ -30,11 +28,9 @@ from sidecar.core.part import Handlers, Part
 from sidecar.core.results import Done, Reason, Refused
 from sidecar.core.snapshot import Saved, Table
 
-RECENT_MAX = 8
-# If a run has no other cost estimate, its estimate is the smallest budget cap divided by DEFAULT_PART. A run that
-# requests a larger allowance may get a spare amount on top of what it needs. The spare amount is at most the remaining
-# budget divided by SPARE_PART.
-DEFAULT_PART, SPARE_PART = 100, 4
+# A run that requests a larger allowance may get a spare amount on top of what it needs. The spare amount is at most the
+# remaining budget divided by SPARE_PART.
+SPARE_PART = 4
 # The most lost runs per tenant whose real cost can still be reported. Beyond this number, the provisional charge of the
 # oldest run becomes final.
 UNSETTLED_MAX = 500
@@ -55,14 +51,6 @@ class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
 NO_SHARE = Share()
 
 
-class JobCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    job: Key
-    total: Cost = NOTHING
-    last: Cost = NOTHING
-    recent: tuple[Cost, ...] = ()
-    unreported: int = 0
-
-
 class Unsettled(msgspec.Struct, frozen=True, array_like=True, gc=False):
     run: str
     session: str
@@ -72,16 +60,14 @@ class Unsettled(msgspec.Struct, frozen=True, array_like=True, gc=False):
     wall_ms: int
 
 
-JOB_COSTS = Table(25, list[JobCost], since=2)
 UNSETTLED = Table(26, list[Unsettled], since=2)
 
 
 class Spending(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._budgets, self._jobs = context.part(Budgets), context.part(Jobs)
+        self._budgets, self._estimates = context.part(Budgets), context.part(Estimates)
         self._occurrences = context.part(Occurrences)
-        self.costs = {row.job: row for row in context.stored.rows(JOB_COSTS)}
         # The lost runs whose real cost has not been reported yet, by tenant and then by run, oldest first.
         self.unsettled: dict[str, dict[str, Unsettled]] = {}
         for row in context.stored.rows(UNSETTLED):
@@ -92,25 +78,11 @@ class Spending(Part):
 
     def collect_state(self) -> Saved:
         unsettled = [row for tenant in sorted(self.unsettled) for row in self.unsettled[tenant].values()]
-        return {JOB_COSTS: list(self.costs.values()), UNSETTLED: unsettled}
+        return {UNSETTLED: unsettled}
 
     def estimate(self, job: Job) -> Share:
         """Return the allowance that the job's next run would start with."""
-        keys = self._budgets.covering(job.tenant, job.spec.budget)
-        budgets, known = self._budgets.rows(keys), self.costs.get((job.tenant, job.name))
-        stated = [Cost(job.spec.estimated_cost_micros, job.spec.estimated_tokens)]
-        stated += [row.spec.default_estimate for row in budgets]
-
-        def of(unit: Unit) -> int:
-            caps = [cap.amount for row in budgets for cap in row.spec.caps if cap.unit is unit]
-            if known is not None and known.recent:
-                amount = min([sum(each.of(unit) for each in known.recent) // len(known.recent), *caps])
-            else:
-                amount = next((each.of(unit) for each in stated if each.of(unit)), min(caps or [0]) // DEFAULT_PART)
-            # An estimate of 0 would fit even into an exhausted budget, so estimate at least 1 if there is a cap.
-            return max(amount, 1) if caps else amount
-
-        return Share(keys, Cost(of(Unit.USD_MICROS), of(Unit.TOKENS)))
+        return Share(self._budgets.covering(job.tenant, job.spec.budget), self._estimates.next_run(job))
 
     def hold(self, share: Share, sign: int) -> None:
         """Reserve (``sign`` 1) or release (``sign`` -1) the unspent part of a run's allowance."""
@@ -155,12 +127,8 @@ class Spending(Part):
         else:
             share = self._report(job, share, spent)
         self._count(key, share.spent, share.spent)
-        if succeeded and job in self._jobs.table:
-            known = self.costs.get(job) or JobCost(job)
-            if spent is not None:
-                self.costs[job] = replace(known, recent=(*known.recent, share.spent)[-RECENT_MAX:], unreported=0)
-            elif share.budgets:
-                self.costs[job] = replace(known, unreported=known.unreported + 1)
+        if succeeded and (spent is not None or share.budgets):
+            self._estimates.add_success(job, None if spent is None else share.spent)
 
     def charge_lost_run(self, key: OccurrenceKey, share: Share, run: str, session: str) -> None:
         self._budgets.charge(share.budgets, key[:2], share.held, in_doubt=True)
@@ -190,10 +158,8 @@ class Spending(Part):
         job, row = key[:2], self._occurrences.table.get(key)
         if more and row is not None:
             self._occurrences.put(replace(row, cost=row.cost + more))
-        if more and job in self._jobs.table:
-            known = self.costs.get(job) or JobCost(job)
-            self.costs[job] = replace(known, total=known.total + more, last=of_run)
+        self._estimates.add_cost(job, more, of_run)
 
     def job_gone(self, job: Key) -> None:
-        self.costs.pop(job, None)
+        self._estimates.job_gone(job)
         self._budgets.job_gone(job)

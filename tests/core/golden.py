@@ -592,7 +592,7 @@ class Scenario:
             ],
             "limits": lambda: [f"{render(row)}; {running} run" for row, running in machine.shared_limits(tenant)],
             "budgets": lambda: [about_budget(machine, row) for row in machine.budgets.table.values()],
-            "cost": lambda: [machine.spending.costs.get((tenant, word))],
+            "cost": lambda: [machine.estimates.costs.get((tenant, word))],
             "approvals": lambda: [
                 f"{row.job} until {row.start_by_ms}: {machine.waits_for(row)}" for row in machine.approvals([tenant])
             ],

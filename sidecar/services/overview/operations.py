@@ -192,7 +192,7 @@ class Overviews(Resource):
         )
 
     def _costliest(self, scan: Iterable[JobHealth]) -> list[JobHealth]:
-        costs = self._machine.spending.costs
+        costs = self._machine.estimates.costs
         rows = ((costs.get((health.job.tenant, health.job.name)), health) for health in scan if costs)
         totals = ((row.total.usd_micros, row.total.tokens, health) for row, health in rows if row and row.total)
         return [health for _, _, health in heapq.nlargest(COSTLIEST_MAX, totals, key=lambda each: each[:2])]

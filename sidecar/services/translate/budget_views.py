@@ -14,7 +14,7 @@ from sidecar.core.machine import Machine
 from sidecar.core.occurrence_rows import Occurrence
 from sidecar.core.ordering import Key
 from sidecar.core.specification import JobSpec
-from sidecar.core.spending import JobCost, Unsettled
+from sidecar.core.spending import Unsettled
 from sidecar.services.translate.budget_specs import budget_message, cap_message, cost_message
 
 UNSETTLED_SHOWN_MAX, SPENDERS_SHOWN_MAX = 20, 10
@@ -107,9 +107,9 @@ def share(machine: Machine, keys: Collection[Key], granted: Cost) -> job_pb2.Sha
 
 def job_cost(machine: Machine, job: Job) -> job_pb2.JobCost | None:
     key = (job.tenant, job.name)
-    if key not in machine.spending.costs and not machine.budgets.covering(job.tenant, job.spec.budget):
+    if key not in machine.estimates.costs and not machine.budgets.covering(job.tenant, job.spec.budget):
         return None
-    known, estimate = machine.spending.costs.get(key) or JobCost(key), machine.spending.estimate(job)
+    known, estimate = machine.estimates.history(key), machine.spending.estimate(job)
     return job_pb2.JobCost(
         total=cost_message(known.total),
         last=cost_message(known.last),
@@ -129,7 +129,7 @@ def warnings(machine: Machine, tenant: str, name: str, spec: JobSpec) -> Iterato
     rows = machine.budgets.rows(machine.budgets.covering(tenant, spec.budget))
     if not rows:
         return
-    known = machine.spending.costs.get((tenant, name)) or JobCost((tenant, name))
+    known = machine.estimates.history((tenant, name))
     if known.unreported >= UNREPORTED_MIN:
         yield (
             f"budget: its last {known.unreported} runs reported no cost, so each was charged its estimate; "
