@@ -62,6 +62,7 @@ from sidecar.core.commands import (
     Tick,
 )
 from sidecar.core.context import Context
+from sidecar.core.corrections import Corrections
 from sidecar.core.definitions import Definitions
 from sidecar.core.estimates import Estimates
 from sidecar.core.events import Event, Kind
@@ -126,6 +127,7 @@ PARTS: tuple[PartFactory, ...] = (
     Retries,
     Budgets,
     Estimates,
+    Corrections,
     Spending,
     with_callbacks(Approvals),
     Gates,

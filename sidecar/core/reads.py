@@ -17,6 +17,7 @@ from sidecar.core.commands import (
     Stamp,
 )
 from sidecar.core.context import Context
+from sidecar.core.corrections import Corrections
 from sidecar.core.definitions import Definitions
 from sidecar.core.estimates import Estimates
 from sidecar.core.events import Event
@@ -63,7 +64,7 @@ class Reads:
         self._approvals, self._gates = context.part(Approvals), context.part(Gates)
         # Code outside the core may read these two parts, but must not change them.
         self.budgets, self.spending = context.part(Budgets), context.part(Spending)
-        self.estimates = context.part(Estimates)
+        self.estimates, self.corrections = context.part(Estimates), context.part(Corrections)
         self._hooks, self._steps = context.part(Hooks), context.part(Steps)
         self._retries = context.part(Retries)
 

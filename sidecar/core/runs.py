@@ -843,7 +843,7 @@ class Runs(Part):
         if spent is not None or run.share != NO_SHARE:
             key = (run.tenant, run.job, run.due_ms, run.sequence)
             if acknowledged:
-                self._spending.charge_ended_run(key, run.share, spent, succeeded=cause == "succeeded")
+                self._spending.charge_ended_run(key, run.share, run.run, spent, succeeded=cause == "succeeded")
             elif not run.undelivered:
                 self._spending.charge_lost_run(key, run.share, run.run, run.session)
         if run.interrupt_switch:

@@ -16,24 +16,18 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.budgets import Budgets, Shortage
-from sidecar.core.commands import SettleRun
 from sidecar.core.context import Context
+from sidecar.core.corrections import Charge, Corrections
 from sidecar.core.costs import NOTHING, Cost
 from sidecar.core.estimates import Estimates
 from sidecar.core.jobs import Job
 from sidecar.core.occurrence_rows import OccurrenceKey
-from sidecar.core.occurrences import Occurrences
 from sidecar.core.ordering import Key
-from sidecar.core.part import Handlers, Part
-from sidecar.core.results import Done, Reason, Refused
-from sidecar.core.snapshot import Saved, Table
+from sidecar.core.part import Part
 
 # A run that requests a larger allowance may get a spare amount on top of what it needs. The spare amount is at most the
 # remaining budget divided by SPARE_PART.
 SPARE_PART = 4
-# The most lost runs per tenant whose real cost can still be reported. Beyond this number, the provisional charge of the
-# oldest run becomes final.
-UNSETTLED_MAX = 500
 
 
 class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -51,34 +45,11 @@ class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
 NO_SHARE = Share()
 
 
-class Unsettled(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    run: str
-    session: str
-    occurrence: OccurrenceKey
-    share: Share
-    revision: int  # the revision at which the run ended
-    wall_ms: int
-
-
-UNSETTLED = Table(26, list[Unsettled], since=2)
-
-
 class Spending(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._budgets, self._estimates = context.part(Budgets), context.part(Estimates)
-        self._occurrences = context.part(Occurrences)
-        # The lost runs whose real cost has not been reported yet, by tenant and then by run, oldest first.
-        self.unsettled: dict[str, dict[str, Unsettled]] = {}
-        for row in context.stored.rows(UNSETTLED):
-            self.unsettled.setdefault(row.occurrence[0], {})[row.run] = row
-
-    def handlers(self) -> Handlers:
-        return {SettleRun: self.settle}
-
-    def collect_state(self) -> Saved:
-        unsettled = [row for tenant in sorted(self.unsettled) for row in self.unsettled[tenant].values()]
-        return {UNSETTLED: unsettled}
+        self._corrections = context.part(Corrections)
 
     def estimate(self, job: Job) -> Share:
         """Return the allowance that the job's next run would start with."""
@@ -119,46 +90,24 @@ class Spending(Part):
 
     # ---- the end of a run ----------------------------------------------------------------------------------------
 
-    def charge_ended_run(self, key: OccurrenceKey, share: Share, spent: Cost | None, *, succeeded: bool) -> None:
+    def charge_ended_run(
+        self, key: OccurrenceKey, share: Share, run: str, spent: Cost | None, *, succeeded: bool
+    ) -> None:
         """Charge a run that its worker has ended. ``spent`` is the reported total, or None if there was no report."""
         job = key[:2]
         if spent is None:
             self._budgets.charge(share.budgets, job, share.held)
         else:
             share = self._report(job, share, spent)
-        self._count(key, share.spent, share.spent)
+        total = share.granted if spent is None else share.spent
+        self._corrections.record(run, key, Charge(share.budgets, total, share.spent))
         if succeeded and (spent is not None or share.budgets):
             self._estimates.add_success(job, None if spent is None else share.spent)
 
     def charge_lost_run(self, key: OccurrenceKey, share: Share, run: str, session: str) -> None:
         self._budgets.charge(share.budgets, key[:2], share.held, in_doubt=True)
-        self._count(key, share.spent, share.spent)
-        if share.budgets:
-            rows = self.unsettled.setdefault(key[0], {})
-            rows[run] = Unsettled(run, session, key, share, self._context.revision, self._context.stamp.wall_ms)
-            if len(rows) > UNSETTLED_MAX:
-                del rows[next(iter(rows))]
-
-    def settle(self, command: SettleRun) -> Done | Refused:
-        row = self.unsettled.get(command.tenant, {}).get(command.run)
-        facts = (("run", command.run),)
-        if row is None:
-            message = f"run {command.run} has no cost in doubt: it was not lost under a budget, or it is settled"
-            return Refused(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
-        if command.session not in ("", row.session):
-            return Refused(reason=Reason.RUN_STALE, message=f"run {row.run} belonged to another session", facts=facts)
-        del self.unsettled[command.tenant][row.run]
-        more = command.spent - row.share.spent
-        self._budgets.correct(row.share.budgets, row.occurrence[:2], row.revision, row.share.held, more)
-        self._count(row.occurrence, more, row.share.spent + more)
-        return Done(revision=self._context.revision)
-
-    def _count(self, key: OccurrenceKey, more: Cost, of_run: Cost) -> None:
-        """Add a reported cost to the occurrence and to its job, if they still exist."""
-        job, row = key[:2], self._occurrences.table.get(key)
-        if more and row is not None:
-            self._occurrences.put(replace(row, cost=row.cost + more))
-        self._estimates.add_cost(job, more, of_run)
+        charge = Charge(share.budgets, share.granted, share.spent)
+        self._corrections.record(run, key, charge, in_doubt=share.held, lost_by=session)
 
     def job_gone(self, job: Key) -> None:
         self._estimates.job_gone(job)

@@ -8,13 +8,13 @@ from collections.abc import Collection, Iterable, Iterator
 from tenure.v1 import approval_pb2, budget_pb2, job_pb2
 
 from sidecar.core.budgets import Budget
+from sidecar.core.corrections import RunCost
 from sidecar.core.costs import Cap, Cost, Unit, format_amount
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.core.occurrence_rows import Occurrence
 from sidecar.core.ordering import Key
 from sidecar.core.specification import JobSpec
-from sidecar.core.spending import Unsettled
 from sidecar.services.translate.budget_specs import budget_message, cap_message, cost_message
 
 UNSETTLED_SHOWN_MAX, SPENDERS_SHOWN_MAX = 20, 10
@@ -26,10 +26,10 @@ def budgets(
     machine: Machine, tenants: Collection[str], wall_ms: int, *, revisions: bool = False
 ) -> list[budget_pb2.Budget]:
     """Return the budgets of the fleet and of the given tenants, sorted by tenant and name."""
-    lost: dict[Key, list[Unsettled]] = {}
+    lost: dict[Key, list[RunCost]] = {}
     for tenant in tenants:
-        for run in machine.spending.unsettled.get(tenant, {}).values():
-            for key in run.share.budgets:
+        for run in machine.corrections.unsettled.get(tenant, {}).values():
+            for key in run.charge.budgets:
                 lost.setdefault(key, []).append(run)
     found = []
     for key, row in sorted(machine.budgets.table.items()):
@@ -45,7 +45,7 @@ def fullness(budget: budget_pb2.Budget) -> float:
     return max(1 - use.left / max(1, use.cap.amount + use.raised) for use in budget.uses)
 
 
-def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Iterable[Unsettled]) -> budget_pb2.Budget:
+def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Iterable[RunCost]) -> budget_pb2.Budget:
     first, opened = row.spec.caps[0], min(row.account(cap).opened for cap in row.spec.caps)
     spenders = machine.budgets.spenders[row.key].values() if row.account(first).spent else ()
     seen = (each for each in spenders if each.job[0] in tenants)
@@ -83,13 +83,13 @@ def _use(row: Budget, cap: Cap, reserved: Cost) -> budget_pb2.BudgetUse:
     )
 
 
-def _unsettled_message(row: Unsettled) -> budget_pb2.UnsettledRun:
+def _unsettled_message(row: RunCost) -> budget_pb2.UnsettledRun:
     return budget_pb2.UnsettledRun(
         tenant=row.occurrence[0],
         job=row.occurrence[1],
         run_id=row.run,
-        reported=cost_message(row.share.spent),
-        in_doubt=cost_message(row.share.held),
+        reported=cost_message(row.charge.total - row.in_doubt),
+        in_doubt=cost_message(row.in_doubt),
         lost_wall_ms=row.wall_ms,
     )
 
