@@ -603,6 +603,7 @@ class CompleteRun(_Command, frozen=True, tag=53):
     not_kept: Annotated[str, Since(2), Bound(0, NOT_KEPT_BYTES_MAX)] = ""
     # The total cost of the run, or None if the worker reported none.
     spent: Annotated[Cost | None, Since(2)] = None
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
 
 
 class FailRun(_Command, frozen=True, tag=54):
@@ -622,6 +623,7 @@ class FailRun(_Command, frozen=True, tag=54):
     needed: Annotated[Cost, Since(2)] = NOTHING
     # True if the worker states that the attempt had no effect. Even an at-most-once occurrence may then start again.
     nothing_done: Annotated[bool, Since(3)] = False
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
 
 
 class AcknowledgeInterrupt(_Command, frozen=True, tag=55):
@@ -631,6 +633,7 @@ class AcknowledgeInterrupt(_Command, frozen=True, tag=55):
     token: int
     detail: Detail = ""
     spent: Annotated[Cost | None, Since(2)] = None
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
 
 
 class InterruptRun(_Command, frozen=True, tag=56):
@@ -875,6 +878,7 @@ class ExtendShare(_Command, frozen=True, tag=95):
     spent: Cost = NOTHING
     needed: Cost = NOTHING
     wanted: Cost = NOTHING
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
 
 
 class SettleRun(_Command, frozen=True, tag=96):
@@ -888,6 +892,7 @@ class SettleRun(_Command, frozen=True, tag=96):
     session: SessionId = ""
     actor: Actor = ""
     reason: Why = ""
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
 
 
 class DecideApproval(_Command, frozen=True, tag=97):

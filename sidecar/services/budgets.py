@@ -9,7 +9,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.translate import budget_views
-from sidecar.services.translate.budget_specs import budget_of, cost_of, offsets_of
+from sidecar.services.translate.budget_specs import budget_of, cost_of, doubt_of, offsets_of
 
 
 class Budgets(Resource):
@@ -45,6 +45,7 @@ class Budgets(Resource):
             run=check.identifier(request.run_id, "run_id", field_bounds.RUN_ID_BYTES_MAX),
             token=check.token(request.token),
             spent=cost_of(request.spent, "spent"),
+            in_doubt=doubt_of(request, self._machine.level),
             needed=cost_of(request.needed, "needed"),
             wanted=cost_of(request.wanted, "wanted"),
         )
@@ -66,6 +67,7 @@ class Budgets(Resource):
             tenant=caller.tenant,
             run=check.identifier(request.run_id, "run_id", field_bounds.RUN_ID_BYTES_MAX),
             spent=cost_of(request.spent, "spent"),
+            in_doubt=doubt_of(request, self._machine.level),
             session=session,
             actor="" if session else caller.actor_of(request.actor),
             reason="" if session else check.reason(request.reason),

@@ -35,7 +35,7 @@ from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_outcome, revision_response
 from sidecar.services.calls.waiting import Once, Running, derive_key, propose_until_decided, recall_outcome
 from sidecar.services.ended_runs import EndedRuns
-from sidecar.services.translate.budget_specs import cost_of
+from sidecar.services.translate.budget_specs import cost_of, doubt_of
 from sidecar.services.translate.job_views import Views
 
 if TYPE_CHECKING:
@@ -113,6 +113,7 @@ class Runs(Resource):
             result=check.payload(request.result, "result", field_bounds.OUTCOME.high_at(self._machine.level)),
             not_kept=not_kept if self._machine.level >= 2 else "",
             spent=self._cost(request, "spent"),
+            in_doubt=doubt_of(request, self._machine.level),
         )
         self._end(command, request, caller, answer, revision_response(job_pb2.CompleteRunResponse))
 
@@ -130,6 +131,7 @@ class Runs(Resource):
             worker_stopped=request.worker_stopped and self._machine.level >= 2,
             not_now=request.not_now and self._may_defer(request),
             spent=self._cost(request, "spent"),
+            in_doubt=doubt_of(request, self._machine.level),
             needed=self._cost(request, "needed") or NOTHING,
             nothing_done=request.nothing_done and self._machine.level >= 3,
         )
@@ -163,6 +165,7 @@ class Runs(Resource):
             token=check.token(request.token),
             detail=check.text(request.detail, "detail", field_bounds.DETAIL_BYTES_MAX),
             spent=self._cost(request, "spent"),
+            in_doubt=doubt_of(request, self._machine.level),
         )
         self._end(command, request, caller, answer, revision_response(job_pb2.AcknowledgeInterruptResponse))
 

@@ -8,7 +8,7 @@ from tenure.v1 import budget_pb2, job_pb2
 
 from sidecar.core import specification as s
 from sidecar.core import windows
-from sidecar.core.costs import AMOUNT_MAX, BudgetSpec, Cap, Cost, Unit, WhenSpent, Window
+from sidecar.core.costs import AMOUNT_MAX, NOTHING, BudgetSpec, Cap, Cost, Unit, WhenSpent, Window
 from sidecar.scheduling import zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem
@@ -30,6 +30,16 @@ def cost_of(message: job_pb2.Cost, at: str) -> Cost:
         check.number(message.usd_micros, f"{at}.usd_micros", 0, AMOUNT_MAX),
         check.number(message.tokens, f"{at}.tokens", 0, AMOUNT_MAX),
     )
+
+
+def doubt_of(request: Any, level: int) -> Cost:
+    """Validate and return the part of a report's ``spent`` that is in doubt. Below feature level 3 it is dropped."""
+    in_doubt, spent = request.in_doubt, request.spent
+    amount = Cost(
+        check.number(in_doubt.usd_micros, "in_doubt.usd_micros", 0, max(0, spent.usd_micros)),
+        check.number(in_doubt.tokens, "in_doubt.tokens", 0, max(0, spent.tokens)),
+    )
+    return amount if level >= 3 else NOTHING
 
 
 def cost_message(cost: Cost) -> job_pb2.Cost | None:

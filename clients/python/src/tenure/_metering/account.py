@@ -4,9 +4,12 @@
   allowance without calling the cluster.
 * If a reservation exceeds the allowance, the client asks the cluster to raise the allowance to twice the needed total.
   Only one such request is sent at a time. If the cluster does not respond, nothing is reserved.
+* A changed total is reported in the background after a second, with or without a budget. A total that exceeds the
+  allowance is reported at once. A run sends at most one such report per second, and none while its total is unchanged.
 * The client reports totals, so a repeated message counts nothing twice.
+* An amount *in doubt* counts as spent, but may not have been billed. Every report states that part of the total.
 * A budget can limit dollars, model tokens or both. If the handler never reports one of the limited units, the run's
-  whole allowance of that unit counts as spent.
+  whole allowance of that unit counts as spent, and is in doubt. So is a reservation that outlives its run.
 """
 
 from __future__ import annotations
@@ -16,8 +19,9 @@ import logging
 import math
 import threading
 import uuid
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from tenure import errors
 from tenure._connection.session import EXTEND_SHARE, Session
@@ -33,6 +37,9 @@ BACKOFF_FIRST_S, BACKOFF_MAX_S = 0.05, 1.0
 # Seconds to wait before each try to report the real cost of a lost run. Several tries are needed, because the cluster
 # may notice the loss later than this process does.
 SETTLE_AFTER_S = (0, 5, 30)
+REPORT_INTERVAL_S = 1.0
+# The pause after the cluster has rejected a report. Below feature level 2 it rejects all of them, until it is upgraded.
+REJECTED_PAUSE_S = 60.0
 
 
 class Account:
@@ -43,7 +50,13 @@ class Account:
         self._lock, self._asking = threading.Lock(), asyncio.Lock()
         self._share = _bounds(run.share)
         self._usd = self._tokens = self._open_usd = self._open_tokens = 0
-        self._usd_named = self._tokens_named = self._closed = self._reporting = False
+        self._usd_named = self._tokens_named = self._closed = self._reporting = self._urgent = False
+        self._in_doubt = self._reported = Cost()  # `_reported` is the last total that the cluster has confirmed
+        self._wake = asyncio.Event()  # ends the delay before the first report
+        # Sidecars before 0.3.0 reject the field `in_doubt`. They also do not state a feature level.
+        self._sends_doubt = run.feature_level > 0
+        # Called on the I/O thread each time a report finds a budget, or the run's own cap, exhausted.
+        self.on_exhausted: Callable[[errors.OverBudget], None] | None = None
         self._refusal: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
         # The cost up to the last checkpoint. The next attempt does not need to spend this again.
         self.checkpointed = Cost()
@@ -70,7 +83,7 @@ class Account:
     def charge(
         self, usd: int | None, tokens: int | None, freed_usd: int = 0, freed_tokens: int = 0, *, in_doubt: bool = False
     ) -> None:
-        """Record a cost and free its reservation. If the allowance is exceeded, report that in the background."""
+        """Record a cost, free its reservation, and report the new total in the background."""
         with self._lock:
             if usd is not None:
                 self._usd, self._usd_named = self._usd + usd, True
@@ -78,11 +91,10 @@ class Account:
                 self._tokens, self._tokens_named = self._tokens + tokens, True
             self._open_usd -= freed_usd
             self._open_tokens -= freed_tokens
-            within = (usd or 0) <= freed_usd and (tokens or 0) <= freed_tokens
-            if within or self._reporting or not self._overdrawn():
-                return
-            self._reporting = True
-        self.connection.io_thread.post(lambda: self.connection.spawn(self._report()))
+            if in_doubt:
+                self._in_doubt = Cost(self._in_doubt.usd_micros + (usd or 0), self._in_doubt.tokens + (tokens or 0))
+        if usd or tokens:
+            self._schedule_report()
 
     def spend(self, usd: int | None, tokens: int | None) -> None:
         """Record a cost that had no reservation. Then raise OverBudget if a budget is known to be exhausted."""
@@ -90,6 +102,22 @@ class Account:
         self.charge(usd, tokens)
         if refusal is not None:
             raise self._over_budget(refusal, self._total())
+
+    def _schedule_report(self) -> None:
+        """Start the reporting task if the cluster needs a report. Call this without holding the lock."""
+        with self._lock:
+            urgent = self._overdrawn()
+            start, wake = not self._reporting and self._needs_report(), urgent and not self._urgent
+            self._reporting, self._urgent = self._reporting or start, self._urgent or urgent
+        # A cost that was already paid must be recorded without an error, even while the process exits.
+        with suppress(errors.ClientClosed):
+            if wake:
+                self.connection.io_thread.post(self._wake.set)
+            if start:
+                self.connection.io_thread.post(self._start_reporting)
+
+    def _needs_report(self) -> bool:
+        return self._overdrawn() or (self.spent != self._reported and not self._closed)
 
     def _overdrawn(self) -> bool:
         usd, tokens = self._share
@@ -110,6 +138,10 @@ class Account:
 
     # ---- on the I/O thread ---------------------------------------------------------------------------------------
 
+    def _start_reporting(self) -> None:
+        if not self.connection.closed:
+            self.connection.spawn(self._report())
+
     async def take_more(self, usd: int | None, tokens: int | None, wait: float) -> None:
         """Ask the cluster for a larger allowance, and then reserve the amount.
 
@@ -120,71 +152,129 @@ class Account:
         async with self._asking:
             while not self.take(usd, tokens):
                 own, needed = self._open_usd or self._open_tokens, self._total(usd or 0, tokens or 0)
-                answer = await self._ask(needed)
+                answer = await self._ask(needed, extend=True)
                 if answer.refused_by:
                     if not (own or answer.held_by_others) or self._session.clock() + pause > until:
                         raise self._over_budget(answer, needed)
                     await asyncio.sleep(pause)
                     pause = min(2 * pause, BACKOFF_MAX_S)
 
-    async def _ask(self, needed: Cost) -> budget_pb2.ExtendShareResponse:
+    async def _ask(self, needed: Cost, *, extend: bool) -> budget_pb2.ExtendShareResponse:
+        """Report the total, and state the ``needed`` allowance. With ``extend``, also ask for a spare amount."""
         request = budget_pb2.ExtendShareRequest(
             run_id=self._run.run_id,
             token=self._run.token,
-            spent=_message(*self.spent),
             needed=_message(*needed),
-            wanted=_message(2 * needed.usd_micros, 2 * needed.tokens),
-        )
-        answer: budget_pb2.ExtendShareResponse = await self.connection.call(
-            EXTEND_SHARE, lambda: request, timeout=self.connection.options.timeout, session=self._session
+            wanted=_message(2 * needed.usd_micros, 2 * needed.tokens) if extend else None,
         )
         with self._lock:
-            self._share = _bounds(answer.share)
-        if not answer.refused_by:
+            spent = self.spent
+            self._write(request, spent, self._in_doubt)
+        answer: budget_pb2.ExtendShareResponse
+        while True:
+            try:
+                answer = await self.connection.call(
+                    EXTEND_SHARE, lambda: request, timeout=self.connection.options.timeout, session=self._session
+                )
+                break
+            except errors.TenureError as error:
+                if not self.drop_doubt(request, error):
+                    raise
+        with self._lock:
+            self._share, self._reported = _bounds(answer.share), spent
+        if extend and not answer.refused_by:
             self._refusal = None
         return answer
 
     async def _report(self) -> None:
-        """Report the run's spending at most once a second, for as long as it exceeds the allowance.
-
-        Each request asks for an allowance of one unit more than was spent. A rejection then shows that the budget is
-        exhausted.
-        """
+        """Report the run's total once a second, for as long as it changes or exceeds the allowance."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REPORT_INTERVAL_S):
+                await self._wake.wait()
+        warned = False
         while True:
             with self._lock:
-                self._reporting = self._overdrawn()
-                if not self._reporting:
+                if not self._needs_report():
+                    self._reporting = self._urgent = False
+                    self._wake.clear()
                     return
-            # Ignore a failed report. The next iteration, or the run's final report, sends the total again.
-            with suppress(errors.TenureError):
-                async with self._asking:
-                    answer = await self._ask(self._total(self._usd_named, self._tokens_named))
-                self._refusal = answer if answer.refused_by and not answer.held_by_others else None
-            await asyncio.sleep(BACKOFF_MAX_S)
+            pause = REPORT_INTERVAL_S
+            # After a failure, the next iteration or the run's final report sends the total again.
+            try:
+                await self._report_once()
+            except (errors.RunEnded, errors.SessionLost, errors.ClientClosed):
+                return  # `_reporting` stays set, because the cluster would reject every further report
+            except (errors.Unavailable, errors.Indefinite, errors.Overloaded) as error:
+                if self._overdrawn() and not warned:
+                    warned = True
+                    text = (
+                        "run %s of %s has spent more than its allowance, and cannot report that: %s. It may exceed a "
+                        "budget, and the cost counts in the window in which the report arrives. Use run.reserve"
+                    )
+                    log.warning(text, self._run.run_id, self._run.job, error)
+            except errors.TenureError as error:
+                log.info("the cost report of run %s of %s was rejected: %s", self._run.run_id, self._run.job, error)
+                pause = REJECTED_PAUSE_S
+            await asyncio.sleep(pause)
 
-    def close(self) -> job_pb2.Cost | None:
-        """Close the account. Return the total including open reservations, or None if the handler reported nothing."""
-        first, self._closed = not self._closed, True
-        total, named = list(self._total()), (self._usd_named, self._tokens_named)
+    async def _report_once(self) -> None:
+        """Send one report.
+
+        A run that has exceeded its allowance asks for one unit more than it has spent. A rejection then shows that the
+        budget is exhausted. Any other run states only its open reservations, which a later budget must set aside.
+        """
+        async with self._asking:
+            if not self._needs_report():
+                return
+            overdrawn = self._overdrawn()
+            needed = self._total(self._usd_named, self._tokens_named) if overdrawn else self._total()
+            answer = await self._ask(needed, extend=overdrawn)
+        if answer.refused_by:
+            self._refusal = None if answer.held_by_others else answer
+            if self._refusal is not None and self.on_exhausted is not None:
+                # An error in the callback must not end the reports.
+                asyncio.get_running_loop().call_soon(self.on_exhausted, self._over_budget(answer, needed))
+
+    def _write(self, request: Any, spent: Cost, in_doubt: Cost) -> None:
+        request.spent.CopyFrom(_message(*spent))
+        request.ClearField("in_doubt")
+        if any(in_doubt) and self._sends_doubt:
+            request.in_doubt.CopyFrom(_message(*in_doubt))
+
+    def drop_doubt(self, request: Any, error: errors.TenureError) -> bool:
+        """Remove ``in_doubt`` if the session has moved to an older sidecar. Return True to send the request again."""
+        if error.reason != "UNKNOWN_FIELD" or not request.HasField("in_doubt"):
+            return False
+        self._sends_doubt = False
+        request.ClearField("in_doubt")
+        return True
+
+    def close(self, request: Any) -> bool:
+        """Close the account, and write the final cost into ``request``. Return False if the handler reported none."""
+        with self._lock:
+            first, self._closed = not self._closed, True
+            total = [self._usd + self._open_usd, self._tokens + self._open_tokens]
+            in_doubt = [self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens]
+            named, share = (self._usd_named, self._tokens_named), self._share
         for unit, (what, remedy) in enumerate((("money", "usd= or price="), ("tokens", "tokens= or the usage"))):
-            if any(total) and not named[unit] and self._share[unit] < math.inf:
-                total[unit] = int(self._share[unit])
+            if any(total) and not named[unit] and share[unit] < math.inf:
+                total[unit] = in_doubt[unit] = int(share[unit])
                 if first:
                     text = "job %s has a budget of %s and reports none, so its estimate counts as spent. Give %s"
                     log.warning(text, self._run.job, what, remedy)
-        return _message(*total) if any(named) else None
+        if any(named):
+            self._write(request, Cost(*total), Cost(*in_doubt))
+        return any(named)
 
     def settle_lost(self) -> None:
         """Report the real cost of a lost run in the background. Otherwise its whole allowance counts as spent."""
-        spent = self.close()
-        if spent is not None and self._run.HasField("share"):
-            self.connection.spawn(self._settle(spent))
+        run = self._run
+        request = budget_pb2.SettleRunRequest(tenant=run.tenant, run_id=run.run_id, session_id=self._session.id)
+        if self.close(request) and (run.HasField("share") or min(self._share) < math.inf):
+            self.connection.spawn(self._settle(request))
 
-    async def _settle(self, spent: job_pb2.Cost) -> None:
+    async def _settle(self, request: budget_pb2.SettleRunRequest) -> None:
         run, time = self._run, self.connection.options.timeout
-        request = budget_pb2.SettleRunRequest(
-            tenant=run.tenant, run_id=run.run_id, session_id=self._session.id, spent=spent
-        )
         for pause in SETTLE_AFTER_S:
             await asyncio.sleep(pause)
             request.request_id = uuid.uuid4().hex
@@ -196,6 +286,7 @@ class Account:
                 )
                 return
             except errors.TenureError as error:
+                self.drop_doubt(request, error)
                 log.info("the cost of the lost run %s of %s is not settled: %s", run.run_id, run.job, error)
 
 

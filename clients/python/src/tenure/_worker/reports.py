@@ -18,7 +18,7 @@ Rules:
 * An exhausted budget or a full shared limit also defers the run.
 * A run is reported after its effects have finished, so that the cluster already knows which of them are in doubt.
 * A handler that returns without awaiting a step or an effect has failed, because that work never ran.
-* Every report includes what the run has spent.
+* Every report includes what the run has spent, and how much of that is in doubt.
 * A report is retried until the cluster answers or the session ends.
 """
 
@@ -178,8 +178,7 @@ class Reports:
         await self._send(run, ACKNOWLEDGE, request)
 
     async def _send(self, run: Run, kind: Kind[Any, Any], request: Any) -> None:
-        if (spent := run._account.close()) is not None:
-            request.spent.CopyFrom(spent)
+        run._account.close(request)
         uncertain = False
         while True:
             try:
@@ -207,6 +206,8 @@ class Reports:
             except (errors.Unavailable, errors.Overloaded) as error:
                 log.warning("could not report run %s of %s, retrying: %s", run.run_id, run.job, error)
             except errors.TenureError as error:
+                if run._account.drop_doubt(request, error):
+                    continue
                 if error.reason == "UNKNOWN_FIELD" and getattr(request, "nothing_done", False):
                     # The session has moved to an older sidecar that does not know `nothing_done`. Resend the report
                     # without that field.

@@ -647,6 +647,7 @@ class ExtendShareRequest(_message.Message):
     NEEDED_FIELD_NUMBER: _builtins.int
     WANTED_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -668,6 +669,13 @@ class ExtendShareRequest(_message.Message):
         quarter of the remaining budget.
         """
 
+    @_builtins.property
+    def in_doubt(self) -> _job_pb2.Cost:
+        """The part of `spent` that may not have been billed, such as the reservation of a call that got no answer. It counts
+        as spent until an operator settles the run, but not toward the job's estimate. It must not exceed `spent`. Send it
+        only if Run.feature_level is not 0. Below feature level 3 it is ignored.
+        """
+
     def __init__(
         self,
         *,
@@ -679,10 +687,11 @@ class ExtendShareRequest(_message.Message):
         needed: _job_pb2.Cost | None = ...,
         wanted: _job_pb2.Cost | None = ...,
         request_id: _builtins.str = ...,
+        in_doubt: _job_pb2.Cost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["needed", b"needed", "spent", b"spent", "wanted", b"wanted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "spent", b"spent", "wanted", b"wanted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["needed", b"needed", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -734,6 +743,7 @@ class SettleRunRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     run_id: _builtins.str
     session_id: _builtins.str
@@ -747,6 +757,10 @@ class SettleRunRequest(_message.Message):
     def spent(self) -> _job_pb2.Cost:
         """The total cost of the run."""
 
+    @_builtins.property
+    def in_doubt(self) -> _job_pb2.Cost:
+        """The part of `spent` that remains in doubt. See ExtendShareRequest.in_doubt."""
+
     def __init__(
         self,
         *,
@@ -757,10 +771,11 @@ class SettleRunRequest(_message.Message):
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
         request_id: _builtins.str = ...,
+        in_doubt: _job_pb2.Cost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spent", b"spent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "reason", b"reason", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "in_doubt", b"in_doubt", "reason", b"reason", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2890,6 +2890,7 @@ class CompleteRunRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     NOT_KEPT_FIELD_NUMBER: _builtins.int
     SPENT_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -2903,6 +2904,10 @@ class CompleteRunRequest(_message.Message):
     def spent(self) -> Global___Cost:
         """The total cost of this run. If unset, the run's whole allowance counts as spent."""
 
+    @_builtins.property
+    def in_doubt(self) -> Global___Cost:
+        """The part of `spent` that may not have been billed. See ExtendShareRequest.in_doubt."""
+
     def __init__(
         self,
         *,
@@ -2914,10 +2919,11 @@ class CompleteRunRequest(_message.Message):
         request_id: _builtins.str = ...,
         not_kept: _builtins.str = ...,
         spent: Global___Cost | None = ...,
+        in_doubt: Global___Cost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spent", b"spent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["not_kept", b"not_kept", "request_id", b"request_id", "result", b"result", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "not_kept", b"not_kept", "request_id", b"request_id", "result", b"result", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2959,6 +2965,7 @@ class FailRunRequest(_message.Message):
     SPENT_FIELD_NUMBER: _builtins.int
     NEEDED_FIELD_NUMBER: _builtins.int
     NOTHING_DONE_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -2993,6 +3000,10 @@ class FailRunRequest(_message.Message):
         `when_spent` policy applies.
         """
 
+    @_builtins.property
+    def in_doubt(self) -> Global___Cost:
+        """The part of `spent` that may not have been billed. See ExtendShareRequest.in_doubt."""
+
     def __init__(
         self,
         *,
@@ -3009,10 +3020,11 @@ class FailRunRequest(_message.Message):
         spent: Global___Cost | None = ...,
         needed: Global___Cost | None = ...,
         nothing_done: _builtins.bool = ...,
+        in_doubt: Global___Cost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["needed", b"needed", "spent", b"spent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3055,6 +3067,7 @@ class AcknowledgeInterruptRequest(_message.Message):
     DETAIL_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     SPENT_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -3066,6 +3079,10 @@ class AcknowledgeInterruptRequest(_message.Message):
     def spent(self) -> Global___Cost:
         """The total cost of this run. If unset, the run's whole allowance counts as spent."""
 
+    @_builtins.property
+    def in_doubt(self) -> Global___Cost:
+        """The part of `spent` that may not have been billed. See ExtendShareRequest.in_doubt."""
+
     def __init__(
         self,
         *,
@@ -3076,10 +3093,11 @@ class AcknowledgeInterruptRequest(_message.Message):
         detail: _builtins.str = ...,
         request_id: _builtins.str = ...,
         spent: Global___Cost | None = ...,
+        in_doubt: Global___Cost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spent", b"spent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "in_doubt", b"in_doubt", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -122,8 +122,10 @@ class FakeRuns(FakeRecords):
         return job_pb2.GetStepResponse(result=self.steps.get(run.idempotency_key, {}).get(request.key))
 
     def _extend_share(self, session: Session, number: int, request: budget_pb2.ExtendShareRequest) -> Any:
-        """Reject the request for a larger allowance. In the fake, a run gets its whole budget at the start."""
+        """Accept a report, but reject a larger allowance. In the fake, a run gets its whole budget at the start."""
         share = self._find_run(request.run_id).share
+        if all(getattr(request.needed, unit.name) <= amount for unit, amount in share.ListFields()):
+            return budget_pb2.ExtendShareResponse(share=share)
         return budget_pb2.ExtendShareResponse(
             share=share, refused_by="test", explanation="the budget of this test is exhausted"
         )
