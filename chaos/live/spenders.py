@@ -22,7 +22,7 @@ from typing import Any
 
 import aiohttp
 import tenure
-from tenure._retry_after import retry_after
+from tenure.providers import retry_after
 
 from examples.digest_agent import build_parser, serve
 from examples.model_agent import ModelAgent

@@ -38,8 +38,9 @@ class StatusError(Exception):
         ({"Retry-After": "soon"}, None),
         ({"Retry-After": "9" * 400}, None),
         ({"retry-after": "1e300"}, 366 * 86_400),
-        ({"x-ratelimit-reset-requests": "6m0s"}, 360),
-        ({"x-ratelimit-reset-tokens": "20ms", "x-ratelimit-reset-requests": "1h2m3.5s"}, 3723.5),
+        ({"x-ratelimit-reset-requests": "6m0s"}, 60),
+        ({"x-ratelimit-reset-tokens": "20ms", "x-ratelimit-reset-requests": "1h2m3.5s"}, None),
+        ({"retry-after": "1h2m3.5s"}, 3723.5),
         (
             {
                 "x-ratelimit-remaining-requests": "0", "x-ratelimit-reset-requests": "2s",

@@ -6,6 +6,7 @@ import math
 import re
 import time
 from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Any, Protocol
@@ -13,7 +14,7 @@ from typing import Any, Protocol
 from tenure import errors
 from tenure.durations import LONGEST
 
-__all__ = ["OVERLOAD_STATUSES", "Answer", "attribute", "headers_of", "retry_after", "status_of", "was_rejected"]
+__all__ = ["OVERLOAD_STATUSES", "Answer", "Delay", "attribute", "headers_of", "read_delay", "status_of", "was_rejected"]
 
 # HTTP statuses for overload: too many requests, unavailable (also vLLM's full queue), and Anthropic's "overloaded".
 OVERLOAD_STATUSES = frozenset({429, 503, 529})
@@ -23,6 +24,11 @@ _PART = re.compile(r"(\d+(?:\.\d+)?)(ms|us|µs|ns|[dhms])")
 _UNITS = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
 # Numbers above these thresholds are timestamps, in seconds and in milliseconds since 1970, rather than delays.
 _SECONDS_SINCE_1970, _MS_SINCE_1970 = 1e9, 1e12
+# Gemini's ``retryDelay``, and "Please try again in 1.5s" of OpenAI and Groq.
+_DELAY_IN_TEXT = re.compile(r"""(?:retryDelay[\\"':\s]+|(?:try again|retry) in )((?:\d+(?:\.\d+)?(?:ms|[hms]))+)\b""")
+_LIMIT_IN_TEXT = re.compile(r"((?:input |output )?tokens|requests) per |'type': '(tokens|requests)'", re.IGNORECASE)
+# A reset time tells when a limit is completely refilled, which can be hours after it allows the next request.
+GUESS_MAX_S = 60.0
 
 
 class HasHeaders(Protocol):
@@ -34,30 +40,43 @@ Answer = BaseException | HasHeaders | Mapping[str, str]
 """An exception of openai, anthropic, httpx, requests, aiohttp or urllib, their response, or its headers."""
 
 
-def retry_after(answer: Answer) -> float | None:
-    """Return the number of seconds that the provider asks callers to wait, or None if it names no delay.
+@dataclass(frozen=True)
+class Delay:
+    """A delay before the next request. It is ``guessed`` if the provider has not asked for it."""
 
-    This reads the headers ``retry-after-ms`` and ``retry-after``, and the reset times of exhausted rate limits. A
-    timestamp is compared with the response's ``date`` header, if there is one. Raises UnsupportedType if ``answer`` is
-    not an exception, a response or headers.
+    seconds: float
+    guessed: bool = False
+
+
+def read_delay(status: int | None, headers: Mapping[str, str], text: str) -> Delay | None:
+    """Return the delay in a response's headers or in the text of its error, or None if there is none.
+
+    A timestamp is compared with the response's ``date`` header, if there is one.
     """
-    headers = headers_of(answer)
-    if headers is None:
-        message = f"expected a provider's exception, response or headers, not {answer!r}"
-        raise errors.UnsupportedType(message)
     now = _moment(headers.get("date", "")) or time.time()
     for name, unit in (("retry-after-ms", 1e-3), ("retry-after", 1)):
         found = _seconds(headers.get(name, ""), now)
         if found is not None:
-            return min(found * unit, LONGEST)
-    resets = {name: found for name in headers if (found := _reset(name, headers, now)) is not None}
-    spent = [found for name, found in resets.items() if headers.get(name.replace("reset", "remaining")) == "0"]
-    return min(max(spent or resets.values()), LONGEST) if resets else None
+            return Delay(min(found * unit, LONGEST))
+    if (named := _DELAY_IN_TEXT.search(text)) and (found := _seconds(named[1], now)) is not None:
+        return Delay(min(found, LONGEST))
+    found = _exhausted_reset(headers, text, now) if status in (429, None) else None
+    return None if found is None else Delay(min(found, GUESS_MAX_S), guessed=True)
 
 
-def _reset(name: str, headers: Mapping[str, str], now: float) -> float | None:
-    """Return the delay in a reset header such as x-ratelimit-reset-tokens, or None for any other header."""
-    return _seconds(headers[name], now) if "ratelimit" in name and "reset" in name else None
+def _exhausted_reset(headers: Mapping[str, str], text: str, now: float) -> float | None:
+    """Return the time until the rate limit that rejected the request resets, or None if that limit is unknown."""
+    names = [name for name in headers if "ratelimit" in name and "reset" in name]
+    resets = {name: found for name in names if (found := _seconds(headers[name], now)) is not None}
+    remaining = {name: headers.get(name.replace("reset", "remaining")) for name in resets}
+    hit = [name for name in resets if remaining[name] == "0"]
+    # A lack of tokens rarely leaves exactly 0, but the error names the limit.
+    if not hit and (named := _LIMIT_IN_TEXT.search(text)):
+        kind = (named[1] or named[2]).lower().replace(" ", "-")
+        hit = [name for name in resets if kind in name]
+    elif not hit and list(remaining.values()) == [None]:
+        hit = list(resets)
+    return max((resets[name] for name in hit), default=None)
 
 
 def _seconds(text: str, now: float) -> float | None:
@@ -91,18 +110,29 @@ def _moment(text: str) -> float | None:
 
 def headers_of(answer: object) -> Mapping[str, str] | None:
     """Return the headers of an exception, a response or a mapping, with lowercase names. Return None if it has none."""
-    for each in (answer, attribute(answer, "headers"), attribute(attribute(answer, "response"), "headers")):
-        items = attribute(each, "items")
-        if callable(items):
-            return {str(name).lower(): str(value) for name, value in items()}
-    return None
+    response = attribute(answer, "response")
+    candidates = (
+        answer,
+        attribute(answer, "litellm_response_headers"),
+        attribute(answer, "headers"),
+        attribute(response, "headers"),
+        _aws_metadata(response).get("HTTPHeaders"),
+    )
+    found = [items() for each in candidates if callable(items := attribute(each, "items"))]
+    return {str(name).lower(): str(value) for items in reversed(found) for name, value in items} if found else None
 
 
-def status_of(error: BaseException) -> int | None:
+def _aws_metadata(response: object) -> Mapping[str, Any]:
+    metadata = response.get("ResponseMetadata") if isinstance(response, dict) else None
+    return metadata if isinstance(metadata, dict) else {}
+
+
+def status_of(error: object) -> int | None:
     """Return an error's HTTP status: ``status_code`` (openai, anthropic), ``status`` (aiohttp) or ``code`` (urllib)."""
     response = attribute(error, "response")
     found = (attribute(error, "status_code"), attribute(response, "status_code"), attribute(error, "status"))
-    return next((each for each in (*found, attribute(error, "code")) if isinstance(each, int)), None)
+    others = (attribute(error, "code"), _aws_metadata(response).get("HTTPStatusCode"))
+    return next((each for each in (*found, *others) if isinstance(each, int) and 100 <= each < 600), None)
 
 
 def was_rejected(error: BaseException) -> bool:

@@ -19,16 +19,11 @@ from typing import Any, TypeVar
 
 from tenure import errors
 from tenure._compat import forward_old_names
-from tenure._retry_after import OVERLOAD_STATUSES, attribute, headers_of, retry_after, status_of
+from tenure._provider_errors import classify, retry_after
 from tenure._worker.handlers import is_async
 from tenure.run import NotNow, Permanent, Retry
 
 __all__ = ["not_now", "patient", "retry_after"]
-
-# Error codes that come with HTTP 429 but that waiting does not fix.
-PERMANENT_CODES = frozenset({"insufficient_quota", "billing_hard_limit_reached"})
-CAUSES_MAX = 10
-MESSAGE_MAX = 300
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -42,18 +37,8 @@ def not_now(error: BaseException) -> NotNow | None:
     # The handler has chosen the outcome by raising one of these, so do not examine the error's cause.
     if isinstance(error, (Retry, Permanent)):
         return error if isinstance(error, NotNow) else None
-    seen: BaseException | None = error
-    for _ in range(CAUSES_MAX):
-        if seen is None:
-            return None
-        status = status_of(seen)
-        if status in OVERLOAD_STATUSES:
-            if str(attribute(seen, "code")) in PERMANENT_CODES:
-                return None
-            after = retry_after(seen) if headers_of(seen) is not None else None
-            return NotNow(f"{_provider_host(seen)} answers {status}: {str(seen)[:MESSAGE_MAX]}", after=after)
-        seen = seen.__cause__
-    return None
+    verdict = classify(error)
+    return NotNow(verdict.reason, after=verdict.after) if verdict is not None and verdict.defer else None
 
 
 class _Patient:
@@ -88,13 +73,6 @@ class _Patient:
 
 patient = _Patient()
 """A decorator and context manager that turns a provider's rate-limit and overload errors into `tenure.NotNow`."""
-
-
-def _provider_host(error: BaseException) -> str:
-    """Return the provider's host name. The full URL could contain an API key."""
-    request = attribute(attribute(error, "response"), "request") or attribute(error, "request_info")
-    url = attribute(request, "url")
-    return str(attribute(url, "host") or "the provider")
 
 
 forward_old_names(__name__)

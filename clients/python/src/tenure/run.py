@@ -21,7 +21,8 @@ from tenure._compat import forward_old_names
 from tenure._connection.session import CHECKPOINT, Session
 from tenure._metering.account import Account
 from tenure._names import file_name
-from tenure._retry_after import Answer, retry_after
+from tenure._provider_errors import retry_after
+from tenure._retry_after import Answer
 from tenure._runtime.loop import on_io_thread
 from tenure._serialization import JsonSerializer
 from tenure._steps import Step, StepsOfAttempt
