@@ -4,6 +4,7 @@ Rules
   * The estimate is the mean cost of the job's recent successful runs that reported a cost. The fallbacks are the job's
     own estimate, then the budget's default estimate, then a hundredth of the smallest cap. The mean is limited to the
     smallest cap, so that one expensive run cannot block a job forever.
+  * An amount in doubt does not count toward the estimate.
 """
 
 from __future__ import annotations
@@ -71,10 +72,14 @@ class Estimates(Part):
             known = self.history(job)
             self.costs[job] = replace(known, total=known.total + more, last=of_run)
 
-    def add_success(self, job: Key, spent: Cost | None) -> None:
+    def add_success(self, job: Key, spent: Cost | None, in_doubt: Cost) -> None:
         """Record the cost of a successful run. ``spent`` is None if the run reported no cost."""
-        if job not in self._jobs.table:
+        if job not in self._jobs.table or (in_doubt and spent == in_doubt):
             return
+        if spent is not None and in_doubt:
+            # A unit that is wholly in doubt keeps its estimate. Counting it as 0 would make the job free in that unit.
+            certain, before = spent - in_doubt, self.next_run(self._jobs.table[job])
+            spent = Cost(*(certain.of(unit) or min(before.of(unit), in_doubt.of(unit)) for unit in Unit))
         known = self.history(job)
         if spent is None:
             self.costs[job] = replace(known, unreported=known.unreported + 1)

@@ -123,12 +123,14 @@ def omit_added_defaults(value: Any) -> Any:
     if layout is None:
         return value
     fields: list[Any] = list(msgspec.structs.astuple(value))
-    for position in layout.nested:
-        fields[position] = omit_added_defaults(fields[position])
     for position, _, default in reversed(layout.fields):
         if fields[position] != default:
             break
         del fields[position]
+    # Convert nested structs last, because a converted struct no longer equals its field's default.
+    for position in layout.nested:
+        if position < len(fields):
+            fields[position] = omit_added_defaults(fields[position])
     return [*layout.tag, *fields]
 
 

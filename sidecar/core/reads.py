@@ -18,6 +18,7 @@ from sidecar.core.commands import (
 )
 from sidecar.core.context import Context
 from sidecar.core.corrections import Corrections
+from sidecar.core.costs import NOTHING, Cost
 from sidecar.core.definitions import Definitions
 from sidecar.core.estimates import Estimates
 from sidecar.core.events import Event
@@ -345,6 +346,11 @@ class Reads:
 
     def run(self, run: str) -> Run | None:
         return self._runs.table.get(run)
+
+    def cost_of_active_runs(self, tenant: str, job: str) -> Cost:
+        """Return the cost that the job's active runs have reported. The job's total gains it when each run ends."""
+        runs = self._runs.page(tenant, job, 0, self._runs.count_of_job(tenant, job))
+        return sum((run.share.spent for run in runs), NOTHING)
 
     def runs(self, tenant: str, job: str, after: int, limit: int) -> list[Run]:
         """Return a page of runs, sorted by fencing token. ``after`` is an exclusive cursor. Job "" means all jobs."""

@@ -479,7 +479,7 @@ class Runs(Part):
         if isinstance(run, Refused):
             return run
         job = (run.tenant, run.job)
-        share, shortage = self._spending.extend(job, run.share, command.spent, command.needed, command.wanted)
+        share, shortage = self._spending.extend(job, run.share, command)
         self.table[run.run] = replace(run, share=share)
         if shortage is None:
             return ShareExtended(budgets=share.budgets, granted=share.granted)
@@ -497,7 +497,7 @@ class Runs(Part):
         run = self.held_by(command)
         if isinstance(run, Refused):
             return run
-        self._end(run, "succeeded", acknowledged=True, spent=command.spent)
+        self._end(run, "succeeded", acknowledged=True, spent=command.spent, in_doubt=command.in_doubt)
         if self._stop_for_doubts(run):
             return Done(revision=self._context.revision)
         reason = f"after_interrupt:{run.interrupt_cause}" if run.interrupt_cause else ""
@@ -524,7 +524,9 @@ class Runs(Part):
         # The job may have been deleted since the timeout, and then no attempt can follow.
         may_repeat = _timed_out_before_start(run, command) and (run.tenant, run.job) in self._jobs.table
         if run.interrupt_cause and not may_repeat:
-            self._end_interrupted(run, acknowledged=True, error=command.error, spent=command.spent)
+            self._end_interrupted(
+                run, acknowledged=True, error=command.error, spent=command.spent, in_doubt=command.in_doubt
+            )
             return self._failure_result(run)
         row, job = self._occurrence(run), self._jobs.table[(run.tenant, run.job)]
         begun_once = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
@@ -534,7 +536,7 @@ class Runs(Part):
         if command.not_now and not row.despite_pause and not self._legacy_fails_deferral(command, begun_once):
             self._postpone(run, job, command)
             return self._failure_result(run)
-        self._end(run, "failed", acknowledged=True, spent=command.spent)
+        self._end(run, "failed", acknowledged=True, spent=command.spent, in_doubt=command.in_doubt)
         row = self._occurrence(run)
         if command.worker_stopped:
             row = _count_disturbed(row)
@@ -588,7 +590,7 @@ class Runs(Part):
 
     def _end_at_most_once(self, run: Run, job: Job, command: FailRun) -> None:
         """End an at-most-once run that was deferred or stopped after it may have done part of its work."""
-        self._end(run, "failed", acknowledged=True, spent=command.spent)
+        self._end(run, "failed", acknowledged=True, spent=command.spent, in_doubt=command.in_doubt)
         self._occurrences.end(
             self._occurrence(run),
             OccurrenceState.UNKNOWN,
@@ -602,7 +604,7 @@ class Runs(Part):
             self._hold_limit(run, command)
 
     def _postpone(self, run: Run, job: Job, command: FailRun) -> None:
-        self._end(run, NOT_NOW, acknowledged=True, spent=command.spent or NOTHING)
+        self._end(run, NOT_NOW, acknowledged=True, spent=command.spent or NOTHING, in_doubt=command.in_doubt)
         session = self._sessions.table[run.session]
         row = self._occurrences.with_timeline_entry(
             _count_deferral(self._occurrence(run)),
@@ -666,7 +668,7 @@ class Runs(Part):
         )
         self._occurrences.put(row)
         self._emit(Kind.RUN_INTERRUPT_ACKNOWLEDGED, run, cause=run.interrupt_cause, reason=detail)
-        self._end_interrupted(run, acknowledged=True, spent=command.spent)
+        self._end_interrupted(run, acknowledged=True, spent=command.spent, in_doubt=command.in_doubt)
         return Done(revision=self._context.revision)
 
     def held_by(self, command: HolderCommand) -> Run | Refused:
@@ -794,7 +796,9 @@ class Runs(Part):
 
     # ---- ending runs -------------------------------------------------------------------------------------------------
 
-    def _end_interrupted(self, run: Run, *, acknowledged: bool, error: str = "", spent: Cost | None = None) -> None:
+    def _end_interrupted(
+        self, run: Run, *, acknowledged: bool, error: str = "", spent: Cost | None = None, in_doubt: Cost = NOTHING
+    ) -> None:
         """End an interrupted run, and retry or end its occurrence according to the cause of the interrupt.
 
         Without an acknowledgement, the work may still be running.
@@ -803,7 +807,12 @@ class Runs(Part):
         timeout = cause == "timeout"
         reason = "" if acknowledged else f"{cause}: {NO_ACKNOWLEDGEMENT}"
         self._end(
-            run, "timeout" if timeout else "interrupted", acknowledged=acknowledged, reason=reason or cause, spent=spent
+            run,
+            "timeout" if timeout else "interrupted",
+            acknowledged=acknowledged,
+            reason=reason or cause,
+            spent=spent,
+            in_doubt=in_doubt,
         )
         if acknowledged and self._stop_for_doubts(run, error):
             return
@@ -836,14 +845,25 @@ class Runs(Part):
         )
         self._occurrences.retry(updated, wait_ms, error=error)
 
-    def _end(self, run: Run, cause: str, *, acknowledged: bool, reason: str = "", spent: Cost | None = None) -> None:
+    def _end(
+        self,
+        run: Run,
+        cause: str,
+        *,
+        acknowledged: bool,
+        reason: str = "",
+        spent: Cost | None = None,
+        in_doubt: Cost = NOTHING,
+    ) -> None:
         """Remove the run and charge its cost to its budgets. The caller must then update the occurrence."""
         self._remove(run)
         self._emit(Kind.RUN_ENDED, run, cause=cause, reason=reason)
         if spent is not None or run.share != NO_SHARE:
             key = (run.tenant, run.job, run.due_ms, run.sequence)
             if acknowledged:
-                self._spending.charge_ended_run(key, run.share, run.run, spent, succeeded=cause == "succeeded")
+                self._spending.charge_ended_run(
+                    key, run.share, run.run, spent, in_doubt, succeeded=cause == "succeeded"
+                )
             elif not run.undelivered:
                 self._spending.charge_lost_run(key, run.share, run.run, run.session)
         if run.interrupt_switch:

@@ -5,22 +5,32 @@ Rules
     is stored in the run's row.
   * A worker reports running totals, and a total never decreases, so nothing is counted twice. A reported cost is
     charged in full, even if it exceeds the allowance.
-  * A run that ends without reporting a cost is charged its whole allowance. If the run was lost, the unreported part is
-    *in doubt*: the charge is provisional until the worker or an operator reports the real cost, or
-    the budget window ends.
+  * A cost is booked in the windows in which its report arrives. Until then it is part of the run's reservation, which
+    counts in every window. A late report within the allowance therefore lets no window exceed its cap.
+  * A cost is *in doubt* if it may not have been billed. It counts as spent until it is settled (corrections.py), but
+    not toward the job's estimate. A report states which part of its total is in doubt.
+  * A run that is lost, or ends without reporting a cost, is charged its whole allowance. The unreported part is in
+    doubt.
+
+Older feature levels
+  * Below level 3, only the unreported part of a lost run is in doubt (``_legacy_doubts``).
 """
 
 from __future__ import annotations
+
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.budgets import Budgets, Shortage
+from sidecar.core.commands import ExtendShare
 from sidecar.core.context import Context
 from sidecar.core.corrections import Charge, Corrections
 from sidecar.core.costs import NOTHING, Cost
 from sidecar.core.estimates import Estimates
 from sidecar.core.jobs import Job
+from sidecar.core.levels import Since
 from sidecar.core.occurrence_rows import OccurrenceKey
 from sidecar.core.ordering import Key
 from sidecar.core.part import Part
@@ -31,11 +41,12 @@ SPARE_PART = 4
 
 
 class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The amount that a run may spend from its budgets. Both amounts are totals, and ``granted`` includes ``spent``."""
+    """The amount that a run may spend from its budgets. The amounts are totals, and ``granted`` includes ``spent``."""
 
     budgets: tuple[Key, ...] = ()
     granted: Cost = NOTHING
     spent: Cost = NOTHING
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
 
     @property
     def held(self) -> Cost:
@@ -60,12 +71,13 @@ class Spending(Part):
         if share.budgets:
             self._budgets.reserve(share.budgets, share.held, sign)
 
-    def extend(self, job: Key, before: Share, spent: Cost, needed: Cost, wanted: Cost) -> tuple[Share, Shortage | None]:
+    def extend(self, job: Key, before: Share, command: ExtendShare) -> tuple[Share, Shortage | None]:
         """Charge a run's spending and try to extend its allowance.
 
         Return the new allowance, and the shortage if a cap prevented the extension to ``needed``.
         """
-        share = self._exchange(before, self._report(job, before, spent))
+        needed, wanted = command.needed, command.wanted
+        share = self._exchange(before, self._report(job, before, command.spent, command.in_doubt))
         more = needed - share.granted
         # The run may already have spent all that it requests, which makes ``more`` 0. Check the budget for at least 1
         # unit anyway. Otherwise the check would always pass, and an exhausted budget would never stop the run.
@@ -84,30 +96,42 @@ class Spending(Part):
         self.hold(new, 1)
         return new
 
-    def _report(self, job: Key, share: Share, spent: Cost) -> Share:
-        self._budgets.charge(share.budgets, job, spent - share.spent)
-        return Share(share.budgets, share.granted.at_least(spent), share.spent.at_least(spent))
+    def _report(self, job: Key, share: Share, spent: Cost, in_doubt: Cost) -> Share:
+        more = spent - share.spent
+        doubt = (in_doubt - share.in_doubt).at_most(more)
+        self._budgets.charge(share.budgets, job, more - doubt)
+        self._budgets.charge(share.budgets, job, doubt, in_doubt=True)
+        granted = share.granted.at_least(spent)
+        return replace(share, granted=granted, spent=share.spent + more, in_doubt=share.in_doubt + doubt)
 
     # ---- the end of a run ----------------------------------------------------------------------------------------
 
     def charge_ended_run(
-        self, key: OccurrenceKey, share: Share, run: str, spent: Cost | None, *, succeeded: bool
+        self, key: OccurrenceKey, share: Share, run: str, spent: Cost | None, in_doubt: Cost, *, succeeded: bool
     ) -> None:
         """Charge a run that its worker has ended. ``spent`` is the reported total, or None if there was no report."""
         job = key[:2]
         if spent is None:
-            self._budgets.charge(share.budgets, job, share.held)
+            self._charge_allowance(key, share, run, in_doubt=not self._legacy_doubts())
         else:
-            share = self._report(job, share, spent)
-        total = share.granted if spent is None else share.spent
-        self._corrections.record(run, key, Charge(share.budgets, total, share.spent))
+            share = self._report(job, share, spent, in_doubt)
+            self._corrections.record(run, key, Charge(share.budgets, share.spent, share.spent), in_doubt=share.in_doubt)
         if succeeded and (spent is not None or share.budgets):
-            self._estimates.add_success(job, None if spent is None else share.spent)
+            self._estimates.add_success(job, None if spent is None else share.spent, share.in_doubt)
 
     def charge_lost_run(self, key: OccurrenceKey, share: Share, run: str, session: str) -> None:
-        self._budgets.charge(share.budgets, key[:2], share.held, in_doubt=True)
-        charge = Charge(share.budgets, share.granted, share.spent)
-        self._corrections.record(run, key, charge, in_doubt=share.held, lost_by=session)
+        self._charge_allowance(key, share, run, in_doubt=True, lost_by=session)
+
+    def _charge_allowance(
+        self, key: OccurrenceKey, share: Share, run: str, *, in_doubt: bool, lost_by: str = ""
+    ) -> None:
+        """Charge the part of an ended run's allowance that it has not reported."""
+        self._budgets.charge(share.budgets, key[:2], share.held, in_doubt=in_doubt)
+        charge, doubt = Charge(share.budgets, share.granted, share.spent), share.held if in_doubt else NOTHING
+        self._corrections.record(run, key, charge, in_doubt=share.in_doubt + doubt, lost_by=lost_by)
+
+    def _legacy_doubts(self) -> bool:
+        return self._context.level < 3
 
     def job_gone(self, job: Key) -> None:
         self._estimates.job_gone(job)

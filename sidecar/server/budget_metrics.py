@@ -23,7 +23,7 @@ AMOUNTS = {
     "allowed": "amount allowed in the window, including any raise",
     "spent": "amount spent in the window",
     "reserved": "amount reserved by runs and not yet reported as spent",
-    "in_doubt": "part of the spent amount that was charged provisionally for lost runs",
+    "in_doubt": "part of the spent amount that may not have been billed",
 }
 
 

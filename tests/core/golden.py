@@ -191,13 +191,21 @@ class Scenario:
 
     def read_extend(self, line: Line, tenant: str) -> c.Command:
         session, run = line.words
-        amounts = {name: line.cost(name) for name in ("spent", "needed", "wanted")}
+        amounts = {name: line.cost(name) for name in ("spent", "needed", "wanted")} | {"in_doubt": line.cost("doubt")}
         return c.ExtendShare(tenant=tenant, session=self.id(session), run=run, token=int(run[1:]), **amounts)
 
     def read_reckon(self, line: Line, tenant: str) -> c.Command:
         session, run = line.words
         spent = line.cost("spent")
-        return c.SettleRun(tenant=tenant, session=self.id(session), run=run, spent=spent, actor="ann", reason="bill")
+        return c.SettleRun(
+            tenant=tenant,
+            session=self.id(session),
+            run=run,
+            spent=spent,
+            actor="ann",
+            reason="bill",
+            in_doubt=line.cost("doubt"),
+        )
 
     def read_decide(self, line: Line, tenant: str) -> c.Command:
         which, how = line.words
@@ -469,6 +477,7 @@ class Scenario:
             result=result.encode().ljust(size, b"."),
             not_kept=line.text("not_kept"),
             spent=line.cost("spent", None),
+            in_doubt=line.cost("doubt"),
         )
 
     def read_falter(self, line: Line, tenant: str) -> c.Command:
@@ -485,6 +494,7 @@ class Scenario:
             worker_stopped=line.text("worker") == "stopped",
             not_now=line.text("not_now") == "yes",
             spent=line.cost("spent", None),
+            in_doubt=line.cost("doubt"),
             needed=line.cost("needed"),
         )
 
@@ -498,6 +508,7 @@ class Scenario:
             token=token,
             detail=line.text("detail"),
             spent=line.cost("spent", None),
+            in_doubt=line.cost("doubt"),
         )
 
     def read_interrupt(self, line: Line, tenant: str) -> c.Command:

@@ -74,6 +74,7 @@ class BudgetChecker:
         self._lost: dict[str, Reservation] = {}
         self._undelivered: set[str] = set()
         self._repeats = Repeats()
+        self._level = 1
 
     def on_apply(
         self,
@@ -130,6 +131,8 @@ class BudgetChecker:
                 (command.tenant, command.name), BudgetModel(spec, command.offsets[0][1])
             ).spec = spec
             self._follow_clock(wall_ms)
+        elif isinstance(command, c.SetLevel):
+            self._level = max(self._level, command.level)
         elif isinstance(command, c.RaiseBudget):
             budget = self._budgets[command.tenant, command.name]
             budget.raised, budget.raised_until_ms = command.by, wall_ms + command.for_ms
@@ -231,18 +234,25 @@ class BudgetChecker:
         held = self._held.pop(event.run)
         if isinstance(command, c.CompleteRun | c.FailRun | c.AcknowledgeInterrupt) and command.run == event.run:
             default_cost = NOTHING if event.cause == "not_now" else held.granted
-            self._report(held, default_cost if command.spent is None else command.spent)
+            if command.spent is None and default_cost and self._level >= 3:
+                self._charge_in_doubt(event.run, held)
+            else:
+                self._report(held, default_cost if command.spent is None else command.spent)
             job = self._jobs[event.tenant, event.subject]
             if event.cause == "succeeded" and command.spent is not None:
                 job.recent = [*job.recent, held.reported][-RECENT_RUNS:]
             if event.cause == "not_now" and isinstance(command, c.FailRun):
                 self._approval_state(event).needed = command.needed
         elif event.run not in self._undelivered:
-            self._lost[event.run] = held
-            for window_account in self._accounts_of(held):
+            if held.budgets:
                 self._reach("share of a lost run in doubt")
-                window_account.spent += held.granted - held.reported
-                window_account.in_doubt[event.run] = held.granted - held.reported
+            self._charge_in_doubt(event.run, held)
+
+    def _charge_in_doubt(self, run: str, held: Reservation) -> None:
+        self._lost[run] = held
+        for window_account in self._accounts_of(held):
+            window_account.spent += held.granted - held.reported
+            window_account.in_doubt[run] = held.granted - held.reported
 
     def compare(self, host: str, machine: Machine) -> None:
         for key, budget in self._budgets.items():

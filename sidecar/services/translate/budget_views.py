@@ -106,12 +106,12 @@ def share(machine: Machine, keys: Collection[Key], granted: Cost) -> job_pb2.Sha
 
 
 def job_cost(machine: Machine, job: Job) -> job_pb2.JobCost | None:
-    key = (job.tenant, job.name)
-    if key not in machine.estimates.costs and not machine.budgets.covering(job.tenant, job.spec.budget):
+    key, active = (job.tenant, job.name), machine.cost_of_active_runs(job.tenant, job.name)
+    if key not in machine.estimates.costs and not active and not machine.budgets.covering(job.tenant, job.spec.budget):
         return None
     known, estimate = machine.estimates.history(key), machine.spending.estimate(job)
     return job_pb2.JobCost(
-        total=cost_message(known.total),
+        total=cost_message(known.total + active),
         last=cost_message(known.last),
         estimate=cost_message(estimate.granted),
         unreported=known.unreported,

@@ -175,7 +175,7 @@ class Views:
             canary=row.canary,
             shadow=row.shadow,
             steps=() if listed else map(_step, row.steps),
-            cost=cost_message(row.cost),
+            cost=cost_message(row.cost if run is None else row.cost + run.share.spent),
             approval_id=row.question.approval if row.question else "",
             progress=count_progress(self._machine, row),
             can_retry=unsuccessful and not why_no_retry,

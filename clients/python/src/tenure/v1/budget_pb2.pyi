@@ -177,7 +177,9 @@ class BudgetUse(_message.Message):
     raised: _builtins.int
     spent: _builtins.int
     in_doubt: _builtins.int
-    """The part of `spent` that was charged provisionally for lost runs, whose real cost is unknown."""
+    """The part of `spent` that may not have been billed: calls without an answer, and allowances of runs that did not
+    report their cost.
+    """
     reserved: _builtins.int
     """The amount that active runs have reserved but not yet reported as spent."""
     left: _builtins.int

@@ -648,7 +648,9 @@ class JobCost(_message.Message):
     unreported: _builtins.int
     """The number of consecutive runs that were covered by a budget and succeeded, but reported no cost."""
     @_builtins.property
-    def total(self) -> Global___Cost: ...
+    def total(self) -> Global___Cost:
+        """Includes what active runs have reported so far."""
+
     @_builtins.property
     def last(self) -> Global___Cost:
         """The cost of the last run that reported one."""
