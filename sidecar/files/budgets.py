@@ -6,12 +6,11 @@ Each budget has a ``name``, caps such as ``usd: 10/day`` or ``tokens: [2M/hour, 
 
 from __future__ import annotations
 
-import math
 import re
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
-from sidecar.core.costs import AMOUNT_MAX, MICROS, Cost, Unit, Window
+from sidecar.core.costs import AMOUNT_MAX, MICROS, Unit, Window
 from sidecar.files.job_fields import Fields, Report, format_enum, suggest_key
 from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node
 
@@ -23,7 +22,6 @@ PLAIN_KEYS = ("zone", "parent", "all_jobs", "when_spent", "owner", "runbook_url"
 KEYS = ("name", "tenant", "fleet", *UNITS, "default_estimate", *PLAIN_KEYS)
 SHOULD_BE = "a budget is a mapping with a name and a cap, such as usd: 10/day or tokens: 2M/hour"
 _AMOUNT = re.compile(r"(\d{1,18}(?:\.\d{1,18})?(?:[eE][+-]?\d{1,2})?)([kKMB]?)", re.ASCII)
-_NUMBER = re.compile(r"(?:\d{1,18}(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d{1,2})?", re.ASCII)
 _FACTORS = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9}
 
 
@@ -36,20 +34,6 @@ def parse_amount(unit: Unit, text: str) -> int:
         allowed = "dollars with up to six decimals, such as 10 or 0.40" if money else "tokens, such as 4000, 50k or 2M"
         raise ValueError(f"{text!r} is not an amount; write {allowed}, at most {write_amount(unit, AMOUNT_MAX)}")
     return int(amount)
-
-
-def parse_costs(text: str) -> Cost:
-    """Return the sum of terms such as ``usd=0.012`` and ``tokens=4000``, rounded up.
-
-    Programs generate this text, so any decimal or exponent notation is accepted. Raise ValueError for other terms.
-    """
-    sums = dict.fromkeys(UNITS, Decimal(0))
-    for word in text.split():
-        name, _, number = word.partition("=")
-        if name not in sums or not _NUMBER.fullmatch(number):
-            raise ValueError(f"{word[:40]!r} is not a cost; write usd=0.012 or tokens=4000")
-        sums[name] += Decimal(number)
-    return Cost(*(math.ceil(min(each, Decimal(AMOUNT_MAX))) for each in (sums["usd"] * MICROS, sums["tokens"])))
 
 
 def write_amount(unit: Unit, amount: int) -> str:

@@ -4,8 +4,7 @@ import pytest
 
 from sidecar.cli.jobs.budget_changes import find_changes
 from sidecar.cli.terminal.failures import CliError
-from sidecar.core.costs import Cost
-from sidecar.files import budgets, crowds, job_yaml
+from sidecar.files import crowds, job_yaml
 from sidecar.files.job_files import Reader
 from tests.services.work import definition
 
@@ -52,12 +51,6 @@ def test_a_mistake_has_its_line_and_its_remedy(fields, said):
 def test_parents_are_checked_before_anything_is_applied(parent, said):
     with pytest.raises(CliError, match=said):
         find_changes({}, read(f"budgets: [{{name: a, usd: 1/day, parent: {parent}}}]")[0])
-
-
-def test_costs_of_a_program():
-    assert budgets.parse_costs("usd=.5 tokens=10\nusd=1.5e-06\ntokens=5\n") == Cost(500_002, 15)
-    with pytest.raises(ValueError, match="'usd=nan' is not a cost"):
-        budgets.parse_costs("usd=nan")
 
 
 def test_many_jobs_in_one_minute():

@@ -7,7 +7,7 @@ name files in a temporary directory, which is removed after the run:
 * ``TENURE_RESULT_FILE``: the program writes its result here.
 * ``TENURE_CHECKPOINT_FILE``: holds the checkpoint of earlier attempts. If this attempt fails, the file's content is
   passed to the next attempt.
-* ``TENURE_COST_FILE``: each line, such as ``usd=0.012 tokens=4000``, adds to the run's cost.
+* ``TENURE_COST_FILE``: each line, such as ``usd=0.012 tokens=4000``, adds to the run's cost (cost_file.py).
 
 Exit statuses:
 
@@ -35,10 +35,9 @@ from pathlib import Path
 from typing import Any
 
 from sidecar.cli.programs.child import GuardedChild
+from sidecar.cli.programs.cost_file import CostFile
 from sidecar.cli.terminal.outlet import Outlet
-from sidecar.core.costs import Cost
 from sidecar.files import times
-from sidecar.files.budgets import parse_costs
 
 RESULT_BYTES_MAX = CHECKPOINT_BYTES_MAX = 900_000
 ERROR_BYTES_MAX = 4_096
@@ -123,7 +122,6 @@ class Outcome:
     overdue: bool = False
     # For a deferral, the requested delay as text (empty if the program gave none). None if the run was not deferred.
     later: str | None = None
-    cost: Cost | None = None
     # True if the program declared that it has had no effect yet.
     nothing_done: bool = False
 
@@ -206,6 +204,7 @@ class RunProcess:
         self._command, self._receipt, self._safe_until = [program, *arguments], receipt, safe_until
         self._onward, self._keep = onward, keep_background
         self._kill_at = math.inf
+        self.is_running = True  # until the program itself has exited. Its descendants may run for longer.
 
     async def __aenter__(self) -> RunProcess:
         """Start the program. Raise NotStarted on failure."""
@@ -215,12 +214,12 @@ class RunProcess:
             self._result = Path(self._directory.name) / "result"
             self._later = Path(self._directory.name) / "not_now"
             self._nothing_done = Path(self._directory.name) / "nothing_done"
-            self._cost = Path(self._directory.name) / "cost"
+            self.costs = CostFile(Path(self._directory.name) / "cost")
             if self._receipt.checkpoint:
                 self._state.write_bytes(self._receipt.checkpoint)
             files = {
                 "TENURE_CHECKPOINT_FILE": str(self._state), "TENURE_RESULT_FILE": str(self._result),
-                "TENURE_NOT_NOW_FILE": str(self._later), "TENURE_COST_FILE": str(self._cost),
+                "TENURE_NOT_NOW_FILE": str(self._later), "TENURE_COST_FILE": str(self.costs.path),
                 "TENURE_NOTHING_DONE_FILE": str(self._nothing_done),
             }  # fmt: skip
             self._start(self._receipt.environment() | files)
@@ -259,6 +258,7 @@ class RunProcess:
         After exit status 0, the wait ends early enough to report the success within ``time_left()`` seconds.
         """
         code = await self.child.wait()
+        self.is_running = False
         if code == 0 and not self._keep:
             await self._end_leftovers(time_left)
         await self.child.wait_descendants()
@@ -299,25 +299,14 @@ class RunProcess:
         else:
             found, problem = read_bounded(self._state, CHECKPOINT_BYTES_MAX)
             state = found if found and found != self._receipt.checkpoint else None
-        cost, wrong = self._reported_cost()
-        remark = "; ".join(filter(None, [*remarks, problem, wrong]))
+        remark = "; ".join(filter(None, [*remarks, problem]))
         error, still_running = self._error(code) if status else "", bool(self.child.stuck)
         later = None
         if status == NOT_NOW:
             later, _, reason = read_bounded(self._later, NOT_NOW_BYTES_MAX)[0].decode(errors="replace").partition("\n")
             error = reason.strip() or error
         nothing_done = status == NOT_NOW and os.path.lexists(self._nothing_done)
-        return Outcome(
-            status, error, result, state, remark, still_running, self.child.overdue, later, cost, nothing_done
-        )
-
-    def _reported_cost(self) -> tuple[Cost | None, str]:
-        """Return the cost in TENURE_COST_FILE, if any, and a warning if the file is unusable."""
-        text, problem = read_bounded(self._cost, RESULT_BYTES_MAX)
-        try:
-            return parse_costs(text.decode(errors="replace")) if text.strip() else None, problem
-        except ValueError as error:
-            return None, f"TENURE_COST_FILE is ignored: {error}"
+        return Outcome(status, error, result, state, remark, still_running, self.child.overdue, later, nothing_done)
 
     def _error(self, code: int) -> str:
         how = f"exit status {code}" if code >= 0 else f"ended by {signal_name(-code)}"

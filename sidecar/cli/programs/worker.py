@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from decimal import Decimal
 from typing import TYPE_CHECKING, Annotated
 
 from sidecar.cli.programs.child import NotStarted
+from sidecar.cli.programs.cost_follower import CostFollower
 from sidecar.cli.programs.guard import MARGIN_S
 from sidecar.cli.programs.lock import CONNECT_S, find
 from sidecar.cli.programs.run_deadline import RunDeadline
@@ -26,7 +26,6 @@ from sidecar.cli.terminal.options import DEFAULT_ADDRESS, AgentAddress, duration
 from sidecar.cli.terminal.outlet import standard_error
 from sidecar.cli.terminal.signals import CLEANUP_S, STOP_SIGNALS, Signals
 from sidecar.cli.terminal.target import Target
-from sidecar.core.costs import MICROS
 from sidecar.files import times
 
 if TYPE_CHECKING:
@@ -61,6 +60,9 @@ error become the error message.
 Exit status 79 defers the run: it starts again later without using up an attempt. The first line of the file \
 TENURE_NOT_NOW_FILE may give the delay in seconds, and the rest the reason. An at_most_once job starts again only if \
 the command has also created the file TENURE_NOTHING_DONE_FILE.
+
+The command can append its cost to the file TENURE_COST_FILE, in lines such as "usd=0.012 tokens=4000". When a budget \
+or the job's cap is exhausted, the command gets SIGTERM, and SIGKILL 2 s later.
 
 A run ends when the command and all its descendants have exited, in any session or process group. Processes that \
 outlive the command get SIGTERM, and SIGKILL 3 s later. --keep-background leaves them running.
@@ -148,10 +150,9 @@ class CommandWorker:
         )
         try:
             async with command as process:
-                ended, cancelled = await self._until_ended(run, process)
-                self._print_outcome(receipt, ended)
-                if ended.cost is not None:
-                    run.spend(usd=Decimal(ended.cost.usd_micros) / MICROS, tokens=ended.cost.tokens)
+                async with CostFollower(run, process) as costs:
+                    ended, cancelled = await self._until_ended(run, process)
+                self._print_outcome(receipt, ended, process.costs.problem)
                 if cancelled and ended.still_running and run.interrupted_by_sidecar and not ended.succeeded:
                     await (
                         process.wait_until_gone()
@@ -171,6 +172,8 @@ class CommandWorker:
         # Check this before the shutdown cases below, so that the cluster always learns that the command had no effect.
         if ended.nothing_done:
             raise failure(ended)
+        if not cancelled:
+            costs.raise_if_stopped()
         disturbed = "" if cancelled else await self._disturbance(run, ended)
         # The command is not at fault here, so raise RunEnded, which does not use up one of the job's attempts.
         if disturbed or (cancelled and ended.still_running):
@@ -221,10 +224,10 @@ class CommandWorker:
                     await self._stopping.wait()
         return "stopped" if ended.retryable and self._stopping.is_set() else ""
 
-    def _print_outcome(self, receipt: Receipt, ended: Outcome) -> None:
+    def _print_outcome(self, receipt: Receipt, ended: Outcome, cost_problem: str) -> None:
         # Log an error if processes are still running. --json suppresses notices, and this message must always appear.
         emit = log.error if ended.still_running else self._target.print_notice
-        for words in filter(None, (ended.remark, ended.error.partition("\n")[0])):
+        for words in filter(None, (ended.remark, cost_problem, ended.error.partition("\n")[0])):
             emit(f"tenure worker: {receipt.job} {receipt.run_id}: {words}")
 
     async def until_stopped(self, client: tenure.Client, slots: int, wait_s: float, signals: Signals) -> None:

@@ -1,0 +1,84 @@
+"""Reads ``TENURE_COST_FILE`` while a program writes it.
+
+The file holds terms such as ``usd=0.012`` and ``tokens=4000``, and their sum is the run's cost. Programs usually append
+to it. A program may also rewrite it with a running total, in which case the highest sum counts.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from decimal import Decimal
+from pathlib import Path
+from typing import BinaryIO
+
+from sidecar.core.costs import AMOUNT_MAX, MICROS
+
+# One read handles at most this many bytes, so that it blocks the event loop only briefly.
+READ_BYTES_MAX = 65_536
+# A file is taken to have been rewritten if this many bytes before the read position have changed.
+TAIL_BYTES = 256
+_TERM = re.compile(rb"(usd|tokens)=((?:\d{1,18}(?:\.\d{0,200})?|\.\d{1,200})(?:[eE][+-]?\d{1,2})?)")
+_UNFINISHED_TERM = re.compile(rb"\S*")
+_SCALES = {"usd": MICROS, "tokens": 1}
+
+
+class CostFile:
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.problem = ""  # a warning about the first part of the file that could not be counted
+        self._position, self._tail = 0, b""
+        self._sums: dict[str, Decimal] = {}
+        self._taken: dict[str, int] = {}
+
+    def read(self, *, final: bool = False) -> bool:
+        """Read the next part of the file, and return whether more follows.
+
+        Unless ``final`` is set, a term counts only when white space follows it, because it may be half written.
+        """
+        try:
+            with open(os.open(self.path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+                data = self._read_new(file)
+        except FileNotFoundError:
+            return False
+        except OSError as error:
+            self.warn(f"it cannot be read: {error.strerror or error}")
+            return False
+        more = len(data) == READ_BYTES_MAX
+        if more or not final:
+            unfinished = _UNFINISHED_TERM.match(data[::-1])
+            assert unfinished is not None
+            if unfinished.end() < READ_BYTES_MAX:
+                data = data[: len(data) - unfinished.end()]
+        self._position, self._tail = self._position + len(data), (self._tail + data)[-TAIL_BYTES:]
+        for word in data.split():
+            self._add(word)
+        return more
+
+    def take(self) -> tuple[int | None, int | None]:
+        """Return the millionths of a dollar and the tokens that are new since the last call, each None if unchanged."""
+        new: dict[str, int] = {}
+        for unit, exact in self._sums.items():
+            total = math.ceil(min(exact * _SCALES[unit], Decimal(AMOUNT_MAX)))
+            if total > self._taken.get(unit, -1):
+                new[unit], self._taken[unit] = total - self._taken.get(unit, 0), total
+        return new.get("usd"), new.get("tokens")
+
+    def _read_new(self, file: BinaryIO) -> bytes:
+        file.seek(self._position - len(self._tail))
+        if file.read(len(self._tail)) != self._tail:
+            self._position, self._tail, self._sums = 0, b"", {}
+            file.seek(0)
+        return file.read(READ_BYTES_MAX) or b""
+
+    def _add(self, word: bytes) -> None:
+        term = _TERM.fullmatch(word.removeprefix(b"\xef\xbb\xbf"))
+        if term is None:
+            self.warn(f"{word[:40].decode(errors='replace')!r} is not a cost; write usd=0.012 or tokens=4000")
+            return
+        unit = term[1].decode()
+        self._sums[unit] = self._sums.get(unit, Decimal(0)) + Decimal(term[2].decode())
+
+    def warn(self, problem: str) -> None:
+        self.problem = self.problem or f"part of TENURE_COST_FILE is not counted: {problem}"

@@ -1,0 +1,61 @@
+"""Charges a run with the costs that its program writes, and stops the program when a budget is exhausted."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from sidecar.cli.programs.cost_file import READ_BYTES_MAX
+from sidecar.cli.programs.run_process import RunProcess
+
+if TYPE_CHECKING:
+    import tenure
+
+POLL_S = 0.1
+# The time between SIGTERM and SIGKILL. It is short, because the program may still be spending.
+GRACE_S = 2.0
+# The most reads after the program has exited. A process that it left behind may write without end.
+FINAL_READS_MAX = 256
+
+
+class CostFollower:
+    """Follows the program's cost file for the duration of an ``async with`` block."""
+
+    def __init__(self, run: tenure.Run, process: RunProcess) -> None:
+        self._account, self._process, self._file = run._account, process, process.costs
+        self._stopped_by: tenure.OverBudget | None = None
+
+    async def __aenter__(self) -> CostFollower:
+        self._task = asyncio.create_task(self._follow())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        # Nothing here is awaited, so that a cancellation cannot lose the last costs.
+        self._task.cancel()
+        if all(self._file.read(final=True) for _ in range(FINAL_READS_MAX)):
+            self._file.warn(f"over {FINAL_READS_MAX * READ_BYTES_MAX:,} bytes were unread when the command exited")
+        self._charge()
+
+    def raise_if_stopped(self) -> None:
+        """Raise OverBudget if the program was stopped for that reason."""
+        if self._stopped_by is not None:
+            # Prefer a new error, because a checkpoint since the stop lowers the amount that the next attempt needs.
+            raise self._charge() or self._stopped_by
+
+    async def _follow(self) -> None:
+        while True:
+            more = self._file.read()
+            exhausted = self._charge()
+            if exhausted is not None and self._stopped_by is None and self._process.is_running:
+                self._stopped_by = exhausted
+                self._process.stop(GRACE_S)
+            await asyncio.sleep(0 if more else POLL_S)
+
+    def _charge(self) -> tenure.OverBudget | None:
+        import tenure
+
+        try:
+            self._account.spend(*self._file.take())
+        except tenure.OverBudget as error:
+            return error
+        return None
