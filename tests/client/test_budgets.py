@@ -15,6 +15,7 @@ import tenure
 from hypothesis import given, strategies
 from tenure import testing
 from tenure._metering.account import Account
+from tenure.budgets import warn_unreadable
 from tenure.jobs import job_spec
 from tenure.usage import micros, read_usage
 from tenure.v1 import budget_pb2, job_pb2
@@ -50,8 +51,6 @@ async def test_wrong_use_is_explained():
             for call in (run.reserve, run.spend):
                 with pytest.raises(tenure.InvalidArgument, match=r"usd|tokens"):
                     call(**wrong)
-        with pytest.raises(tenure.InvalidArgument, match="include_usage"):
-            run.spend({"usage": None})
         with pytest.raises(TypeError, match="async with"), run.reserve(usd=1):
             pass
         async with run.reserve(usd=1) as call:
@@ -61,6 +60,19 @@ async def test_wrong_use_is_explained():
 
     ended = await testing.run(handler)
     assert (ended.state, ended.spent.usd) == ("succeeded", 0.5)
+
+
+@pytest.mark.parametrize("usage", [{"usage": None}, "text", {"prompt_tokens": "many"}, {"input_tokens": -1}, None])
+async def test_an_unreadable_usage_is_logged_and_the_reservation_counts(usage, caplog):
+    async def handler(run):
+        async with run.reserve(usd=1, tokens=10) as call:
+            call.settle(usage)
+        run.spend(usage)
+
+    warn_unreadable.cache_clear()
+    ended = await testing.run(handler)
+    assert (ended.state, ended.spent) == ("succeeded", (1_000_000, 10))
+    assert caplog.text.count("cannot read the cost") == 1
 
 
 async def test_no_decision_within_the_share_reaches_the_cluster():

@@ -17,7 +17,7 @@ ALIASES = {
     "answers": "_retry_after",
     "answers:NO_ROOM": "_retry_after:OVERLOAD_STATUSES",
     "answers:retry_after": "_provider_errors:retry_after",
-    "answers:was_refused": "_retry_after:was_rejected",
+    "answers:was_refused": "_metering.request_log:was_rejected",
     "async_with": "_runtime.async_with",
     "bodies": "_runtime.scopes",
     "bodies:Body": "_runtime.scopes:BlockScope",

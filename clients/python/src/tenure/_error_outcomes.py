@@ -13,7 +13,7 @@ from traceback import walk_tb
 from types import FrameType
 from typing import Any, Final, Literal
 
-__all__ = ["Outcome", "outcome_of"]
+__all__ = ["IN_DOUBT", "NOT_DONE", "Outcome", "outcome_of", "outcome_of_status"]
 
 Outcome = Literal["in_doubt", "not_done"]
 IN_DOUBT: Final = "in_doubt"
@@ -180,20 +180,23 @@ GRPC_NOT_CONNECTED = re.compile(r"failed to connect to all addresses|DNS resolut
 SQLSTATES_IN_DOUBT = ("08", "40003", "57P", "58", "XX")
 
 
-def outcome_of(error: BaseException, *, handled: BaseException | None = None) -> Outcome | None:
+def outcome_of(
+    error: BaseException, *, handled: BaseException | None = None, retries_known: bool = False
+) -> Outcome | None:
     """Return what ``error`` means for the effect that raised it, or None for an unknown kind of error.
 
     ``handled`` is the exception that the caller was already handling when the effect started. It is not examined.
+    With ``retries_known``, the caller has seen a library's earlier tries itself, so they cause no doubt here.
     """
     try:
-        if _has_doubt(error, handled):
+        if _has_doubt(error, handled, retries_known):
             return IN_DOUBT
         return NOT_DONE if _is_not_done(error, handled, WRAPPERS_MAX) else None
     except Exception:  # noqa: BLE001 - a malformed error must not replace the original one
         return IN_DOUBT
 
 
-def _has_doubt(first: BaseException, handled: BaseException | None) -> bool:
+def _has_doubt(first: BaseException, handled: BaseException | None, retries_known: bool) -> bool:
     """Return whether ``first``, or any error linked to it, suggests that the effect may have happened."""
     pending = [(first, False)]
     seen: set[tuple[int, bool]] = set()
@@ -210,7 +213,7 @@ def _has_doubt(first: BaseException, handled: BaseException | None) -> bool:
             return True
         if not connecting:
             outcome = _classify(error, handled)
-            if outcome == IN_DOUBT or (outcome == NOT_DONE and _may_hide_earlier_request(error)):
+            if outcome == IN_DOUBT or (outcome == NOT_DONE and not retries_known and _may_hide_earlier_request(error)):
                 return True
             connecting = outcome == NOT_DONE and _failed_to_connect(error)
         pending += [(other, connecting) for other in _linked_errors(error) if other is not handled]
@@ -250,7 +253,7 @@ def _classify(error: BaseException, handled: BaseException | None, depth: int = 
     if classes & {"smtplib.SMTPResponseException", "smtplib.SMTPRecipientsRefused"}:
         return _classify_smtp(error)
     if (status := _http_status(error, classes)) is not None:
-        outcome = _classify_status(status)
+        outcome = outcome_of_status(status)
         if packages & HTTP_CLIENTS:
             return outcome
         if status >= 400 and outcome == IN_DOUBT:
@@ -297,7 +300,7 @@ def _http_status(error: BaseException, classes: set[str]) -> int | None:
     return next((each for each in candidates if isinstance(each, int) and 100 <= each < 600), None)
 
 
-def _classify_status(status: int) -> Outcome:
+def outcome_of_status(status: int) -> Outcome:
     rejected = status in (307, 308, 501, 503, 505, 529) or (400 <= status < 500 and status not in (408, 499))
     return NOT_DONE if rejected else IN_DOUBT
 
@@ -340,7 +343,7 @@ def _may_hide_earlier_request(error: BaseException) -> bool:
     # A response history means that the library followed a redirect, so the server answered an earlier request.
     if _get(error, "response", "history") or _get(error, "history"):
         return True
-    if any(entry.status and _classify_status(entry.status) == IN_DOUBT for entry in _urllib3_history(error)):
+    if any(entry.status and outcome_of_status(entry.status) == IN_DOUBT for entry in _urllib3_history(error)):
         return True
     if "stripe.StripeError" in _class_names(error) and _stripe_may_have_retried(error):
         return True

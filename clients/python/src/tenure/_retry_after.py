@@ -11,15 +11,12 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Any, Protocol
 
-from tenure import errors
 from tenure.durations import LONGEST
 
-__all__ = ["OVERLOAD_STATUSES", "Answer", "Delay", "attribute", "headers_of", "read_delay", "status_of", "was_rejected"]
+__all__ = ["OVERLOAD_STATUSES", "Answer", "Delay", "attribute", "headers_of", "read_delay", "status_of"]
 
 # HTTP statuses for overload: too many requests, unavailable (also vLLM's full queue), and Anthropic's "overloaded".
 OVERLOAD_STATUSES = frozenset({429, 503, 529})
-# HTTP statuses for a timeout or a disconnected caller. The model may already have done billable work.
-_GIVEN_UP = (408, 499)
 _PART = re.compile(r"(\d+(?:\.\d+)?)(ms|us|µs|ns|[dhms])")
 _UNITS = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
 # Numbers above these thresholds are timestamps, in seconds and in milliseconds since 1970, rather than delays.
@@ -133,14 +130,6 @@ def status_of(error: object) -> int | None:
     found = (attribute(error, "status_code"), attribute(response, "status_code"), attribute(error, "status"))
     others = (attribute(error, "code"), _aws_metadata(response).get("HTTPStatusCode"))
     return next((each for each in (*found, *others) if isinstance(each, int) and 100 <= each < 600), None)
-
-
-def was_rejected(error: BaseException) -> bool:
-    """Return whether a provider or a shared limit rejected the call, so that it cost nothing."""
-    if isinstance(error, errors.LimitReached) or attribute(error, "not_now") is True:
-        return True
-    status = status_of(error) or 0
-    return status in OVERLOAD_STATUSES or (400 <= status < 500 and status not in _GIVEN_UP)
 
 
 def attribute(value: object, name: str) -> Any:

@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 from types import TracebackType
 from typing import Protocol
@@ -14,13 +15,15 @@ from typing import Protocol
 from tenure import errors
 from tenure._compat import forward_old_names
 from tenure._metering.account import Account
-from tenure._retry_after import was_rejected
+from tenure._metering.request_log import RequestLog
 from tenure.durations import Seconds, seconds
-from tenure.usage import Dollars, Price, micros, read_usage, validate_tokens
+from tenure.usage import Dollars, Price, highest_cost, micros, read_usage, validate_tokens
 
 __all__ = ["Account", "Reservation"]
 
 log = logging.getLogger("tenure")
+
+WARNINGS_MAX = 100
 
 
 class ReservingRun(Protocol):
@@ -35,30 +38,40 @@ class ReservingRun(Protocol):
 class Reservation:
     """A reservation of the maximum cost of one call. `Run.reserve` creates it, for ``async with`` or ``with``."""
 
-    __slots__ = ("_account", "_open", "_price", "_run", "_tokens", "_usd", "_wait")
+    __slots__ = ("_account", "_model", "_open", "_price", "_requests", "_run", "_tokens", "_usd", "_wait")
 
     def __init__(
-        self, run: ReservingRun, usd: Dollars | None, tokens: int | None, price: Price | None, wait: Seconds
+        self,
+        run: ReservingRun,
+        usd: Dollars | None,
+        tokens: int | None,
+        price: Price | None,
+        wait: Seconds,
+        model: str | None = None,
     ) -> None:
         if usd is None and tokens is None:
             raise errors.InvalidArgument("pass the maximum cost of the call: run.reserve(usd=..., tokens=...)")
         self._run, self._account = run, run._account
-        self._price, self._wait = price, wait
-        self._usd, self._tokens = amounts(None, usd, tokens, price)
+        self._price, self._model, self._wait = price, model, wait
+        self._usd, self._tokens = amounts(None, usd, tokens, price, model)
         self._open: bool | None = None  # None until the block is entered
 
     def settle(self, usage: object = None, *, usd: Dollars | None = None, tokens: int | None = None) -> None:
         """Record the real cost of the call, and free the rest of the reservation. Call this once, inside the block.
 
-        ``usage`` is a usage object of OpenAI, Anthropic or vLLM, or the response that contains one. Both can also be
+        ``usage`` is a provider's or framework's usage object, or the response that contains one. Both can also be
         passed as a dict. ``usd`` and ``tokens`` override the amounts in ``usage``. If dollars or tokens remain unknown,
-        the reserved amount counts as spent.
+        for example because ``usage`` cannot be read, the reserved amount counts as in doubt.
         """
         self._require_open()
-        usd, tokens = amounts(usage, usd, tokens, self._price)
-        most_usd, most_tokens, self._open = self._usd, self._tokens, False
-        usd, tokens = most_usd if usd is None else usd, most_tokens if tokens is None else tokens
-        self._account.charge(usd, tokens, most_usd or 0, most_tokens or 0)
+        usd, tokens = amounts(usage, usd, tokens, self._price, self._model)
+        if usd is None and self._usd is not None:
+            self._account.charge(self._usd, None, self._usd, 0, in_doubt=True)
+            self._usd = None
+        if tokens is None and self._tokens is not None:
+            self._account.charge(None, self._tokens, 0, self._tokens, in_doubt=True)
+            self._tokens = None
+        self._end(usd, tokens)
 
     def free(self) -> None:
         """Free the reservation, because the provider is known not to have processed the call."""
@@ -75,7 +88,7 @@ class Reservation:
             raise RuntimeError("settle a reservation once, inside its with block. run.spend(...) adds further cost")
 
     def _end(self, usd: int | None = None, tokens: int | None = None, *, in_doubt: bool = False) -> None:
-        self._open = False
+        self._open = self._requests.is_open = False
         self._account.charge(usd, tokens, self._usd or 0, self._tokens or 0, in_doubt=in_doubt)
 
     def _fits(self) -> bool:
@@ -83,13 +96,15 @@ class Reservation:
             raise RuntimeError("a reservation can only be entered once: call run.reserve(...) in each with statement")
         self._run.raise_if_cancelled()
         self._open = self._account.take(self._usd, self._tokens)
+        self._requests = RequestLog()
+        self._requests.is_open = self._open
         return self._open
 
     async def _take_more(self) -> None:
         # The wait must end before the run times out, because a timeout would use up an attempt.
         wait = min(seconds(self._wait, "wait"), self._run.remaining() / 2)
         await self._account.take_more(self._usd, self._tokens, wait)
-        self._open = True
+        self._open = self._requests.is_open = True
         try:
             self._run.raise_if_cancelled()
         except errors.RunEnded:
@@ -111,7 +126,7 @@ class Reservation:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
         if not self._open:
             return
-        if error is not None and was_rejected(error):
+        if error is not None and self._requests.cost_nothing(error):
             self.free()
         else:
             self.doubt()
@@ -124,17 +139,30 @@ class Reservation:
 
 
 def amounts(
-    usage: object, usd: Dollars | None, tokens: int | None, price: Price | None
+    usage: object, usd: Dollars | None, tokens: int | None, price: Price | None, model: str | None
 ) -> tuple[int | None, int | None]:
     """Return millionths of a dollar and model tokens, each None if unknown. Explicit amounts override ``usage``."""
-    money, used = (None, None) if usage is None else read_usage(usage, price)
+    money = used = None
+    if usage is not None:
+        try:
+            money, used = read_usage(usage, price, model=model)
+        except Exception as error:  # noqa: BLE001 - the call is paid for, and failing the run would pay for it again
+            warn_unreadable(type(usage).__name__, errors.format_error(error))
     if tokens is not None:
         used = validate_tokens(tokens)
     if usd is not None:
         money = micros(usd)
-    elif money is None and price is not None and used is not None:
+    elif money is None and used is not None and price is not None:
         money = price.most(used)
+    elif money is None and used is not None and model is not None:
+        money = highest_cost(model, used)
     return money, used
+
+
+@functools.lru_cache(maxsize=WARNINGS_MAX)
+def warn_unreadable(kind: str, problem: str) -> None:
+    """Warn once for each kind of usage and problem."""
+    log.warning("cannot read the cost of a call from a %s: %s. Only its reservation counts, if any", kind, problem)
 
 
 forward_old_names(__name__)

@@ -27,12 +27,12 @@ from tenure._runtime.loop import on_io_thread
 from tenure._serialization import JsonSerializer
 from tenure._steps import Step, StepsOfAttempt
 from tenure._unawaited import Unawaited, must_be_awaited
-from tenure.budgets import Reservation, amounts
+from tenure.budgets import Reservation, amounts, warn_unreadable
 from tenure.dedup import Attempt, Classify, ErrorOutcome
 from tenure.durations import Seconds
 from tenure.effects import Effect, InDoubt, bind_arguments
 from tenure.switches import enum_name
-from tenure.usage import Cost, Dollars, Price, read_usage
+from tenure.usage import Cost, Dollars, Price
 from tenure.v1 import job_pb2, session_pb2
 
 if TYPE_CHECKING:
@@ -43,6 +43,8 @@ __all__ = ["NotNow", "Permanent", "Retry", "Run", "SyncRun"]
 CHECKPOINT_BYTES_MAX = 900_000
 
 T = TypeVar("T")
+# The default of `Run.spend`. It differs from None, which an SDK returns for a call whose usage it does not know.
+_NO_USAGE = object()
 
 
 class Retry(Exception):
@@ -357,31 +359,49 @@ class Run:
         self._account.checkpointed = self.spent
 
     def reserve(
-        self, *, usd: Dollars | None = None, tokens: int | None = None, price: Price | None = None, wait: Seconds = 30.0
+        self,
+        *,
+        usd: Dollars | None = None,
+        tokens: int | None = None,
+        price: Price | None = None,
+        model: str | None = None,
+        wait: Seconds = 30.0,
     ) -> Reservation:
         """Reserve the maximum cost of one call from the budgets: ``async with run.reserve(usd=0.05) as call``.
 
         Make one call in the block, and then report its real cost with ``call.settle(response.usage)``. A handler in a
-        thread uses a plain ``with``. ``price`` converts model tokens to dollars. If the amount is unavailable only
-        because of other open reservations, entering the block waits up to ``wait`` seconds.
+        thread uses a plain ``with``. ``price`` converts model tokens to dollars. With the ``prices`` extra, the name of
+        the ``model`` is enough. If the amount is unavailable only because of other open reservations, entering the
+        block waits up to ``wait`` seconds.
+
+        If the block ends without ``settle``, the whole amount counts as in doubt. It is freed only if the block raises
+        an error and none of its requests was processed.
 
         Entering raises OverBudget if a budget is exhausted. It raises Unavailable or Indefinite if the run's allowance
         is used up and the cluster cannot be reached.
         """
-        return Reservation(self, usd, tokens, price, wait)
+        return Reservation(self, usd, tokens, price, wait, model)
 
     def spend(
-        self, usage: object = None, *, usd: Dollars | None = None, tokens: int | None = None, price: Price | None = None
+        self,
+        usage: object = _NO_USAGE,
+        *,
+        usd: Dollars | None = None,
+        tokens: int | None = None,
+        price: Price | None = None,
+        model: str | None = None,
     ) -> None:
         """Record a cost that is known only after the call. This never waits, so it can exceed a budget.
 
         Pass a provider's ``usage`` object or response, or the amounts ``usd`` and ``tokens``. Once the cluster has
         reported that a budget is exhausted, this records the cost and then raises OverBudget.
         """
-        if usage is None and usd is None and tokens is None:
-            # No cost was given. `read_usage` rejects None with an error that lists the accepted arguments.
-            read_usage(usage, price)
-        self._account.spend(*amounts(usage, usd, tokens, price))
+        if usd is None and tokens is None:
+            if usage is _NO_USAGE:
+                raise errors.UnsupportedType("pass the cost: a usage object, usd= or tokens=", facts={"field": "usage"})
+            if usage is None:
+                warn_unreadable("None", "a stream has usage only with stream_options={'include_usage': True}")
+        self._account.spend(*amounts(None if usage is _NO_USAGE else usage, usd, tokens, price, model))
 
     @property
     def spent(self) -> Cost:

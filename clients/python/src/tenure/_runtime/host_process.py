@@ -4,6 +4,7 @@ No other module patches a class, reads another thread's stack, calls ctypes or e
 serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (comma-separated, or ``all``):
 
 * ``executors``: wraps ``submit`` of the standard executors, to find calls that outlive a cancelled ``await``.
+* ``requests``: wraps the methods of HTTP libraries that send a request, to learn whether a reservation was billed.
 * ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
   of a task.
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
@@ -17,6 +18,7 @@ import asyncio
 import ctypes
 import functools
 import gc
+import inspect
 import logging
 import os
 import queue
@@ -34,6 +36,7 @@ from types import FrameType
 from typing import Any, Literal, get_args
 
 __all__ = [
+    "OnRequestEnd",
     "anyio_calls",
     "close_connections",
     "current_line",
@@ -43,16 +46,29 @@ __all__ = [
     "exit_now",
     "task_context",
     "watch_executors",
+    "watch_requests",
 ]
 
 log = logging.getLogger("tenure")
 
 VARIABLE = "TENURE_DISABLE_PATCHES"
-Technique = Literal["executors", "inspection", "forks", "exit"]
+Technique = Literal["executors", "requests", "inspection", "forks", "exit"]
 OnSubmit = Callable[[Future[Any], Callable[..., Any]], None]
+# Receives the status of a request's response, or the error that ended the request.
+OnRequestEnd = Callable[[int | BaseException], None]
+OnRequest = Callable[[], OnRequestEnd | None]
 
 _wrapping = threading.Lock()
 _wrapped: set[type] = set()
+# For each HTTP library that is not wrapped yet: the classes and methods that wait for the response to one request.
+# urllib and requests use http.client. So does boto3, but its retries of a refused connection never get that far.
+_unwrapped_senders = {
+    "httpx": (("Client", "send"), ("AsyncClient", "send")),
+    "httpx2": (("Client", "send"), ("AsyncClient", "send")),
+    "http.client": (("HTTPConnection", "getresponse"),),
+    "botocore.httpsession": (("URLLib3Session", "send"),),
+    "aiohttp": (("ClientResponse", "start"),),
+}
 
 
 def enabled(technique: Technique) -> bool:
@@ -92,6 +108,57 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
         return call
 
     executor.submit = submit
+
+
+# ---- requests --------------------------------------------------------------------------------------------------
+
+
+def watch_requests(on_request: OnRequest) -> None:
+    """Call ``on_request`` for each request of the HTTP libraries that are loaded. Each is wrapped only once."""
+    if sys.modules.keys().isdisjoint(_unwrapped_senders) or not enabled("requests"):
+        return
+    with _wrapping:
+        for library, methods in list(_unwrapped_senders.items()):
+            classes = [getattr(sys.modules.get(library), name, None) for name, _ in methods]
+            if all(classes):  # Another thread may still be importing the library.
+                del _unwrapped_senders[library]
+                for sender, (_, method) in zip(classes, methods, strict=True):
+                    setattr(sender, method, _wrap_sender(getattr(sender, method), on_request))
+
+
+def _wrap_sender(original: Callable[..., Any], on_request: OnRequest) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def send(*args: Any, **kwargs: Any) -> Any:
+        finish = on_request() or _ignore
+        try:
+            response = original(*args, **kwargs)
+        except BaseException as error:
+            finish(error)
+            raise
+        finish(_status_of(response))
+        return response
+
+    @functools.wraps(original)
+    async def send_async(*args: Any, **kwargs: Any) -> Any:
+        finish = on_request() or _ignore
+        try:
+            response = await original(*args, **kwargs)
+        except BaseException as error:
+            finish(error)
+            raise
+        finish(_status_of(response))
+        return response
+
+    return send_async if inspect.iscoroutinefunction(original) else send
+
+
+def _status_of(response: object) -> int:
+    status = getattr(response, "status_code", None) or getattr(response, "status", None)
+    return status if isinstance(status, int) else 0
+
+
+def _ignore(_: object) -> None:
+    pass
 
 
 # ---- inspection ------------------------------------------------------------------------------------------------

@@ -1,0 +1,61 @@
+"""Decides whether a reservation that ended with an error can be freed.
+
+An error describes only the last request. The ``with`` block may have made others before it, as a framework's tool loop
+does, so the HTTP requests that start inside the block are recorded too. One that was not rejected may have been billed.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+
+from tenure import errors
+from tenure._error_outcomes import IN_DOUBT, NOT_DONE, outcome_of, outcome_of_status
+from tenure._retry_after import attribute, status_of
+from tenure._runtime.host_process import OnRequestEnd, watch_requests
+
+__all__ = ["RequestLog", "was_rejected"]
+
+_current: ContextVar[tuple[RequestLog, ...]] = ContextVar("tenure_request_logs", default=())
+
+
+class RequestLog:
+    """Records the HTTP requests of the current context, and of the tasks that it starts, until it is closed."""
+
+    __slots__ = ("billable", "is_open", "saw_request")
+
+    def __init__(self) -> None:
+        watch_requests(_record_request)
+        self.billable: set[object] = set()  # the requests that are not known to have been rejected
+        self.is_open, self.saw_request = True, False
+        # A block may end in another context than it started in, so closed logs are dropped here and not on exit.
+        _current.set((*(log for log in _current.get() if log.is_open), self))
+
+    def cost_nothing(self, error: BaseException) -> bool:
+        """Return whether the block that raised ``error`` is known to have made no billable request."""
+        return not self.billable and was_rejected(error, retries_known=self.saw_request)
+
+
+def _record_request() -> OnRequestEnd | None:
+    logs, request = [log for log in _current.get() if log.is_open], object()
+    for log in logs:
+        log.saw_request = True
+        log.billable.add(request)
+
+    def finish(result: int | BaseException) -> None:
+        outcome = outcome_of_status(result) if isinstance(result, int) else outcome_of(result, retries_known=True)
+        if outcome == NOT_DONE:
+            for log in logs:
+                log.billable.discard(request)
+
+    return finish if logs else None
+
+
+def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:
+    """Return whether the call that raised ``error`` never reached the provider, or was rejected by it."""
+    outcome = outcome_of(error, retries_known=retries_known)
+    if outcome is not None:
+        return outcome != IN_DOUBT
+    if isinstance(error, errors.LimitReached | errors.OverBudget) or attribute(error, "not_now") is True:
+        return True
+    status = status_of(error) or 0
+    return 400 <= status < 600 and outcome_of_status(status) == NOT_DONE
