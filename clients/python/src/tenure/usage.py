@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from decimal import Decimal
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from tenure import errors
 from tenure._compat import forward_old_names
+from tenure._metering import prices
+from tenure._metering.formats import Call, UnreadableUsage, read_calls
+from tenure._metering.notices import warn_once
 
 __all__ = [
     "AMOUNT_MAX",
@@ -26,6 +28,7 @@ __all__ = [
 
 AMOUNT_MAX = 10**15
 Dollars = float | Decimal
+_PLAIN_FIELDS = frozenset(("prompt_tokens", "completion_tokens", "total_tokens"))
 
 
 class Cost(NamedTuple):
@@ -44,21 +47,33 @@ NOTHING = Cost()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Price:
-    """A price in dollars per million model tokens. The prices of cached tokens default to the ``input`` price."""
+    """A price in dollars per million model tokens. It overrides the price list, including its tiers.
+
+    By default a cache read costs as much as ``input``, a cache write 1.25 times as much, and a write that is kept for
+    an hour or more twice as much.
+    """
 
     input: float
     output: float
     cache_read: float | None = None
     cache_write: float | None = None
+    cache_write_1h: float | None = None
     _highest: float = field(init=False, repr=False)
+    _cache: tuple[float, float, float] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        for name in ("input", "output", "cache_read", "cache_write"):
+        names = ("input", "output", "cache_read", "cache_write", "cache_write_1h")
+        for name in names:
             micros(getattr(self, name) or 0, name)
-        object.__setattr__(self, "_highest", max(self.input, self.output, self.cache_read or 0, self.cache_write or 0))
+        object.__setattr__(self, "_highest", max(getattr(self, name) or 0 for name in names))
+        base = float(self.input)
+        read = base if self.cache_read is None else float(self.cache_read)
+        write = prices.CACHE_WRITE_FACTOR * base if self.cache_write is None else float(self.cache_write)
+        long = max(prices.LONG_WRITE_FACTOR * base, write) if self.cache_write_1h is None else self.cache_write_1h
+        object.__setattr__(self, "_cache", (read, write, float(long)))
 
     def most(self, tokens: int) -> int:
-        """Return the highest possible cost of this many tokens, in millionths of a dollar."""
+        """Return the cost of this many tokens at the highest stated price, in millionths of a dollar."""
         return math.ceil(tokens * self._highest)
 
 
@@ -80,54 +95,78 @@ def validate_tokens(tokens: object) -> int:
 def max_cost(
     model: str | None, input_tokens: int, output_tokens: int, price: Price | None = None, *, provider: str | None = None
 ) -> int | None:
-    """Return the most that a request can cost, in millionths of a dollar, or None if it has no price."""
-    if price is None:
-        return None
-    dearest = max(price.input, price.cache_read or 0, price.cache_write or 0)
-    return math.ceil(input_tokens * dearest + output_tokens * price.output)
+    """Return the most that a request's tokens can cost, in millionths of a dollar, or None if it has no price."""
+    if price is not None:
+        return _round_up(input_tokens * max(float(price.input), *price._cache) + output_tokens * float(price.output))
+    rates = prices.highest_rates(model, provider, input_tokens)
+    return None if rates is None else _round_up(input_tokens * rates[0] + output_tokens * rates[1] + rates[2])
 
 
 def highest_cost(model: str | None, tokens: int) -> int | None:
     """Return the most that this many tokens of any kind can cost, or None if the model has no price."""
-    return max_cost(model, tokens, 0)
+    rates = prices.highest_rates(model, None, tokens) if model else None
+    return None if rates is None else _round_up(tokens * max(rates[:2]) + rates[2])
 
 
 def read_usage(
     usage: object, price: Price | None, *, model: str | None = None, provider: str | None = None
 ) -> tuple[int | None, int]:
-    """Read a usage object or a response. Return millionths of a dollar (None without a price) and model tokens."""
-    get: Callable[[str], Any] = usage.get if type(usage) is dict else _fields(usage)
-    if (given := get("prompt_tokens")) is not None:  # OpenAI's chat and embeddings, vLLM
-        made, details = get("completion_tokens"), get("prompt_tokens_details")
-    elif (given := get("input_tokens")) is not None:  # OpenAI's responses, Anthropic
-        made, details = get("output_tokens"), get("input_tokens_details")
-    elif (inner := get("usage")) is not None:
-        return read_usage(inner, price)
-    else:
+    """Return the cost in millionths of a dollar (None if there is no price) and the model tokens of a usage.
+
+    ``usage`` is a usage object, a response, a stream's final event, or a framework's message or result, or their JSON
+    as a dict. ``model`` is the requested model, and ``provider`` an ID in genai-prices or the URL of an API.
+    Raise `UnsupportedType` if ``usage`` cannot be read.
+    """
+    if price is not None and type(usage) is dict and usage.keys() <= _PLAIN_FIELDS:  # the fast path
+        given, made = usage.get("prompt_tokens"), usage.get("completion_tokens", 0)
+        if type(given) is type(made) is int and given >= 0 <= made:
+            tokens = given + made
+            if usage.get("total_tokens", tokens) == tokens <= AMOUNT_MAX:
+                return _round_up(float(given * price.input + made * price.output)), tokens
+    calls = _read(usage, provider)
+    tokens, money = sum(call.tokens for call in calls), 0.0
+    for call in calls:
+        cost = _cost(call, price, model, provider)
+        if cost is None:
+            return None, tokens
+        money += cost
+    return _round_up(money), tokens
+
+
+def _read(usage: object, provider: str | None) -> list[Call]:
+    try:
+        return read_calls(usage)
+    except Exception as error:  # reading runs the properties of objects from other packages
+        if (call := prices.extract(usage, provider)) is not None:
+            return [call]
+        problem = error if isinstance(error, UnreadableUsage) else f"cannot be read ({error!r})"
         raise errors.UnsupportedType(
-            f"this {type(usage).__name__} has no prompt_tokens, input_tokens or usage. Give usd= or tokens= instead. "
+            f"this {type(usage).__name__} {problem}. Pass the whole response or a stream's final message, "
+            "or give usd= or tokens= instead. "
             "A stream of OpenAI or vLLM has usage only with stream_options={'include_usage': True}",
             facts={"field": "usage"},
-        )
-    given, made = validate_tokens(given), validate_tokens(made or 0)
-    if details is not None:  # OpenAI includes cached tokens in the input count. Anthropic counts them separately.
-        cached, written = min(validate_tokens(_fields(details)("cached_tokens") or 0), given), 0
-        given -= cached
-    else:
-        cached, written = get("cache_read_input_tokens"), get("cache_creation_input_tokens")
-        cached, written = validate_tokens(cached) if cached else 0, validate_tokens(written) if written else 0
-    tokens = given + made + cached + written
+        ) from error
+
+
+def _cost(call: Call, price: Price | None, model: str | None, provider: str | None) -> float | None:
+    if call.advisor is not None:
+        # The caller's price is that of the requested model, and an advisor is usually dearer.
+        if (listing := prices.find(call.advisor, None, provider, call.provider)) is not None:
+            return prices.listed_cost(call, listing)
+        warn_once("the price of an advisor model is unknown, so its tokens count like those of the requested model")
     if price is None:
-        return None, tokens
-    money = given * price.input + made * price.output
-    if cached or written:
-        money += cached * (price.input if price.cache_read is None else price.cache_read)
-        money += written * (price.input if price.cache_write is None else price.cache_write)
-    return math.ceil(money * (1 - 1e-15)), tokens
+        return prices.cost_of(call, model, provider)
+    read, write, long_write = price._cache
+    money = (call.input - call.cache_read - call.cache_write) * float(price.input) + call.output * float(price.output)
+    money += call.cache_read * read + (call.cache_write - call.long_write) * write + call.long_write * long_write
+    money += call.unexplained * float(price._highest)
+    if call.units and not call.units.keys().isdisjoint(prices.SEARCHES):
+        money += prices.search_fees(call, prices.find(call.model, model, provider, call.provider))
+    return money
 
 
-def _fields(value: object) -> Callable[[str], Any]:
-    return value.get if isinstance(value, (dict, Mapping)) else lambda name: getattr(value, name, None)
+def _round_up(money: float) -> int:
+    return math.ceil(money * (1 - 1e-15))
 
 
 forward_old_names(__name__)
