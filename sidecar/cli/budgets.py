@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated
 
-from sidecar.cli.jobs.budget_changes import Change, build_request, fetch_budgets, store, with_spec
+from sidecar.cli.jobs.budget_changes import (
+    Change,
+    build_request,
+    fetch_budgets,
+    store,
+    warn_of_unconfirmed_runs,
+    with_spec,
+)
 from sidecar.cli.terminal import calls, job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
@@ -118,6 +125,8 @@ async def raise_(
             request_id=calls.new_request_id(),
         )  # fmt: skip
         response = await calls.send(target, request, channel)
+        if budget.raised_until_wall_ms:  # the earlier raise may have been larger
+            await warn_of_unconfirmed_runs(target, channel)
     raised = f"raised by {format_cost(by)} for {rounded_duration(request.for_ms)}"
     calls.print_result(target, response, f"budget {name} is {raised if by.ListFields() else 'no longer raised'}")
 
@@ -170,6 +179,7 @@ async def rollback(
             await DryRuns(target, channel).send(build_request(change.after, actor, reason))
         else:
             await store(target, channel, [change.after], actor, reason)
+            await warn_of_unconfirmed_runs(target, channel)
     calls.print_result(target, change.after, *change.lines(dry_run=dry_run))
 
 

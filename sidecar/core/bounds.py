@@ -281,7 +281,9 @@ _ACROSS_FIELDS: dict[type, Callable[[Any], str | None]] = {
     c.CompleteRun: lambda command: _costs_problem(command.spent, command.in_doubt),
     c.FailRun: lambda command: _costs_problem(command.spent, command.needed, command.in_doubt),
     c.AcknowledgeInterrupt: lambda command: _costs_problem(command.spent, command.in_doubt),
-    c.ExtendShare: lambda command: _costs_problem(command.spent, command.needed, command.wanted, command.in_doubt),
+    c.ExtendShare: lambda command: _costs_problem(
+        command.spent, command.needed, command.wanted, command.in_use, command.in_doubt
+    ),
     c.SettleRun: lambda command: _costs_problem(command.spent, command.in_doubt) or _operator_problem(command),
     c.RaiseBudget: lambda command: _costs_problem(command.by),
     c.SetBudget: _budget_problem,

@@ -242,7 +242,7 @@ class Budgets(Part):
         parents = self.keys_for_name(tenant, spec.parent)
         if spec.parent and not parents:
             return _not_found(spec.parent)
-        if key in self._with_parents(parents):
+        if key in self.with_parents(parents):
             message = f"{spec.parent} cannot be the parent of {name}, because it counts in {name} itself"
             return Refused(reason=Reason.BUDGET_IN_USE, message=message, facts=(("budget", name),))
         return None
@@ -297,9 +297,9 @@ class Budgets(Part):
         if not self.table:
             return ()
         wide = self._of_all_jobs
-        return self._with_parents([*self.keys_for_name(tenant, name), *wide.get(tenant, ()), *wide.get("", ())])
+        return self.with_parents([*self.keys_for_name(tenant, name), *wide.get(tenant, ()), *wide.get("", ())])
 
-    def _with_parents(self, keys: list[Key]) -> tuple[Key, ...]:
+    def with_parents(self, keys: list[Key]) -> tuple[Key, ...]:
         found: dict[Key, None] = {}
         for key in keys:  # ``keys`` grows during this loop, so that the parents of parents are visited too.
             if key not in found:

@@ -879,6 +879,9 @@ class ExtendShare(_Command, frozen=True, tag=95):
     needed: Cost = NOTHING
     wanted: Cost = NOTHING
     in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    # The version of the allowance that the holder obeys, and its spending plus its open reservations (coverage.py).
+    share_version: Annotated[int, Bound(0, COUNT_MAX), Since(3)] = 0
+    in_use: Annotated[Cost, Since(3)] = NOTHING
 
 
 class SettleRun(_Command, frozen=True, tag=96):

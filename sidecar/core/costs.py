@@ -52,6 +52,16 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
 NOTHING = Cost()
 
 
+class ShareChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The state of a run's allowance after its budgets have changed (coverage.py)."""
+
+    version: int = 0
+    # The total that the holder may spend, while more stays reserved or a budget is leaving the run. Otherwise None.
+    allowed: Cost | None = None
+    # True if the allowance was withdrawn, and the holder has sent no request since.
+    unconfirmed: bool = False
+
+
 @unique
 class Window(IntEnum):
     HOUR = 1

@@ -42,6 +42,7 @@ class Kind(IntEnum):
     RUN_INTERRUPTED = 52  # the run was asked to stop; cause: killed, timeout, operator, overlap or job_deleted
     RUN_INTERRUPT_ACKNOWLEDGED = 53
     RUN_CHECKPOINTED = 54
+    RUN_SHARE_CHANGED = 55  # a change of a budget or of the job has changed the run's allowance
     SWITCH_SET = 60  # subject: the switch's id; cause: the mode
     SWITCH_CLEARED = 61  # cause: cleared, expired or replaced
     LIMIT_WAIT_ENDED = 70  # subject: the limit's name; cause: granted, timeout, cancelled or limit_lowered

@@ -20,7 +20,8 @@ The steps of an apply
      removes its expired rows. So a renewal that reaches the log after its deadline is rejected, whether or not a tick
      came before it.
   3. A request with a known key gets its cached result. Any other request runs once, and its result is cached.
-  4. Occurrences that may start are assigned to workers. Afterwards, each such occurrence that still waits either has no
+  4. Active runs are adjusted to changed budgets and jobs (coverage.py). That also happens after step 1.
+  5. Occurrences that may start are assigned to workers. Afterwards, each such occurrence that still waits either has no
      matching worker with a free slot, or is held back by the start rate or a shared limit.
 
 When a session ends, every part is notified in the order of ``PARTS``. The session leaves its lease queues and releases
@@ -63,6 +64,7 @@ from sidecar.core.commands import (
 )
 from sidecar.core.context import Context
 from sidecar.core.corrections import Corrections
+from sidecar.core.coverage import Coverage
 from sidecar.core.definitions import Definitions
 from sidecar.core.estimates import Estimates
 from sidecar.core.events import Event, Kind
@@ -132,6 +134,7 @@ PARTS: tuple[PartFactory, ...] = (
     with_callbacks(Approvals),
     Gates,
     Runs,
+    Coverage,
     Progress,
     Tokens,
     Audit,
@@ -159,7 +162,7 @@ class Machine(Reads):
         parts = wiring.parts
         context.stored = Stored()  # Every part has loaded its rows, so release the snapshot's memory.
         self._bind(context)
-        self._wiring, self._parts = wiring, parts
+        self._wiring, self._parts, self._coverage = wiring, parts, context.part(Coverage)
         # The result of ``next_deadline_ms`` is cached until the next apply, because the leader polls it often.
         self._deadline_is_known = False
         self._expiring_parts = [part for part in parts if type(part).remove_expired is not Part.remove_expired]
@@ -228,6 +231,7 @@ class Machine(Reads):
         if stamp is not before:
             context.move_to(stamp)
         self.budgets.follow_clock()
+        self._coverage.update()
         if self._restoration.mark.actor:
             self._start_restored_cluster(max(before.wall_ms, stamp.wall_ms))
         context.agenda.fire_due(context.now_ms)
@@ -239,6 +243,7 @@ class Machine(Reads):
         context.agenda.fire_due(context.now_ms)
         self._pause_failing()
         self._definitions.apply_pending()
+        self._coverage.update()
         if self.budgets.changed or self.budgets.renewed:
             for _ in self._gates.reopen():
                 self._runs.assign()
@@ -363,7 +368,8 @@ class Machine(Reads):
         return self._deadline_ms
 
     def _first_deadline_ms(self) -> int | None:
-        deadlines = [at_ms for at_ms in (self._context.agenda.next_ms(), self._gates.next_ms()) if at_ms is not None]
+        known = (self._context.agenda.next_ms(), self._gates.next_ms(), self._coverage.next_ms())
+        deadlines = [at_ms for at_ms in known if at_ms is not None]
         for part in self._expiring_parts:
             if (at_ms := part.next_expiry_ms()) is not None:
                 deadlines.append(-(-at_ms // _RETENTION_TICK_MS) * _RETENTION_TICK_MS)

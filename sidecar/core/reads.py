@@ -356,6 +356,10 @@ class Reads:
         """Return a page of runs, sorted by fencing token. ``after`` is an exclusive cursor. Job "" means all jobs."""
         return self._runs.page(tenant, job, after, limit)
 
+    def unconfirmed_runs(self) -> list[Run]:
+        """Return the runs whose allowance was withdrawn, and whose holders have not reported since."""
+        return [run for run in self._runs.table.values() if run.change.unconfirmed]
+
     def session_runs(self, session: str) -> list[Run]:
         """Return the session's runs, sorted by fencing token."""
         return self._runs.of_session(session)

@@ -79,7 +79,7 @@ from sidecar.core.commands import (
     SwitchMode,
 )
 from sidecar.core.context import Context
-from sidecar.core.costs import NOTHING, Cost
+from sidecar.core.costs import NOTHING, Cost, ShareChange
 from sidecar.core.events import Kind
 from sidecar.core.field_bounds import OUTCOME, RETRY_AFTER_MAX_MS
 from sidecar.core.gates import Gates
@@ -183,6 +183,12 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     # True if the run skipped an effect because it was in doubt, and the doubt has since been resolved. Another attempt
     # must then follow.
     skipped_effect: Annotated[bool, Since(3)] = False
+    change: Annotated[ShareChange, Since(3)] = ShareChange()
+
+    @property
+    def allowance(self) -> Cost:
+        """The total that the holder may spend. After a change of the budgets, it can be less than what is reserved."""
+        return self.share.granted if self.change.allowed is None else self.change.allowed
 
 
 # The commands that only a run's holder may send.
@@ -238,7 +244,6 @@ class Runs(Part):
             ServeJobs: self.serve,
             ClaimRun: self.claim,
             CheckpointRun: self.checkpoint,
-            ExtendShare: self.extend_share,
             CompleteRun: self.complete,
             FailRun: self.fail,
             AcknowledgeInterrupt: self.acknowledge,
@@ -491,6 +496,16 @@ class Runs(Part):
             new_window_wall_ms=shortage.ends_wall_ms,
             held_by_others=not shortage.is_spent,
         )
+
+    def set_share(self, run: Run, share: Share, change: ShareChange) -> Run:
+        """Replace a run's allowance and its reservation, and return the new row."""
+        self._spending.hold(run.share, -1)
+        self._spending.hold(share, 1)
+        self.table[run.run] = row = replace(run, share=share, change=change)
+        return row
+
+    def announce_share(self, run: Run) -> None:
+        self._emit(Kind.RUN_SHARE_CHANGED, run)
 
     def complete(self, command: CompleteRun) -> Done | Refused:
         """Record a run's success. This is accepted even after an interrupt, because the work was done."""
@@ -878,6 +893,9 @@ class Runs(Part):
         """Return a page of runs, sorted by fencing token."""
         tokens = self._of_job.get((tenant, job), {}) if job else self._of_tenant.get(tenant, {})
         return [self.table[name] for name in islice((name for token, name in tokens.items() if token > after), limit)]
+
+    def of_job(self, job: Key) -> list[Run]:
+        return [self.table[name] for name in self._of_job.get(job, {}).values()]
 
     def of_session(self, session: str) -> list[Run]:
         return [self.table[name] for name in self._of_session.get(session, {}).values()]

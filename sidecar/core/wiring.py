@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 
 from sidecar.core.approvals import ApprovalCallbacks, Approvals
 from sidecar.core.context import Context
+from sidecar.core.coverage import Coverage
 from sidecar.core.definitions import Definitions
 from sidecar.core.events import Kind
 from sidecar.core.hooks import Hooks
@@ -60,6 +61,7 @@ class Wiring(
         self._occurrences, self._runs = context.part(Occurrences), context.part(Runs)
         self._approvals, self._spending = context.part(Approvals), context.part(Spending)
         self._hooks, self._limit_queues = context.part(Hooks), context.part(LimitQueues)
+        self._coverage = context.part(Coverage)
 
     # ---- sessions, switches and shared limits --------------------------------------------------------------------
 
@@ -91,6 +93,7 @@ class Wiring(
 
     def on_job_changed(self, job: Job) -> None:
         self._occurrences.on_job_changed(job)
+        self._coverage.on_job_changed((job.tenant, job.name))
 
     def on_edited(self, job: Job, spec: JobSpec) -> None:
         self._definitions.on_edited(job, spec)

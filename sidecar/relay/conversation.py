@@ -175,8 +175,14 @@ class Conversation:
         if confirmed or urgent or sum(push.ByteSize() for push in pushes) > WAITING_BYTES_MAX:
             self._waiting = None
         else:
-            self._waiting = [push for push in pushes if push.HasField("run_assigned")]
-            pushes = [push for push in pushes if not push.HasField("run_assigned")]
+            # A changed allowance waits with its run, because the agent ignores it for a run that it does not know.
+            held = {push.run_assigned.run.run_id for push in pushes if push.HasField("run_assigned")}
+
+            def waits(push: Push) -> bool:
+                return push.HasField("run_assigned") or push.share_changed.run_id in held
+
+            self._waiting = [push for push in pushes if waits(push)]
+            pushes = [push for push in pushes if not waits(push)]
         response.ClearField("pushes")
         response.pushes.extend(pushes)
 
@@ -217,6 +223,8 @@ class Conversation:
             # Skip runs without a job name. The voter has listed them only in short form, and pushes them in full later.
             if run.job and run.run_id not in self._runs:
                 yield Push(run_assigned=session_pb2.RunAssigned(run=run))
+            elif run.share.version:
+                yield Push(share_changed=session_pb2.ShareChanged(run_id=run.run_id, share=run.share))
             if run.interrupted:
                 stop = session_pb2.RunInterrupted(
                     run_id=run.run_id, cause=run.interrupt_cause, reason=run.interrupt_reason, grace_ms=run.remaining_ms

@@ -17,6 +17,7 @@ class Budgets(Resource):
     def list_budgets(self, request: budget_pb2.ListBudgetsRequest, caller: Caller, answer: Answer) -> None:
         def produce(info: lease_pb2.ReadInfo) -> budget_pb2.ListBudgetsResponse:
             found = budget_views.budgets(self._machine, caller.tenants, self._runtime.clock.wall_ms(), revisions=True)
+            budget_views.add_unconfirmed(self._machine, found, caller.tenants)
             return budget_pb2.ListBudgetsResponse(budgets=found, read=info)
 
         self._read(request, caller, answer, produce)
@@ -48,11 +49,17 @@ class Budgets(Resource):
             in_doubt=doubt_of(request, self._machine.level),
             needed=cost_of(request.needed, "needed"),
             wanted=cost_of(request.wanted, "wanted"),
+            share_version=check.number(request.share_version, "share_version", 0, field_bounds.COUNT_MAX),
+            in_use=cost_of(request.in_use, "in_use"),
         )
 
         def build_response(result: results.ShareExtended) -> budget_pb2.ExtendShareResponse:
+            # The result of a repeated request may date from before a change of the budgets, so prefer the run's row.
+            run = self._machine.run(command.run)
             return budget_pb2.ExtendShareResponse(
-                share=budget_views.share(self._machine, result.budgets, result.granted),
+                share=budget_views.run_share(self._machine, run)
+                if run is not None and run.change.version
+                else budget_views.share(self._machine, result.budgets, result.granted),
                 refused_by=result.refused_by,
                 explanation=result.explanation,
                 new_window_wall_ms=result.new_window_wall_ms,

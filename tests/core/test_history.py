@@ -76,6 +76,6 @@ def test_the_logs_are_worth_replaying() -> None:
                 result, events = machine.apply(batch.stamp, request)
                 kinds.extend(event.kind for event in events)
                 reasons.append(getattr(result, "reason", None))
-    assert [kind for kind in Kind if kind not in kinds] == []
+    assert [kind for kind in Kind if kind not in kinds] == [Kind.RUN_SHARE_CHANGED]  # needs level 3
     never = {reason for reason in Reason if reason not in reasons and not reason.name.endswith("_FULL")}
     assert never == UNRECORDED

@@ -349,11 +349,20 @@ class Worker(Agent):
         elif push.HasField("run_interrupted"):
             interrupt = push.run_interrupted
             self._on_interrupted(interrupt.run_id, interrupt.cause, interrupt.grace_ms)
+        elif push.HasField("share_changed"):
+            self._on_share(push.share_changed.run_id, push.share_changed.share)
         elif push.HasField("run_lost"):
             self._world.reach("run lost by its holder")
             self._stop_work(push.run_lost.run_id)
         elif push.HasField("session_lost"):
             self._end_life()
+
+    def _on_share(self, run: str, share: job_pb2.Share) -> None:
+        work = self._work.get(run)
+        if work is not None and share.version > work.run.share.version:
+            self._world.reach("changed allowance received")
+            work.run.share.CopyFrom(share)
+            work.granted = NOTHING
 
     def _compare_runs(self, runs: list[job_pb2.Run]) -> None:
         """Reconcile the worker's runs with the list of runs that a new stream reports for the session."""
@@ -369,6 +378,7 @@ class Worker(Agent):
         for run in runs:
             if run.job:
                 self._start_work(run)
+                self._on_share(run.run_id, run.share)
             if run.interrupted:
                 self._on_interrupted(run.run_id, run.interrupt_cause, run.remaining_ms)
 
@@ -570,9 +580,10 @@ class Worker(Agent):
         most = world.between(1, 30), world.between(1, 30)
         needed, share = spent + Cost(*most), work.granted.at_least(Cost(run.share.usd_micros, run.share.tokens))
         if run.HasField("share") and not needed.fits(share):
+            version = run.share.version if run.token % 3 else 0  # One run in three acts like an older client.
             extend = ExtendShare(
                 tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, spent=spent, needed=needed,
-                wanted=needed + needed,
+                wanted=needed + needed, share_version=version, in_use=spent if version else NOTHING,
             )  # fmt: skip
             result = yield from self._call(extend)
             if not isinstance(result, ShareExtended) or result.refused_by:

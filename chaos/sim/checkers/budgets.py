@@ -46,6 +46,10 @@ class Reservation:
     budgets: tuple[Key, ...]
     granted: Cost
     reported: Cost = NOTHING
+    start: Event | None = None  # the event that assigned the run
+    withdrawn: Cost = NOTHING  # the part of ``granted`` that the holder may no longer spend
+    version: int = 0
+    pending: bool = False  # a confirmation can still replace the reservation
 
 
 @dataclass
@@ -75,6 +79,11 @@ class BudgetChecker:
         self._undelivered: set[str] = set()
         self._repeats = Repeats()
         self._level = 1
+        self._deleted: set[Key] = set()
+        # The caps, with their raises, that the active runs were last adjusted to.
+        self._caps: dict[Key, dict[tuple[Unit, Window], int]] = {}
+        self._to_notify: set[str] = set()
+        self._asked = ""  # the run whose holder sent the current command
 
     def on_apply(
         self,
@@ -90,15 +99,22 @@ class BudgetChecker:
         Events are processed in the state machine's order, in which runs start last.
         """
         self._follow_clock(wall_ms)
+        self._cover_active_runs()
         command = None if isinstance(result, results.Refused) or self._repeats.record(request.key) else request.command
         for event in events:
             if event.kind is Kind.RUN_ENDED:
                 self._on_run_ended(event, command)
-        self._on_command(host, wall_ms, command, result)
+        self._on_command(host, wall_ms, command, result, events)
         for event in events:
             if event.kind is Kind.JOB_APPLIED:
                 self._on_job_applied(event, specs[event.tenant, event.subject])
-            elif event.kind is Kind.APPROVAL_ASKED:
+                self._deleted.discard((event.tenant, event.subject))
+            elif event.kind is Kind.JOB_DELETED:
+                self._deleted.add((event.tenant, event.subject))
+        self._cover_active_runs()
+        self._check_notified(host, events)
+        for event in events:
+            if event.kind is Kind.APPROVAL_ASKED:
                 self._on_approval_requested(event)
             elif event.kind is Kind.APPROVAL_DECIDED:
                 self._on_approval_decided(host, event, command)
@@ -125,7 +141,9 @@ class BudgetChecker:
         """Return the keys of a budget and all its ancestors. Parents are always fleet budgets (tenant "")."""
         return ((tenant, name), *self._covering("", self._budgets[tenant, name].spec.parent)) if name else ()
 
-    def _on_command(self, host: str, wall_ms: int, command: c.Command | None, result: results.Result) -> None:
+    def _on_command(
+        self, host: str, wall_ms: int, command: c.Command | None, result: results.Result, events: Sequence[Event]
+    ) -> None:
         if isinstance(command, c.SetBudget) and (spec := command.spec):
             self._budgets.setdefault(
                 (command.tenant, command.name), BudgetModel(spec, command.offsets[0][1])
@@ -140,9 +158,19 @@ class BudgetChecker:
             self._undelivered.discard(command.run)
         elif isinstance(command, c.ExtendShare) and isinstance(result, results.ShareExtended):
             held = self._held[command.run]
+            # A raise may have ended in this entry, just before the command.
+            changes = sum(e.kind is Kind.RUN_SHARE_CHANGED and e.run == command.run for e in events)
+            version, held.pending = held.version + changes, held.pending or bool(changes)
+            at_risk = command.in_use if held.pending and command.share_version == version else held.granted
+            allowed = held.granted - held.withdrawn
             self._report(held, command.spent)
+            held.granted = allowed.at_least(held.reported)
+            if self._level >= 3:
+                held.budgets = self._budgets_due(held)
             self._check_fits(host, command.run, held.budgets, result.granted - held.granted)
-            held.granted = result.granted
+            held.granted = result.granted.at_least(at_risk)
+            held.withdrawn = held.granted - result.granted
+            held.pending, self._asked = bool(held.withdrawn), command.run
             self._reach("share refused" if result.refused_by else "share extended")
         elif isinstance(command, c.SettleRun):
             self._reach("lost run settled")
@@ -154,6 +182,58 @@ class BudgetChecker:
                         - window_account.in_doubt.pop(command.run)
                         + (command.spent - held.reported)
                     )
+
+    # ---- changes that reach active runs --------------------------------------------------------------------------
+
+    def _budgets_due(self, held: Reservation) -> tuple[Key, ...]:
+        assert held.start is not None
+        job = (held.start.tenant, held.start.subject)
+        name = self._jobs[job].spec.budget
+        if job in self._deleted or (name and (job[0], name) not in self._budgets):
+            return tuple(dict.fromkeys(each for key in held.budgets for each in self._covering(*key)))
+        return self._covering(job[0], name)
+
+    def _cover_active_runs(self) -> None:
+        """Add the active runs to their new budgets, and withdraw the allowances that a change has made too large."""
+        old, self._caps = self._caps, {
+            key: {(cap.unit, cap.window): cap.amount + budget.raised.of(cap.unit) for cap in budget.spec.caps}
+            for key, budget in self._budgets.items()
+        }  # fmt: skip
+        if self._level < 3 or not self._budgets:
+            return
+        before = {run: (held.budgets, held.granted - held.withdrawn) for run, held in self._held.items()}
+        new_units = {}
+        for run, held in self._held.items():
+            capped = {unit for key in held.budgets for unit, _ in old[key]}
+            held.budgets = tuple(dict.fromkeys((*self._budgets_due(held), *held.budgets)))
+            new_units[run] = {unit for key in held.budgets for unit, _ in self._caps[key]} - capped
+            if new_units[run] and held.start and (held.start.tenant, held.start.subject) not in self._deleted:
+                least = held.reported + self._estimate_cost(held.start)
+                held.granted = held.granted.at_least(Cost(*(least.of(u) * (u in new_units[run]) for u in Unit)))
+        for run, held in self._held.items():
+            budgets, allowed = before[run]
+            units = set(new_units[run])
+            for key in held.budgets:
+                for (unit, window), most in self._caps[key].items():
+                    if key not in budgets or most < old[key].get((unit, window), most + 1):
+                        left = max(0, most - self._budgets[key].accounts[window].spent.of(unit))
+                        units |= {unit} if self._total_reserved(key).of(unit) > left else set()
+            now = Cost(*((held.reported if unit in units else allowed).of(unit) for unit in Unit))
+            held.withdrawn = held.granted - now
+            if now != allowed or new_units[run]:
+                self._reach("allowance of an active run withdrawn")
+                self._to_notify.add(run)
+
+    def _check_notified(self, host: str, events: Sequence[Event]) -> None:
+        for event in events:
+            if event.kind is Kind.RUN_SHARE_CHANGED and event.run in self._held:
+                held = self._held[event.run]
+                held.version, held.pending = held.version + 1, held.pending or event.run != self._asked
+            if event.kind in (Kind.RUN_SHARE_CHANGED, Kind.RUN_ENDED):
+                self._to_notify.discard(event.run)
+        if self._to_notify:
+            self._violation("over-budget", host, f"{sorted(self._to_notify)} keep allowances that no longer fit")
+        self._to_notify, self._asked = set(), ""
 
     # ---- approvals -----------------------------------------------------------------------------------------------
 
@@ -198,6 +278,7 @@ class BudgetChecker:
         need = due.asked_for if due.may_exceed else self._estimate_cost(event)
         self._check_fits(host, event.run, budgets[1:] if due.may_exceed else budgets, need)
         self._held[event.run], due.may_exceed, due.needed = Reservation(budgets, need), False, NOTHING
+        self._held[event.run].start = event
         if job.spec.delivery is Delivery.AT_MOST_ONCE and not claimed:
             self._undelivered.add(event.run)
 

@@ -11,6 +11,7 @@ from sidecar.core import shared_limits
 from sidecar.core.approvals import Approvals
 from sidecar.core.budgets import Budget, Budgets
 from sidecar.core.costs import NOTHING
+from sidecar.core.coverage import Coverage
 from sidecar.core.events import Kind
 from sidecar.core.limit_queues import LimitQueues
 from sidecar.core.occurrences import Occurrences
@@ -138,6 +139,12 @@ def overlook_reservations() -> Patches:
     """Grant a run the unspent part of a budget, although other runs have reserved that part."""
     left = Budget.remaining_under
     yield Budget, "remaining_under", lambda self, cap, reserved=NOTHING: left(self, cap)
+
+
+@register_mutant("jobs-budgets", breaks="over-budget")
+def keep_an_allowance_above_a_lowered_cap() -> Patches:
+    """Let an active run keep its allowance, although its budget can no longer hold it."""
+    yield Coverage, "_overcommitted_units", lambda self, row, known: iter(())
 
 
 @register_mutant("jobs-budgets", breaks="unapproved")

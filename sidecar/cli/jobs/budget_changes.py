@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING, NamedTuple
@@ -16,6 +18,8 @@ if TYPE_CHECKING:
     import grpc.aio
 
 BudgetsByKey = Mapping[tuple[str, str], "budget_pb2.Budget"]
+# How long a command waits for the holders of active runs to confirm a smaller allowance, and how often it checks.
+CONFIRM_WAIT_S, CONFIRM_POLL_S = 3.0, 0.2
 
 
 class Change(NamedTuple):
@@ -48,6 +52,30 @@ async def fetch_budgets(target: Target, channel: grpc.aio.Channel, tenant: str =
     request = budget_pb2.ListBudgetsRequest(tenant=tenant)
     response: budget_pb2.ListBudgetsResponse = await calls.send(target, request, channel)
     return {(budget.tenant, budget.name): budget for budget in response.budgets}
+
+
+async def warn_of_unconfirmed_runs(target: Target, channel: grpc.aio.Channel) -> None:
+    """After a change, name the active runs whose holders do not confirm that their allowance was withdrawn."""
+    import grpc.aio
+
+    deadline = time.monotonic() + CONFIRM_WAIT_S
+    while True:
+        try:
+            found = await fetch_budgets(target, channel)
+        except (CliError, grpc.aio.AioRpcError):
+            return  # The change is stored, so the command must not fail.
+        runs = {run.run_id: f"{run.tenant}/{run.job}" for budget in found.values() for run in budget.unconfirmed}
+        if not runs:
+            return
+        if time.monotonic() >= deadline:
+            break
+        await asyncio.sleep(CONFIRM_POLL_S)
+    listed = ", ".join(f"{run} of {job}" for run, job in runs.items())
+    target.print_notice(
+        f"tenure: warning: these active runs may exceed their budgets: {listed}. Their agents have not confirmed the "
+        "change, because they are disconnected or use a client older than 0.3.0. Their cost is charged when they "
+        "report it. To stop a run: tenure interrupt RUN --reason '...'"
+    )
 
 
 def parents_first(budgets: BudgetsByKey) -> list[budget_pb2.Budget]:

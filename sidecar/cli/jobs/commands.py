@@ -88,6 +88,9 @@ async def apply(
         file_request.limits.extend(limits.build_request(limit, actor, reason) for limit, _ in limit_changes)
         parts = FileParts(target, channel, located, file_request, actor, reason)
         done = await (parts.check() if dry_run else parts.apply())
+        moved = any(job.HasField("before") and job.before.budget != job.after.budget for job in done.jobs)
+        if (changes or moved) and not dry_run:
+            await budget_changes.warn_of_unconfirmed_runs(target, channel)
     drop_unset_limits(done.jobs, wanted)
     drop_missing_budgets(done.jobs, changes)
     if crowded := crowds.warning((each.definition for each in located), times.now_ms()):
@@ -528,6 +531,8 @@ async def rollback(
             response = (await calls.send(target, file_request, channel)).rollback
         else:
             response = await calls.send(target, request, channel)
+        if changes or kept[now].spec.budget != kept[wanted].spec.budget:
+            await budget_changes.warn_of_unconfirmed_runs(target, channel)
     done = response.job
     print_rollback(
         target, job, lines, f"rolled back from revision {now} to {wanted}, as revision {done.revision}", response

@@ -1,11 +1,11 @@
-"""Notifications for a session: runs to stop, lost runs and leases, and leases transferred to it.
+"""Notifications for a session: runs to stop, changed allowances, lost runs and leases, and leases transferred to it.
 
 A client with a stream receives the notifications as pushes. A client without a stream receives them in its renewal
 responses.
 
 Rules:
-1. The runs to stop, and the leases that a kill switch has invalidated, are read from the current state. Every node
-   collects the other notifications from events.
+1. The runs to stop, the allowances, and the leases that a kill switch has invalidated, are read from the current state.
+   Every node collects the other notifications from events.
 2. A notification is repeated for three TTLs. That is enough, because an agent that gets no response for one TTL
    considers its session expired and stops working.
 3. A session is not notified of its own actions.
@@ -22,6 +22,7 @@ from tenure.v1 import session_pb2
 
 from sidecar.core.events import Event, Kind
 from sidecar.core.runs import Run
+from sidecar.services.translate.budget_views import run_share
 from sidecar.services.translate.reasons import why
 
 if TYPE_CHECKING:
@@ -86,6 +87,11 @@ class Notifications:
                 for run in machine.session_runs(session.session)
                 if run.interrupt_cause and not run.undelivered
             ],
+            changed_shares=[
+                build_share_changed(machine, run)
+                for run in machine.session_runs(session.session)
+                if run.change.version and not run.undelivered
+            ],
             lost_leases=[
                 build_lease_killed(*each) for each, lease in held.items() if is_killed(machine, lease, each[1])
             ],
@@ -120,6 +126,10 @@ def build_run_interrupted(run: Run, now_ms: int) -> session_pb2.RunInterrupted:
         grace_ms=max(0, run.deadline_ms - now_ms),
         deadline_ms=run.deadline_ms,
     )
+
+
+def build_share_changed(machine: Machine, run: Run) -> session_pb2.ShareChanged:
+    return session_pb2.ShareChanged(run_id=run.run, share=run_share(machine, run))
 
 
 def build_lease_lost(machine: Machine, event: Event) -> session_pb2.LeaseLost:

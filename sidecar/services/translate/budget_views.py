@@ -14,10 +14,12 @@ from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.core.occurrence_rows import Occurrence
 from sidecar.core.ordering import Key
+from sidecar.core.runs import Run
 from sidecar.core.specification import JobSpec
 from sidecar.services.translate.budget_specs import budget_message, cap_message, cost_message
 
 UNSETTLED_SHOWN_MAX, SPENDERS_SHOWN_MAX = 20, 10
+UNCONFIRMED_SHOWN_MAX = 20
 # A job gets a warning once this many consecutive runs have reported no cost.
 UNREPORTED_MIN = 3
 
@@ -103,6 +105,24 @@ def share(machine: Machine, keys: Collection[Key], granted: Cost) -> job_pb2.Sha
         return None
     units = {cap.unit for row in machine.budgets.rows(keys) for cap in row.spec.caps}
     return job_pb2.Share(**{unit.name.lower(): granted.of(unit) for unit in units})
+
+
+def run_share(machine: Machine, run: Run) -> job_pb2.Share | None:
+    """Build the message for a run's current allowance. A changed allowance has one even if no budget is left."""
+    message = share(machine, run.share.budgets, run.allowance)
+    if run.change.version:
+        message = message or job_pb2.Share()
+        message.MergeFrom(job_pb2.Share(version=run.change.version, reserved=cost_message(run.share.granted)))
+    return message
+
+
+def add_unconfirmed(machine: Machine, found: Iterable[budget_pb2.Budget], tenants: Collection[str]) -> None:
+    """List in each budget the runs of ``tenants`` that may not know yet that their allowance was withdrawn."""
+    lists = {(budget.tenant, budget.name): budget.unconfirmed for budget in found}
+    for run in machine.unconfirmed_runs():
+        for key in run.share.budgets if run.tenant in tenants else ():
+            if key in lists and len(lists[key]) < UNCONFIRMED_SHOWN_MAX:
+                lists[key].add(tenant=run.tenant, job=run.job, run_id=run.run)
 
 
 def job_cost(machine: Machine, job: Job) -> job_pb2.JobCost | None:

@@ -229,7 +229,7 @@ class Views:
             zone=spec.schedule.zone if spec is not None else "",
             slash_keys=occurrence is not None and occurrence.slash_keys,
             may_overlap=spec is not None and spec.overlap is Overlap.ALLOW,
-            share=budget_views.share(self._machine, row.share.budgets, row.share.granted),
+            share=budget_views.run_share(self._machine, row),
             spent=cost_message(row.share.spent),
             feature_level=self._machine.level,
             may_have_steps=row.attempt > 1 or row.origin is Origin.BACKFILL or bool(self._machine.steps_of(row)),

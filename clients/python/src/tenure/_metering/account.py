@@ -6,6 +6,8 @@
   Only one such request is sent at a time. If the cluster does not respond, nothing is reserved.
 * A changed total is reported in the background after a second, with or without a budget. A total that exceeds the
   allowance is reported at once. A run sends at most one such report per second, and none while its total is unchanged.
+* If the run's budgets change, the cluster sends another allowance with a higher version. It applies at once, even if it
+  is smaller. Open reservations may finish. The next report confirms the version, and states the amount in use.
 * The client reports totals, so a repeated message counts nothing twice.
 * An amount *in doubt* counts as spent, but may not have been billed. Every report states that part of the total.
 * A budget can limit dollars, model tokens or both. If the handler never reports one of the limited units, the run's
@@ -48,7 +50,8 @@ class Account:
     def __init__(self, connection: Connection, session: Session, run: job_pb2.Run) -> None:
         self.connection, self._session, self._run = connection, session, run
         self._lock, self._asking = threading.Lock(), asyncio.Lock()
-        self._share = _bounds(run.share)
+        self._share, self._granted = _bounds(run.share), run.share
+        self._confirmed_version = 0  # the last version of the allowance that a report has confirmed
         self._usd = self._tokens = self._open_usd = self._open_tokens = 0
         self._usd_named = self._tokens_named = self._closed = self._reporting = self._urgent = False
         self._in_doubt = self._reported = Cost()  # `_reported` is the last total that the cluster has confirmed
@@ -60,6 +63,8 @@ class Account:
         self._refusal: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
         # The cost up to the last checkpoint. The next attempt does not need to spend this again.
         self.checkpointed = Cost()
+        if run.share.version:
+            self._schedule_report()
 
     @property
     def spent(self) -> Cost:
@@ -103,10 +108,33 @@ class Account:
         if refusal is not None:
             raise self._over_budget(refusal, self._total())
 
+    def apply_share(self, share: job_pb2.Share) -> None:
+        """Adopt an allowance from the cluster, unless a newer one has already arrived."""
+        with self._lock:
+            if share.version < self._granted.version:
+                return
+            changed = share.version > self._granted.version
+            self._share, self._granted = _bounds(share), share
+        if changed:
+            self._refusal = None  # the budget that was exhausted may be gone
+            self._schedule_report()
+
+    def _unconfirmed(self) -> bool:
+        return self._confirmed_version < self._granted.version and not self._closed
+
+    def _confirm_share(self, request: budget_pb2.ExtendShareRequest) -> None:
+        """State the allowance's version and the amount in use. A unit that was never reported keeps its estimate."""
+        if self._granted.version:
+            kept = self._granted.reserved
+            usd = self._usd + self._open_usd if self._usd_named else kept.usd_micros
+            tokens = self._tokens + self._open_tokens if self._tokens_named else kept.tokens
+            request.share_version = self._granted.version
+            request.in_use.CopyFrom(_message(usd, tokens))
+
     def _schedule_report(self) -> None:
         """Start the reporting task if the cluster needs a report. Call this without holding the lock."""
         with self._lock:
-            urgent = self._overdrawn()
+            urgent = self._overdrawn() or self._unconfirmed()
             start, wake = not self._reporting and self._needs_report(), urgent and not self._urgent
             self._reporting, self._urgent = self._reporting or start, self._urgent or urgent
         # A cost that was already paid must be recorded without an error, even while the process exits.
@@ -117,7 +145,7 @@ class Account:
                 self.connection.io_thread.post(self._start_reporting)
 
     def _needs_report(self) -> bool:
-        return self._overdrawn() or (self.spent != self._reported and not self._closed)
+        return self._overdrawn() or self._unconfirmed() or (self.spent != self._reported and not self._closed)
 
     def _overdrawn(self) -> bool:
         usd, tokens = self._share
@@ -170,6 +198,7 @@ class Account:
         with self._lock:
             spent = self.spent
             self._write(request, spent, self._in_doubt)
+            self._confirm_share(request)
         answer: budget_pb2.ExtendShareResponse
         while True:
             try:
@@ -181,7 +210,8 @@ class Account:
                 if not self.drop_doubt(request, error):
                     raise
         with self._lock:
-            self._share, self._reported = _bounds(answer.share), spent
+            self._reported, self._confirmed_version = spent, request.share_version
+        self.apply_share(answer.share)
         if extend and not answer.refused_by:
             self._refusal = None
         return answer
@@ -256,9 +286,10 @@ class Account:
             total = [self._usd + self._open_usd, self._tokens + self._open_tokens]
             in_doubt = [self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens]
             named, share = (self._usd_named, self._tokens_named), self._share
+            reserved = (self._granted.reserved.usd_micros, self._granted.reserved.tokens)
         for unit, (what, remedy) in enumerate((("money", "usd= or price="), ("tokens", "tokens= or the usage"))):
             if any(total) and not named[unit] and share[unit] < math.inf:
-                total[unit] = in_doubt[unit] = int(share[unit])
+                total[unit] = in_doubt[unit] = max(int(share[unit]), reserved[unit])
                 if first:
                     text = "job %s has a budget of %s and reports none, so its estimate counts as spent. Give %s"
                     log.warning(text, self._run.job, what, remedy)
@@ -270,7 +301,7 @@ class Account:
         """Report the real cost of a lost run in the background. Otherwise its whole allowance counts as spent."""
         run = self._run
         request = budget_pb2.SettleRunRequest(tenant=run.tenant, run_id=run.run_id, session_id=self._session.id)
-        if self.close(request) and (run.HasField("share") or min(self._share) < math.inf):
+        if self.close(request) and (run.HasField("share") or self._granted.ListFields()):
             self.connection.spawn(self._settle(request))
 
     async def _settle(self, request: budget_pb2.SettleRunRequest) -> None:

@@ -465,6 +465,10 @@ class Worker:
                 deadlines.interrupt(running.run, push.run_interrupted)
                 running.leftovers.wake()
                 session.hooks.rearm()  # schedule a check for the end of the grace period
+        elif kind == "share_changed":
+            running = self._runs.get(push.share_changed.run_id)
+            if running is not None:
+                running.run._account.apply_share(push.share_changed.share)
         elif kind == "run_lost":
             running = self._runs.get(push.run_lost.run_id)
             if running is not None:
@@ -525,6 +529,8 @@ class Worker:
 
     def _on_assigned(self, session: Session, message: job_pb2.Run) -> None:
         known = self._runs.get(message.run_id)
+        if known is not None and message.share.version:
+            known.run._account.apply_share(message.share)
         if known is not None and message.interrupted:
             deadlines.interrupt(known.run, deadlines.interrupt_of(message))
         if known is not None or message.run_id in self._started:

@@ -321,6 +321,7 @@ class Budget(_message.Message):
     SKIPPED_TOTAL_FIELD_NUMBER: _builtins.int
     UNSETTLED_FIELD_NUMBER: _builtins.int
     SPENDERS_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty for a fleet budget."""
     name: _builtins.str
@@ -352,6 +353,12 @@ class Budget(_message.Message):
     def spenders(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetSpender]:
         """The 10 jobs that spent the most in the current window of the first cap."""
 
+    @_builtins.property
+    def unconfirmed(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnconfirmedRun]:
+        """Up to 20 active runs whose allowance was withdrawn by a change, and whose holders have not reported since. They may
+        exceed the budget. Only ListBudgets sets this field.
+        """
+
     def __init__(
         self,
         *,
@@ -368,14 +375,40 @@ class Budget(_message.Message):
         skipped_total: _builtins.int = ...,
         unsettled: _abc.Iterable[Global___UnsettledRun] | None = ...,
         spenders: _abc.Iterable[Global___BudgetSpender] | None = ...,
+        unconfirmed: _abc.Iterable[Global___UnconfirmedRun] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "raised_by", b"raised_by", "raised_reason", b"raised_reason", "raised_until_wall_ms", b"raised_until_wall_ms", "revisions", b"revisions", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "spenders", b"spenders", "tenant", b"tenant", "unsettled", b"unsettled", "uses", b"uses", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "raised_by", b"raised_by", "raised_reason", b"raised_reason", "raised_until_wall_ms", b"raised_until_wall_ms", "revisions", b"revisions", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "spenders", b"spenders", "tenant", b"tenant", "unconfirmed", b"unconfirmed", "unsettled", b"unsettled", "uses", b"uses", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Budget: _TypeAlias = Budget  # noqa: Y015
+
+@_typing.final
+class UnconfirmedRun(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    job: _builtins.str
+    run_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        job: _builtins.str = ...,
+        run_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "run_id", b"run_id", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnconfirmedRun: _TypeAlias = UnconfirmedRun  # noqa: Y015
 
 @_typing.final
 class ListBudgetsRequest(_message.Message):
@@ -650,11 +683,17 @@ class ExtendShareRequest(_message.Message):
     WANTED_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
+    SHARE_VERSION_FIELD_NUMBER: _builtins.int
+    IN_USE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
     token: _builtins.int
     request_id: _builtins.str
+    share_version: _builtins.int
+    """The `Share.version` that the holder obeys. If it is the current one, the cluster releases the part of a withdrawn
+    allowance that exceeds `in_use`. Leave both fields unset while the version is 0 (requirement 16).
+    """
     @_builtins.property
     def spent(self) -> _job_pb2.Cost:
         """The amount spent so far. It is recorded even if it exceeds the allowance or the extension is rejected."""
@@ -678,6 +717,10 @@ class ExtendShareRequest(_message.Message):
         only if Run.feature_level is not 0. Below feature level 3 it is ignored.
         """
 
+    @_builtins.property
+    def in_use(self) -> _job_pb2.Cost:
+        """The amount spent, plus the maximum cost of the calls in progress."""
+
     def __init__(
         self,
         *,
@@ -690,10 +733,12 @@ class ExtendShareRequest(_message.Message):
         wanted: _job_pb2.Cost | None = ...,
         request_id: _builtins.str = ...,
         in_doubt: _job_pb2.Cost | None = ...,
+        share_version: _builtins.int = ...,
+        in_use: _job_pb2.Cost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "spent", b"spent", "wanted", b"wanted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "in_use", b"in_use", "needed", b"needed", "spent", b"spent", "wanted", b"wanted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "in_use", b"in_use", "needed", b"needed", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "share_version", b"share_version", "spent", b"spent", "tenant", b"tenant", "token", b"token", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -716,7 +761,9 @@ class ExtendShareResponse(_message.Message):
     held_by_others: _builtins.bool
     """True if only the reservations of other runs block the request, so a retry may succeed soon."""
     @_builtins.property
-    def share(self) -> _job_pb2.Share: ...
+    def share(self) -> _job_pb2.Share:
+        """The current allowance. If the run's budgets have changed, it can be smaller than the previous one, or than `needed`."""
+
     def __init__(
         self,
         *,

@@ -611,17 +611,31 @@ class Share(_message.Message):
 
     USD_MICROS_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    RESERVED_FIELD_NUMBER: _builtins.int
     usd_micros: _builtins.int
     tokens: _builtins.int
+    version: _builtins.int
+    """Increases each time a change of a budget or of the job changes the allowance, which may then be smaller than before.
+    Ignore an allowance with a lower version than the one that you have (requirement 16).
+    """
+    @_builtins.property
+    def reserved(self) -> Global___Cost:
+        """The total that counts as spent if the run reports no cost. Set only if `version` is not 0, because it otherwise
+        equals the allowance.
+        """
+
     def __init__(
         self,
         *,
         usd_micros: _builtins.int | None = ...,
         tokens: _builtins.int | None = ...,
+        version: _builtins.int = ...,
+        reserved: Global___Cost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_tokens", b"_tokens", "_usd_micros", b"_usd_micros", "tokens", b"tokens", "usd_micros", b"usd_micros"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_tokens", b"_tokens", "_usd_micros", b"_usd_micros", "reserved", b"reserved", "tokens", b"tokens", "usd_micros", b"usd_micros"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tokens", b"_tokens", "_usd_micros", b"_usd_micros", "tokens", b"tokens", "usd_micros", b"usd_micros"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tokens", b"_tokens", "_usd_micros", b"_usd_micros", "reserved", b"reserved", "tokens", b"tokens", "usd_micros", b"usd_micros", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tokens: _TypeAlias = _typing.Literal["tokens"]  # noqa: Y015
     _WhichOneofArgType__tokens: _TypeAlias = _typing.Literal["_tokens", b"_tokens"]  # noqa: Y015
@@ -1456,7 +1470,7 @@ class Run(_message.Message):
     """An earlier attempt may have stored steps. If false, the holder need not call GetStep."""
     @_builtins.property
     def share(self) -> Global___Share:
-        """The run's allowance. Unset if no budget covers the run. Request more with BudgetService.ExtendShare."""
+        """The run's allowance. Unset if no budget has ever covered the run. Request more with BudgetService.ExtendShare."""
 
     @_builtins.property
     def spent(self) -> Global___Cost:

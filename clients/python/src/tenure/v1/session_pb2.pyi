@@ -253,6 +253,7 @@ class RenewSessionResponse(_message.Message):
     LOST_LEASES_FIELD_NUMBER: _builtins.int
     GRANTED_LEASES_FIELD_NUMBER: _builtins.int
     TOLD_ALL_FIELD_NUMBER: _builtins.int
+    CHANGED_SHARES_FIELD_NUMBER: _builtins.int
     ttl_ms: _builtins.int
     """The session is valid for at least this many milliseconds, counted from when the client SENT the request
     (requirement 1).
@@ -284,6 +285,10 @@ class RenewSessionResponse(_message.Message):
     def granted_leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseGranted]:
         """Leases that were transferred to the session. Release any that you do not want (requirement 9)."""
 
+    @_builtins.property
+    def changed_shares(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShareChanged]:
+        """The current allowances of the runs whose budgets have changed since their start (requirement 16)."""
+
     def __init__(
         self,
         *,
@@ -293,10 +298,11 @@ class RenewSessionResponse(_message.Message):
         lost_leases: _abc.Iterable[Global___LeaseLost] | None = ...,
         granted_leases: _abc.Iterable[Global___LeaseGranted] | None = ...,
         told_all: _builtins.bool = ...,
+        changed_shares: _abc.Iterable[Global___ShareChanged] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted_leases", b"granted_leases", "interrupted_runs", b"interrupted_runs", "lost_leases", b"lost_leases", "lost_runs", b"lost_runs", "told_all", b"told_all", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_shares", b"changed_shares", "granted_leases", b"granted_leases", "interrupted_runs", b"interrupted_runs", "lost_leases", b"lost_leases", "lost_runs", b"lost_runs", "told_all", b"told_all", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -953,6 +959,7 @@ class Push(_message.Message):
     RUN_INTERRUPTED_FIELD_NUMBER: _builtins.int
     RUN_LOST_FIELD_NUMBER: _builtins.int
     SWITCHES_FIELD_NUMBER: _builtins.int
+    SHARE_CHANGED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def granted(self) -> Global___LeaseGranted: ...
     @_builtins.property
@@ -973,6 +980,8 @@ class Push(_message.Message):
     def run_lost(self) -> Global___RunLost: ...
     @_builtins.property
     def switches(self) -> Global___SwitchesChanged: ...
+    @_builtins.property
+    def share_changed(self) -> Global___ShareChanged: ...
     def __init__(
         self,
         *,
@@ -986,12 +995,13 @@ class Push(_message.Message):
         run_interrupted: Global___RunInterrupted | None = ...,
         run_lost: Global___RunLost | None = ...,
         switches: Global___SwitchesChanged | None = ...,
+        share_changed: Global___ShareChanged | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "switches", b"switches"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "share_changed", b"share_changed", "switches", b"switches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "switches", b"switches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "granted", b"granted", "jeopardy", b"jeopardy", "kind", b"kind", "lease_lost", b"lease_lost", "run_assigned", b"run_assigned", "run_interrupted", b"run_interrupted", "run_lost", b"run_lost", "safe", b"safe", "session_lost", b"session_lost", "share_changed", b"share_changed", "switches", b"switches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["granted", "jeopardy", "safe", "lease_lost", "session_lost", "draining", "run_assigned", "run_interrupted", "run_lost", "switches"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["granted", "jeopardy", "safe", "lease_lost", "session_lost", "draining", "run_assigned", "run_interrupted", "run_lost", "switches", "share_changed"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -1058,6 +1068,31 @@ class RunInterrupted(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RunInterrupted: _TypeAlias = RunInterrupted  # noqa: Y015
+
+@_typing.final
+class ShareChanged(_message.Message):
+    """The budgets of a run have changed. Obey the new allowance at once, and confirm it with ExtendShare (requirement 16)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    run_id: _builtins.str
+    @_builtins.property
+    def share(self) -> _job_pb2.Share: ...
+    def __init__(
+        self,
+        *,
+        run_id: _builtins.str = ...,
+        share: _job_pb2.Share | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["share", b"share"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["run_id", b"run_id", "share", b"share"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShareChanged: _TypeAlias = ShareChanged  # noqa: Y015
 
 @_typing.final
 class RunLost(_message.Message):

@@ -57,6 +57,8 @@ class _EventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventKind.V
     EVENT_KIND_RUN_INTERRUPTED: _EventKind.ValueType  # 52
     EVENT_KIND_RUN_INTERRUPT_ACKNOWLEDGED: _EventKind.ValueType  # 53
     EVENT_KIND_RUN_CHECKPOINTED: _EventKind.ValueType  # 54
+    EVENT_KIND_RUN_SHARE_CHANGED: _EventKind.ValueType  # 55
+    """A change of a budget or of the job has changed the allowance of an active run."""
     EVENT_KIND_SWITCH_SET: _EventKind.ValueType  # 60
     EVENT_KIND_SWITCH_CLEARED: _EventKind.ValueType  # 61
     EVENT_KIND_LIMIT_WAIT_ENDED: _EventKind.ValueType  # 70
@@ -96,6 +98,8 @@ EVENT_KIND_RUN_ENDED: EventKind.ValueType  # 51
 EVENT_KIND_RUN_INTERRUPTED: EventKind.ValueType  # 52
 EVENT_KIND_RUN_INTERRUPT_ACKNOWLEDGED: EventKind.ValueType  # 53
 EVENT_KIND_RUN_CHECKPOINTED: EventKind.ValueType  # 54
+EVENT_KIND_RUN_SHARE_CHANGED: EventKind.ValueType  # 55
+"""A change of a budget or of the job has changed the allowance of an active run."""
 EVENT_KIND_SWITCH_SET: EventKind.ValueType  # 60
 EVENT_KIND_SWITCH_CLEARED: EventKind.ValueType  # 61
 EVENT_KIND_LIMIT_WAIT_ENDED: EventKind.ValueType  # 70
