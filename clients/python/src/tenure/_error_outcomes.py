@@ -213,7 +213,9 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
             return True
         if not connecting:
             outcome = _classify(error, handled)
-            if outcome == IN_DOUBT or (outcome == NOT_DONE and not retries_known and _may_hide_earlier_request(error)):
+            # A budget or a limit can stop the retry of a request whose first try was processed.
+            rejected = outcome == NOT_DONE or _get(error, "_stopped_a_request")
+            if outcome == IN_DOUBT or (rejected and not retries_known and _may_hide_earlier_request(error)):
                 return True
             connecting = outcome == NOT_DONE and _failed_to_connect(error)
         pending += [(other, connecting) for other in _linked_errors(error) if other is not handled]
@@ -301,6 +303,7 @@ def _http_status(error: BaseException, classes: set[str]) -> int | None:
 
 
 def outcome_of_status(status: int) -> Outcome:
+    """Return what an HTTP status other than success means for the request that it answers."""
     rejected = status in (307, 308, 501, 503, 505, 529) or (400 <= status < 500 and status not in (408, 499))
     return NOT_DONE if rejected else IN_DOUBT
 

@@ -69,6 +69,8 @@ class TenureError(Exception):
 
     # True for a rejected job option. Its message uses Python's terms, and is shown without the reason code.
     _is_about_option = False
+    # True if a metered HTTP client raised this error instead of sending a request.
+    _stopped_a_request = False
 
     def __init__(
         self, message: str, *, reason: str = "", facts: Mapping[str, str] | None = None, retry_delay: float = 0.0

@@ -3,7 +3,8 @@
 No other module patches a class, reads another thread's stack, calls ctypes or exits the process. Each technique here
 serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (comma-separated, or ``all``):
 
-* ``executors``: wraps ``submit`` of the standard executors, to find calls that outlive a cancelled ``await``.
+* ``executors``: wraps ``submit`` of the standard executors, to find calls that outlive a cancelled ``await``, and
+  to charge metered requests in a thread pool to the run that submitted them.
 * ``requests``: wraps the methods of HTTP libraries that send a request, to learn whether a reservation was billed.
 * ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
   of a task.
@@ -30,7 +31,7 @@ import threading
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import Context
+from contextvars import Context, ContextVar
 from pathlib import Path
 from types import FrameType
 from typing import Any, Literal, get_args
@@ -44,6 +45,7 @@ __all__ = [
     "enabled",
     "endpoint_of",
     "exit_now",
+    "pass_to_thread_pools",
     "task_context",
     "watch_executors",
     "watch_requests",
@@ -60,6 +62,9 @@ OnRequest = Callable[[], OnRequestEnd | None]
 
 _wrapping = threading.Lock()
 _wrapped: set[type] = set()
+# The variable that calls in thread pools inherit from their submitter, and the variable in which they receive it.
+_passed: ContextVar[Any] | None = None
+_received: ContextVar[Any] = ContextVar("tenure_received", default=None)
 # For each HTTP library that is not wrapped yet: the classes and methods that wait for the response to one request.
 # urllib and requests use http.client. So does boto3, but its retries of a refused connection never get that far.
 _unwrapped_senders = {
@@ -103,11 +108,33 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
 
     @functools.wraps(original)
     def submit(self: Executor, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        call = original(self, fn, *args, **kwargs)
+        # The pool of interpreters is a subclass of the thread pool, but cannot share objects with its calls.
+        in_thread = executor is ThreadPoolExecutor and type(self).__name__ != "InterpreterPoolExecutor"
+        value = _find_passed() if in_thread else None
+        call = original(self, fn if value is None else functools.partial(_call_with, fn, value), *args, **kwargs)
         on_submit(call, fn)
         return call
 
     executor.submit = submit
+
+
+def pass_to_thread_pools(variable: ContextVar[Any]) -> Callable[[], Any]:
+    """Return a function that reads ``variable``, also in a thread pool's call, which inherits no context."""
+    global _passed
+    _passed = variable
+    return _find_passed
+
+
+def _find_passed() -> Any:
+    return None if _passed is None else _received.get() or _passed.get(None)
+
+
+def _call_with(function: Callable[..., Any], value: object, /, *args: Any, **kwargs: Any) -> Any:
+    token = _received.set(value)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _received.reset(token)
 
 
 # ---- requests --------------------------------------------------------------------------------------------------

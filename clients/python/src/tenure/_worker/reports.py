@@ -15,7 +15,7 @@ Rules:
   at-most-once occurrence starts again. Only a kill or another deliberate interrupt cancels it.
 * A deferral (`NotNow`) is not a failure and does not count as an attempt. If the handler raises an exception group with
   both a deferral and a real failure, the run is retried as an ordinary failure.
-* An exhausted budget or a full shared limit also defers the run.
+* An exhausted budget or a full shared limit also defers the run, even if an SDK has wrapped the error.
 * A run is reported after its effects have finished, so that the cluster already knows which of them are in doubt.
 * A handler that returns without awaiting a step or an effect has failed, because that work never ran.
 * Every report includes what the run has spent, and how much of that is in doubt.
@@ -32,6 +32,7 @@ from typing import Any
 from tenure import errors
 from tenure._connection.connection import Connection
 from tenure._connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
+from tenure._metering.rejections import rejection_in
 from tenure.run import Permanent, Retry, Run, encode_value
 from tenure.v1 import job_pb2
 
@@ -79,7 +80,7 @@ class Reports:
         if error is None:
             await self._report_success(run, outcome.result())
             return
-        found = errors.flatten_group(error)
+        found = [_unwrap(each) for each in errors.flatten_group(error)]
         retries = [each for each in found if isinstance(each, Retry)]
         # RunEnded means that the handler noticed the end of its run and stopped correctly, so it is not logged.
         stopped_itself = all(isinstance(each, errors.RunEnded) for each in found)
@@ -96,7 +97,8 @@ class Reports:
             await self.report_failure(run, errors.format_error(error) + suffix, retryable=False)
         elif retries or all(map(_is_deferral, found)):
             not_now = all(map(_is_deferral, found))
-            text = _format_message(error, "not now" if not_now else "the handler asked for another attempt") + suffix
+            shown = error if isinstance(error, BaseExceptionGroup) else found[0]
+            text = _format_message(shown, "not now" if not_now else "the handler asked for another attempt") + suffix
             after = max((each.after for each in retries), default=0)
             needed = _compute_needed(found) if not_now else None
             nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in found)
@@ -216,6 +218,11 @@ class Reports:
                 log.error("the report of run %s of %s was rejected: %s", run.run_id, run.job, error)
                 return
             await asyncio.sleep(REPORT_RETRY_S)
+
+
+def _unwrap(error: BaseException) -> BaseException:
+    """Return the Tenure error that an SDK or a framework has wrapped, unless the handler has chosen the outcome."""
+    return error if isinstance(error, (Retry, Permanent)) else rejection_in(error) or error
 
 
 def _is_deferral(error: BaseException) -> bool:

@@ -1,0 +1,197 @@
+"""The accounting of metered HTTP requests: a reservation and a shared limit before each one, and its cost after it."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import OrderedDict
+from collections.abc import Mapping
+from contextlib import suppress
+from contextvars import copy_context
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, cast
+
+from tenure import errors
+from tenure._metering.requests import Assumptions, ModelRequest, read_request
+from tenure._provider_errors import classify_response
+from tenure._runtime.host_process import pass_to_thread_pools
+from tenure.durations import Seconds, seconds
+from tenure.effects import current
+from tenure.limits import Limit
+from tenure.usage import AMOUNT_MAX, Price, max_cost, read_usage
+
+if TYPE_CHECKING:
+    from tenure._connection.connection import Connection
+    from tenure.run import Run
+
+__all__ = ["Call", "LimitUse", "Meter"]
+
+log = logging.getLogger("tenure")
+
+RESPONSES_MAX, NOTES_MAX = 10_000, 100
+ID_LENGTH_MAX = 256
+
+# A shared limit's name, the longest wait for it, and the priority in its queue.
+LimitUse = tuple[str, Seconds, int | None]
+
+
+class Meter:
+    """The settings and the memory of one metered client. Thread-safe, and shared by all runs that use the client."""
+
+    def __init__(
+        self, limit: LimitUse | None, price: Price | None, provider: str | None, assumed: Assumptions, strict: bool
+    ) -> None:
+        self.limit, self.price, self._provider, self._assumed, self._strict = limit, price, provider, assumed, strict
+        self._lock = threading.Lock()
+        # The model tokens of recent responses, which a later request can continue by their ID.
+        self._sizes: OrderedDict[str, int] = OrderedDict()
+        self._warned: set[str] = set()
+        # The API URLs that reject `stream_options`.
+        self.without_stream_options: set[str] = set()
+        self._find_run = pass_to_thread_pools(current)
+
+    def prepare(self, url: str, path: str, content: bytes) -> Call | None:
+        """Return the call to account for, or None if the request is allowed to go uncounted."""
+        run = self._find_run()
+        if run is not None:
+            request = read_request(path, content, self._assumed, self._sizes.get)
+            return Call(self, cast("Run", run), request, self._provider or url)
+        if self._strict:
+            raise errors.InvalidArgument(
+                f"a metered client was asked to call {path} outside a run, so no budget could be charged and the "
+                "request was not sent. In a handler's own thread, make the call through contextvars.copy_context().run."
+                " To send such requests uncounted, create the client with outside_run='allow'"
+            )
+        self.warn_once("a model request was made outside a run. Such requests count toward no budget and no limit")
+        return None
+
+    def warn_once(self, text: str) -> None:
+        with self._lock:
+            if text in self._warned or len(self._warned) >= NOTES_MAX:
+                return
+            self._warned.add(text)
+        log.warning("%s", text)
+
+    def remember(self, response_id: object, tokens: int) -> None:
+        if isinstance(response_id, str) and len(response_id) <= ID_LENGTH_MAX:
+            with self._lock:
+                self._sizes[response_id] = tokens
+                if len(self._sizes) > RESPONSES_MAX:
+                    self._sizes.popitem(last=False)
+
+    def stop_asking_for_usage(self, url: str) -> None:
+        if len(self.without_stream_options) < NOTES_MAX:
+            self.without_stream_options.add(url)
+
+
+class Call:
+    """One paid request of one run. The first of `free` and `finish` ends it, and later calls do nothing."""
+
+    def __init__(self, meter: Meter, run: Run, request: ModelRequest, provider: str) -> None:
+        self.request, self.io_thread = request, run._connection.io_thread
+        self._meter, self._run, self._provider = meter, run, provider
+        usd = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
+        self._usd = None if usd is None else min(usd, AMOUNT_MAX)
+        self._tokens = min(request.input + request.output, AMOUNT_MAX)
+        self._reservation = run.reserve(usd=_dollars(self._usd), tokens=self._tokens)
+        self._ended = threading.Lock()
+        self._limit: Limit | None = None
+        if meter.limit is not None:
+            name, wait, priority = meter.limit
+            # The wait must end before the run times out, because a timeout would use up an attempt.
+            wait = min(seconds(wait, "wait"), run.remaining() / 2)
+            self._limit = Limit(self._reach, name, request.typical, wait, priority)
+
+    async def _reach(self) -> Connection:
+        return self._run._connection
+
+    # ---- before the request --------------------------------------------------------------------------------------
+
+    async def admit(self) -> None:
+        """Reserve the request's highest cost, and wait for the shared limit."""
+        if not self._fits():
+            await self.io_thread.run_async(self._reservation._take_more, self._reservation._end)
+        if self._limit is not None:
+            try:
+                await self.io_thread.run_async(self._take_from_limit)
+            except BaseException:
+                self.free()
+                raise
+
+    def admit_blocking(self) -> None:
+        """Block until the request is admitted. Unlike `with run.reserve()`, this also works in an event loop."""
+        if not self._fits():
+            self.io_thread.run(self._reservation._take_more, self._reservation._end)
+        if self._limit is not None:
+            try:
+                self.io_thread.run(self._take_from_limit)
+            except BaseException:
+                self.free()
+                raise
+
+    def _fits(self) -> bool:
+        # A reservation records the later requests of its context. This one covers a single request, so it gets a copy.
+        return copy_context().run(self._reservation._fits)
+
+    async def _take_from_limit(self) -> None:
+        limit = self._limit
+        assert limit is not None
+        await limit._take(1, limit._tokens, limit._wait, self._run.run_id if limit._priority is None else "")
+        self._run.raise_if_cancelled()
+
+    # ---- after the request ---------------------------------------------------------------------------------------
+
+    async def hold_limit(self, status: int, headers: Mapping[str, str], body: dict[str, Any] | None) -> None:
+        """Hold the shared limit on all replicas, if the provider's error response asks for a pause."""
+        verdict = classify_response(status, headers, body)
+        if self._limit is not None and verdict.defer and verdict.after:
+            try:
+                await self._limit.hold(verdict.after, verdict.reason)
+            # The caller must still receive the provider's response.
+            except errors.TenureError as error:
+                log.warning("could not put limit %s on hold: %s", self._limit.name, error)
+
+    def free(self) -> None:
+        """Free the reservation, because the provider is known not to have processed the request."""
+        if self._ended.acquire(blocking=False):
+            self._reservation.free()
+
+    def finish(self, answer: dict[str, Any] | None = None, *, complete: bool = False) -> None:
+        """Charge the usage in ``answer``. Unless it is ``complete``, at least the reservation counts, as in doubt."""
+        if not self._ended.acquire(blocking=False):
+            return
+        usd, tokens = self._read(answer)
+        if complete and answer is not None and tokens:
+            self._meter.remember(answer.get("id"), tokens)
+            self._reservation.settle(usd=_dollars(usd), tokens=tokens)
+            return
+        self._reservation.doubt()
+        more_usd = None if usd is None else max(usd - (self._usd or 0), 0)
+        if more_usd or tokens > self._tokens:
+            self._run._account.charge(more_usd, max(tokens - self._tokens, 0), in_doubt=True)
+
+    def _read(self, answer: dict[str, Any] | None) -> tuple[int | None, int]:
+        if answer is None:
+            return None, 0
+        # The response names the model that really answered. If that has no price, the requested one may have.
+        models = (answer.get("model"), answer.get("modelVersion"), self.request.model)
+        usd, tokens = None, 0
+        try:
+            for model in [each for each in models if each and isinstance(each, str)] or [None]:
+                usd, tokens = read_usage(answer, self._meter.price, model=model, provider=self._provider)
+                if usd is not None:
+                    break
+        except Exception as error:  # noqa: BLE001  the call is paid, so the caller must get its response
+            self._meter.warn_once(f"could not read the usage of a response, so its reservation counts: {error}")
+            return None, 0
+        return None if usd is None else min(usd, AMOUNT_MAX), min(tokens, AMOUNT_MAX)
+
+    def abandon(self, answer: dict[str, Any] | None, *, complete: bool) -> None:
+        """Finish the call on the I/O thread. A finalizer can run while its own thread holds the account's lock."""
+        if not self._ended.locked():
+            with suppress(RuntimeError):  # the process is exiting
+                self.io_thread.loop.call_soon_threadsafe(lambda: self.finish(answer, complete=complete))
+
+
+def _dollars(micros: int | None) -> Decimal | None:
+    return None if micros is None else Decimal(micros).scaleb(-6)

@@ -1,0 +1,49 @@
+"""Carries Tenure's errors from a metered request through the SDK and the framework that made the request."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from tenure import errors
+
+__all__ = ["carried", "rejection_in"]
+
+WRAPPERS_MAX = 20
+
+
+@contextmanager
+def carried(*, through_anthropic: bool) -> Iterator[None]:
+    """Mark a TenureError from the block as the reason why a metered request was not sent."""
+    try:
+        yield
+    except errors.TenureError as error:
+        error._stopped_a_request = True
+        # Anthropic's SDK wraps every other exception in APIConnectionError, and retries the request.
+        base = getattr(sys.modules.get("anthropic"), "AnthropicError", None)
+        if through_anthropic and base is not None and not isinstance(error, base):
+            error.__class__ = _combine(type(error), base)
+        raise
+
+
+@functools.cache
+def _combine(ours: type[errors.TenureError], theirs: type[Exception]) -> type[errors.TenureError]:
+    members = {"__module__": ours.__module__, "__reduce__": lambda self: (ours, self.args, self.__dict__)}
+    return type(ours.__name__, (ours, theirs), members)
+
+
+def rejection_in(error: BaseException) -> errors.TenureError | None:
+    """Return the Tenure error that stopped a metered request, if ``error`` is that error or wraps it.
+
+    Use this to recognize `OverBudget` behind the exceptions of LiteLLM or of an older SDK.
+    """
+    seen: BaseException | None = error
+    for _ in range(WRAPPERS_MAX):
+        if seen is None or isinstance(seen, errors.TenureError):
+            return seen if seen is not None and seen._stopped_a_request else None
+        # LiteLLM wraps errors without `from`. Elsewhere, a context is an earlier error that was already handled.
+        by_litellm = type(seen).__module__.startswith("litellm.")
+        seen = seen.__cause__ or (seen.__context__ if by_litellm else None)
+    return None

@@ -1,0 +1,194 @@
+"""Reads an HTTP request to a model provider: whether it costs money, and the most model tokens that it can use.
+
+No tokenizer makes more than one token of a byte, so the size of the text bounds the input. Content that the request
+only refers to has no size here, and counts as a configured assumption.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, Literal
+
+__all__ = ["Assumptions", "ModelRequest", "kind_of", "read_request"]
+
+# Model tokens that a provider adds: its chat template, and its instructions for calling tools.
+TEMPLATE_TOKENS, TOOLS_TOKENS = 100, 1_000
+# Providers scale an image down to a fixed number of tiles. gpt-4o-mini bills 33 times as many tokens for a tile.
+IMAGE_TOKENS, MINI_IMAGE_TOKENS = 12_000, 50_000
+# Rate limits count typical sizes, as the providers do. An upper bound would waste three quarters of a limit.
+TYPICAL_BYTES_PER_TOKEN, TYPICAL_IMAGE_TOKENS = 4, 1_000
+# Larger numbers in a request are cut to this, so that their product is still a valid amount.
+NUMBER_MAX = 10**7
+
+FREE_PATHS = re.compile(
+    r"(/count[_-]tokens(:rawPredict)?|:countTokens|:computeTokens|/input_tokens|/(de)?tokenize|/moderations"
+    r"|[/:]cancel|/token|/threads/[^/]+/messages|/chat/completions/[^/]+)$"
+    r"|/(files|uploads|conversations|vector_stores)(/|$)"
+)
+EMBEDDING_PATHS = re.compile(r"(/embeddings|:embedContent|:batchEmbedContents)$")
+GENERATION_PATHS = re.compile(
+    r"(/completions|/responses|/responses/compact|/messages|/interactions|/invoke|/invoke-with-response-stream"
+    r"|:generateContent|:streamGenerateContent|:rawPredict|:streamRawPredict)$"
+)
+MODEL_IN_PATH = re.compile(r"/models/([^/:]+):|/model/(.+)/[^/]+$|/deployments/([^/]+)/")
+
+IMAGE_TYPES = ("image", "image_url", "input_image", "computer_screenshot")
+FILE_TYPES = ("file", "input_file", "document", "input_audio", "audio", "audio_url", "video", "video_url")
+REFERENCE_TYPES = ("item_reference", "container_upload")
+MEDIA_KEYS = ("inlineData", "inline_data", "fileData", "file_data")
+# Fields that make the provider add input that it stores or fetches.
+CONTEXT_KEYS = ("conversation", "cachedContent", "cached_content", "web_search_options", "mcp_servers", "container")
+# Tools that the caller runs. The provider runs all others itself, and adds their results to the input.
+CALLER_TOOLS = re.compile(r"function|custom|namespace|local_shell|apply_patch|computer|bash|text_editor|memory")
+FUNCTION_KEYS = {"functionDeclarations", "function_declarations"}
+# The values of these keys are the caller's own JSON, in which "type": "image" does not mean an image.
+SCHEMA_KEYS = ("tools", "functions", "response_format", "args")
+
+Kind = Literal["free", "model", "unknown"]
+
+
+@dataclass(frozen=True, slots=True)
+class Assumptions:
+    """The model tokens to assume for input that the request does not contain, and for output without a maximum."""
+
+    input: int
+    output: int
+
+
+@dataclass(frozen=True, slots=True)
+class ModelRequest:
+    """The facts about one paid request. ``input`` and ``output`` are upper bounds in model tokens."""
+
+    model: str
+    input: int
+    output: int
+    # The model tokens to take from a rate limit.
+    typical: int
+    # The number of alternative answers.
+    choices: int
+    # The body to send instead, if the stream would otherwise not report its usage.
+    body_with_usage: bytes | None
+
+
+def kind_of(method: str, path: str) -> Kind:
+    """Return whether a request is free, calls a model, or has a cost that cannot be read from it."""
+    path = path.rstrip("/")
+    if method != "POST" or FREE_PATHS.search(path):
+        return "free"
+    return "model" if GENERATION_PATHS.search(path) or EMBEDDING_PATHS.search(path) else "unknown"
+
+
+def read_request(path: str, content: bytes, assumed: Assumptions, size_of: Callable[[str], int | None]) -> ModelRequest:
+    """Bound a model request. ``size_of`` returns the model tokens of an earlier response, if they are known."""
+    path, body = path.rstrip("/"), _parse(content)
+    in_path = MODEL_IN_PATH.search(path)
+    model = body.get("model")
+    if not isinstance(model, str):
+        model = in_path[in_path.lastindex or 0] if in_path else ""
+    model = model.removeprefix("models/")
+
+    size, images, unseen = len(content), 0, _has_unseen_context(body)
+    for kind, part in _attachments(body):
+        size -= sum(len(each) for each in _strings(part))
+        images += kind == "image"
+        unseen += kind == "file"
+    stored = 0
+    if isinstance(previous := body.get("previous_response_id") or body.get("previous_interaction_id"), str):
+        stored = size_of(previous) or 0
+        unseen += not stored
+    size = max(size, 0)
+    most = size + stored + unseen * assumed.input
+    most += images * (MINI_IMAGE_TOKENS if "gpt-4o-mini" in model else IMAGE_TOKENS)
+    typical = size // TYPICAL_BYTES_PER_TOKEN + stored + images * TYPICAL_IMAGE_TOKENS
+    if EMBEDDING_PATHS.search(path):
+        return ModelRequest(model, most, 0, typical, 0, None)
+
+    most += TEMPLATE_TOKENS + (TOOLS_TOKENS if body.get("tools") or body.get("functions") else 0)
+    config = _object(body, "generationConfig", "generation_config")
+    choices = (_number(body, "n") or _number(config, "candidateCount", "candidate_count") or 1) * _prompts(body)
+    generated = min(max(choices, _number(body, "best_of") * _prompts(body)), NUMBER_MAX)
+    stated = _number(body, "max_completion_tokens", "max_output_tokens", "max_tokens")
+    stated = stated or _number(config, "maxOutputTokens", "max_output_tokens")
+    # Gemini can think beyond the maximum output. Rejected tokens of a predicted output are billed as output.
+    extra = _number(_object(config, "thinkingConfig", "thinking_config"), "thinkingBudget", "thinking_budget")
+    extra += sum(len(each.encode(errors="replace")) for each in _strings(body.get("prediction")))
+    output = generated * ((stated or assumed.output) + extra)
+    return ModelRequest(model, most, output, typical + generated * stated, choices, _ask_for_usage(path, body))
+
+
+def _parse(content: bytes) -> dict[str, Any]:
+    try:
+        body = json.loads(content)
+    except (ValueError, RecursionError):
+        return {}
+    return body if isinstance(body, dict) else {}
+
+
+def _object(holder: dict[str, Any], *names: str) -> dict[str, Any]:
+    return next((holder[name] for name in names if isinstance(holder.get(name), dict)), {})
+
+
+def _number(holder: dict[str, Any], *names: str) -> int:
+    """Return the largest positive number among the fields, or 0."""
+    values = [value for name in names if isinstance(value := holder.get(name), (int, float)) and value > 0]
+    return int(min(max(values, default=0), NUMBER_MAX))
+
+
+def _prompts(body: dict[str, Any]) -> int:
+    """Return the number of prompts of a text completion. A list of numbers is one prompt, given as tokens."""
+    prompt = body.get("prompt")
+    return len(prompt) if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else 1
+
+
+def _has_unseen_context(body: dict[str, Any]) -> int:
+    tools = body.get("tools")
+    stored_prompt = isinstance(body.get("prompt"), dict)
+    hosted = isinstance(tools, list) and any(isinstance(tool, dict) and _is_hosted(tool) for tool in tools)
+    return int(stored_prompt or hosted or any(body.get(key) is not None for key in CONTEXT_KEYS))
+
+
+def _is_hosted(tool: dict[str, Any]) -> bool:
+    if isinstance(kind := tool.get("type"), str):
+        return not CALLER_TOOLS.match(kind)
+    return "name" not in tool and not tool.keys() <= FUNCTION_KEYS
+
+
+def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, object]]:
+    """Yield each image and file of the request, with the part of the body that is not billed as text."""
+    pending: list[Any] = [body]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, list):
+            pending += value
+        elif isinstance(value, dict):
+            kind, media = value.get("type"), _object(value, *MEDIA_KEYS)
+            is_text = _object(value, "source").get("type") in ("text", "content")
+            if media:
+                is_image = str(media.get("mimeType") or media.get("mime_type")).startswith("image/")
+                yield ("image" if is_image else "file"), media
+            elif kind in IMAGE_TYPES:
+                yield "image", value
+            elif kind in REFERENCE_TYPES or (kind in FILE_TYPES and not is_text):
+                yield "file", value
+            elif kind != "tool_use":
+                pending += [each for key, each in value.items() if key not in SCHEMA_KEYS]
+
+
+def _strings(value: object) -> Iterator[str]:
+    pending = [value]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, str):
+            yield value
+        elif isinstance(value, (dict, list)):
+            pending += value.values() if isinstance(value, dict) else value
+
+
+def _ask_for_usage(path: str, body: dict[str, Any]) -> bytes | None:
+    options = _object(body, "stream_options")
+    if not path.endswith("/completions") or body.get("stream") is not True or options.get("include_usage"):
+        return None
+    return json.dumps({**body, "stream_options": {**options, "include_usage": True}}, separators=(",", ":")).encode()

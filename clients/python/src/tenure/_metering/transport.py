@@ -1,0 +1,305 @@
+"""Transports for httpx and httpx2 that meter the requests of another transport.
+
+The two libraries have the same interface but reject each other's objects, and either may be missing. `bind` therefore
+adds the library's base class to the classes here.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+import sys
+from collections.abc import AsyncIterator, Iterator
+from typing import Any, Self
+
+from tenure._error_outcomes import outcome_of, outcome_of_status
+from tenure._metering.meter import Call, Meter
+from tenure._metering.rejections import carried
+from tenure._metering.requests import kind_of
+from tenure._metering.responses import ResponseReader
+
+__all__ = ["AsyncTransport", "Transport", "bind"]
+
+# The request extension that keeps a second metered transport from counting the same request.
+METERED = "tenure_metered"
+ERROR_BYTES_MAX = 1 << 16
+# The caller receives the decoded body, which these headers no longer describe.
+ENCODING_HEADERS = (b"content-encoding", b"content-length")
+REJECTS_USAGE = re.compile(rb"stream_options|include_usage")
+IDENTIFIER = re.compile(r"/[^/]*\d[^/]{7,}")
+
+
+@functools.cache
+def bind(ours: type, base: type) -> Any:
+    """Return a subclass of ``ours`` that the library of ``base`` accepts."""
+    return type(ours.__name__, (ours, base), {"__module__": ours.__module__})
+
+
+class Exchange:
+    """One metered request and its response. This holds the steps that synchronous and asynchronous code share."""
+
+    def __init__(self, library: Any, meter: Meter, request: Any) -> None:
+        self._library, self._meter, self._request = library, meter, request
+        # The query is left out, because it can contain an API key.
+        self._url = f"{request.url.scheme}://{request.url.netloc.decode()}{request.url.path}"
+        self._handled = sys.exception()
+        self._asked_for_usage = False
+        self._reader: ResponseReader | None = None
+        self._call: Call | None = None
+        self.guard = functools.partial(carried, through_anthropic=_is_from_anthropic(request))
+
+    def prepare(self, content: bytes) -> Call | None:
+        self._call = self._meter.prepare(self._url, self._request.url.path, content)
+        return self._call
+
+    def outgoing(self, call: Call) -> Any:
+        """Return the request to send."""
+        request, body = self._request, call.request.body_with_usage
+        headers, extensions = request.headers.copy(), {**request.extensions, METERED: True}
+        is_signed = headers.get("authorization", "").startswith("AWS4-")
+        if body is None or is_signed or self._url in self._meter.without_stream_options:
+            stream = request.stream
+        else:
+            self._asked_for_usage, stream = True, self._library.ByteStream(body)
+            headers.pop("transfer-encoding", None)
+            headers["content-length"] = str(len(body))
+        return self._library.Request(request.method, request.url, headers=headers, stream=stream, extensions=extensions)
+
+    def fail(self, call: Call, error: BaseException) -> None:
+        """End the call after the transport has raised ``error``."""
+        if outcome_of(error, handled=self._handled) == "not_done":
+            call.free()
+        else:
+            call.finish()
+
+    def receive(self, call: Call, response: Any) -> bool:
+        """Read the response's status and headers. Return whether it is an error whose body must be examined."""
+        status = response.status_code
+        if response.is_success:
+            events = "text/event-stream" in response.headers.get("content-type", "").lower()
+            self._reader = ResponseReader(events=events, choices=call.request.choices, hide_usage=self._asked_for_usage)
+            return False
+        if outcome_of_status(status) == "not_done":
+            call.free()
+        else:
+            call.finish()
+        return (self._asked_for_usage and status in (400, 422)) or (self._meter.limit is not None and status >= 429)
+
+    def must_resend(self, status: int, body: bytes) -> bool:
+        """Return whether the server has rejected only the field that was added to the caller's request."""
+        if not (self._asked_for_usage and status in (400, 422) and REJECTS_USAGE.search(body)):
+            return False
+        self._meter.stop_asking_for_usage(self._url)
+        return self._url in self._meter.without_stream_options
+
+    def wrap(self, response: Any, body: Body) -> Any:
+        headers = [(name, value) for name, value in response.headers.raw if name.lower() not in ENCODING_HEADERS]
+        return self._library.Response(
+            response.status_code, headers=headers, stream=body, extensions=response.extensions
+        )
+
+    def feed(self, chunk: bytes) -> bytes:
+        if self._reader is None:
+            return chunk
+        chunk = self._reader.feed(chunk)
+        # Settle before the caller sees the last event, because it may stop reading there and never close the stream.
+        if self._reader.final:
+            self.finish()
+        return chunk
+
+    def end(self) -> bytes:
+        rest = b"" if self._reader is None else self._reader.end()
+        if self._reader is not None and self._reader.answer is None:
+            self._meter.warn_once(f"a response of {self._url} reported no usage, so its reservation counts as in doubt")
+        self.finish()
+        return rest
+
+    def finish(self) -> None:
+        if self._call is not None and self._reader is not None:
+            self._call.finish(self._reader.answer, complete=self._reader.complete)
+
+    def __del__(self) -> None:
+        if self._reader is not None and self._call is not None:
+            self._call.abandon(self._reader.answer, complete=self._reader.complete)
+
+
+def _is_from_anthropic(request: Any) -> bool:
+    # The SDK's clients for Bedrock and Vertex send no version header.
+    return "anthropic-version" in request.headers or "Anthropic" in request.headers.get("user-agent", "")
+
+
+def _parse_error(body: bytes) -> dict[str, Any] | None:
+    try:
+        value = json.loads(body)
+    except (ValueError, RecursionError):
+        return None
+    value = value[0] if isinstance(value, list) and value else value  # Gemini wraps the error of a stream in a list
+    return value if isinstance(value, dict) else None
+
+
+class Body:
+    """The decoded body of a response. It is its own iterator, because SDKs drain a stream with a second loop."""
+
+    def __init__(self, exchange: Exchange, response: Any) -> None:
+        self._exchange, self._response = exchange, response
+        self._ended = False
+        # The start of an error response that was read ahead, and the exception that ended that reading.
+        self._ahead, self._failure = b"", list[Exception]()
+
+    def _take_ahead(self) -> bytes:
+        ahead, self._ahead = self._ahead, b""
+        if not ahead and self._failure:
+            raise self._failure.pop()
+        return ahead
+
+    def _pass(self, chunk: bytes | None) -> bytes:
+        self._ended = chunk is None
+        return self._exchange.end() if chunk is None else self._exchange.feed(chunk)
+
+
+class SyncBody(Body):
+    def __init__(self, exchange: Exchange, response: Any) -> None:
+        super().__init__(exchange, response)
+        self._chunks: Iterator[bytes] = response.iter_bytes()
+
+    def read_ahead(self) -> bytes:
+        try:
+            while len(self._ahead) < ERROR_BYTES_MAX and (chunk := next(self._chunks, None)) is not None:
+                self._ahead += chunk
+        except Exception as error:  # noqa: BLE001  raised when the caller reads this far
+            self._failure.append(error)
+        return self._ahead
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> bytes:
+        try:
+            chunk = self._take_ahead()
+            while not chunk and not self._ended:
+                chunk = self._pass(next(self._chunks, None))
+        except BaseException:
+            self._ended = True
+            self._exchange.finish()
+            raise
+        if not chunk:
+            raise StopIteration
+        return chunk
+
+    def close(self) -> None:
+        self._ended = True
+        self._exchange.finish()
+        self._response.close()
+
+
+class AsyncBody(Body):
+    def __init__(self, exchange: Exchange, response: Any) -> None:
+        super().__init__(exchange, response)
+        self._chunks: AsyncIterator[bytes] = response.aiter_bytes()
+
+    async def read_ahead(self) -> bytes:
+        try:
+            while len(self._ahead) < ERROR_BYTES_MAX and (chunk := await anext(self._chunks, None)) is not None:
+                self._ahead += chunk
+        except Exception as error:  # noqa: BLE001  raised when the caller reads this far
+            self._failure.append(error)
+        return self._ahead
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        try:
+            chunk = self._take_ahead()
+            while not chunk and not self._ended:
+                chunk = self._pass(await anext(self._chunks, None))
+        except BaseException:
+            self._ended = True
+            self._exchange.finish()
+            raise
+        if not chunk:
+            raise StopAsyncIteration
+        return chunk
+
+    async def aclose(self) -> None:
+        self._ended = True
+        self._exchange.finish()
+        await self._response.aclose()
+
+
+class BaseTransport:
+    def __init__(self, library: Any, meter: Meter, inner: Any) -> None:
+        self._library, self._meter, self._inner = library, meter, inner
+
+    def _exchange(self, request: Any) -> Exchange | None:
+        """Return the exchange for a request that must be metered, or None."""
+        kind = "free" if request.extensions.get(METERED) else kind_of(request.method, request.url.path)
+        if kind == "unknown":
+            path = IDENTIFIER.sub("/ID", request.url.path)
+            self._meter.warn_once(f"POST {path} is not metered. If it costs money, record that with run.spend(usd=...)")
+        return Exchange(self._library, self._meter, request) if kind == "model" else None
+
+
+class Transport(BaseTransport):
+    def handle_request(self, request: Any) -> Any:
+        exchange = self._exchange(request)
+        if exchange is None:
+            return self._inner.handle_request(request)
+        with exchange.guard():
+            if (call := exchange.prepare(request.read())) is not None:
+                call.admit_blocking()
+        if call is None:
+            return self._inner.handle_request(request)
+        try:
+            response = self._inner.handle_request(exchange.outgoing(call))
+        except BaseException as error:
+            exchange.fail(call, error)
+            raise
+        body = bind(SyncBody, self._library.SyncByteStream)(exchange, response)
+        if exchange.receive(call, response):
+            try:
+                text, status = body.read_ahead(), response.status_code
+                if exchange.must_resend(status, text):
+                    body.close()
+                    return self.handle_request(request)
+                call.io_thread.run(lambda: call.hold_limit(status, response.headers, _parse_error(text)))
+            except BaseException:
+                body.close()
+                raise
+        return exchange.wrap(response, body)
+
+    def close(self) -> None:
+        self._inner.close()
+
+
+class AsyncTransport(BaseTransport):
+    async def handle_async_request(self, request: Any) -> Any:
+        exchange = self._exchange(request)
+        if exchange is None:
+            return await self._inner.handle_async_request(request)
+        with exchange.guard():
+            if (call := exchange.prepare(await request.aread())) is not None:
+                await call.admit()
+        if call is None:
+            return await self._inner.handle_async_request(request)
+        try:
+            response = await self._inner.handle_async_request(exchange.outgoing(call))
+        except BaseException as error:
+            exchange.fail(call, error)
+            raise
+        body = bind(AsyncBody, self._library.AsyncByteStream)(exchange, response)
+        if exchange.receive(call, response):
+            try:
+                text, status = await body.read_ahead(), response.status_code
+                if exchange.must_resend(status, text):
+                    await body.aclose()
+                    return await self.handle_async_request(request)
+                await call.io_thread.run_async(lambda: call.hold_limit(status, response.headers, _parse_error(text)))
+            except BaseException:
+                await body.aclose()
+                raise
+        return exchange.wrap(response, body)
+
+    async def aclose(self) -> None:
+        await self._inner.aclose()

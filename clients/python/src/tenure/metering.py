@@ -1,0 +1,156 @@
+"""HTTP clients that charge each model request to the current run, for the SDKs and the frameworks built on them.
+
+::
+
+    openai = AsyncOpenAI(http_client=tenure.metering.async_client(limit="openai"))
+
+Before each request, the client reserves its highest cost and waits for the shared limit. It then settles the cost from
+the response or the stream. One client serves all runs of a process. docs/MODELS.md lists the rules.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import sys
+from typing import Any, Literal, TypedDict, Unpack
+
+from tenure import errors
+from tenure._metering.meter import LimitUse, Meter
+from tenure._metering.rejections import rejection_in
+from tenure._metering.requests import NUMBER_MAX, Assumptions
+from tenure._metering.transport import AsyncTransport, Transport, bind
+from tenure.limits import Limit
+from tenure.sync import SyncLimit
+from tenure.usage import Price
+
+__all__ = ["Options", "async_client", "async_transport", "client", "rejection_in", "transport"]
+
+ASSUMED = {"assumed_input_tokens": 100_000, "assumed_output_tokens": 8_192}
+LIMIT_WAIT_S = 60.0
+LIBRARIES = ("httpx2", "httpx")
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments of all metered clients and transports."""
+
+    provider: str
+    """The provider whose prices apply, as a genai-prices ID such as "azure". By default, the URL decides."""
+    assumed_output_tokens: int
+    """The output to reserve for a request that states no maximum. The default is 8,192."""
+    assumed_input_tokens: int
+    """The input to reserve for each file, and for context that the provider stores or fetches. 100,000 by default."""
+    outside_run: Literal["raise", "allow"]
+    """Whether a model request outside a run raises InvalidArgument (the default), or is sent without being counted."""
+    library: Literal["httpx2", "httpx"]
+    """The HTTP library that the SDK expects. The default is httpx2, unless it is missing or a loaded SDK is older."""
+    transport: Any
+    """The transport that sends the requests, for a custom CA, proxy or connection pool."""
+
+
+def async_client(
+    limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]
+) -> Any:
+    """Return a metered ``AsyncClient`` of httpx2 or httpx, for ``http_client=`` of an SDK.
+
+    ``limit`` is the name of a shared limit, or ``agent.limit(name, wait=..., priority=...)``. ``price`` overrides the
+    known price of every model that this client calls. `Options` describes the other arguments.
+    """
+    meter, library = _meter(limit, price, options), _library(options, "AsyncBaseTransport")
+    return _client(library.AsyncClient, bind(AsyncTransport, library.AsyncBaseTransport), library, meter, options)
+
+
+def client(limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]) -> Any:
+    """Return a metered synchronous ``Client``. See `async_client`."""
+    meter, library = _meter(limit, price, options), _library(options, "BaseTransport")
+    return _client(library.Client, bind(Transport, library.BaseTransport), library, meter, options)
+
+
+def async_transport(
+    limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]
+) -> Any:
+    """Return a metered transport, for an ``AsyncClient`` that you configure yourself. See `async_client`."""
+    meter, library = _meter(limit, price, options), _library(options, "AsyncBaseTransport")
+    inner = options.get("transport") or library.AsyncHTTPTransport(limits=_pool(library))
+    return bind(AsyncTransport, library.AsyncBaseTransport)(library, meter, inner)
+
+
+def transport(
+    limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]
+) -> Any:
+    """Return a metered transport, for a synchronous ``Client`` that you configure yourself. See `async_client`."""
+    meter, library = _meter(limit, price, options), _library(options, "BaseTransport")
+    inner = options.get("transport") or library.HTTPTransport(limits=_pool(library))
+    return bind(Transport, library.BaseTransport)(library, meter, inner)
+
+
+def _client(kind: Any, metered: Any, library: Any, meter: Meter, options: Options) -> Any:
+    # The timeout keeps its default, because the SDKs then apply their own.
+    made = kind(transport=options.get("transport"), limits=_pool(library), follow_redirects=True)
+    # A client that is given a transport ignores HTTPS_PROXY, so wrap the transports that it has created itself.
+    made._transport = metered(library, meter, made._transport)
+    made._mounts = {pattern: each and metered(library, meter, each) for pattern, each in made._mounts.items()}
+    return made
+
+
+def _pool(library: Any) -> Any:
+    """Return the pool size that the SDKs use for their own clients."""
+    return library.Limits(max_connections=1_000, max_keepalive_connections=100)
+
+
+def _meter(limit: object, price: object, options: Options) -> Meter:
+    if unknown := sorted(options.keys() - Options.__annotations__.keys()):
+        raise TypeError(f"unknown option {unknown[0]!r}. Use limit, price, {', '.join(Options.__annotations__)}")
+    if price is not None and not isinstance(price, Price):
+        raise _invalid("price", "a tenure.Price(input=..., output=...)", price)
+    assumed = []
+    for name, default in ASSUMED.items():
+        value = options.get(name, default)
+        if type(value) is not int or not 1 <= value <= NUMBER_MAX:
+            raise _invalid(name, f"a whole number from 1 to {NUMBER_MAX:,}", value)
+        assumed.append(value)
+    outside_run, provider = options.get("outside_run", "raise"), options.get("provider")
+    if outside_run not in ("raise", "allow"):
+        raise _invalid("outside_run", "'raise' or 'allow'", outside_run)
+    if provider is not None and not isinstance(provider, str):
+        raise _invalid("provider", "a name such as 'openai'", provider)
+    return Meter(_limit_use(limit), price, provider, Assumptions(*assumed), strict=outside_run == "raise")
+
+
+def _limit_use(limit: object) -> LimitUse | None:
+    limit = limit._limit if isinstance(limit, SyncLimit) else limit
+    if isinstance(limit, Limit):
+        return limit.name, limit._wait, limit._priority
+    if isinstance(limit, str) and limit:
+        return limit, LIMIT_WAIT_S, None
+    if limit is not None:
+        raise _invalid("limit", "the name of a shared limit, or agent.limit(name)", limit)
+    return None
+
+
+def _library(options: Options, base: str) -> Any:
+    name: str | None = options.get("library")
+    if name is not None and name not in LIBRARIES:
+        raise _invalid("library", "'httpx2' or 'httpx'", name)
+    if (inner := options.get("transport")) is not None:
+        own = next((each for each in LIBRARIES if isinstance(inner, getattr(sys.modules.get(each), base, ()))), None)
+        if own is None or name not in (None, own):
+            raise _invalid("transport", f"an instance of {base} of {name or 'httpx2 or httpx'}", inner)
+        name = own
+    name = name or _expected_library()
+    try:
+        return importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        raise ModuleNotFoundError(f"a metered client needs an HTTP library: pip install {name}", name=name) from error
+
+
+def _expected_library() -> str:
+    # Older SDKs accept only httpx, although another package may have installed httpx2. Their base modules show that.
+    loaded = [sys.modules.get(f"{sdk}._base_client") for sdk in ("anthropic", "openai")]
+    if any(hasattr(each, "httpx") and not hasattr(each, "httpx2") for each in loaded):
+        return "httpx"
+    return next((name for name in LIBRARIES if importlib.util.find_spec(name)), LIBRARIES[0])
+
+
+def _invalid(name: str, expected: str, value: object) -> errors.InvalidArgument:
+    return errors.InvalidArgument(f"{name} must be {expected}, not {value!r}", facts={"field": name})
