@@ -317,6 +317,8 @@ _SPECIFICATION_NUMBERS: tuple[_Check, ...] = (
     ("priority", s.PRIORITY_MIN, s.PRIORITY_MAX),
     ("estimated_cost_micros", 0, COST_MAX_MICROS),
     ("estimated_tokens", 0, AMOUNT_MAX),
+    ("max_cost_micros", 0, AMOUNT_MAX),
+    ("max_tokens", 0, AMOUNT_MAX),
     ("history_count", 1, s.HISTORY_COUNT_MAX),
     ("history_age_ms", s.HISTORY_AGE_MIN_MS, s.HISTORY_AGE_MAX_MS),
     ("pause_after_failures", 0, s.FAILURES_MAX),
@@ -428,6 +430,10 @@ def _policy_problem(spec: s.JobSpec) -> str | None:
         return "expected_by and expected_within_ms say the same: one of them must be left out"
     if spec.is_expected and spec.schedule.kind is s.ScheduleKind.MANUAL:
         return "nothing can be expected of a job that is never due"
+    if spec.free and (spec.estimated_cost_micros or spec.estimated_tokens):
+        return "a free job cannot have an estimate"
+    if 0 < spec.max_cost_micros < spec.estimated_cost_micros or 0 < spec.max_tokens < spec.estimated_tokens:
+        return "an estimate cannot exceed max_cost_micros or max_tokens"
     if spec.delivery is not s.Delivery.AT_MOST_ONCE:
         return None
     if spec.retry.attempts_max != 1:

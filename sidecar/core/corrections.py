@@ -79,7 +79,9 @@ class Corrections(Part):
         the session that held the run, if the run was lost.
         """
         self._count(key, charge.reported, charge.reported)
-        if charge.budgets and (lost_by or in_doubt):
+        if lost_by:
+            self._count_lost(key, more=charge.total - charge.reported)
+        if (charge.budgets or (charge.total and self._context.level >= 3)) and (lost_by or in_doubt):
             context, rows = self._context, self.unsettled.setdefault(key[0], {})
             doubt = in_doubt if context.level >= 3 else None
             rows[run] = RunCost(run, lost_by, key, charge, context.revision, context.stamp.wall_ms, doubt)
@@ -95,6 +97,8 @@ class Corrections(Part):
         if command.session not in ("", row.session):
             return Refused(reason=Reason.RUN_STALE, message=f"run {row.run} belonged to another session", facts=facts)
         del self.unsettled[command.tenant][row.run]
+        if row.session:
+            self._count_lost(row.occurrence, less=row.charge.total - row.charge.reported)
         certain = row.charge.total - row.in_doubt
         more = command.spent - certain
         self._budgets.correct(row.charge.budgets, row.occurrence[:2], row.revision, row.in_doubt, more)
@@ -107,3 +111,9 @@ class Corrections(Part):
         if more and row is not None:
             self._occurrences.put(replace(row, cost=row.cost + more))
         self._estimates.add_cost(job, more, of_run)
+
+    def _count_lost(self, key: OccurrenceKey, *, more: Cost = NOTHING, less: Cost = NOTHING) -> None:
+        """Change the amount that the occurrence's lost runs may have spent unreported (run_caps.py)."""
+        row = self._occurrences.table.get(key)
+        if row is not None and (more or less) and self._context.level >= 3:
+            self._occurrences.put(replace(row, lost_allowance=row.lost_allowance + more - less))

@@ -1,24 +1,41 @@
 """The cost history of jobs, and the estimated cost of their next runs.
 
 Rules
-  * The estimate is the mean cost of the job's recent successful runs that reported a cost. The fallbacks are the job's
-    own estimate, then the budget's default estimate, then a hundredth of the smallest cap. The mean is limited to the
-    smallest cap, so that one expensive run cannot block a job forever.
+  * Each unit (money, model tokens) is estimated separately. The estimate is the mean cost of the job's recent
+    successful runs that reported a cost. The fallbacks are the job's own estimate, then the budget's default estimate,
+    then a *guess*: a hundredth of the smallest cap. The mean is limited to the smallest cap, so that one expensive run
+    cannot block a job forever. No estimate exceeds the job's own cap (run_caps.py).
   * An amount in doubt does not count toward the estimate.
+  * A guess applies only to a job that names a budget or has reported a cost. The runs of any other job reserve nothing,
+    and so are charged nothing. Such a run must extend its allowance before its first paid call, which keeps that call
+    within the caps, and in doubt if the run is lost. It starts only if its budgets have something left.
+  * The runs of a free job reserve nothing either, and start even if a budget is exhausted. If the last one had a cost
+    after all, the next one starts only if its budgets have something left in that unit.
+  * A run that reserved nothing may turn out to have a cost, but report it in only one unit. The guess then applies to
+    the other unit (``fallback``).
+
+Older feature levels
+  * Below level 3, the guess applies to every job.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+from typing import Annotated
+
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.budgets import Budgets
+from sidecar.core.budgets import Budget, Budgets
 from sidecar.core.context import Context
 from sidecar.core.costs import NOTHING, Cost, Unit
-from sidecar.core.jobs import Job, Jobs
+from sidecar.core.jobs import Jobs
+from sidecar.core.levels import Since
 from sidecar.core.ordering import Key
 from sidecar.core.part import Part
+from sidecar.core.run_caps import cap_of
 from sidecar.core.snapshot import Saved, Table
+from sidecar.core.specification import JobSpec
 
 RECENT_MAX = 8
 # If a run has no other cost estimate, its estimate is the smallest budget cap divided by this number.
@@ -31,6 +48,8 @@ class JobCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last: Cost = NOTHING
     recent: tuple[Cost, ...] = ()
     unreported: int = 0
+    # The cost of the last run, if the job was declared free.
+    despite_free: Annotated[Cost, Since(3)] = NOTHING
 
 
 JOB_COSTS = Table(25, list[JobCost], since=2)
@@ -48,21 +67,40 @@ class Estimates(Part):
     def history(self, job: Key) -> JobCost:
         return self.costs.get(job) or JobCost(job)
 
-    def next_run(self, job: Job) -> Cost:
-        """Return the estimated cost of the job's next run."""
-        budgets = self._budgets.rows(self._budgets.covering(job.tenant, job.spec.budget))
-        known = self.history((job.tenant, job.name))
-        stated = [Cost(job.spec.estimated_cost_micros, job.spec.estimated_tokens)]
-        stated += [row.spec.default_estimate for row in budgets]
+    def next_run(self, job: Key, spec: JobSpec) -> Cost:
+        """Return the estimated cost of the job's next run, which that run reserves when it starts."""
+        budgets, known = self._budgets.rows(self._budgets.covering(job[0], spec.budget)), self.history(job)
+        stated = Cost(spec.estimated_cost_micros, spec.estimated_tokens)
+        may_guess = spec.budget or known.total or self._legacy_always_guesses()
 
         def of(unit: Unit) -> int:
-            caps = [cap.amount for row in budgets for cap in row.spec.caps if cap.unit is unit]
+            caps = _caps(budgets, unit)
             if known.recent:
                 amount = min([sum(each.of(unit) for each in known.recent) // len(known.recent), *caps])
-            else:
-                amount = next((each.of(unit) for each in stated if each.of(unit)), min(caps or [0]) // DEFAULT_PART)
+            elif not (amount := stated.of(unit) or _default_estimate(budgets, unit)):
+                return _guess(budgets, unit) if may_guess else 0
             # An estimate of 0 would fit even into an exhausted budget, so estimate at least 1 if there is a cap.
             return max(amount, 1) if caps else amount
+
+        return NOTHING if spec.free else Cost(of(Unit.USD_MICROS), of(Unit.TOKENS)).at_most(cap_of(spec))
+
+    def least_to_start(self, job: Key, spec: JobSpec) -> Cost:
+        """Return the amount that the job's budgets must have left even for a run that reserves nothing."""
+        if self._legacy_always_guesses():
+            return NOTHING
+        budgets = self._budgets.rows(self._budgets.covering(job[0], spec.budget))
+        least = Cost(*(int(bool(_caps(budgets, unit))) for unit in Unit))
+        return least.at_most(self.history(job).despite_free) if spec.free else least
+
+    def fallback(self, keys: Iterable[Key], granted: Cost) -> Cost:
+        """Return the amounts to assume for the units that the budgets limit and the allowance ``granted`` lacks."""
+        if self._legacy_always_guesses():
+            return NOTHING
+        budgets = self._budgets.rows(keys)
+
+        def of(unit: Unit) -> int:
+            lacking = _caps(budgets, unit) and not granted.of(unit)
+            return _default_estimate(budgets, unit) or _guess(budgets, unit) if lacking else 0
 
         return Cost(of(Unit.USD_MICROS), of(Unit.TOKENS))
 
@@ -71,6 +109,9 @@ class Estimates(Part):
         if more and job in self._jobs.table:
             known = self.history(job)
             self.costs[job] = replace(known, total=known.total + more, last=of_run)
+        if job in self.costs:
+            despite_free = of_run if self._jobs.table[job].spec.free else NOTHING
+            self.costs[job] = replace(self.costs[job], despite_free=despite_free)
 
     def add_success(self, job: Key, spent: Cost | None, in_doubt: Cost) -> None:
         """Record the cost of a successful run. ``spent`` is None if the run reported no cost."""
@@ -78,7 +119,7 @@ class Estimates(Part):
             return
         if spent is not None and in_doubt:
             # A unit that is wholly in doubt keeps its estimate. Counting it as 0 would make the job free in that unit.
-            certain, before = spent - in_doubt, self.next_run(self._jobs.table[job])
+            certain, before = spent - in_doubt, self.next_run(job, self._jobs.table[job].spec)
             spent = Cost(*(certain.of(unit) or min(before.of(unit), in_doubt.of(unit)) for unit in Unit))
         known = self.history(job)
         if spent is None:
@@ -88,3 +129,19 @@ class Estimates(Part):
 
     def job_gone(self, job: Key) -> None:
         self.costs.pop(job, None)
+
+    def _legacy_always_guesses(self) -> bool:
+        return self._context.level < 3
+
+
+def _caps(budgets: Sequence[Budget], unit: Unit) -> list[int]:
+    return [cap.amount for row in budgets for cap in row.spec.caps if cap.unit is unit]
+
+
+def _default_estimate(budgets: Sequence[Budget], unit: Unit) -> int:
+    return next(filter(None, (row.spec.default_estimate.of(unit) for row in budgets)), 0)
+
+
+def _guess(budgets: Sequence[Budget], unit: Unit) -> int:
+    caps = _caps(budgets, unit)
+    return max(1, min(caps) // DEFAULT_PART) if caps else 0

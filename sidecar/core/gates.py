@@ -9,6 +9,7 @@ Rules
     counts from the start of the next budget window, unless the run costs more than any window allows. Accepted work
     (such as a trigger or a backfill) is never skipped: it waits instead.
   * A job that names a missing budget does not run, because a typo must not remove a spending cap.
+  * An occurrence that has used up its job's own cap fails before any of these checks (run_caps.py).
 """
 
 from __future__ import annotations
@@ -17,10 +18,12 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from sidecar.core import run_caps
 from sidecar.core.approvals import Approvals
 from sidecar.core.budgets import Budgets, Shortage
 from sidecar.core.context import Context
 from sidecar.core.costs import WhenSpent
+from sidecar.core.estimates import Estimates
 from sidecar.core.jobs import Job
 from sidecar.core.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.occurrences import Occurrences
@@ -37,22 +40,29 @@ class Gates(Part):
         super().__init__(context)
         self._occurrences, self._approvals = context.part(Occurrences), context.part(Approvals)
         self._budgets, self._spending = context.part(Budgets), context.part(Spending)
+        self._estimates = context.part(Estimates)
 
     def admit(self, row: Occurrence, job: Job) -> Share | None:
-        """Return the budget allowance for the run, or None if the occurrence must wait or was skipped."""
+        """Return the budget allowance for the run, or None if the occurrence must wait or has ended."""
+        if (unit := run_caps.exhausted_unit(job.spec, row)) is not None:
+            error = run_caps.describe_exhaustion(unit, job.spec, row)
+            self._occurrences.end(row, OccurrenceState.FAILED, run_caps.OVER_CAP, error=error)
+            return None
         if self._approvals.review(row, job):
             return None
         name = job.spec.budget
         if name and not self._budgets.keys_for_name(job.tenant, name):
             self._occurrences.set_aside(row, Wait(budget=(job.tenant, name)), self._start_by_ms(row, job))
             return None
+        cap = run_caps.remaining(job.spec, row)
         share = self._spending.estimate(job) if self._budgets.table else NO_SHARE
         if not share.budgets:
-            return NO_SHARE
-        need = row.needed if row.may_exceed else share.granted.at_least(row.needed)
+            return NO_SHARE if cap == run_caps.UNCAPPED else Share(cap=cap)
+        granted = (row.needed if row.may_exceed else share.granted.at_least(row.needed)).at_most(cap)
+        need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
         shortage = self._budgets.shortage((key for key in share.budgets if key not in row.may_exceed), need)
         if shortage is None:
-            return replace(share, granted=need)
+            return replace(share, granted=granted, cap=cap)
         self._stop(row, job, shortage, Wait(budget=shortage.budget.key, need=need, spent=shortage.is_spent))
         return None
 

@@ -172,6 +172,8 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     # True if the job was a one-shot job when the occurrence was created. Such an occurrence is queued instead of
     # skipped, even if the job later gets a recurring schedule ("Accepted work" in occurrences.py).
     one_shot: Annotated[bool, Since(3)] = False
+    # The amount that lost attempts may have spent without reporting it. It counts against the job's cap (run_caps.py).
+    lost_allowance: Annotated[Cost, Since(3)] = NOTHING
 
     @property
     def disturbed_in_a_row(self) -> int:

@@ -62,6 +62,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from sidecar.core import run_caps
 from sidecar.core.agenda import Rank
 from sidecar.core.assignment import Assignment, Free, needed_limits
 from sidecar.core.commands import (
@@ -483,9 +484,18 @@ class Runs(Part):
         run = self.held_by(command)
         if isinstance(run, Refused):
             return run
-        job = (run.tenant, run.job)
+        job, needed = (run.tenant, run.job), command.needed
+        if (over := run_caps.exceeded_unit(run.share.cap, needed)) is not None:
+            command = replace(command, needed=NOTHING, wanted=NOTHING)  # only record the spending
         share, shortage = self._spending.extend(job, run.share, command)
+        if over is not None or not needed.fits(run.share.granted):
+            share = replace(share, cap_reached=over is not None)
         self.table[run.run] = replace(run, share=share)
+        if over is not None:
+            text = run_caps.describe_refusal(over, share.cap, needed)
+            return ShareExtended(
+                budgets=share.budgets, granted=share.granted, refused_by=run_caps.OPTIONS[over], explanation=text
+            )
         if shortage is None:
             return ShareExtended(budgets=share.budgets, granted=share.granted)
         return ShareExtended(
@@ -544,6 +554,8 @@ class Runs(Part):
             )
             return self._failure_result(run)
         row, job = self._occurrence(run), self._jobs.table[(run.tenant, run.job)]
+        if over_cap := command.not_now and run.share.cap_reached:
+            command = replace(command, not_now=False, worker_stopped=False)
         begun_once = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
         if begun_once and (command.not_now or command.worker_stopped) and not self._legacy_at_most_once():
             self._end_at_most_once(run, job, command)
@@ -557,7 +569,7 @@ class Runs(Part):
             row = _count_disturbed(row)
         elif self._stop_for_doubts(run, command.error):
             return self._failure_result(run)
-        why_not = self._why_no_retry(row, command)
+        why_not = run_caps.OVER_CAP if over_cap else self._why_no_retry(row, command)
         if why_not:
             self._occurrences.end(
                 row, OccurrenceState.FAILED, why_not, error=command.error, run=run.run, session=run.session
@@ -668,6 +680,8 @@ class Runs(Part):
             return "triggered despite a pause"
         if row.disturbed_in_a_row >= DISTURBED_MAX or row.disturbed >= DISTURBED_TOTAL_MAX:
             return "workers lost too often"
+        if run_caps.exhausted_unit(job.spec, row) is not None:
+            return run_caps.OVER_CAP
         return "attempts used up" if row.attempts_counted >= job.spec.retry.attempts_max else ""
 
     def acknowledge(self, command: AcknowledgeInterrupt) -> Done | Refused:

@@ -239,6 +239,11 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     budget: Annotated[str, Since(2)] = ""
     estimated_tokens: Annotated[int, Since(2)] = 0
     approval: Annotated[Approval | None, Since(2)] = None
+    # The job's runs reserve nothing, and start under an exhausted budget (estimates.py).
+    free: Annotated[bool, Since(3)] = False
+    # The most that one occurrence may cost, or 0 for no cap (run_caps.py).
+    max_cost_micros: Annotated[int, Since(3)] = 0
+    max_tokens: Annotated[int, Since(3)] = 0
 
     @property
     def hooks(self) -> HookTargets:

@@ -34,6 +34,7 @@ from sidecar.core.levels import Since
 from sidecar.core.occurrence_rows import OccurrenceKey
 from sidecar.core.ordering import Key
 from sidecar.core.part import Part
+from sidecar.core.run_caps import UNCAPPED
 
 # A run that requests a larger allowance may get a spare amount on top of what it needs. The spare amount is at most the
 # remaining budget divided by SPARE_PART.
@@ -47,6 +48,9 @@ class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
     granted: Cost = NOTHING
     spent: Cost = NOTHING
     in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    # The most that the job's own cap lets the run spend, and whether it denied the last extension (run_caps.py).
+    cap: Annotated[Cost, Since(3)] = UNCAPPED
+    cap_reached: Annotated[bool, Since(3)] = False
 
     @property
     def held(self) -> Cost:
@@ -64,7 +68,8 @@ class Spending(Part):
 
     def estimate(self, job: Job) -> Share:
         """Return the allowance that the job's next run would start with."""
-        return Share(self._budgets.covering(job.tenant, job.spec.budget), self._estimates.next_run(job))
+        granted = self._estimates.next_run((job.tenant, job.name), job.spec)
+        return Share(self._budgets.covering(job.tenant, job.spec.budget), granted)
 
     def hold(self, share: Share, sign: int) -> None:
         """Reserve (``sign`` 1) or release (``sign`` -1) the unspent part of a run's allowance."""
@@ -86,7 +91,9 @@ class Spending(Part):
         if shortage is not None:
             unit = shortage.cap.unit
             return share, shortage if more.of(unit) else shortage._replace(need=asked.of(unit))
-        spare = wanted - share.granted - more
+        if needed:
+            wanted = wanted.at_least(self._estimates.fallback(share.budgets, share.granted + more))
+        spare = (wanted - share.granted - more).at_most((share.cap - share.granted - more) // SPARE_PART)
         for row in self._budgets.rows(share.budgets):
             spare = spare.at_most((row.remaining(self._budgets.reserved(row.key)) - more) // SPARE_PART)
         return self._exchange(share, replace(share, granted=share.granted + more + spare)), None
@@ -116,7 +123,9 @@ class Spending(Part):
         else:
             share = self._report(job, share, spent, in_doubt)
             self._corrections.record(run, key, Charge(share.budgets, share.spent, share.spent), in_doubt=share.in_doubt)
-        if succeeded and (spent is not None or share.budgets):
+        # A run that reserved nothing in a capped unit may have had a cost in it, so it must not set the estimate to 0.
+        incomplete = share.spent and self._estimates.fallback(share.budgets, share.granted)
+        if succeeded and (spent is not None or share.budgets) and not incomplete:
             self._estimates.add_success(job, None if spent is None else share.spent, share.in_doubt)
 
     def charge_lost_run(self, key: OccurrenceKey, share: Share, run: str, session: str) -> None:

@@ -51,7 +51,7 @@ def test_every_field_of_a_specification_can_be_said() -> None:
         priority=1, labels={"a": "b"}, selector={"zone": ["x"]}, payload="p", estimated_cost_micros=1, mode="shadow",
         canary={"percent": 5, "label": "track", "value": "new"}, history_count=1, history_age=60, limits=["openai"],
         pause_after_failures=3, remove_when_over=True, expected_by=time(6), expected_within=9, on_failure="x",
-        on_missed="x", on_recovery="x", budget="lab", estimated_tokens=5,
+        on_missed="x", on_recovery="x", budget="lab", estimated_tokens=5, free=True, max_tokens=6, max_cost_micros=7,
         approval={"required": "always", "within": 60, "otherwise": "reject", "notify": "x"},
         zone="Europe/Berlin", exclude=["12-25"], dst_policy="shift", start=datetime(2030, 1, 1, tzinfo=UTC),
         end=datetime(2031, 1, 1, tzinfo=UTC),

@@ -21,6 +21,7 @@ from sidecar.cli.terminal.job_helpers import (
     DryRun,
     JobName,
     ReasonUnlessDryRun,
+    format_cap,
     format_cost,
     format_outcome,
     format_relative,
@@ -312,6 +313,10 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     if job.HasField("cost"):
         total, last, estimate = map(format_cost, (job.cost.total, job.cost.last, job.cost.estimate))
         output.line(f"{line('cost')}{total} so far; last run {last}; estimate {estimate}")
+    if spec.free:
+        output.line(f"{line('free')}its runs reserve nothing, and start under an exhausted budget")
+    if spec.max_cost_micros or spec.max_tokens:
+        output.line(f"{line('cap')}{format_cap(spec)} for each occurrence, over all its attempts")
     if job.cost.budgets:
         output.line(f"{line('budgets')}{', '.join(job.cost.budgets)}")
     for number, each in enumerate(job.recent):

@@ -12,7 +12,7 @@ from sidecar.cli.terminal import calls, job_helpers, output, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import USAGE, CliError
-from sidecar.cli.terminal.job_helpers import JobName, format_cost, format_outcome, format_zoned_time, label
+from sidecar.cli.terminal.job_helpers import JobName, format_cap, format_cost, format_outcome, format_zoned_time, label
 from sidecar.cli.terminal.options import Form
 from sidecar.cli.terminal.stubs import job_pb2
 from sidecar.cli.terminal.target import Target
@@ -269,7 +269,12 @@ def advice_lines(response: job_pb2.ExplainOccurrenceResponse, flags: str, *, has
     for occurrence in response.occurrences:
         if occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
             lines += unfinished_lines(occurrence, flags)
+            if waits_for_budget(occurrence) and not (job.spec.free or job.cost.total.ListFields()):
+                lines += ["  The job has never reported a cost. If it has none, set its option `free`."]
         elif needs_repair(occurrence, response.occurrences):
+            if occurrence.reason.endswith("over_cap") and (job.spec.max_cost_micros or job.spec.max_tokens):
+                lines += [f"{do}The job's cap is {format_cap(job.spec)}, over all attempts."]
+                lines += ["  Raise its max_cost_micros or max_tokens before a retry."]
             lines += repair_lines(occurrence, job, flags)
     if lacks_definer(job) and not has_work:  # a delete would cancel queued work, and held work could not continue
         lines += [f"{do}No running code defines the job. If it was removed from the code, delete it:"]
@@ -292,13 +297,17 @@ def lacks_worker(response: job_pb2.ExplainOccurrenceResponse) -> bool:
     return bool(response.job.name) and not response.job.workers and any(affected)
 
 
+def waits_for_budget(occurrence: job_pb2.Occurrence) -> bool:
+    return bool(occurrence.steps) and occurrence.steps[-1].what == "over_budget"
+
+
 def unfinished_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
     do, tenant = label("do"), display.quote(occurrence.tenant)
     if occurrence.approval_id:
         approval = f"{tenant}/{occurrence.approval_id}{flags}"
         approve, reject = f"tenure approval approve {approval}", f"tenure approval reject {approval}"
         return [f"{do}To approve it:", approve, "  To reject it:", reject]
-    if occurrence.steps and occurrence.steps[-1].what == "over_budget":
+    if waits_for_budget(occurrence):
         return [f"{do}Wait, or raise the budget. To list the budgets:", f"tenure budget ls --tenant {tenant}{flags}"]
     if occurrence.run_id:
         return [f"{do}To stop it:", f"tenure interrupt {occurrence.run_id} --tenant {tenant} --reason '...'{flags}"]

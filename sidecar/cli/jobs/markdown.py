@@ -43,6 +43,9 @@ RISKS = {
     "remove_when_over": "This changes whether the job is deleted after its last occurrence.",
     "estimated_cost_micros": "Its runs count differently in estimates of the cost.",
     "estimated_tokens": "Its runs reserve {estimated_tokens} tokens until one has reported its cost.",
+    "free": "This changes whether its runs start under an exhausted budget.",
+    "max_cost_micros": "The cap on the cost of one occurrence changes. An occurrence that reaches it fails.",
+    "max_tokens": "The cap on the model tokens of one occurrence changes. An occurrence that reaches it fails.",
     "budget": "Its runs count in another budget, which may stop them.",
     "approval": "Different occurrences need approval.",
 }

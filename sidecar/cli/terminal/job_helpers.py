@@ -109,5 +109,12 @@ def format_cost(amounts: job_pb2.Cost) -> str:
     )
 
 
+def format_cap(spec: job_pb2.JobSpec) -> str:
+    """Format the job's cap on the cost of one occurrence."""
+    from tenure.v1.job_pb2 import Cost
+
+    return format_cost(Cost(usd_micros=spec.max_cost_micros, tokens=spec.max_tokens))
+
+
 def label(text: str) -> str:
     return f"{text:<{output.INDENT}}"

@@ -128,7 +128,8 @@ class HealthCheck:
             shortage, since_ms = budgets.shortage([wait.budget], wait.need), waiting.due_ms
         elif budgets.table and job.next_due_ms > 0:
             share = self._machine.spending.estimate(job)
-            shortage, since_ms, waiting = budgets.shortage(share.budgets, share.granted), 0, None
+            need = share.granted.at_least(self._machine.estimates.least_to_start((job.tenant, job.name), job.spec))
+            shortage, since_ms, waiting = budgets.shortage(share.budgets, need), 0, None
             if shortage is not None and shortage.can_ever_fit and shortage.ends_wall_ms <= job.next_due_ms:
                 return None
         else:

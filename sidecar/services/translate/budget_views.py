@@ -14,6 +14,7 @@ from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.core.occurrence_rows import Occurrence
 from sidecar.core.ordering import Key
+from sidecar.core.run_caps import OPTIONS, UNCAPPED
 from sidecar.core.runs import Run
 from sidecar.core.specification import JobSpec
 from sidecar.services.translate.budget_specs import budget_message, cap_message, cost_message
@@ -22,6 +23,7 @@ UNSETTLED_SHOWN_MAX, SPENDERS_SHOWN_MAX = 20, 10
 UNCONFIRMED_SHOWN_MAX = 20
 # A job gets a warning once this many consecutive runs have reported no cost.
 UNREPORTED_MIN = 3
+UNIT_NAMES = {Unit.USD_MICROS: "money", Unit.TOKENS: "tokens"}
 
 
 def budgets(
@@ -96,20 +98,27 @@ def _unsettled_message(row: RunCost) -> budget_pb2.UnsettledRun:
     )
 
 
-def share(machine: Machine, keys: Collection[Key], granted: Cost) -> job_pb2.Share | None:
+def share(machine: Machine, keys: Collection[Key], granted: Cost, cap: Cost) -> job_pb2.Share | None:
     """Build the message for a run's allowance, which is the total that the run may spend.
 
-    A unit (money or model tokens) is included only if at least one of the run's budgets has a cap in that unit.
+    A unit (money or model tokens) is included if one of the run's budgets, or the job's own ``cap``, limits that unit.
     """
-    if not keys:
+    if not keys and cap == UNCAPPED:
         return None
-    units = {cap.unit for row in machine.budgets.rows(keys) for cap in row.spec.caps}
+    units = {each.unit for row in machine.budgets.rows(keys) for each in row.spec.caps}
+    units.update(unit for unit in Unit if cap.of(unit) < UNCAPPED.of(unit))
     return job_pb2.Share(**{unit.name.lower(): granted.of(unit) for unit in units})
 
 
 def run_share(machine: Machine, run: Run) -> job_pb2.Share | None:
     """Build the message for a run's current allowance. A changed allowance has one even if no budget is left."""
-    message = share(machine, run.share.budgets, run.allowance)
+    message = share(machine, run.share.budgets, run.allowance, run.share.cap)
+    fallback = machine.estimates.fallback(run.share.budgets, run.share.granted).at_most(run.share.cap)
+    if message is not None and fallback:
+        message.fallback.CopyFrom(cost_message(fallback))
+        if not run.share.granted:
+            # Limit both units, so that the cluster learns of the run's first paid call, whichever unit it reserves.
+            message.usd_micros = message.tokens = 0
     if run.change.version:
         message = message or job_pb2.Share()
         message.MergeFrom(job_pb2.Share(version=run.change.version, reserved=cost_message(run.share.granted)))
@@ -147,22 +156,29 @@ def warnings(machine: Machine, tenant: str, name: str, spec: JobSpec) -> Iterato
     if spec.budget and not machine.budgets.keys_for_name(tenant, spec.budget):
         yield missing(spec.budget)
     rows = machine.budgets.rows(machine.budgets.covering(tenant, spec.budget))
+    known = machine.estimates.history((tenant, name))
+    for unit, option in OPTIONS.items():
+        if getattr(spec, option) and known.total and not known.total.of(unit):
+            yield f"{option}: its runs never report {UNIT_NAMES[unit]}, so this cap does not limit them"
     if not rows:
         return
-    known = machine.estimates.history((tenant, name))
-    if known.unreported >= UNREPORTED_MIN:
+    if spec.free and known.despite_free:
+        yield "free: its last run had a cost, so the next one waits if a budget is exhausted; remove free"
+    elif not spec.free and known.unreported >= UNREPORTED_MIN:
+        charged = machine.estimates.next_run((tenant, name), spec)
+        effect = "each was charged its estimate" if charged else "they are not charged"
         yield (
-            f"budget: its last {known.unreported} runs reported no cost, so each was charged its estimate; "
-            "report the cost with run.spend() or run.reserve()"
+            f"budget: its last {known.unreported} runs reported no cost, so {effect}; "
+            "report the cost with run.spend() or run.reserve(), or set free if it has none"
         )
     stated = Cost(spec.estimated_cost_micros, spec.estimated_tokens)
     for row in rows:
         for cap in row.spec.caps:
-            most, unit = format_amount(cap.unit, cap.amount), "tokens" if cap.unit is Unit.TOKENS else "money"
+            most, what = format_amount(cap.unit, cap.amount), UNIT_NAMES[cap.unit]
             if not known.recent and stated.of(cap.unit) > cap.amount:
                 yield f"budget: its estimate is more than the {most} of {row.name}; lower it, or raise the budget"
             elif known.total and not known.total.of(cap.unit):
-                yield f"budget: its runs never report {unit}, so they do not count toward the {most} of {row.name}"
+                yield f"budget: its runs never report {what}, so they do not count toward the {most} of {row.name}"
 
 
 def approvals(machine: Machine, tenants: Collection[str]) -> list[approval_pb2.Approval]:

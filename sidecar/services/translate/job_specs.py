@@ -94,8 +94,12 @@ def spec_of(message: job_pb2.JobSpec, at: str) -> JobSpec:
         budget=message.budget and check.job_name(message.budget, f"{at}.budget"),
         estimated_tokens=check.number(message.estimated_tokens, f"{at}.estimated_tokens", 0, AMOUNT_MAX),
         approval=budget_specs.approval_of(message.approval, f"{at}.approval") if message.HasField("approval") else None,
+        free=message.free,
+        max_cost_micros=check.number(message.max_cost_micros, f"{at}.max_cost_micros", 0, AMOUNT_MAX),
+        max_tokens=check.number(message.max_tokens, f"{at}.max_tokens", 0, AMOUNT_MAX),
     )
     _check_together(spec, at)
+    _check_estimates(spec, at)
     return spec
 
 
@@ -143,6 +147,18 @@ def _check_together(spec: JobSpec, at: str) -> None:
             f"less than starting_deadline_ms ({spec.starting_deadline_ms}), or jitter would cause missed occurrences"
         )
         raise check.invalid(Problem.FIELD_INVALID, f"{at}.jitter_ms", spec.jitter_ms, allowed)
+
+
+def _check_estimates(spec: JobSpec, at: str) -> None:
+    """Reject an estimate that contradicts ``free`` or the job's cap."""
+    for unit in ("cost_micros", "tokens"):
+        estimate, cap = getattr(spec, f"estimated_{unit}"), getattr(spec, f"max_{unit}")
+        if estimate and spec.free:
+            allowed = "no value, because a free job costs nothing. Remove the estimate, or remove free"
+            raise check.invalid(Problem.FIELD_INVALID, f"{at}.estimated_{unit}", estimate, allowed)
+        if 0 < cap < estimate:
+            allowed = f"at most max_{unit} ({cap}), or a typical run would fail at its cap"
+            raise check.invalid(Problem.FIELD_INVALID, f"{at}.estimated_{unit}", estimate, allowed)
 
 
 def _loss(value: int, delivery: s.Delivery, field: str) -> s.HolderLoss:
@@ -330,6 +346,9 @@ def spec_message(spec: JobSpec, *, with_payload: bool = True) -> job_pb2.JobSpec
         budget=spec.budget,
         estimated_tokens=spec.estimated_tokens,
         approval=budget_specs.approval_message(spec.approval) if spec.approval else None,
+        free=spec.free,
+        max_cost_micros=spec.max_cost_micros,
+        max_tokens=spec.max_tokens,
     )
 
 

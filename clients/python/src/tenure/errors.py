@@ -184,10 +184,11 @@ class LimitReached(Definite):
 
 
 class OverBudget(Definite):
-    """A budget is exhausted.
+    """A budget is exhausted, or the occurrence has reached its job's own cap.
 
     If a handler does not catch this error, the run does not count as an attempt. The budget's ``when_spent`` policy
-    decides what happens to the occurrence.
+    decides what happens to the occurrence. At the job's own cap, the occurrence fails, and ``budget`` is the name of
+    the option: ``max_cost_micros`` or ``max_tokens``.
     """
 
     @property

@@ -136,6 +136,15 @@ class JobOptions(TypedDict, total=False):
     estimated_cost_micros: int
     """The cost that a run reserves until earlier runs have reported theirs, in millionths of a dollar."""
     estimated_tokens: int
+    max_cost_micros: int
+    """The most that one occurrence may cost over all its attempts, in millionths of a dollar. It needs no budget.
+
+    A reservation beyond the cap raises `OverBudget`, and the occurrence then fails.
+    """
+    max_tokens: int
+    """The most model tokens that one occurrence may use over all its attempts. See ``max_cost_micros``."""
+    free: bool
+    """Declare that the job costs nothing, so that it runs under an exhausted budget. A reported cost still counts."""
     budget: str
     """The name of the budget that the job's runs count against."""
     approval: ApprovalOptions
@@ -195,7 +204,7 @@ _SECONDS = {
 _PLAIN = (
     "owner", "runbook_url", "description", "catch_up_max", "buffer_max", "concurrent_max", "priority",
     "estimated_cost_micros", "history_count", "pause_after_failures", "remove_when_over",
-    "on_failure", "on_missed", "on_recovery", "budget", "estimated_tokens",
+    "on_failure", "on_missed", "on_recovery", "budget", "estimated_tokens", "free", "max_cost_micros", "max_tokens",
 )  # fmt: skip
 _CHOICES: dict[str, tuple[Any, str]] = {
     "misfire_policy": (job_pb2.MisfirePolicy, "MISFIRE_POLICY_"),

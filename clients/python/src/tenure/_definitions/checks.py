@@ -40,6 +40,8 @@ _RANGES = {
     "expected_within_ms": (0, 31 * DAY_MS),
     "estimated_cost_micros": (0, 2**53),
     "estimated_tokens": (0, 10**15),
+    "max_cost_micros": (0, 10**15),
+    "max_tokens": (0, 10**15),
     "retry.attempts_max": (1, 100),
     "retry.initial_ms": (0, DAY_MS),
     "retry.max_ms": (0, DAY_MS),
@@ -101,6 +103,7 @@ def find_problems(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     yield from _check_names(spec)
     yield from _check_routing(spec)
     yield from _check_combinations(spec)
+    yield from _check_estimates(spec)
 
 
 def _wrong(field: str, value: object, allowed: str, reason: str = "FIELD_INVALID") -> Problem:
@@ -238,3 +241,12 @@ def _check_combinations(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     if spec.jitter_ms >= (deadline_ms := spec.starting_deadline_ms or HOUR_MS):
         allowed = f"less than starting_deadline ({format_duration(deadline_ms)!r})"
         yield _wrong("jitter_ms", format_duration(spec.jitter_ms), allowed)
+
+
+def _check_estimates(spec: job_pb2.JobSpec) -> Iterator[Problem]:
+    for unit in ("cost_micros", "tokens"):
+        field, cap = f"estimated_{unit}", getattr(spec, f"max_{unit}")
+        if getattr(spec, field) and spec.free:
+            yield Problem(field, f"{field} contradicts free=True, which means that runs cost nothing: pass only one")
+        if 0 < cap < getattr(spec, field):
+            yield _wrong(field, getattr(spec, field), f"at most max_{unit} ({cap})")

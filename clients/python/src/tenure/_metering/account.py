@@ -286,10 +286,12 @@ class Account:
             total = [self._usd + self._open_usd, self._tokens + self._open_tokens]
             in_doubt = [self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens]
             named, share = (self._usd_named, self._tokens_named), self._share
-            reserved = (self._granted.reserved.usd_micros, self._granted.reserved.tokens)
+            # The amounts that may stand in for a unit that the handler has not reported.
+            guesses = (self._granted.reserved, self._granted.fallback, self._run.share.fallback)
+        guess = (max(each.usd_micros for each in guesses), max(each.tokens for each in guesses))
         for unit, (what, remedy) in enumerate((("money", "usd= or price="), ("tokens", "tokens= or the usage"))):
-            if any(total) and not named[unit] and share[unit] < math.inf:
-                total[unit] = in_doubt[unit] = max(int(share[unit]), reserved[unit])
+            if any(total) and not named[unit] and 0 < (assumed := max(share[unit], guess[unit])) < math.inf:
+                total[unit] = in_doubt[unit] = int(assumed)
                 if first:
                     text = "job %s has a budget of %s and reports none, so its estimate counts as spent. Give %s"
                     log.warning(text, self._run.job, what, remedy)

@@ -10,7 +10,7 @@ import json
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Literal, TypedDict, Unpack, overload
 
@@ -23,6 +23,7 @@ from tenure.jobs import job_spec, wall_ms
 from tenure.run import Run, SyncRun, encode_value
 from tenure.testing._fake.checks import UNSUPPORTED, Rejected, check_job_name
 from tenure.testing._fake.occurrences import State, Verdict, decide_outcome, run_fields
+from tenure.testing._fake.run_caps import RunCap
 from tenure.testing._fake.specs import check_spec, time_zone
 from tenure.testing.cluster import cluster as new_cluster
 from tenure.testing.cluster import present
@@ -54,7 +55,7 @@ class Given(TypedDict, total=False):
     """The time limit for each attempt."""
     job: str
     budget_usd: Dollars
-    """The amount that each attempt may spend. Without this or ``budget_tokens``, every reservation succeeds."""
+    """The amount that each attempt may spend. The job's ``max_cost_micros`` and ``max_tokens`` apply as well."""
     budget_tokens: int
     crash_after: int
     """Simulate a crash after this many checkpoints and steps. The cluster ignores what the handler does afterwards."""
@@ -127,7 +128,15 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
     if not specs and (cluster := present()) is not None and job in cluster.sidecar.jobs:
         specs = {job: cluster.sidecar.jobs[job]}
     candidates = [specs[job]] if job in specs else list(specs.values())
-    if len({(each.schedule.zone, each.delivery, each.payload) for each in candidates}) > 1:
+    if (
+        len(
+            {
+                (each.schedule.zone, each.delivery, each.payload, each.max_cost_micros, each.max_tokens)
+                for each in candidates
+            }
+        )
+        > 1
+    ):
         raise ValueError(f"this handler serves jobs that differ: {', '.join(specs)}. Choose one with job=")
     if candidates:
         spec.CopyFrom(candidates[0])
@@ -152,6 +161,7 @@ class _Case:
     effects: int = 0
     older_records: set[tuple[str, int]] = field(default_factory=set)  # (key, attempt) of records older than this run
     raised: BaseException | None = None
+    cap: RunCap = field(default_factory=RunCap)
 
     async def run(self) -> Ended:
         async with AsyncExitStack() as stack:
@@ -230,6 +240,7 @@ class _Case:
             self.given.get("attempt", 1),
             encode_value(self.given.get("last_checkpoint"), "last_checkpoint"),
         )
+        self.cap.start_attempt(self.spec)
         for number in range(first, first + self.given.get("attempts", 1)):
             self.raised = None
             run = self._assign(sidecar, client.session_id, number, checkpoint)
@@ -240,10 +251,17 @@ class _Case:
                 (each for each in sidecar.reports if each[1].run_id == run.run_id), ("lost", job_pb2.FailRunRequest())
             )
             verdict = decide_outcome(
-                self.spec, how, report, in_doubt=bool(sidecar.effects_in_doubt(run.idempotency_key))
+                self.spec,
+                how,
+                report,
+                in_doubt=bool(sidecar.effects_in_doubt(run.idempotency_key)),
+                over_cap=self.cap.reached,
             )
             if not verdict.again or self._test_is_broken():
                 break
+            if error := self.cap.start_attempt(self.spec):
+                verdict = verdict if how == "lost" else Verdict("failed")
+                return replace(self._build_outcome(sidecar, run, verdict, report), error=error)
         return self._build_outcome(sidecar, run, verdict, report)
 
     def _assign(self, sidecar: PretendSidecar, session_id: str, number: int, checkpoint: bytes) -> job_pb2.Run:
@@ -251,20 +269,16 @@ class _Case:
         fields = run_fields(self._job, self.spec, due_ms)
         if "timeout" in self.given:
             fields["remaining_ms"] = round(seconds(self.given["timeout"], "timeout") * 1000)
-        share = job_pb2.Share(
-            usd_micros=micros(self.given["budget_usd"], "budget_usd") if "budget_usd" in self.given else None,
-            tokens=validate_tokens(self.given["budget_tokens"]) if "budget_tokens" in self.given else None,
-        )
+        budget = {}
+        if "budget_usd" in self.given:
+            budget["usd_micros"] = micros(self.given["budget_usd"], "budget_usd")
+        if "budget_tokens" in self.given:
+            budget["tokens"] = validate_tokens(self.given["budget_tokens"])
         # Clear the holds on rate limits. A real cluster would start this attempt only after they had expired.
         sidecar.limit_holds.clear()
         self.older_records = {(record.key, record.attempt) for record in sidecar.records.values()}
-        run = sidecar.assign(
-            session_id,
-            self._job,
-            attempt=number,
-            checkpoint=checkpoint,
-            share=share if share.ListFields() else None,
-            **fields,
+        run = sidecar.assign_capped(
+            session_id, self._job, self.cap, budget, attempt=number, checkpoint=checkpoint, **fields
         )
         sidecar.on_checkpoint[run.run_id] = functools.partial(self._after_checkpoint, sidecar)
         sidecar.on_step[run.run_id] = functools.partial(self._after_save, sidecar)

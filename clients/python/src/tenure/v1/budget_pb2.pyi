@@ -754,7 +754,9 @@ class ExtendShareResponse(_message.Message):
     NEW_WINDOW_WALL_MS_FIELD_NUMBER: _builtins.int
     HELD_BY_OTHERS_FIELD_NUMBER: _builtins.int
     refused_by: _builtins.str
-    """The budget that cannot cover `needed`. If the request was granted, this field and the following ones are empty."""
+    """The budget that cannot cover `needed`, or "max_cost_micros" or "max_tokens" if it exceeds the job's own cap. If the
+    request was granted, this field and the following ones are empty.
+    """
     explanation: _builtins.str
     """For example: "research has $0.12 left of $10, this run needs about $0.40, new window at 00:00"."""
     new_window_wall_ms: _builtins.int

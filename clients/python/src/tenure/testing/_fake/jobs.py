@@ -7,7 +7,7 @@ Schedules are validated but never fire.
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,8 @@ from tenure.testing._fake.checks import (
     not_found,
     unsupported_error,
 )
-from tenure.testing._fake.occurrences import IN_DOUBT, decide_outcome, run_fields
+from tenure.testing._fake.occurrences import IN_DOUBT, Verdict, decide_outcome, run_fields
+from tenure.testing._fake.run_caps import OVER_CAP, RunCap
 from tenure.testing._fake.runs import FakeRuns
 from tenure.testing._fake.sessions import Session
 from tenure.testing._fake.specs import check_spec, shortest_gap_ms
@@ -58,6 +59,7 @@ class _Triggered:
     occurrence: job_pb2.Occurrence
     spec: job_pb2.JobSpec
     fields: dict[str, Any]  # the fields of the next Run message
+    cap: RunCap = field(default_factory=RunCap)
     failures: int = 0
     backing_off: bool = False
     resolved_during_attempt: bool = False  # an operator resolved one of its effects during the current attempt
@@ -269,9 +271,16 @@ class FakeJobs(FakeRuns):
                 continue
             free = [session_id for session_id, slots in self._workers(job).items() if slots]
             if free and unfinished[job] <= (each.spec.concurrent_max or 1):
+                if error := each.cap.start_attempt(self.jobs.get(job, each.spec)):
+                    occurrence.state, occurrence.reason, occurrence.error = OCCURRENCE_STATE_FAILED, OVER_CAP, error
+                    occurrence.ended_wall_ms = self.wall_ms()
+                    unfinished[job] -= 1
+                    continue
                 occurrence.state, occurrence.reason = OCCURRENCE_STATE_RUNNING, ""
                 occurrence.attempt += 1
-                run = self.assign(free[0], job, tenant=occurrence.tenant, attempt=occurrence.attempt, **each.fields)
+                run = self.assign_capped(
+                    free[0], job, each.cap, {}, tenant=occurrence.tenant, attempt=occurrence.attempt, **each.fields
+                )
                 occurrence.run_id, occurrence.session_id = run.run_id, run.session_id
 
     def _end_run(self, run: job_pb2.Run, how: str, report: Any) -> None:
@@ -285,11 +294,14 @@ class FakeJobs(FakeRuns):
     def _conclude(self, each: _Triggered, run: job_pb2.Run, how: str, report: Any) -> None:
         occurrence, retry = each.occurrence, each.spec.retry
         in_doubt = bool(self.effects_in_doubt(run.idempotency_key))
-        verdict = decide_outcome(each.spec, how, report, in_doubt=in_doubt or each.resolved_during_attempt)
+        in_doubt = in_doubt or each.resolved_during_attempt
+        verdict = decide_outcome(each.spec, how, report, in_doubt=in_doubt, over_cap=each.cap.reached)
         each.resolved_during_attempt = False
         occurrence.error, occurrence.result = getattr(report, "error", ""), getattr(report, "result", b"")
         counted = verdict.state == "retrying" and not report.worker_stopped
         each.failures += counted
+        if how == "lost" and verdict.again and each.cap.start_attempt(each.spec):
+            verdict = Verdict("crashed", reason=f"holder_lost: {OVER_CAP}")
         if verdict.again and each.failures < (retry.attempts_max or 3):
             wait_ms = _backoff_ms(retry, each.failures) if counted or verdict.state == "not_now" else 0
             self._retry(each, max(wait_ms, report.retry_after_ms))

@@ -7,6 +7,7 @@ from datetime import datetime
 from hashlib import blake2b
 from typing import Any, Literal, NamedTuple
 
+from tenure.testing._fake.run_caps import OVER_CAP
 from tenure.testing._fake.specs import HOUR_MS, time_zone
 from tenure.v1 import job_pb2
 
@@ -18,7 +19,7 @@ IN_DOUBT = "effect_in_doubt"
 class Verdict(NamedTuple):
     state: State
     again: bool = False  # True if the occurrence is retried automatically, provided that attempts remain
-    reason: str = ""  # why the occurrence is held, or why its outcome is unknown
+    reason: str = ""  # why the occurrence is held, has reached its cap, or has an unknown outcome
 
 
 def run_fields(job: str, spec: job_pb2.JobSpec, due_ms: int, sequence: int = 0) -> dict[str, Any]:
@@ -38,10 +39,11 @@ def run_fields(job: str, spec: job_pb2.JobSpec, due_ms: int, sequence: int = 0) 
     }
 
 
-def decide_outcome(spec: job_pb2.JobSpec, how: str, report: Any, *, in_doubt: bool) -> Verdict:
+def decide_outcome(spec: job_pb2.JobSpec, how: str, report: Any, *, in_doubt: bool, over_cap: bool) -> Verdict:
     """Decide what happens after an attempt.
 
-    ``how`` is the way the attempt ended: "complete", "fail", "acknowledge" (of an interrupt) or "lost".
+    ``how`` is the way the attempt ended: "complete", "fail", "acknowledge" (of an interrupt) or "lost". ``over_cap`` is
+    true if the job's own cap denied the attempt a larger allowance.
     """
     at_most_once = spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE
     skip = spec.on_holder_loss == job_pb2.HOLDER_LOSS_POLICY_SKIP
@@ -53,6 +55,8 @@ def decide_outcome(spec: job_pb2.JobSpec, how: str, report: Any, *, in_doubt: bo
         if at_most_once or skip or spec.on_holder_loss == job_pb2.HOLDER_LOSS_POLICY_HOLD_FOR_PERSON:
             return unknown("holder_lost")
         return Verdict("crashed", again=True)
+    if how == "fail" and report.not_now and over_cap:
+        return Verdict("held", reason=IN_DOUBT) if in_doubt else Verdict("failed", reason=OVER_CAP)
     if how == "fail" and (report.not_now or report.worker_stopped):
         if at_most_once and not report.nothing_done:
             return unknown(f"at most once: {'deferred' if report.not_now else 'stopped'}")

@@ -8,6 +8,7 @@ from typing import Any
 
 from tenure.testing._fake.checks import STORED_BYTES_MAX, check_key, check_size, conflict, not_found
 from tenure.testing._fake.records import FakeRecords
+from tenure.testing._fake.run_caps import RunCap, describe
 from tenure.testing._fake.sessions import Session
 from tenure.v1 import budget_pb2, dedup_pb2, job_pb2, session_pb2
 
@@ -26,6 +27,8 @@ class FakeRuns(FakeRecords):
         self.on_checkpoint: dict[str, Callable[[job_pb2.Run], object]] = {}  # called after the checkpoint is stored
         self.on_step: dict[str, Callable[[job_pb2.Run], object]] = {}  # called after the step is stored
         self.on_effect: dict[str, Callable[[job_pb2.Run], object]] = {}  # called before a finished effect is recorded
+        self.caps: dict[str, RunCap] = {}  # by run id
+        self.budgets: dict[str, dict[str, int]] = {}  # by run id. Without an entry, the allowance cannot grow.
         self._effects: dict[str, str] = {}  # maps an effect's record key to its occurrence's idempotency key
 
     def _fill_attached(self, session: Session, attached: session_pb2.Attached) -> None:
@@ -42,6 +45,9 @@ class FakeRuns(FakeRecords):
 
     def _end_run(self, run: job_pb2.Run, how: str, report: Any) -> None:
         del self.runs[run.run_id]
+        self.budgets.pop(run.run_id, None)
+        if (cap := self.caps.pop(run.run_id, None)) is not None and report.HasField("spent"):
+            cap.count(report.spent, final=True)
 
     def _kill(self, job: str) -> None:
         super()._kill(job)
@@ -122,13 +128,31 @@ class FakeRuns(FakeRecords):
         return job_pb2.GetStepResponse(result=self.steps.get(run.idempotency_key, {}).get(request.key))
 
     def _extend_share(self, session: Session, number: int, request: budget_pb2.ExtendShareRequest) -> Any:
-        """Accept a report, but reject a larger allowance. In the fake, a run gets its whole budget at the start."""
-        share = self._find_run(request.run_id).share
-        if all(getattr(request.needed, unit.name) <= amount for unit, amount in share.ListFields()):
-            return budget_pb2.ExtendShareResponse(share=share)
-        return budget_pb2.ExtendShareResponse(
-            share=share, refused_by="test", explanation="the budget of this test is exhausted"
-        )
+        """Accept a report, and extend the allowance within the job's own cap and the budget of the test."""
+        run, needed = self._find_run(request.run_id), request.needed
+        cap, share = self.caps.get(run.run_id) or RunCap(), run.share
+        allowed = {unit: getattr(share, unit) for unit in ("usd_micros", "tokens") if share.HasField(unit)}
+        cap.count(request.spent)
+        if option := cap.exceeded_option(needed):
+            cap.reached = True
+            return budget_pb2.ExtendShareResponse(share=share, refused_by=option, explanation=describe(option))
+        cap.reached = cap.reached and all(getattr(needed, unit) <= amount for unit, amount in allowed.items())
+        if any(getattr(needed, unit) > amount for unit, amount in self.budgets.get(run.run_id, allowed).items()):
+            return budget_pb2.ExtendShareResponse(
+                share=share, refused_by="test", explanation="the budget of this test is exhausted"
+            )
+        cap.count(needed)
+        for unit in cap.left:
+            setattr(share, unit, max(getattr(share, unit), getattr(needed, unit)))
+        return budget_pb2.ExtendShareResponse(share=share)
+
+    def assign_capped(
+        self, session_id: str, job: str, cap: RunCap, budget: dict[str, int], **fields: Any
+    ) -> job_pb2.Run:
+        """Assign a run under its job's own cap. ``budget`` is the most that the test lets it spend, by unit."""
+        run = self.assign(session_id, job, share=cap.share(budget), **fields)
+        self.caps[run.run_id], self.budgets[run.run_id] = cap, budget
+        return run
 
     def _complete_run(self, session: Session, number: int, request: job_pb2.CompleteRunRequest) -> Any:
         return self._report("complete", session, request, job_pb2.CompleteRunResponse())
