@@ -162,3 +162,31 @@ async def test_one_caller_at_a_time_asks_for_twice_as_much_and_tells_totals(conn
     account.charge(None, 10)
     await asyncio.gather(*(account.take_more(None, tokens, 0) for tokens in (5, 5, 20)))
     assert asked == [(10, 30), (10, 80)]
+
+
+async def test_a_late_reply_does_not_restore_a_withdrawn_allowance(connection):
+    asked = []
+
+    async def reply_after_a_change(kind, request, **_):
+        asked.append((request().share_version, request().in_use.tokens))
+        if len(asked) > 1:
+            return budget_pb2.ExtendShareResponse(share={"tokens": 0, "version": 1}, refused_by="lab")
+        account.apply_share(job_pb2.Share(tokens=0, version=1))
+        return budget_pb2.ExtendShareResponse(share={"tokens": 1_000})
+
+    connection.call = reply_after_a_change
+    account = Account(connection, connection.session, job_pb2.Run(share={"tokens": 10}))
+    assert account.take(None, 7)
+    with pytest.raises(tenure.OverBudget):
+        await account.take_more(None, 500, 0)
+    assert asked[:2] == [(0, 0), (1, 7)]
+    assert not account.take(None, 1)
+    account.close(job_pb2.CompleteRunRequest())
+
+
+async def test_a_unit_that_is_never_reported_keeps_its_estimate_after_a_change(connection):
+    account, report = Account(connection, connection.session, job_pb2.Run()), job_pb2.CompleteRunRequest()
+    account.charge(None, 10)
+    account.apply_share(job_pb2.Share(usd_micros=0, version=1, reserved={"usd_micros": 30}))
+    account.close(report)
+    assert report.spent == job_pb2.Cost(usd_micros=30, tokens=10)

@@ -141,3 +141,27 @@ async def test_without_the_cluster_a_run_spends_its_share_and_stops(cluster):
         await cluster[0].start()
         back.set()
         await eventually(lambda: metric(cluster, "budget_spent") == 99, 60)
+
+
+async def test_an_open_reservation_outlasts_a_lowered_cap_and_the_rest_is_released(cluster):
+    entered, lowered, outcomes = asyncio.Event(), asyncio.Event(), []
+
+    async def handler(run):
+        async with run.reserve(tokens=400) as reserved:
+            entered.set()
+            await lowered.wait()
+            reserved.settle(tokens=350)
+        try:
+            async with run.reserve(tokens=1):
+                outcomes.append("reserved")
+        except tenure.OverBudget:
+            outcomes.append("stopped")
+
+    async with serving(cluster, handler):
+        await asyncio.wait_for(entered.wait(), 60)
+        assert metric(cluster, "budget_reserved") > 400
+        await set_budget(cluster.stubs(), amount=300)
+        await eventually(lambda: metric(cluster, "budget_reserved") == 400, 60)
+        lowered.set()
+        await eventually(lambda: outcomes and not metric(cluster, "budget_reserved"), 60)
+    assert (outcomes, metric(cluster, "budget_spent")) == (["stopped"], 350)

@@ -94,6 +94,20 @@ def test_after_a_gap_a_new_run_waits_until_the_agent_knows_its_switches_again(la
     assert not old.pushes and new.pushes[0].run_assigned.run.job == "j"
 
 
+def test_a_failover_repeats_a_changed_allowance():
+    changed = RUN | {"share": {"tokens": 0, "version": 1}}
+    assert moved(talking(runs=[RUN]), runs=[changed]) == ["share_changed"]
+
+
+def test_a_changed_allowance_does_not_overtake_its_run():
+    conversation = talking()
+    conversation.record_request(ConnectRequest(keep_alive={"id": 1}), 1, 1)
+    assert moved(conversation, runs=[RUN]) == []
+    conversation.record_response(early := ConnectResponse(pushes=[{"share_changed": {"run_id": "r"}}]))
+    conversation.record_response(late := ConnectResponse(keep_alive_acks=[{"id": 1}]))
+    assert not early.pushes and [push.WhichOneof("kind") for push in late.pushes] == ["run_assigned", "share_changed"]
+
+
 def test_a_name_is_the_same_in_both_spellings():
     conversation = talking({"acquire_lease": {"name": "e\u0301"}})
     answered(conversation, acquire_lease={"token": 1})

@@ -15,9 +15,19 @@ import pytest
 import pytest_asyncio
 import tenure
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from tenure.v1 import access_pb2, access_pb2_grpc, cluster_pb2, lease_pb2, session_pb2, watch_pb2
+from tenure.v1 import (
+    access_pb2,
+    access_pb2_grpc,
+    budget_pb2,
+    budget_pb2_grpc,
+    cluster_pb2,
+    lease_pb2,
+    session_pb2,
+    watch_pb2,
+)
 
 from sidecar.core.identity import Role
+from sidecar.core.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.dev.proxy import DroppingProxy
 from sidecar.dev.relays import CERTIFICATE, relay_environment, voter_environment
@@ -25,6 +35,7 @@ from sidecar.dev.state_dir import StateDir
 from sidecar.services.calls.roles import NEEDED
 from sidecar.services.calls.wire import RELAYED, RELAYED_TENANT
 from sidecar.tls.issue import write_certificates
+from tests.client.test_budgets_sidecar import set_budget
 from tests.services.api import Agent, AttachRefused, acquire, agent, get_lease, open_session, refused, refused_stream
 from tests.services.cluster import Stubs
 from tests.support.sidecars import running_relay, start_tls_voter
@@ -373,6 +384,56 @@ async def test_a_session_outlives_voters_that_stop_die_and_hang():
             assert (await relay.readiness())["status"] == "ok"
             voter.signal(signal.SIGCONT)
             assert await lease.check()
+
+
+@pytest.mark.parametrize("relayed", [True, False], ids=["relay", "direct"])
+async def test_a_budget_that_is_set_while_the_agents_voter_fails_reaches_an_active_run(relayed):
+    runs = []
+
+    async def handler(run):
+        runs.append(run)
+        await asyncio.Event().wait()
+
+    async with (
+        cluster(3) as (folder, voters),
+        running_relay("r", folder, relay_environment(folder, "c", [min(voters)])) as relay,
+    ):
+        used = voters[await relay.voter()]
+        other = next(each for each in voters.values() if each is not used)
+        stubs = Stubs(other.address)
+
+        async def is_upgraded():
+            status = await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=WAIT_S)
+            return status.feature_level.level == LEVEL
+
+        async def is_confirmed():
+            listing = budget_pb2_grpc.BudgetServiceStub(stubs.channel).ListBudgets
+            (budget,) = (await listing(budget_pb2.ListBudgetsRequest(tenant="default"), timeout=WAIT_S)).budgets
+            return not budget.unconfirmed
+
+        async def is_set():
+            with contextlib.suppress(grpc.aio.AioRpcError):  # there may be no leader yet
+                await set_budget(stubs, all_jobs=True)
+                return True
+
+        address = relay.address if relayed else f"{used.address},{other.address}"
+        patient = {"ttl_ms": 600_000, "disconnect_grace_ms": 60_000, "switch_staleness": 600, **PATIENT}
+        async with stubs.channel, tenure.connect(address, **patient) as client:
+            await eventually(is_upgraded, WAIT_S)
+            await client.apply_job("long", **ABOUT)
+            await client.trigger_job("long")
+            client.job("long")(handler)
+            working = asyncio.create_task(client.work(finish_timeout=0))
+            await eventually(lambda: runs, WAIT_S)
+            used.signal(signal.SIGSTOP)  # the push is lost with this voter
+            await eventually(is_set, WAIT_S)
+            await used.kill()
+            await eventually(is_confirmed, WAIT_S)
+            with pytest.raises(tenure.OverBudget):
+                async with runs[0].reserve(tokens=1_001):
+                    pass
+            client.stop_work()
+            await working
 
 
 async def test_voters_that_are_stopped_at_once_do_not_wait_for_a_relay():

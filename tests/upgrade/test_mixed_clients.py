@@ -76,14 +76,14 @@ class Fleet:
     """One sidecar, an operator's client and the workers that a test starts."""
 
     def __init__(self, address: str, client: tenure.Client, stack: AsyncExitStack) -> None:
-        self._address, self.client, self._stack = address, client, stack
+        self.address, self.client, self._stack = address, client, stack
 
     async def worker(self, release: Release) -> Worker:
         process = await asyncio.create_subprocess_exec(
-            *tie_to_parent([sys.executable, WORKER, self._address]), env=os.environ | program_environment(release),
+            *tie_to_parent([sys.executable, WORKER, self.address]), env=os.environ | program_environment(release),
             stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
-        worker = Worker(process, close_at="" if release is NOW else self._address)
+        worker = Worker(process, close_at="" if release is NOW else self.address)
         self._stack.push_async_callback(worker.kill)
         return worker
 

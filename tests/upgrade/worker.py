@@ -44,7 +44,17 @@ def report(**fields: object) -> None:
     print(json.dumps(fields), flush=True)
 
 
+async def spend(run: tenure.Run, count: int) -> None:
+    """Make up to ``count`` paid calls of 1,000 model tokens each."""
+    for _ in range(count):
+        async with run.reserve(tokens=1_000) as reserved:
+            calls.append("model")
+            reserved.settle(tokens=1_000)
+
+
 async def call(run: tenure.Run, method: str, name: str) -> Any:
+    if method == "spend":
+        return await spend(run, int(name))
     function: Any = {"plain": plain, "typed": typed, "late": late}[name]
     if method == "step":
         return await run.step(name, function, "ann")

@@ -11,8 +11,10 @@ from tenure.v1 import job_pb2, lease_pb2, session_pb2, switch_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import Stamp
+from sidecar.core.levels import LEVEL
 from sidecar.core.machine import Machine
 from sidecar.services.sessions.pushes import Notifications
+from tests.client.test_budgets_sidecar import set_budget
 from tests.services.api import DEADLINE_S, acquire, open_session, release
 from tests.services.cluster import Cluster, Stubs, running_cluster
 from tests.services.work import BY, apply, clear_switch, definition, set_switch, trigger
@@ -45,6 +47,18 @@ async def test_a_renewal_without_news(shared: Cluster) -> None:
     await release(stubs, session, "calm", grant.token)
     await acquire(stubs, session, "calm")
     assert await renew(stubs, session) == session_pb2.RenewSessionResponse(ttl_ms=15_000, told_all=True)
+
+
+async def test_a_changed_allowance(cluster: Cluster) -> None:
+    await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
+    stubs = cluster.stubs()
+    session = await open_session(stubs, ttl_ms=60_000)
+    run = await claim(stubs, session, "covered")
+    assert not (await renew(stubs, session)).changed_shares
+    await set_budget(stubs, all_jobs=True)
+    (changed,) = (await renew(stubs, session)).changed_shares
+    assert (changed.run_id, changed.share.version) == (run.run_id, 1)
+    assert changed.share.HasField("tokens") and changed.share.tokens == 0
 
 
 async def test_a_run_that_must_stop(shared: Cluster) -> None:

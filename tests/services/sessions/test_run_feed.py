@@ -11,6 +11,7 @@ from tenure.v1 import job_pb2, session_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import RequestKey
+from sidecar.core.costs import ShareChange
 from sidecar.core.events import Event, Kind
 from sidecar.core.occurrence_rows import Origin
 from sidecar.core.results import Done, Reason, Refused
@@ -93,6 +94,21 @@ class Feeding:
             found.append((kind, body.run.run_id if kind == "run_assigned" else body.run_id))
         self.pushes.clear()
         return found
+
+
+def test_a_changed_allowance_is_queued_once_and_repeated_after_missed_events() -> None:
+    one = Feeding(1)
+    one.feed.list_attached_runs()
+    one.add(1, change=ShareChange(version=2))
+    one.room = False
+    for _ in range(2):
+        one.event(Kind.RUN_SHARE_CHANGED, 1)
+    one.room = True
+    one.feed.send()
+    assert one.pushes[0].share_changed.share.version == 2
+    assert one.told() == [("share_changed", "r1")]
+    one.feed.on_gap()
+    assert one.told() == [("share_changed", "r1")]
 
 
 def test_news_of_a_run_wait_for_room_and_keep_their_order() -> None:
