@@ -43,6 +43,7 @@ class Call:
     unexplained: int = 0  # tokens that only the reported total contains
     # Searches, and the tokens of each modality, under the usage keys of genai-prices.
     units: dict[str, int] = field(default_factory=dict)
+    is_grounded: bool = False  # the web searches are the queries of Gemini's grounding
     model: str | None = None
     provider: str | None = None
     tier: str | None = None
@@ -125,7 +126,20 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
     )
     if not any(call.units.get("web_searches") for call in calls):
         _add_searches(calls[0], get, metadata)
+    if (
+        get("provider_name") == "openai"
+        and "grok" in (calls[0].model or "")
+        and ".x.ai" not in str(get("provider_url"))
+    ):
+        _add_grok_reasoning(calls[0], _fields(get("usage")))
     return calls
+
+
+def _add_grok_reasoning(call: Call, usage: Fields) -> None:
+    """Count reasoning beside the output. Behind a proxy, pydantic-ai reads xAI by OpenAI's rules and drops the total."""
+    if call.reasoning and call.output == usage("output_tokens"):
+        call.output += call.reasoning
+        warn_once("pydantic-ai does not show whether the output of %s includes reasoning, so both count", call.model)
 
 
 def _has_input(usage: object) -> bool:
@@ -152,8 +166,7 @@ def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
     for candidate in (*_entries(get("candidates")), metadata):
         grounding = _fields(candidate("groundingMetadata") or candidate("grounding_metadata"))
         queries = len(grounding("webSearchQueries") or grounding("web_search_queries") or ())
-        # Before Gemini 3, Google bills each grounded prompt instead of each query.
-        web += min(queries, 1) if "gemini-1" in (call.model or "") or "gemini-2" in (call.model or "") else queries
+        web, call.is_grounded = web + queries, call.is_grounded or queries > 0
     _add_unit(call, "web_searches", web)
     _add_unit(call, "storage_searches", files)
 

@@ -80,6 +80,8 @@ def search_fees(call: Call, listing: Listing | None) -> float:
             if fee is None:
                 text = "the fee for searches by model %s is unknown and not counted. Add it with run.spend(usd=...)"
                 warn_once(text, listing.model.id if listing else call.model)
+            elif call.is_grounded and listing and listing.model.id.startswith(("gemini-1", "gemini-2")):
+                count = 1  # before Gemini 3, Google bills each grounded prompt instead of each query
             money += count * _rate(fee, call.input) * 1000
     return money
 
