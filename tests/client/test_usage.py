@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 import tenure
 from hypothesis import given, strategies
+from tenure import testing
 from tenure._metering import notices, prices
 from tenure.usage import highest_cost, max_cost, read_usage
 
@@ -261,6 +262,17 @@ def test_what_the_price_list_lacks_is_reported(warnings):
     assert read_usage({**AUDIO, "promptTokenCount": 100}, None, model="gemini-2.0-flash")[0] == 70
     tier, search, contradiction = warnings()
     assert "priority tier" in tier and "searches" in search and "contradict" in contradiction
+
+
+async def test_a_run_needs_no_price_for_a_known_model_or_a_stated_amount(warnings):
+    async def handler(run):
+        async with run.reserve(tokens=2000, model=SONNET) as call:
+            call.settle({"usage": message(1000, 100)})
+        run.spend({"model": "gpt-4o", "usage": chat(1000, 100)})
+        run.spend({"model": "my-own-model", "usage": chat(1000, 100)}, usd=0.001)
+
+    assert (await testing.run(handler, budget_usd=1)).spent == (4500 + 3500 + 1000, 3300)
+    assert not warnings()
 
 
 class Broken:

@@ -375,7 +375,7 @@ CLAUDE_STREAM = [{**each, "usage": LAST_COUNTS} if "usage" in each else each for
     ],
 )
 @pytest.mark.parametrize("framework", ["litellm", "langchain", "pydantic-ai"])
-async def test_streams_through_frameworks(serve, bedrock, framework, model, events, cost):
+async def test_streams_through_frameworks(serve, bedrock, caplog, framework, model, events, cost):
     provider = {"gpt-4o": "openai", SONNET: "anthropic"}.get(model)
     url = serve(events)
     if framework == "litellm":
@@ -396,7 +396,12 @@ async def test_streams_through_frameworks(serve, bedrock, framework, model, even
 
         async with Agent(pydantic_ai_model(model, url, bedrock)).run_stream("hello") as last:
             await last.get_output()
-    assert read_usage(last, None) == cost
+    if (framework, model) == ("langchain", SONNET):  # LangChain drops the event that shows the retention
+        assert read_usage(last, None) == (300 + 150 + 300 + 1500, 1510)
+        assert "omits one-hour cache writes" in caplog.text
+        caplog.clear()
+    else:
+        assert read_usage(last, None) == cost
 
 
 async def test_pydantic_ai_counts_an_agent_that_a_tool_calls(serve, bedrock):

@@ -17,7 +17,7 @@ from tenure._compat import forward_old_names
 from tenure._metering.account import Account
 from tenure._metering.request_log import RequestLog
 from tenure.durations import Seconds, seconds
-from tenure.usage import Dollars, Price, highest_cost, micros, read_usage, validate_tokens
+from tenure.usage import Dollars, Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
 
 __all__ = ["Account", "Reservation"]
 
@@ -145,7 +145,7 @@ def amounts(
     money = used = None
     if usage is not None:
         try:
-            money, used = read_usage(usage, price, model=model)
+            money, used = read_usage(usage, price, model=model) if usd is None else (None, read_tokens(usage))
         except Exception as error:  # noqa: BLE001 - the call is paid for, and failing the run would pay for it again
             warn_unreadable(type(usage).__name__, errors.format_error(error))
     if tokens is not None:

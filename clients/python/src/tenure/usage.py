@@ -22,6 +22,7 @@ __all__ = [
     "highest_cost",
     "max_cost",
     "micros",
+    "read_tokens",
     "read_usage",
     "validate_tokens",
 ]
@@ -131,6 +132,11 @@ def read_usage(
             return None, tokens
         money += cost
     return _round_up(money), tokens
+
+
+def read_tokens(usage: object) -> int:
+    """Return only the model tokens of a usage, for a caller that already knows the dollars."""
+    return sum(call.tokens for call in _read(usage, None))
 
 
 def _read(usage: object, provider: str | None) -> list[Call]:

@@ -126,6 +126,9 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
     )
     if not any(call.units.get("web_searches") for call in calls):
         _add_searches(calls[0], get, metadata)
+    is_delta = get("type") == "message_delta" or (get("type") == "AIMessageChunk" and calls[0].provider == "anthropic")
+    if is_delta and calls[0].cache_write and not calls[0].long_write:
+        warn_once("the end of an Anthropic stream omits one-hour cache writes, so they count as five-minute ones")
     if (
         get("provider_name") == "openai"
         and "grok" in (calls[0].model or "")
@@ -136,7 +139,7 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
 
 
 def _add_grok_reasoning(call: Call, usage: Fields) -> None:
-    """Count reasoning beside the output. Behind a proxy, pydantic-ai reads xAI by OpenAI's rules and drops the total."""
+    """Add reasoning to the output. Behind a proxy, pydantic-ai reads xAI by OpenAI's rules and drops the total."""
     if call.reasoning and call.output == usage("output_tokens"):
         call.output += call.reasoning
         warn_once("pydantic-ai does not show whether the output of %s includes reasoning, so both count", call.model)
