@@ -12,7 +12,7 @@ import tenure
 from chaos.sim import releases
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import STOP_S
-from tests.upgrade.test_mixed_clients import fleet_of
+from tests.upgrade.test_mixed_clients import JOB, fleet_of
 
 pytestmark = pytest.mark.process
 
@@ -34,17 +34,10 @@ async def test_a_run_with_a_cost_in_doubt_succeeds(
             await eventually(lambda: "the cost report of run" in caplog.text, STOP_S)
 
     async with fleet_of(releases.get(release), tmp_path) as fleet:
-        client = fleet.client
-        await client.apply_job("paid", owner="ann", runbook_url="https://example.org/paid", schedule="manual")
-        client.job("paid")(handler)
-        working = asyncio.create_task(client.work())
-        await client.trigger("paid", reason="test")
-
-        async def has_succeeded() -> bool:
-            return [each.state for each in (await client.get_job("paid")).recent] == ["succeeded"]
-
-        await eventually(has_succeeded, STOP_S)
-        job = await client.get_job("paid")
-        client.stop_work()
+        fleet.client.job(JOB)(handler)
+        await fleet.trigger()
+        working = asyncio.create_task(fleet.client.work())
+        occurrence = await fleet.outcome("succeeded")
+        fleet.client.stop_work()
         await working
-    assert (job.recent[0].attempt, job.cost.tokens) == (1, tokens)
+    assert (occurrence.attempt, occurrence.cost.tokens) == (1, tokens)
