@@ -112,7 +112,7 @@ async def fleet_of(sidecar: Release, folder: Path) -> AsyncIterator[Fleet]:
 
         async def has_its_level() -> bool:
             status = await nodes.status("n1")
-            return status.feature_level.level == (LEVEL if sidecar is NOW else level_of(sidecar.name))
+            return (status.feature_level.level or 1) == (LEVEL if sidecar is NOW else level_of(sidecar.name))
 
         await eventually(has_its_level, STOP_S)
         client = await stack.enter_async_context(tenure.connect(nodes.address("n1")))
