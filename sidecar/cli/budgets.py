@@ -49,11 +49,16 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
         output.line("no budgets; define one under 'budgets:' in a job file, and apply the file")
 
 
+def _format_spent(use: budget_pb2.BudgetUse) -> str:
+    in_doubt = f" ({format_amount(use.cap.unit, use.in_doubt)} in doubt)" if use.in_doubt else ""
+    return f"{format_amount(use.cap.unit, use.spent)}{in_doubt}"
+
+
 def print_budgets(target: Target, budgets: Sequence[budget_pb2.Budget]) -> None:
     headings = ("budget", "scope", "cap", "spent", "reserved", "left", "new window (UTC)", "when spent", "waiting")
     rows = (
-        (budget.name, budget.tenant or "the fleet", _format_cap(use),
-         *(format_amount(use.cap.unit, amount) for amount in (use.spent, use.reserved, use.left)),
+        (budget.name, budget.tenant or "the fleet", _format_cap(use), _format_spent(use),
+         *(format_amount(use.cap.unit, amount) for amount in (use.reserved, use.left)),
          format_utc(use.ends_wall_ms), display.enum(budget.spec, "when_spent"), budget.waiting)
         for budget in budgets for use in budget.uses
     )  # fmt: skip
