@@ -19,6 +19,17 @@ budgets:
 jobs:
   - {name: digest, owner: team-a, runbook_url: "https://example.org/r", schedule: manual, budget: research}
 """
+UNANSWERED = """
+import sys, threading, tenure
+with tenure.connect_sync(sys.argv[1]) as client:
+    @client.job("ask")
+    def ask(run):
+        run.spend(usd=0.25)
+        with run.reserve(usd=0.5):
+            pass
+        threading.Event().wait()
+    client.work()
+"""
 
 
 def test_budgets_follow_their_file(run, address, tmp_path):
@@ -53,3 +64,18 @@ def test_budgets_follow_their_file(run, address, tmp_path):
     file.write_text("budgets: [{name: other, usd: 1/day}]")
     ok(run("job", "prune", "-f", str(file), "--yes"))
     assert parsed(run("budget", "ls", "--json")) == []
+
+
+def test_a_cost_shows_while_its_run_continues_and_a_doubt_is_marked(run, address, tmp_path):
+    file = tmp_path / "jobs.yaml"
+    file.write_text(FILE.replace("research", "lab").replace("digest", "ask"))
+    ok(run("cluster", "upgrade", "--finish", "--reason", "test"))
+    ok(run("job", "apply", "-f", str(file)))
+    ok(run("job", "trigger", "ask", "--reason", "test"))
+    with subprocess.Popen([sys.executable, "-c", UNANSWERED, address], env=CLEAN) as agent:
+        try:
+            wait_until(lambda: "$0.75 ($0.50 in doubt)" in ok(run("budget", "ls")), 60)
+            assert "$0.75 so far" in ok(run("job", "show", "ask"))
+            assert "$0.75" in ok(run("explain", "ask"))
+        finally:
+            agent.kill()
