@@ -12,7 +12,7 @@ import struct
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -111,7 +111,7 @@ def stream(*events: Any, compressed: bool = False) -> Step:
         handler.start(
             200, {"content-type": "text/event-stream", **({"content-encoding": "gzip"} if compressed else {})}
         )
-        with gzip.GzipFile(fileobj=handler.wfile, mode="wb") if compressed else suppress() as packed:
+        with gzip.GzipFile(fileobj=handler.wfile, mode="wb") if compressed else nullcontext() as packed:
             for event in events:
                 if callable(event):
                     event(handler)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from tenure import errors
 from tenure._metering.requests import Assumptions, ModelRequest, read_request
+from tenure._metering.responses import stored_sizes
 from tenure._provider_errors import classify_response
 from tenure._runtime.host_process import pass_to_thread_pools
 from tenure.durations import Seconds, seconds
@@ -28,8 +29,7 @@ __all__ = ["Call", "LimitUse", "Meter"]
 
 log = logging.getLogger("tenure")
 
-RESPONSES_MAX, NOTES_MAX = 10_000, 100
-ID_LENGTH_MAX = 256
+SIZES_MAX, NOTES_MAX = 10_000, 100
 
 # A shared limit's name, the longest wait for it, and the priority in its queue.
 LimitUse = tuple[str, Seconds, int | None]
@@ -43,7 +43,7 @@ class Meter:
     ) -> None:
         self.limit, self.price, self._provider, self._assumed, self._strict = limit, price, provider, assumed, strict
         self._lock = threading.Lock()
-        # The model tokens of recent responses, which a later request can continue by their ID.
+        # The model tokens of recent responses and their items, to which a later request can refer by ID.
         self._sizes: OrderedDict[str, int] = OrderedDict()
         self._warned: set[str] = set()
         # The API URLs that reject `stream_options`.
@@ -72,11 +72,11 @@ class Meter:
             self._warned.add(text)
         log.warning("%s", text)
 
-    def remember(self, response_id: object, tokens: int) -> None:
-        if isinstance(response_id, str) and len(response_id) <= ID_LENGTH_MAX:
-            with self._lock:
-                self._sizes[response_id] = tokens
-                if len(self._sizes) > RESPONSES_MAX:
+    def remember(self, answer: dict[str, Any], tokens: int) -> None:
+        with self._lock:
+            for name, size in stored_sizes(answer, tokens):
+                self._sizes[name] = size
+                if len(self._sizes) > SIZES_MAX:
                     self._sizes.popitem(last=False)
 
     def stop_asking_for_usage(self, url: str) -> None:
@@ -162,7 +162,7 @@ class Call:
             return
         usd, tokens = self._read(answer)
         if complete and answer is not None and tokens:
-            self._meter.remember(answer.get("id"), tokens)
+            self._meter.remember(answer, tokens)
             self._reservation.settle(usd=_dollars(usd), tokens=tokens)
             return
         self._reservation.doubt()
@@ -173,14 +173,8 @@ class Call:
     def _read(self, answer: dict[str, Any] | None) -> tuple[int | None, int]:
         if answer is None:
             return None, 0
-        # The response names the model that really answered. If that has no price, the requested one may have.
-        models = (answer.get("model"), answer.get("modelVersion"), self.request.model)
-        usd, tokens = None, 0
         try:
-            for model in [each for each in models if each and isinstance(each, str)] or [None]:
-                usd, tokens = read_usage(answer, self._meter.price, model=model, provider=self._provider)
-                if usd is not None:
-                    break
+            usd, tokens = read_usage(answer, self._meter.price, model=self.request.model, provider=self._provider)
         except Exception as error:  # noqa: BLE001  the call is paid, so the caller must get its response
             self._meter.warn_once(f"could not read the usage of a response, so its reservation counts: {error}")
             return None, 0

@@ -26,8 +26,8 @@ NUMBER_MAX = 10**7
 FREE_PATHS = re.compile(
     r"(/count[_-]tokens(:rawPredict)?|:countTokens|:computeTokens|/input_tokens|/(de)?tokenize|/moderations"
     r"|[/:]cancel|/token|/threads/[^/]+/messages|/chat/completions/[^/]+)$"
-    r"|/(files|uploads|conversations|vector_stores)(/|$)"
 )
+STORAGE_PATHS = re.compile(r"/(files|uploads|conversations|vector_stores)(/|$)")
 EMBEDDING_PATHS = re.compile(r"(/embeddings|:embedContent|:batchEmbedContents)$")
 GENERATION_PATHS = re.compile(
     r"(/completions|/responses|/responses/compact|/messages|/interactions|/invoke|/invoke-with-response-stream"
@@ -37,7 +37,6 @@ MODEL_IN_PATH = re.compile(r"/models/([^/:]+):|/model/(.+)/[^/]+$|/deployments/(
 
 IMAGE_TYPES = ("image", "image_url", "input_image", "computer_screenshot")
 FILE_TYPES = ("file", "input_file", "document", "input_audio", "audio", "audio_url", "video", "video_url")
-REFERENCE_TYPES = ("item_reference", "container_upload")
 MEDIA_KEYS = ("inlineData", "inline_data", "fileData", "file_data")
 # Fields that make the provider add input that it stores or fetches.
 CONTEXT_KEYS = ("conversation", "cachedContent", "cached_content", "web_search_options", "mcp_servers", "container")
@@ -45,7 +44,7 @@ CONTEXT_KEYS = ("conversation", "cachedContent", "cached_content", "web_search_o
 CALLER_TOOLS = re.compile(r"function|custom|namespace|local_shell|apply_patch|computer|bash|text_editor|memory")
 FUNCTION_KEYS = {"functionDeclarations", "function_declarations"}
 # The values of these keys are the caller's own JSON, in which "type": "image" does not mean an image.
-SCHEMA_KEYS = ("tools", "functions", "response_format", "args")
+SCHEMA_KEYS = ("tools", "functions", "response_format", "args", "response")
 
 Kind = Literal["free", "model", "unknown"]
 
@@ -78,11 +77,13 @@ def kind_of(method: str, path: str) -> Kind:
     path = path.rstrip("/")
     if method != "POST" or FREE_PATHS.search(path):
         return "free"
-    return "model" if GENERATION_PATHS.search(path) or EMBEDDING_PATHS.search(path) else "unknown"
+    if GENERATION_PATHS.search(path) or EMBEDDING_PATHS.search(path):
+        return "model"
+    return "free" if STORAGE_PATHS.search(path) else "unknown"
 
 
 def read_request(path: str, content: bytes, assumed: Assumptions, size_of: Callable[[str], int | None]) -> ModelRequest:
-    """Bound a model request. ``size_of`` returns the model tokens of an earlier response, if they are known."""
+    """Bound a model request. ``size_of`` returns the model tokens that an ID stands for, if they are known."""
     path, body = path.rstrip("/"), _parse(content)
     in_path = MODEL_IN_PATH.search(path)
     model = body.get("model")
@@ -90,17 +91,20 @@ def read_request(path: str, content: bytes, assumed: Assumptions, size_of: Calla
         model = in_path[in_path.lastindex or 0] if in_path else ""
     model = model.removeprefix("models/")
 
-    size, images, unseen = len(content), 0, _has_unseen_context(body)
+    size, images, stored, unseen = len(content), 0, 0, assumed.input * _has_unseen_context(body)
     for kind, part in _attachments(body):
+        if kind == "item":  # the output of an earlier response
+            known = size_of(str(part.get("id")))
+            stored, unseen = stored + (known or 0), unseen + (0 if known else assumed.output)
+            continue
         size -= sum(len(each) for each in _strings(part))
         images += kind == "image"
-        unseen += kind == "file"
-    stored = 0
+        unseen += assumed.input * (kind == "file")
     if isinstance(previous := body.get("previous_response_id") or body.get("previous_interaction_id"), str):
-        stored = size_of(previous) or 0
-        unseen += not stored
+        known = size_of(previous)
+        stored, unseen = stored + (known or 0), unseen + (0 if known else assumed.input)
     size = max(size, 0)
-    most = size + stored + unseen * assumed.input
+    most = size + stored + unseen
     most += images * (MINI_IMAGE_TOKENS if "gpt-4o-mini" in model else IMAGE_TOKENS)
     typical = size // TYPICAL_BYTES_PER_TOKEN + stored + images * TYPICAL_IMAGE_TOKENS
     if EMBEDDING_PATHS.search(path):
@@ -143,11 +147,13 @@ def _prompts(body: dict[str, Any]) -> int:
     return len(prompt) if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else 1
 
 
-def _has_unseen_context(body: dict[str, Any]) -> int:
+def _has_unseen_context(body: dict[str, Any]) -> bool:
     tools = body.get("tools")
     stored_prompt = isinstance(body.get("prompt"), dict)
     hosted = isinstance(tools, list) and any(isinstance(tool, dict) and _is_hosted(tool) for tool in tools)
-    return int(stored_prompt or hosted or any(body.get(key) is not None for key in CONTEXT_KEYS))
+    # A compaction is a further model call, whose summary is billed as output and then as input.
+    compacts = any(each.startswith("compact") for each in _strings(body.get("context_management")))
+    return stored_prompt or hosted or compacts or any(body.get(key) is not None for key in CONTEXT_KEYS)
 
 
 def _is_hosted(tool: dict[str, Any]) -> bool:
@@ -156,8 +162,8 @@ def _is_hosted(tool: dict[str, Any]) -> bool:
     return "name" not in tool and not tool.keys() <= FUNCTION_KEYS
 
 
-def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, object]]:
-    """Yield each image and file of the request, with the part of the body that is not billed as text."""
+def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each "image", "file" and stored "item" of the request, with the part of the body that describes it."""
     pending: list[Any] = [body]
     while pending:
         value = pending.pop()
@@ -167,11 +173,14 @@ def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, object]]:
             kind, media = value.get("type"), _object(value, *MEDIA_KEYS)
             is_text = _object(value, "source").get("type") in ("text", "content")
             if media:
-                is_image = str(media.get("mimeType") or media.get("mime_type")).startswith("image/")
-                yield ("image" if is_image else "file"), media
+                mime = str(media.get("mimeType") or media.get("mime_type"))
+                if not (mime.startswith("text/") and "data" in media):
+                    yield ("image" if mime.startswith("image/") else "file"), media
+            elif kind == "item_reference" or (kind == "reasoning" and not value.get("encrypted_content")):
+                yield "item", value
             elif kind in IMAGE_TYPES:
                 yield "image", value
-            elif kind in REFERENCE_TYPES or (kind in FILE_TYPES and not is_text):
+            elif kind in FILE_TYPES and not is_text:
                 yield "file", value
             elif kind != "tool_use":
                 pending += [each for key, each in value.items() if key not in SCHEMA_KEYS]

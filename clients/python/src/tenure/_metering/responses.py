@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from typing import Any
 
-__all__ = ["ResponseReader"]
+__all__ = ["ResponseReader", "stored_sizes"]
 
 # A document up to this size is parsed whole. A larger one loses its long strings and arrays first.
 DOCUMENT_BYTES_MAX = 1 << 20
@@ -22,6 +23,9 @@ LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 USAGE_KEYS = ("usage", "usageMetadata")
 UNFINISHED = ("queued", "in_progress")
 DATA = b"data:"
+# White space and a byte order mark, which can precede both JSON and events.
+PADDING = b" \t\r\n\xef\xbb\xbf"
+ID_LENGTH_MAX = 256
 
 
 class Document:
@@ -49,7 +53,7 @@ class Document:
         if self._broken:
             return None
         try:
-            return json.loads(self._text.decode("utf-8-sig", "replace"))
+            return json.loads(self._text.decode("utf-8", "replace"))
         except (ValueError, RecursionError):
             return "[DONE]" if self._text.strip() == b"[DONE]" else None
 
@@ -105,12 +109,14 @@ class ResponseReader:
     reports usage, because a caller that did not ask for it may expect a choice in each event.
     """
 
-    def __init__(self, *, events: bool, choices: int = 1, hide_usage: bool = False) -> None:
+    def __init__(self, *, choices: int = 1, hide_usage: bool = False) -> None:
         # The latest object with a usage, in the format of a response that is not streamed.
         self.answer: dict[str, Any] | None = None
         # True if `answer` covers all the output, and if no later event can change it.
         self.complete = self.final = False
-        self._events, self._unfinished, self._hide_usage = events, choices, hide_usage
+        self._unfinished, self._hide_usage = choices, hide_usage
+        # The first byte shows whether the body has events, because not every server sends the right content type.
+        self._events: bool | None = None
         self._document = Document()
         self._field = b""  # the first bytes of the current line
         self._after_cr = self._hidden = self._passing = self._failed = False
@@ -118,6 +124,11 @@ class ResponseReader:
 
     def feed(self, chunk: bytes) -> bytes:
         """Read a chunk of the body. Return the bytes for the caller, which include every event that has ended."""
+        if self._events is None:
+            if not (rest := chunk.lstrip(PADDING)):
+                return chunk
+            self._events = not rest.startswith((b"{", b"["))
+            return chunk[: -len(rest)] + self.feed(rest)
         if not self._events:
             self._document.add(chunk)
             return chunk
@@ -207,6 +218,17 @@ class ResponseReader:
             return False
         self.answer = answer
         return True
+
+
+def stored_sizes(answer: dict[str, Any], tokens: int) -> Iterator[tuple[str, int]]:
+    """Yield the IDs of a response and of its output items, each with the most model tokens that it stands for."""
+    output, items = _object(answer.get("usage")).get("output_tokens"), answer.get("output")
+    sizes = [(answer, tokens)]
+    if isinstance(items, list):
+        sizes += [(_object(item), output if isinstance(output, int) and output > 0 else tokens) for item in items]
+    for holder, size in sizes:
+        if isinstance(name := holder.get("id"), str) and len(name) <= ID_LENGTH_MAX:
+            yield name, size
 
 
 def _object(value: object) -> dict[str, Any]:

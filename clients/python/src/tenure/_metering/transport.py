@@ -77,8 +77,7 @@ class Exchange:
         """Read the response's status and headers. Return whether it is an error whose body must be examined."""
         status = response.status_code
         if response.is_success:
-            events = "text/event-stream" in response.headers.get("content-type", "").lower()
-            self._reader = ResponseReader(events=events, choices=call.request.choices, hide_usage=self._asked_for_usage)
+            self._reader = ResponseReader(choices=call.request.choices, hide_usage=self._asked_for_usage)
             return False
         if outcome_of_status(status) == "not_done":
             call.free()
