@@ -79,3 +79,28 @@ def test_a_cost_shows_while_its_run_continues_and_a_doubt_is_marked(run, address
             assert "$0.75" in ok(run("explain", "ask"))
         finally:
             agent.kill()
+
+
+def test_a_program_is_stopped_at_the_cap_from_its_job_file(run, address, tmp_path):
+    file = tmp_path / "jobs.yaml"
+    apply = ("job", "apply", "-f", str(file))
+    text = 'jobs: [{name: capped, owner: a, runbook_url: "https://example.org/r", schedule: manual, OPTIONS}]'
+    file.write_text(text.replace("OPTIONS", "free: true, estimated_tokens: 5"))
+    run("cluster", "upgrade", "--finish", "--reason", "test")
+    refused(run(*apply), 2, "remove free")
+    file.write_text(text.replace("OPTIONS", "free: true, max_cost_micros: 200_000"))
+    ok(run(*apply))
+    shown = ok(run("job", "show", "capped"))
+    assert "$0.20 for each occurrence" in shown and "start under an exhausted budget" in shown
+    file.write_text(ok(run("job", "export", "capped")))
+    assert "free: true" in file.read_text() and "unchanged" in ok(run(*apply))
+
+    program = ("sh", "-c", 'echo usd=0.25 >> "$TENURE_COST_FILE"; exec sleep 600')
+    command = [sys.executable, "-m", "sidecar", "worker", "--address", address, "--job", "capped", "--", *program]
+    with subprocess.Popen(command, env=CLEAN) as worker:
+        try:
+            ok(run("job", "trigger", "capped", "--reason", "test"))
+            wait_until(lambda: "over_cap" in ok(run("job", "show", "capped")), 60)
+        finally:
+            worker.terminate()
+    assert "The job's cap is $0.20" in run("explain", "capped").stdout

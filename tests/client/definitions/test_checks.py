@@ -126,3 +126,16 @@ def test_a_mistake_that_only_the_sidecar_finds_is_one_line_too(address: str) -> 
     assert str(caught.value).startswith("job 'report': misfire_policy='all' needs catch_up_max")
     assert (caught.value.field, caught.value.reason) == ("jobs[0].spec.catch_up_max", "FIELD_REQUIRED")
     assert len(traceback.extract_tb(caught.tb)) <= 3
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"free": True, "estimated_tokens": 5}, "estimated_tokens contradicts free=True"),
+        ({"max_cost_micros": 4, "estimated_cost_micros": 5}, "estimated_cost_micros must be at most max_cost_micros"),
+    ],
+)
+def test_an_estimate_that_contradicts_another_option(options: Any, text: str) -> None:
+    assert ask_sidecar(REQUIRED | options) is not None
+    with pytest.raises(tenure.InvalidArgument, match=text):
+        define(**options)

@@ -355,6 +355,24 @@ async def test_retries(
     assert (ended.state, ended.attempt, seen) == ("failed", attempts, [b"0", b"1", b"2"][:attempts])
 
 
+@pytest.mark.parametrize(("cap", "attempts", "calls"), [(55, 2, 5), (60, 2, 6), (5, 1, 0)])
+async def test_all_attempts_share_the_cap(
+    client: tenure.Client, name: str, cap: int, attempts: int, calls: int
+) -> None:
+    paid: list[int] = []
+
+    async def handler(run: tenure.Run) -> None:
+        for _ in range(3):
+            async with run.reserve(tokens=10) as call:
+                paid.append(run.attempt)
+                call.settle(tokens=10)
+        raise ValueError("no")
+
+    async with triggered(client, name, handler, max_tokens=cap):
+        ended = await outcome(client, name)
+    assert (ended.state, ended.reason, ended.attempt, len(paid)) == ("failed", "over_cap", attempts, calls)
+
+
 @pytest.mark.parametrize("how", ["delete", "kill"])
 async def test_an_interrupted_run_is_cancelled(client: tenure.Client, name: str, how: str) -> None:
     started = asyncio.Event()

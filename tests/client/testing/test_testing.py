@@ -347,3 +347,22 @@ async def test_advancing_ends_waits_retention_and_switches(tenure_cluster: testi
         assert isinstance(await client.begin("order"), tenure.Attempt)
         async with client.guard():
             pass
+
+
+@pytest.mark.parametrize(
+    ("given", "state", "calls"),
+    [({}, "failed", 5), ({"budget_usd": 1}, "failed", 5), ({"budget_usd": 0.05}, "not_now", 0)],
+)
+async def test_run_obeys_the_cap_of_the_job(given: Any, state: str, calls: int) -> None:
+    agent, paid = tenure.Agent("shop"), []
+
+    @agent.job("report", owner="me", runbook_url="https://runbooks.test/x", max_cost_micros=550_000)
+    async def report(run: tenure.Run) -> None:
+        for _ in range(3):
+            async with run.reserve(usd=0.1) as call:
+                paid.append(run.attempt)
+                call.settle(usd=0.1)
+        raise ValueError("no")
+
+    ended = await testing.run(report, attempts=5, **given)
+    assert (ended.state, len(paid)) == (state, calls) and isinstance(ended.exception, tenure.OverBudget)
