@@ -136,6 +136,6 @@ def test_a_mistake_that_only_the_sidecar_finds_is_one_line_too(address: str) -> 
     ],
 )
 def test_an_estimate_that_contradicts_another_option(options: Any, text: str) -> None:
-    assert ask_sidecar(REQUIRED | options) is not None
-    with pytest.raises(tenure.InvalidArgument, match=text):
-        define(**options)
+    rejection = ask_sidecar(REQUIRED | options)
+    assert rejection is not None
+    assert text in str(reword_rejection(rejection, "report", job_spec(REQUIRED | options), options))
