@@ -117,7 +117,8 @@ class Coverage(Part):
         job = self._jobs.table.get((run.tenant, run.job))
         granted, new_units = share.granted, _units(self._terms, keys) - _units(before, share.budgets)
         if new_units and job is not None:
-            granted = _choose(new_units, granted.at_least(share.spent + self._spending.estimate(job).granted), granted)
+            expected = (share.spent + self._spending.estimate(job).granted).at_most(share.cap)
+            granted = _choose(new_units, granted.at_least(expected), granted)
         if sorted(keys) != sorted(share.budgets) or granted != share.granted:
             return self._runs.set_share(run, replace(share, budgets=keys, granted=granted), run.change), True
         # A run with ``allowed`` set loses its leaving budgets with its next report anyway.

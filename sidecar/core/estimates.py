@@ -12,7 +12,7 @@ Rules
   * The runs of a free job reserve nothing either, and start even if a budget is exhausted. If the last one had a cost
     after all, the next one starts only if its budgets have something left in that unit.
   * A run that reserved nothing may turn out to have a cost, but report it in only one unit. The guess then applies to
-    the other unit (``fallback``).
+    the other unit (``fallback``), unless the job is free.
 
 Older feature levels
   * Below level 3, the guess applies to every job.
@@ -91,6 +91,9 @@ class Estimates(Part):
         budgets = self._budgets.rows(self._budgets.covering(job[0], spec.budget))
         least = Cost(*(int(bool(_caps(budgets, unit))) for unit in Unit))
         return least.at_most(self.history(job).despite_free) if spec.free else least
+
+    def is_free(self, job: Key) -> bool:
+        return job in self._jobs.table and self._jobs.table[job].spec.free
 
     def fallback(self, keys: Iterable[Key], granted: Cost) -> Cost:
         """Return the amounts to assume for the units that the budgets limit and the allowance ``granted`` lacks."""

@@ -91,7 +91,7 @@ class Spending(Part):
         if shortage is not None:
             unit = shortage.cap.unit
             return share, shortage if more.of(unit) else shortage._replace(need=asked.of(unit))
-        if needed:
+        if needed and not self._estimates.is_free(job):
             wanted = wanted.at_least(self._estimates.fallback(share.budgets, share.granted + more))
         spare = (wanted - share.granted - more).at_most((share.cap - share.granted - more) // SPARE_PART)
         for row in self._budgets.rows(share.budgets):

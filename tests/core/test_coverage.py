@@ -119,6 +119,14 @@ def test_a_new_unit_is_withdrawn_alone():
     assert share.reserved.usd_micros == 30
 
 
+def test_a_new_budget_reserves_no_more_than_the_cap_of_the_job_has_left():
+    world = Running(max_tokens=1_000)
+    world.ask(spent=970)
+    world.do(budget(all_jobs=True))
+    world.leave()
+    assert world.use() == (30, 0)
+
+
 def test_a_change_that_leaves_enough_disturbs_no_run():
     world = Running(WIDE, budget="lab")
     world.ask(needed=4_000)

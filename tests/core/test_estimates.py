@@ -147,3 +147,12 @@ def test_the_tokens_of_a_free_job_do_not_stop_it_under_a_cap_of_money():
         world.trigger()
         world.succeed(Cost(0, 300))
     assert world.row.state is OccurrenceState.SUCCEEDED
+
+
+def test_no_money_is_assumed_for_the_tokens_of_a_free_job():
+    world = BudgetWorld(DOLLARS, free=True)
+    world.trigger()
+    assert not budget_views.run_share(world.machine, world.machine.run(world.row.run)).HasField("fallback")
+    world.extend(Cost(0, 300))
+    world.lose()
+    assert world.spent == Cost(0, 300)

@@ -114,7 +114,7 @@ def run_share(machine: Machine, run: Run) -> job_pb2.Share | None:
     """Build the message for a run's current allowance. A changed allowance has one even if no budget is left."""
     message = share(machine, run.share.budgets, run.allowance, run.share.cap)
     fallback = machine.estimates.fallback(run.share.budgets, run.share.granted).at_most(run.share.cap)
-    if message is not None and fallback:
+    if message is not None and fallback and not machine.estimates.is_free((run.tenant, run.job)):
         message.fallback.CopyFrom(cost_message(fallback))
         if not run.share.granted:
             # Limit both units, so that the cluster learns of the run's first paid call, whichever unit it reserves.

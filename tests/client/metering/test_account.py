@@ -74,28 +74,26 @@ async def test_a_run_that_ends_first_sends_only_its_final_cost():
     assert (final.spent, final.in_doubt) == tuple(job_pb2.Cost(usd_micros=7, tokens=each) for each in (33, 23))
 
 
-async def test_an_exceeded_allowance_is_reported_at_once_and_an_exhausted_budget_is_announced(monkeypatch):
+async def test_an_exceeded_allowance_is_reported_at_once_and_an_exhausted_budget_stops_the_run(monkeypatch):
     monkeypatch.setattr(accounts, "REPORT_INTERVAL_S", 3_600)
-    cluster, announced = Cluster({"tokens": 10}), []
-    cluster.account.on_exhausted = announced.append
+    cluster = Cluster({"tokens": 10})
     cluster.answers.append(budget_pb2.ExtendShareResponse(share={"tokens": 12}, refused_by="lab"))
     cluster.account.spend(None, 6)
     await asyncio.sleep(0)  # lets the task start its delay
     cluster.account.spend(None, 6)
-    await eventually(lambda: announced)
-    with pytest.raises(errors.OverBudget):
+    await eventually(lambda: cluster.reports)
+    with pytest.raises(errors.OverBudget) as raised:
         cluster.account.spend(None, 1)
     await asyncio.sleep(0)
     cluster.tasks[0].cancel()
-    assert ([each.budget for each in announced], len(cluster.reports)) == (["lab"], 1)
+    assert (raised.value.budget, len(cluster.reports)) == ("lab", 1)
 
 
 async def test_reservations_of_other_runs_do_not_stop_a_run():
-    cluster, announced = Cluster({"tokens": 10}), []
-    cluster.account.on_exhausted = announced.append
+    cluster = Cluster({"tokens": 10})
     cluster.answers.append(budget_pb2.ExtendShareResponse(share={"tokens": 12}, refused_by="lab", held_by_others=True))
     cluster.account.spend(None, 12)
-    assert (await cluster.totals(), announced) == ([(12, 0)], [])
+    assert await cluster.totals() == [(12, 0)]
     cluster.account.spend(None, 0)
 
 
@@ -144,3 +142,24 @@ async def test_the_fake_cluster_accepts_a_report_within_the_allowance():
     with testing.cluster() as cluster:
         ended = await testing.run(handler, budget_usd=5)
     assert (ended.state, ended.spent.usd) == ("succeeded", 3)
+
+
+async def test_a_unit_without_any_cost_is_not_requested():
+    cluster = Cluster({"usd_micros": 0, "tokens": 0})
+    cluster.share = {"usd_micros": 0}
+    cluster.account.spend(0, 300)
+    assert await cluster.totals() == [(300, 0)]
+    assert cluster.reports[0].needed == job_pb2.Cost(tokens=301)
+
+
+async def test_a_rejection_ends_with_the_reservation_that_caused_it():
+    cluster = Cluster({"tokens": 100})
+    cluster.answers.append(budget_pb2.ExtendShareResponse(share={"tokens": 110}, refused_by="lab"))
+    cluster.account.take(None, 80)
+    cluster.account.spend(None, 30)
+    await cluster.totals()
+    with pytest.raises(errors.OverBudget):
+        cluster.account.spend(None, 0)
+    cluster.account.charge(None, 10, 0, 80)
+    cluster.account.spend(None, 1)
+    assert (await cluster.totals())[-1] == (41, 0)

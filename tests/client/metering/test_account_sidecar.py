@@ -140,3 +140,27 @@ async def test_a_killed_agent_leaves_its_reported_cost_and_its_allowance_in_doub
             await process.wait()
         await eventually(lambda: not cluster[0].runtime.proposer.machine.runs("default", "", 0, 1), 60)
         assert (booked(cluster), metric(cluster, "job_spent_total")) == (expected, 30)
+
+
+@pytest.mark.parametrize("money", [{}, {"usd": 0}], ids=["no money", "zero dollars"])
+async def test_the_tokens_of_a_free_job_do_not_touch_an_exhausted_budget_of_money(folder, money):
+    async def handler(run):
+        if not metric(cluster, "budget_spent"):
+            run.spend(usd=0.001)
+            return
+        for total in (300, 600, 900):
+            run.spend(tokens=300, **money)
+            await eventually(lambda total=total: machine.run(run.run_id).share.spent.tokens == total, 60)
+
+    async with triggered(folder, budget="") as cluster:
+        machine = cluster[0].runtime.proposer.machine
+        await set_budget(cluster.stubs(), unit="USD_MICROS", all_jobs=True)
+        async with serving(cluster, handler):
+            await eventually(lambda: booked(cluster)[0] and not machine.runs("default", "", 0, 1), 60)
+            exhausted = booked(cluster)
+            await apply(cluster.stubs(), definition("ask", free=True, retry={"attempts_max": 1}))
+            await trigger(cluster.stubs(), "ask")
+            await eventually(lambda: not machine.runs("default", "", 0, 1), 60)
+            ended = await last(cluster.stubs(), "ask")
+        assert (ended.state, ended.cost) == (job_pb2.OCCURRENCE_STATE_SUCCEEDED, job_pb2.Cost(tokens=900))
+        assert booked(cluster) == exhausted

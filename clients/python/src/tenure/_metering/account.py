@@ -21,7 +21,6 @@ import logging
 import math
 import threading
 import uuid
-from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -58,9 +57,8 @@ class Account:
         self._wake = asyncio.Event()  # ends the delay before the first report
         # Sidecars before 0.3.0 reject the field `in_doubt`. They also do not state a feature level.
         self._sends_doubt = run.feature_level > 0
-        # Called on the I/O thread each time a report finds a budget, or the run's own cap, exhausted.
-        self.on_exhausted: Callable[[errors.OverBudget], None] | None = None
         self._refusal: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
+        self._refused_total = Cost()  # the total in that report, including open reservations
         # The cost up to the last checkpoint. The next attempt does not need to spend this again.
         self.checkpointed = Cost()
         if run.share.version:
@@ -105,8 +103,10 @@ class Account:
         """Record a cost that had no reservation. Then raise OverBudget if a budget is known to be exhausted."""
         refusal = self._refusal
         self.charge(usd, tokens)
-        if refusal is not None:
-            raise self._over_budget(refusal, self._total())
+        total, refused = self._total(), self._refused_total
+        # A reservation that has since ended below its amount may have left enough of the budget.
+        if refusal is not None and total.usd_micros >= refused.usd_micros and total.tokens >= refused.tokens:
+            raise self._over_budget(refusal, total)
 
     def apply_share(self, share: job_pb2.Share) -> None:
         """Adopt an allowance from the cluster, unless a newer one has already arrived."""
@@ -250,20 +250,18 @@ class Account:
     async def _report_once(self) -> None:
         """Send one report.
 
-        A run that has exceeded its allowance asks for one unit more than it has spent. A rejection then shows that the
-        budget is exhausted. Any other run states only its open reservations, which a later budget must set aside.
+        A run that has exceeded its allowance asks for 1 more in each unit in which it has a cost. A rejection then
+        shows that the budget is exhausted. Any other run states only its open reservations, which a later budget must
+        set aside.
         """
         async with self._asking:
             if not self._needs_report():
                 return
-            overdrawn = self._overdrawn()
-            needed = self._total(self._usd_named, self._tokens_named) if overdrawn else self._total()
+            overdrawn, total = self._overdrawn(), self._total()
+            needed = Cost(*(amount + 1 if amount and overdrawn else amount for amount in total))
             answer = await self._ask(needed, extend=overdrawn)
         if answer.refused_by:
-            self._refusal = None if answer.held_by_others else answer
-            if self._refusal is not None and self.on_exhausted is not None:
-                # An error in the callback must not end the reports.
-                asyncio.get_running_loop().call_soon(self.on_exhausted, self._over_budget(answer, needed))
+            self._refused_total, self._refusal = total, None if answer.held_by_others else answer
 
     def _write(self, request: Any, spent: Cost, in_doubt: Cost) -> None:
         request.spent.CopyFrom(_message(*spent))
