@@ -107,7 +107,10 @@ def share(machine: Machine, keys: Collection[Key], granted: Cost, cap: Cost) -> 
         return None
     units = {each.unit for row in machine.budgets.rows(keys) for each in row.spec.caps}
     units.update(unit for unit in Unit if cap.of(unit) < UNCAPPED.of(unit))
-    return job_pb2.Share(**{unit.name.lower(): granted.of(unit) for unit in units})
+    return job_pb2.Share(
+        usd_micros=granted.usd_micros if Unit.USD_MICROS in units else None,
+        tokens=granted.tokens if Unit.TOKENS in units else None,
+    )
 
 
 def run_share(machine: Machine, run: Run) -> job_pb2.Share | None:
@@ -115,7 +118,7 @@ def run_share(machine: Machine, run: Run) -> job_pb2.Share | None:
     message = share(machine, run.share.budgets, run.allowance, run.share.cap)
     fallback = machine.estimates.fallback(run.share.budgets, run.share.granted).at_most(run.share.cap)
     if message is not None and fallback and not machine.estimates.is_free((run.tenant, run.job)):
-        message.fallback.CopyFrom(cost_message(fallback))
+        message.MergeFrom(job_pb2.Share(fallback=cost_message(fallback)))
         if not run.share.granted:
             # Limit both units, so that the cluster learns of the run's first paid call, whichever unit it reserves.
             message.usd_micros = message.tokens = 0
