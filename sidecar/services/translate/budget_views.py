@@ -9,7 +9,7 @@ from tenure.v1 import approval_pb2, budget_pb2, job_pb2
 
 from sidecar.core.budgets import Budget
 from sidecar.core.corrections import RunCost
-from sidecar.core.costs import Cap, Cost, Unit, format_amount
+from sidecar.core.costs import NOTHING, Cap, Cost, Unit, format_amount
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.core.occurrence_rows import Occurrence
@@ -116,8 +116,7 @@ def share(machine: Machine, keys: Collection[Key], granted: Cost, cap: Cost) -> 
 def run_share(machine: Machine, run: Run) -> job_pb2.Share | None:
     """Build the message for a run's current allowance. A changed allowance has one even if no budget is left."""
     message = share(machine, run.share.budgets, run.allowance, run.share.cap)
-    fallback = machine.estimates.fallback(run.share.budgets, run.share.granted).at_most(run.share.cap)
-    if message is not None and fallback and not machine.estimates.is_free((run.tenant, run.job)):
+    if message is not None and (fallback := _fallback(machine, run)):
         message.MergeFrom(job_pb2.Share(fallback=cost_message(fallback)))
         if not run.share.granted:
             # Limit both units, so that the cluster learns of the run's first paid call, whichever unit it reserves.
@@ -126,6 +125,12 @@ def run_share(machine: Machine, run: Run) -> job_pb2.Share | None:
         message = message or job_pb2.Share()
         message.MergeFrom(job_pb2.Share(version=run.change.version, reserved=cost_message(run.share.granted)))
     return message
+
+
+def _fallback(machine: Machine, run: Run) -> Cost:
+    if machine.estimates.is_free((run.tenant, run.job)):
+        return NOTHING
+    return machine.estimates.fallback(run.share.budgets, run.share.granted).at_most(run.share.cap)
 
 
 def add_unconfirmed(machine: Machine, found: Iterable[budget_pb2.Budget], tenants: Collection[str]) -> None:
