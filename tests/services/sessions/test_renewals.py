@@ -49,6 +49,7 @@ async def test_a_renewal_without_news(shared: Cluster) -> None:
     assert await renew(stubs, session) == session_pb2.RenewSessionResponse(ttl_ms=15_000, told_all=True)
 
 
+@pytest.mark.asyncio(loop_scope="function")  # the loop of the fixture
 async def test_a_changed_allowance(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
     stubs = cluster.stubs()
