@@ -606,6 +606,15 @@ class CompleteRun(_Command, frozen=True, tag=53):
     in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
 
 
+class DelaySource(IntEnum):
+    """Who chose the delay of a deferral (deferrals.py). Clients before 0.3.0 do not report that."""
+
+    UNKNOWN = 0
+    HANDLER = 1
+    PROVIDER = 2
+    GUESS = 3
+
+
 class FailRun(_Command, frozen=True, tag=54):
     tenant: Tenant
     session: SessionId
@@ -624,6 +633,7 @@ class FailRun(_Command, frozen=True, tag=54):
     # True if the worker states that the attempt had no effect. Even an at-most-once occurrence may then start again.
     nothing_done: Annotated[bool, Since(3)] = False
     in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    delay_source: Annotated[DelaySource, Since(3)] = DelaySource.UNKNOWN
 
 
 class AcknowledgeInterrupt(_Command, frozen=True, tag=55):

@@ -174,6 +174,8 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     one_shot: Annotated[bool, Since(3)] = False
     # The amount that lost attempts may have spent without reporting it. It counts against the job's cap (run_caps.py).
     lost_allowance: Annotated[Cost, Since(3)] = NOTHING
+    # The number of deferrals since the occurrence last made progress (deferrals.py).
+    deferrals_in_a_row: Annotated[int, Since(3)] = 0
 
     @property
     def disturbed_in_a_row(self) -> int:

@@ -52,7 +52,8 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from sidecar.core.commands import BackfillJob, NameCluster, SettleDue, SwitchMode, TriggerJob
+from sidecar.core import deferrals
+from sidecar.core.commands import BackfillJob, FailRun, NameCluster, SettleDue, SwitchMode, TriggerJob
 from sidecar.core.context import Context
 from sidecar.core.costs import NOTHING
 from sidecar.core.events import Kind
@@ -72,7 +73,6 @@ from sidecar.core.occurrence_rows import (
     Origin,
     Step,
     append_to_timeline,
-    backoff_ms,
     idempotency_key,
     is_canary,
     jitter,
@@ -103,9 +103,9 @@ NOT_EXPECTED = (*SWITCHED.values(), "shadow", "record_completed")
 # An occurrence that overlaps with the previous run waits for that run to report its end. It waits at most one second,
 # and at most a tenth of the job's period.
 REPORT_WAIT_MAX_MS, REPORT_WAIT_DIVISOR = 1_000, 10
-# NOT_NOW_MIN_MS is the shortest delay before the next attempt after a deferral. The jitter is a percentage of the
-# delay. A delay longer than NOT_NOW_SPREAD_MAX_MS gets only as much jitter as a delay of that length.
-NOT_NOW_MIN_MS, NOT_NOW_SPREAD_MAX_MS = 1_000, 60_000
+# The jitter after a deferral is a percentage of the delay. A longer delay gets only as much jitter as one of this
+# length.
+NOT_NOW_SPREAD_MAX_MS = 60_000
 # How many of a job's latest occurrences ``is_overtaken`` searches.
 OVERTAKING_SEARCH_MAX = 100
 
@@ -610,18 +610,18 @@ class Occurrences(OccurrenceTable):
             )
         )
 
-    def postpone(self, row: Occurrence, job: Job, began_ms: int, named_ms: int, by: str, *, error: str = "") -> None:
+    def postpone(self, row: Occurrence, job: Job, began_ms: int, command: FailRun, by: str) -> None:
         """Schedule the next attempt after a deferral, or miss the occurrence if that would be after its deadline.
 
-        ``began_ms`` is when the deferred attempt started. ``named_ms`` is the delay that the handler requested, or 0 to
-        use the job's backoff. ``by`` names the agent.
+        ``began_ms`` is when the deferred attempt started. ``by`` names the agent.
         """
+        error = command.error
         left_ms = row.start_by_ms - began_ms
         # This attempt was a retry that started after the original starting deadline. Give the occurrence a full new
         # deadline.
         if left_ms <= 0:
             left_ms = self.starting_deadline_ms(row, job)
-        wait_ms = max(named_ms or backoff_ms(job.spec.retry, row, step=row.postponed), NOT_NOW_MIN_MS)
+        wait_ms = deferrals.delay_ms(row, job.spec.retry, command, left_ms, self._context.level)
         if wait_ms >= left_ms:
             # With an effect in doubt, ``end`` holds the occurrence instead of recording it as missed. Store the delay,
             # so that it still applies when the occurrence continues.

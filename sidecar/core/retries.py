@@ -68,6 +68,7 @@ class Retries(Part):
             retries=row.retries + 1,
             attempts_before_retry=row.attempts_before_retry + row.attempts_counted,
             disturbed_before_progress=row.disturbed,
+            deferrals_in_a_row=0,
             nothing_since_backup=row.nothing_since_backup or command.nothing_since_backup,
         )
         self._occurrences.put(replace(row, parked=self._occurrences.is_switched_off(row)))

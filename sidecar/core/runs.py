@@ -31,7 +31,7 @@ Ending a run
   * An attempt whose worker was stopped or lost does not count against ``attempts_max``. Such attempts are called
     disturbed, and have their own limit (``DISTURBED_MAX``).
   * An attempt is also disturbed if it timed out and its holder reports that it never started the work.
-  * A deferred attempt does not count against ``attempts_max`` either. occurrences.py describes
+  * A deferred attempt does not count against ``attempts_max`` either. deferrals.py and occurrences.py describe
     how the occurrence waits.
   * If an attempt completes, fails or times out while an effect is in doubt, the occurrence is held (holds.py). That
     attempt does not count against ``attempts_max``. After a deferral, a shutdown or a lost holder, the next attempt
@@ -62,7 +62,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core import run_caps
+from sidecar.core import deferrals, run_caps
 from sidecar.core.agenda import Rank
 from sidecar.core.assignment import Assignment, Free, needed_limits
 from sidecar.core.commands import (
@@ -70,6 +70,7 @@ from sidecar.core.commands import (
     CheckpointRun,
     ClaimRun,
     CompleteRun,
+    DelaySource,
     DeliverRun,
     ExtendShare,
     FailRun,
@@ -477,7 +478,8 @@ class Runs(Part):
         if refusal is not None:
             return refusal
         updated = self._occurrences.with_timeline_entry(row, "checkpointed", run=run.run, session=run.session)
-        self._occurrences.put(replace(updated, checkpoint=command.state))
+        in_a_row = row.deferrals_in_a_row if command.state == row.checkpoint else 0
+        self._occurrences.put(replace(updated, checkpoint=command.state, deferrals_in_a_row=in_a_row))
         return Done(revision=self._emit(Kind.RUN_CHECKPOINTED, run))
 
     def extend_share(self, command: ExtendShare) -> ShareExtended | Refused:
@@ -581,13 +583,13 @@ class Runs(Part):
         return self._failure_result(run)
 
     def note_progress(self, run: Run) -> None:
-        """Reset the occurrence's count of consecutive lost workers.
+        """Reset the occurrence's counts of consecutive lost workers and deferrals.
 
         The run has reached a new step or effect, so the occurrence is not in a crash loop.
         """
         row = self._occurrence(run)
-        if row.disturbed_in_a_row:
-            self._occurrences.put(replace(row, disturbed_before_progress=row.disturbed))
+        if row.disturbed_in_a_row or row.deferrals_in_a_row:
+            self._occurrences.put(replace(row, disturbed_before_progress=row.disturbed, deferrals_in_a_row=0))
 
     def _stop_for_doubts(self, run: Run, error: str = "") -> bool:
         """Hold, cancel or retry the occurrence of an ended run, if one of its effects is unresolved or was left out.
@@ -644,17 +646,18 @@ class Runs(Part):
             reason=command.error[:TIMELINE_ERROR_MAX],
         )
         row = replace(row, needed=command.needed)
-        self._occurrences.postpone(
-            row, job, run.started_ms, command.retry_after_ms, _agent_name(session), error=command.error
-        )
+        if deferrals.backs_off(command, self._context.level):
+            row = replace(row, deferrals_in_a_row=row.deferrals_in_a_row + 1)
+        self._occurrences.postpone(row, job, run.started_ms, command, _agent_name(session))
         self._hold_limit(run, command)
 
     def _hold_limit(self, run: Run, command: FailRun) -> None:
-        """Block the run's shared limit for the retry delay that the provider requested, so that all replicas wait.
+        """Block the run's only shared limit for the delay of a deferral, so that all replicas wait.
 
-        If the run uses several limits, none is blocked, because it is unclear which provider requested the delay.
+        A client that reports the source of the delay knows which provider requested it, and holds the limit itself.
         """
-        if command.retry_after_ms and len(run.limits) == 1 and not command.needed:
+        unknown = command.delay_source is DelaySource.UNKNOWN
+        if unknown and command.retry_after_ms and len(run.limits) == 1 and not command.needed:
             by, error = _agent_name(self._sessions.table[run.session]), command.error[:TIMELINE_ERROR_MAX]
             self._shared_limits.hold_for((run.tenant, run.limits[0]), command.retry_after_ms, by, error)
 

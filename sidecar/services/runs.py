@@ -134,6 +134,7 @@ class Runs(Resource):
             in_doubt=doubt_of(request, self._machine.level),
             needed=self._cost(request, "needed") or NOTHING,
             nothing_done=request.nothing_done and self._machine.level >= 3,
+            delay_source=self._delay_source(request),
         )
 
         def build_response(result: results.RunFailed) -> Message:
@@ -142,6 +143,10 @@ class Runs(Resource):
             )
 
         self._end(command, request, caller, answer, build_response)
+
+    def _delay_source(self, request: job_pb2.FailRunRequest) -> commands.DelaySource:
+        source = check.number(request.delay_source, "delay_source", 0, max(commands.DelaySource))
+        return commands.DelaySource(source) if self._machine.level >= 3 else commands.DelaySource.UNKNOWN
 
     def _may_defer(self, request: job_pb2.FailRunRequest) -> bool:
         """Return whether the run can be reported as deferred instead of failed.

@@ -258,8 +258,10 @@ def failure(ended: Outcome) -> Exception:
 
     if ended.later is None:
         return (tenure.Retry if ended.retryable else tenure.Permanent)(ended.error)
+    after, named, limit = (part.strip() for part in ended.later.partition("limit="))
     try:
-        return tenure.NotNow(ended.error, after=ended.later.strip() or None, nothing_done=ended.nothing_done)
+        held = limit if named else None
+        return tenure.NotNow(ended.error, after=after or None, nothing_done=ended.nothing_done, limit=held)
     except tenure.InvalidArgument as error:
         return tenure.NotNow(f"{ended.error} (TENURE_NOT_NOW_FILE: {error.message})", nothing_done=ended.nothing_done)
 

@@ -232,6 +232,7 @@ class Views:
             share=budget_views.run_share(self._machine, row),
             spent=cost_message(row.share.spent),
             feature_level=self._machine.level,
+            limits=row.limits,
             may_have_steps=row.attempt > 1 or row.origin is Origin.BACKFILL or bool(self._machine.steps_of(row)),
         )
 

@@ -104,6 +104,13 @@ async def test_not_now(written: str, after: float, reason: str) -> None:
     assert told.after == after and str(told).startswith(reason)
 
 
+@pytest.mark.parametrize(("written", "limit"), [("30", None), ("30 limit=model", "model")])
+async def test_a_deferral_holds_only_the_limit_that_the_command_names(written: str, limit: str | None) -> None:
+    deferral = failure(await ended(f'echo "{written}" > "$TENURE_NOT_NOW_FILE"; exit 79'))
+    assert isinstance(deferral, tenure.NotNow)
+    assert (deferral.after, deferral.limit) == (30, limit)
+
+
 async def test_a_failure_hands_its_state_on() -> None:
     failed = await ended('printf "page 4" > "$TENURE_CHECKPOINT_FILE"; exit 1')
     assert failed.state == b"page 4"

@@ -25,7 +25,7 @@ from tenure import errors
 from tenure._provider_names import Provider, identify_provider
 from tenure._retry_after import OVERLOAD_STATUSES, Answer, Delay, attribute, headers_of, read_delay, status_of
 
-__all__ = ["Verdict", "causes_of", "classify", "classify_response", "find_delay", "retry_after"]
+__all__ = ["Verdict", "classify", "classify_response", "find_delay", "has_left_limit", "mark_left_limit", "retry_after"]
 
 PERMANENT_CODES = frozenset(
     {"insufficient_quota", "billing_hard_limit_reached", "budget_exceeded", "context_length_exceeded"}
@@ -61,6 +61,7 @@ _NESTED_FIELDS = ("error", "Error", "details", "response")
 _CODE_IN_TEXT = re.compile(r"""(?:code|type|status)\\?["']?\s*[=:]\s*\\?["']?(\w+)|^([a-z_]+):|\((\w+)\) when""")
 _FRAMEWORK = re.compile(r"(litellm|pydantic_ai|agents|langchain_(?!core)\w+)(\.|$)")
 _BEDROCK_OPERATIONS = ("Converse", "ConverseStream", "InvokeModel", "InvokeModelWithResponseStream")
+_LEFT_LIMIT = "_tenure_left_limit"
 ERRORS_MAX, NESTING_MAX, TEXT_MAX, MESSAGE_MAX = 20, 4, 16_384, 300
 
 
@@ -113,11 +114,14 @@ def classify(error: BaseException) -> Verdict | None:
 
     A group is a deferral only if all its errors are, and then has the longest delay.
     """
-    return _classify(error, NESTING_MAX)
+    try:
+        return _classify(error, NESTING_MAX)
+    except Exception:  # noqa: BLE001 - a malformed error must not replace the original one
+        return None
 
 
 def _classify(error: BaseException, depth: int) -> Verdict | None:
-    chain = list(causes_of(error))
+    chain = list(_causes_of(error))
     if chain and isinstance(group := chain[-1], BaseExceptionGroup):
         verdicts = [_classify(each, depth - 1) if depth else None for each in errors.flatten_group(group)]
         deferrals = [each for each in verdicts if each is not None and each.defer]
@@ -156,17 +160,21 @@ def _best_delay(chain: Sequence[_Facts]) -> Delay | None:
 
 
 def find_delay(answer: Answer) -> tuple[Delay | None, Verdict | None]:
-    """Return the delay in an exception, a response or headers, and the verdict on it."""
+    """Return the delay in an exception, a response or headers, whether or not it is a deferral, and the verdict."""
     if isinstance(answer, BaseException):
-        verdict = classify(answer)
-        if verdict is not None and verdict.after is not None:
-            return Delay(verdict.after, verdict.guessed), verdict
-        return _best_delay([_read_error(each) for each in causes_of(answer)]), verdict
-    if headers_of(answer) is None:
+        chain, verdict = [_read_error(each) for each in _causes_of(answer)], classify(answer)
+    elif headers_of(answer) is not None:
+        facts = _read(answer, answer)
+        # Headers alone have no status. Callers pass them after a 429.
+        chain = [replace(facts, status=facts.status or 429)]
+        verdict = _decide(chain)
+    else:
         message = f"expected a provider's exception, response or headers, not {answer!r}"
         raise errors.UnsupportedType(message)
-    facts = _read(answer, answer)
-    return read_delay(facts.status, facts.headers, facts.text), _decide([facts])
+    if verdict is not None and verdict.after is not None:
+        return Delay(verdict.after, verdict.guessed), verdict
+    # A successful response can ask its caller to poll again later.
+    return _best_delay([replace(each, status=0) if each.status == 200 else each for each in chain]), verdict
 
 
 def retry_after(answer: Answer) -> float | None:
@@ -180,7 +188,19 @@ def retry_after(answer: Answer) -> float | None:
     return None if delay is None else delay.seconds
 
 
-def causes_of(error: BaseException) -> Iterator[BaseException]:
+def mark_left_limit(error: BaseException) -> None:
+    """Record that ``error`` has left the block of a shared limit, so that it holds no other limit."""
+    for each in errors.flatten_group(error):
+        vars(each)[_LEFT_LIMIT] = True
+
+
+def has_left_limit(error: BaseException) -> bool:
+    """Return whether ``error`` or one of its causes has left the block of a shared limit."""
+    chain = (error, *_causes_of(error))
+    return any(_LEFT_LIMIT in vars(each) for cause in chain for each in errors.flatten_group(cause))
+
+
+def _causes_of(error: BaseException) -> Iterator[BaseException]:
     """Yield an exception and its causes, up to a group or one of Tenure's own exceptions.
 
     ``__context__`` counts only if a framework caught it. If the application caught it, the later error is unrelated.
@@ -210,6 +230,9 @@ def _read_error(error: BaseException) -> _Facts:
         codes |= {code for code in found if _PERMANENT_CODE.search(code) or (code in _OVERLOAD_CODES and not rejected)}
     if module.startswith("litellm") and _PERMANENT_CODE.search(name := type(error).__name__.lower()):
         codes.add(name)
+    # LiteLLM keeps only the message of an error inside an Anthropic stream.
+    if type(error).__name__ == "AnthropicError" and facts.status == 500 and text.startswith("Overloaded"):
+        codes.add("overloadederror")
     if module.startswith("grpc") and callable(code := attribute(error, "code")):
         codes |= _normalize([attribute(code(), "name")])
     if attribute(error, "operation_name") in _BEDROCK_OPERATIONS:

@@ -22,7 +22,9 @@ _UNITS = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs
 # Numbers above these thresholds are timestamps, in seconds and in milliseconds since 1970, rather than delays.
 _SECONDS_SINCE_1970, _MS_SINCE_1970 = 1e9, 1e12
 # Gemini's ``retryDelay``, and "Please try again in 1.5s" of OpenAI and Groq.
-_DELAY_IN_TEXT = re.compile(r"""(?:retryDelay[\\"':\s]+|(?:try again|retry) in )((?:\d+(?:\.\d+)?(?:ms|[hms]))+)\b""")
+_DELAY_IN_TEXT = re.compile(
+    r"""(?:retryDelay[\\"':\s]+|(?:[Tt]ry again|[Rr]etry) in )((?:\d+(?:\.\d+)?(?:ms|[hms]))+)\b"""
+)
 _LIMIT_IN_TEXT = re.compile(r"((?:input |output )?tokens|requests) per |'type': '(tokens|requests)'", re.IGNORECASE)
 # A reset time tells when a limit is completely refilled, which can be hours after it allows the next request.
 GUESS_MAX_S = 60.0

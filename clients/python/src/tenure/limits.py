@@ -14,10 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 from tenure import errors
 from tenure._compat import forward_old_names
+from tenure._deferrals import belongs_to_block
+from tenure._provider_errors import mark_left_limit
 from tenure._runtime.async_with import NeedsAsyncWith
 from tenure.durations import Seconds, milliseconds, seconds
 from tenure.effects import current
 from tenure.providers import not_now
+from tenure.run import Retry
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
 if TYPE_CHECKING:
@@ -29,6 +32,7 @@ log = logging.getLogger("tenure")
 
 HOLD_MAX_MS = 86_400_000
 AGENT_BYTES_MAX = 128
+REASON_BYTES_MAX = 1_024
 TOO_MANY = "too many requests"
 # Seconds to allow for the response, in addition to the wait.
 RESPONSE_TIMEOUT_S = 5.0
@@ -39,7 +43,7 @@ class Limit(NeedsAsyncWith):
 
     The block starts once the limit allows one request with that many model tokens. If the block raises a rate-limit
     error that names a retry time (HTTP 429 or 503 from a model API, or `NotNow` with ``after``), the limit is blocked
-    on all replicas until that time.
+    on all replicas until that time. No other limit is blocked, neither an enclosing one nor one of the job.
 
     Requests queue in the cluster by ``priority``, from -100 to 100, highest first. Inside a run, the default is the
     job's priority.
@@ -108,13 +112,28 @@ class Limit(NeedsAsyncWith):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        deferral = None if error is None else not_now(error)
-        if deferral is not None and deferral.after:
-            try:
-                await self.hold(deferral.after, str(deferral) or TOO_MANY)
-            # Only log a failure of `hold`, so that it does not replace the exception from the ``with`` block.
-            except errors.TenureError as refusal:
-                log.warning("could not put limit %s on hold: %s", self.name, refusal)
+        if error is None:
+            return
+        deferrals = [self._own_deferral(each) for each in errors.flatten_group(error)]
+        mark_left_limit(error)
+        longest = max(filter(None, deferrals), key=lambda each: each.after, default=None)
+        if longest is not None and longest.after:
+            await self._try_hold(longest.after, str(longest))
+
+    def _own_deferral(self, error: BaseException) -> Retry | None:
+        """Return the deferral that an error means for this limit, unless it belongs to another limit."""
+        deferral = error if isinstance(error, Retry) else not_now(error)
+        if deferral is None or not deferral.not_now or belongs_to_block(deferral):
+            return None
+        return deferral if deferral.limit in (..., self.name) else None
+
+    async def _try_hold(self, after: float, reason: str) -> None:
+        """Hold the limit. Only log a failure, so that it does not replace the error that is being handled."""
+        reason = reason.encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")
+        try:
+            await self.hold(min(after, HOLD_MAX_MS / 1_000), " ".join(reason.split()) or TOO_MANY)
+        except errors.TenureError as refusal:
+            log.warning("could not put limit %s on hold: %s", self.name, refusal)
 
 
 forward_old_names(__name__)

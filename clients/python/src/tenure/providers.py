@@ -7,21 +7,22 @@
     async def research(run: tenure.Run) -> None:
         await openai.responses.create(...)
 
-This works with the exceptions, responses and headers of openai, anthropic, httpx, requests, aiohttp and urllib.
+This works with the exceptions of openai, anthropic, google-genai, boto3, httpx, requests, aiohttp and urllib, also
+through LiteLLM, LangChain, pydantic-ai and the OpenAI Agents SDK.
 """
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from types import TracebackType
-from typing import Any, TypeVar
+from types import EllipsisType, TracebackType
+from typing import Any, TypeVar, overload
 
 from tenure import errors
 from tenure._compat import forward_old_names
-from tenure._provider_errors import classify, retry_after
+from tenure._provider_errors import classify, has_left_limit, retry_after
 from tenure._worker.handlers import is_async
-from tenure.run import NotNow, Permanent, Retry
+from tenure.run import NotNow, Permanent, Retry, check_limit
 
 __all__ = ["not_now", "patient", "retry_after"]
 
@@ -31,20 +32,35 @@ F = TypeVar("F", bound=Callable[..., Any])
 def not_now(error: BaseException) -> NotNow | None:
     """Convert a provider's rate-limit or overload error to `tenure.NotNow`. Return None for any other error.
 
-    An exhausted billing quota also returns None, because waiting does not help. If a framework has wrapped the
-    provider's error, it is found through ``__cause__``.
+    A billing error or a request that can never fit also returns None, because waiting does not help. If a framework has
+    wrapped the provider's error, it is found among the causes.
     """
     # The handler has chosen the outcome by raising one of these, so do not examine the error's cause.
     if isinstance(error, (Retry, Permanent)):
         return error if isinstance(error, NotNow) else None
     verdict = classify(error)
-    return NotNow(verdict.reason, after=verdict.after) if verdict is not None and verdict.defer else None
+    return NotNow(verdict.reason, after=error) if verdict is not None and verdict.defer else None
 
 
 class _Patient:
     """The type of `patient`."""
 
-    def __call__(self, function: F) -> F:
+    def __init__(self, limit: str | EllipsisType | None = ...) -> None:
+        self._limit = check_limit(limit)
+
+    @overload
+    def __call__(self, function: F) -> F: ...
+    @overload
+    def __call__(self, *, limit: str | None) -> _Patient: ...
+    def __call__(self, function: F | None = None, *, limit: str | EllipsisType | None = ...) -> F | _Patient:
+        if function is None:
+            return _Patient(limit)
+        if not callable(function):
+            message = f"patient takes a function, not {function!r}. To name a limit, write patient(limit=NAME)"
+            raise errors.UnsupportedType(message)
+        return (self if limit is ... else _Patient(limit))._decorate(function)
+
+    def _decorate(self, function: F) -> F:
         @functools.wraps(function)
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             with self:
@@ -65,14 +81,25 @@ class _Patient:
 
         An exception group is converted only if all its errors are rate-limit errors. The longest delay then applies.
         """
-        deferrals = [not_now(each) for each in errors.flatten_group(error)] if isinstance(error, Exception) else []
-        waits = [each for each in deferrals if each is not None]
-        if waits and len(waits) == len(deferrals):
-            raise max(waits, key=lambda each: each.after) from error
+        if not isinstance(error, Exception) or isinstance(error, Retry):
+            return
+        deferral = not_now(error)
+        if deferral is None:
+            # A group can also contain deferrals that its tasks have raised themselves.
+            found = [each for each in map(not_now, errors.flatten_group(error)) if each is not None]
+            if len(found) < len(errors.flatten_group(error)):
+                return
+            deferral = max(found, key=lambda each: each.after)
+        if deferral.limit is ... and deferral._verdict is not None and not has_left_limit(deferral):
+            deferral.limit = self._limit
+        raise deferral from error
 
 
 patient = _Patient()
-"""A decorator and context manager that turns a provider's rate-limit and overload errors into `tenure.NotNow`."""
+"""A decorator and context manager that turns a provider's rate-limit and overload errors into `tenure.NotNow`.
+
+``patient(limit="model")`` names the shared limit that such an error holds, and ``patient(limit=None)`` holds none.
+"""
 
 
 forward_old_names(__name__)

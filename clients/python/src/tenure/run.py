@@ -14,6 +14,7 @@ import json
 import threading
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime, timedelta
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from tenure import durations, errors
@@ -21,7 +22,7 @@ from tenure._compat import forward_old_names
 from tenure._connection.session import CHECKPOINT, Session
 from tenure._metering.account import Account
 from tenure._names import file_name
-from tenure._provider_errors import retry_after
+from tenure._provider_errors import Verdict, find_delay, has_left_limit, mark_left_limit
 from tenure._retry_after import Answer
 from tenure._runtime.loop import on_io_thread
 from tenure._serialization import JsonSerializer
@@ -52,15 +53,20 @@ class Retry(Exception):
 
     ``after`` is the minimum delay in seconds. The job's backoff applies if it is longer. ``after`` can also be a
     provider's response or exception. If that names a retry time, the run is deferred as with `NotNow`, which uses up no
-    attempt.
+    attempt. A billing error or a request that can never fit stays a failure.
     """
 
     def __init__(self, message: str = "", *, after: Seconds | Answer | None = 0.0) -> None:
         super().__init__(message)
         self.not_now = self.nothing_done = False
+        self.limit: str | EllipsisType | None = ...
+        self._verdict: Verdict | None = None
         if after is not None and not isinstance(after, (int, float, str, timedelta)):
-            after = retry_after(after)
-            self.not_now = after is not None
+            if isinstance(after, BaseException) and has_left_limit(after):
+                mark_left_limit(self)
+            delay, self._verdict = find_delay(after)
+            after = None if delay is None else delay.seconds
+            self.not_now = delay is not None and not (self._verdict is not None and self._verdict.permanent)
         self.after = durations.seconds(after or 0, "after")
 
 
@@ -71,17 +77,39 @@ class NotNow(Retry):
     applies. The occurrence is missed if it cannot start within the job's ``starting_deadline``; time spent running does
     not count toward that deadline. ``tenure explain`` shows ``reason``. `tenure.providers.patient` raises this for you.
 
+    Consecutive deferrals back off until the run saves a new step or checkpoint. A number of at least 5 seconds is
+    taken for polling, and does not grow.
+
+    ``limit`` names a shared limit to hold on all replicas for the same time, and None holds none. By default, only a
+    provider's error holds a limit: the one among the job's ``limits`` that is named after that provider.
+
     An ``at_most_once`` job starts again only with ``nothing_done=True``, which states that this attempt has had no
     effect yet. Otherwise the occurrence is held for an operator.
     """
 
-    def __init__(self, reason: str = "", *, after: Seconds | Answer | None = None, nothing_done: bool = False) -> None:
+    def __init__(
+        self,
+        reason: str = "",
+        *,
+        after: Seconds | Answer | None = None,
+        nothing_done: bool = False,
+        limit: str | EllipsisType | None = ...,
+    ) -> None:
         super().__init__(reason, after=after)
+        self.limit = check_limit(limit)
         self.not_now, self.nothing_done = True, nothing_done
 
 
 class Permanent(Exception):
     """Raise this in a handler to fail the occurrence without further attempts."""
+
+
+def check_limit(limit: str | EllipsisType | None) -> str | EllipsisType | None:
+    """Return the argument ``limit`` of a deferral. Raises InvalidArgument if it cannot be the name of a limit."""
+    if limit is None or limit is ... or (isinstance(limit, str) and limit):
+        return limit
+    message = f"limit must be the name of a shared limit, or None to hold no limit, not {limit!r}"
+    raise errors.InvalidArgument(message, facts={"field": "limit"})
 
 
 def encode_value(value: object, what: str) -> bytes:

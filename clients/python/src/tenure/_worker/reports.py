@@ -15,6 +15,7 @@ Rules:
   at-most-once occurrence starts again. Only a kill or another deliberate interrupt cancels it.
 * A deferral (`NotNow`) is not a failure and does not count as an attempt. If the handler raises an exception group with
   both a deferral and a real failure, the run is retried as an ordinary failure.
+* A deferral holds a shared limit before it is reported (_deferrals.py), so that no other run takes its slot first.
 * An exhausted budget or a full shared limit also defers the run, even if an SDK has wrapped the error.
 * A run is reported after its effects have finished, so that the cluster already knows which of them are in doubt.
 * A handler that returns without awaiting a step or an effect has failed, because that work never ran.
@@ -32,7 +33,9 @@ from typing import Any
 from tenure import errors
 from tenure._connection.connection import Connection
 from tenure._connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
+from tenure._deferrals import delay_source, find_hold
 from tenure._metering.rejections import rejection_in
+from tenure.limits import Limit
 from tenure.run import Permanent, Retry, Run, encode_value
 from tenure.v1 import job_pb2
 
@@ -102,13 +105,32 @@ class Reports:
             after = max((each.after for each in retries), default=0)
             needed = _compute_needed(found) if not_now else None
             nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in found)
+            source = job_pb2.DELAY_SOURCE_UNSPECIFIED
+            if not_now and retries:
+                source = delay_source(max(retries, key=lambda each: each.after))
+                await self._hold_limits(run, retries)
             await self.report_failure(
-                run, text, after=after, disturbed=disturbed, not_now=not_now, needed=needed, nothing_done=nothing_done
+                run,
+                text,
+                after=after,
+                disturbed=disturbed,
+                not_now=not_now,
+                needed=needed,
+                nothing_done=nothing_done,
+                source=source,
             )
         else:
             if not stopped_itself:
                 log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
             await self.report_failure(run, errors.format_error(error) + suffix, disturbed=disturbed)
+
+    async def _hold_limits(self, run: Run, deferrals: Sequence[Retry]) -> None:
+        async def reach() -> Connection:
+            return self._connection
+
+        found = [(*hold, str(each)) for each in deferrals if (hold := find_hold(each, run._message.limits))]
+        longest = {name: (after, reason) for name, after, reason in sorted(found)}
+        await asyncio.gather(*(Limit(reach, name, 0, 0, None)._try_hold(*hold) for name, hold in longest.items()))
 
     async def _wait_for_effects(self, run: Run) -> None:
         while any(effect in self._connection.attempts and effect.at_work for effect in list(run._open_effects)):
@@ -135,6 +157,7 @@ class Reports:
         not_now: bool = False,
         needed: job_pb2.Cost | None = None,
         nothing_done: bool = False,
+        source: job_pb2.DelaySource.ValueType = job_pb2.DELAY_SOURCE_UNSPECIFIED,
     ) -> None:
         request = job_pb2.FailRunRequest(
             run_id=run.run_id,
@@ -146,6 +169,7 @@ class Reports:
             not_now=not_now,
             needed=needed,
             nothing_done=nothing_done and run._message.feature_level > 0,
+            delay_source=source if run._message.feature_level > 0 else None,
         )
         await self._send(run, FAIL_RUN, request)
 
@@ -210,10 +234,11 @@ class Reports:
             except errors.TenureError as error:
                 if run._account.drop_doubt(request, error):
                     continue
-                if error.reason == "UNKNOWN_FIELD" and getattr(request, "nothing_done", False):
-                    # The session has moved to an older sidecar that does not know `nothing_done`. Resend the report
-                    # without that field.
-                    request.nothing_done = False
+                newer = [name for name in ("nothing_done", "delay_source") if getattr(request, name, 0)]
+                if error.reason == "UNKNOWN_FIELD" and newer:
+                    # The session has moved to an older sidecar. Resend the report without the fields that it lacks.
+                    for name in newer:
+                        request.ClearField(name)
                     continue
                 log.error("the report of run %s of %s was rejected: %s", run.run_id, run.job, error)
                 return

@@ -345,6 +345,33 @@ OCCURRENCE_RESOLUTION_RETRY: OccurrenceResolution.ValueType  # 3
 """Starts another attempt, even if the retry policy has no attempts left."""
 Global___OccurrenceResolution: _TypeAlias = OccurrenceResolution  # noqa: Y015
 
+class _DelaySource:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _DelaySourceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DelaySource.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    DELAY_SOURCE_UNSPECIFIED: _DelaySource.ValueType  # 0
+    """The delay is treated as with HANDLER."""
+    DELAY_SOURCE_HANDLER: _DelaySource.ValueType  # 1
+    """The handler's own choice. A delay of at least 5 seconds stays the same when deferrals repeat. A shorter one grows."""
+    DELAY_SOURCE_PROVIDER: _DelaySource.ValueType  # 2
+    """A provider asked for the delay. It grows when deferrals repeat."""
+    DELAY_SOURCE_GUESS: _DelaySource.ValueType  # 3
+    """An estimate, such as the reset time of a rate limit. It grows, too, and is shortened to fit the starting deadline."""
+
+class DelaySource(_DelaySource, metaclass=_DelaySourceEnumTypeWrapper): ...
+
+DELAY_SOURCE_UNSPECIFIED: DelaySource.ValueType  # 0
+"""The delay is treated as with HANDLER."""
+DELAY_SOURCE_HANDLER: DelaySource.ValueType  # 1
+"""The handler's own choice. A delay of at least 5 seconds stays the same when deferrals repeat. A shorter one grows."""
+DELAY_SOURCE_PROVIDER: DelaySource.ValueType  # 2
+"""A provider asked for the delay. It grows when deferrals repeat."""
+DELAY_SOURCE_GUESS: DelaySource.ValueType  # 3
+"""An estimate, such as the reset time of a rate limit. It grows, too, and is shortened to fit the starting deadline."""
+Global___DelaySource: _TypeAlias = DelaySource  # noqa: Y015
+
 @_typing.final
 class IntervalSchedule(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -1445,6 +1472,7 @@ class Run(_message.Message):
     SPENT_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     MAY_HAVE_STEPS_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     tenant: _builtins.str
     job: _builtins.str
@@ -1501,6 +1529,10 @@ class Run(_message.Message):
     def spent(self) -> Global___Cost:
         """The cost that the run has reported so far."""
 
+    @_builtins.property
+    def limits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the shared limits that the run counts against."""
+
     def __init__(
         self,
         *,
@@ -1538,10 +1570,11 @@ class Run(_message.Message):
         spent: Global___Cost | None = ...,
         feature_level: _builtins.int = ...,
         may_have_steps: _builtins.bool = ...,
+        limits: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["share", b"share", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "deadline_ms", b"deadline_ms", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "deadline_ms", b"deadline_ms", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3007,6 +3040,7 @@ class FailRunRequest(_message.Message):
     NEEDED_FIELD_NUMBER: _builtins.int
     NOTHING_DONE_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
+    DELAY_SOURCE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -3029,6 +3063,10 @@ class FailRunRequest(_message.Message):
     nothing_done: _builtins.bool
     """Set if the attempt has had no effect yet. If an attempt at an at-most-once job ends with `not_now` or
     `worker_stopped`, the occurrence gets another attempt only if this field is set.
+    """
+    delay_source: Global___DelaySource.ValueType
+    """Who chose `retry_after_ms` for a deferral. If this is set, the deferral holds no shared limit: call
+    LimitService.HoldLimit first to hold one. If it is unset and the run uses exactly one limit, that limit is held.
     """
     @_builtins.property
     def spent(self) -> Global___Cost:
@@ -3062,10 +3100,11 @@ class FailRunRequest(_message.Message):
         needed: Global___Cost | None = ...,
         nothing_done: _builtins.bool = ...,
         in_doubt: Global___Cost | None = ...,
+        delay_source: Global___DelaySource.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_source", b"delay_source", "error", b"error", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
