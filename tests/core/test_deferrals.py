@@ -3,11 +3,12 @@
 import pytest
 
 from sidecar.core import commands as c
+from sidecar.core import results
 from sidecar.core.commands import DelaySource as Source
 from sidecar.core.costs import Cost
 from sidecar.core.occurrence_rows import OccurrenceState as State
 from sidecar.core.specification import Retry, Schedule, ScheduleKind
-from tests.core.job_world import DAY_MS, World
+from tests.core.job_world import DAY_MS, EPOCH_MS, World
 
 
 def started(level=3, **spec):
@@ -17,8 +18,16 @@ def started(level=3, **spec):
 
 
 def scheduled(**spec):
-    """Start an occurrence of a recurring job. Unlike one of a manual job, it has the job's starting deadline."""
-    return started(schedule=Schedule(kind=ScheduleKind.INTERVAL, interval_ms=DAY_MS), **spec)
+    """Start a scheduled occurrence. Unlike a triggered one, it has the job's starting deadline."""
+    schedule = Schedule(kind=ScheduleKind.INTERVAL, interval_ms=DAY_MS)
+    world = World(**{"retry": Retry(jitter_percent=0), "schedule": schedule, **spec})
+    world.wait(1_000)
+    job, due_ms = world.machine.job("t", "j"), EPOCH_MS + world.now_ms
+    where = {"tenant": "t", "name": "j", "revision": job.revision, "settled_ms": job.settled_ms}
+    settlement = c.Settlement(**where, through_ms=due_ms, next_due_ms=due_ms + DAY_MS, due=(c.Due(due_ms=due_ms),))
+    world.do(c.SettleDue(settlements=(settlement,)))
+    world.created = results.OccurrenceCreated(due_ms=due_ms, sequence=0, revision=0)
+    return world
 
 
 def defer(world, after_ms, source=Source.UNKNOWN, **more):

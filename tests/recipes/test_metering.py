@@ -523,6 +523,23 @@ async def test_a_429_holds_the_limit(provider: Provider, form: str) -> None:
     assert (ended.state, ended.spent, len(provider.bodies)) == ("not_now", NOTHING, 1)
 
 
+async def test_a_429_holds_only_the_limit_of_the_client(provider: Provider) -> None:
+    provider.script = [refuse(429, retry_after="200000")]
+
+    async def handler(run: tenure.Run) -> None:
+        async with tenure.connect(run._connection.options.address) as client:
+            async with async_openai(provider.url, limit="model") as sdk:
+                with pytest.raises(openai.RateLimitError):
+                    async with client.limit("db"):
+                        await ask(sdk)
+            await client.limit("db").take(wait=0)
+            with pytest.raises(tenure.LimitReached):
+                await client.limit("model").take(wait=0)
+
+    ended = await testing.run(handler)
+    assert ended.state == "succeeded", ended.error
+
+
 def test_a_billing_error_holds_no_limit(provider: Provider) -> None:
     provider.script = [answer({"error": {"code": "insufficient_quota"}}, 429, retry_after="5000")]
 

@@ -13,6 +13,7 @@ from tenure.providers import patient
 from tenure.v1 import job_pb2
 
 from sidecar.core.levels import LEVEL
+from tests.client.sidecar_helpers import working
 from tests.services.cluster import Cluster
 from tests.services.test_limits import limits
 from tests.services.work import apply, definition, machine, trigger
@@ -102,10 +103,9 @@ async def test_only_a_limit_of_the_provider_is_held(cluster: Cluster, work: Work
         async def ask(run: tenure.Run) -> None:
             await work(client)
 
-        await trigger(stubs, "ask")
-        await eventually(
-            lambda: any(row.is_deferred for row in machine(cluster).occurrences("default", "ask", None, 1))
-        )
+        async with working(client, finish_timeout=0):
+            await trigger(stubs, "ask")
+            await eventually(lambda: machine(cluster).occurrences("default", "ask", None, 1)[0].is_deferred)
     assert [limit.name for limit in await limits(cluster) if limit.held_for_ms] == held
 
 

@@ -39,6 +39,7 @@ from sidecar.core.commands import (
     Command,
     CompleteRecord,
     CompleteRun,
+    DelaySource,
     DeliverRun,
     ExtendShare,
     FailRecord,
@@ -700,6 +701,7 @@ class Worker(Agent):
             tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, error="429", retryable=True,
             retry_after_ms=self._world.rng.choice(times), not_now=True,
             nothing_done=run.feature_level >= 3 and run.token % 3 != 0,
+            delay_source=DelaySource(run.token % len(DelaySource) if run.feature_level >= 3 else 0),
         )  # fmt: skip
         yield from self._report_result(work, later)
 

@@ -27,6 +27,7 @@ from sidecar.core.commands import (
     ApplyJobs,
     CheckpointRun,
     ClaimRun,
+    DelaySource,
     DeliverRun,
     FailRun,
     OpenSession,
@@ -165,7 +166,7 @@ class JobChecker:
         self.excused: dict[str, None] = {}
         self._no_failure = False  # True if the current request ends a run by a deferral or a worker shutdown
         self._nothing_done = False  # True if the current request ends a run that had no effect
-        self._retry_after_ms = 0  # the retry delay that the current request specifies
+        self._retry_after_ms = 0  # the shortest delay that the current request allows before the next attempt
         self._trigger: TriggerJob | None = None  # the current command, if it is a trigger
         self._serving: dict[str, tuple[tuple[str, ...], int]] = {}
         self._labels: dict[str, dict[str, str]] = {}
@@ -210,7 +211,7 @@ class JobChecker:
         self._settlement_events = []
         self._no_failure = isinstance(command, FailRun) and (command.worker_stopped or command.not_now)
         self._nothing_done = self._no_failure and isinstance(command, FailRun) and command.nothing_done
-        self._retry_after_ms = command.retry_after_ms if isinstance(command, FailRun) else 0
+        self._retry_after_ms = _shortest_delay_ms(command) if isinstance(command, FailRun) else 0
         self._trigger = command if isinstance(command, TriggerJob) else None
         expected = self._settle(host, command) if isinstance(command, SettleDue) else {}
         for event in events:
@@ -855,6 +856,11 @@ class Effects:
 
 def serves(patterns: Sequence[str], name: str) -> bool:
     return any(name == each or (each.endswith("*") and name.startswith(each[:-1])) for each in patterns)
+
+
+def _shortest_delay_ms(command: FailRun) -> int:
+    """Return the lower bound of a delay. A guess may be shortened to fit the deadline, but not below a second."""
+    return 1_000 if command.delay_source is DelaySource.GUESS else command.retry_after_ms
 
 
 def _key(event: Event) -> OccurrenceKey:

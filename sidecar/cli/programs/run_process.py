@@ -14,8 +14,8 @@ Exit statuses:
 * 0: success.
 * 64, 65, 78, 126, 127: permanent failure (EX_USAGE, EX_DATAERR, EX_CONFIG, not executable, not found).
 * 79: deferred. The run starts again later, without using up an attempt. The first line of ``TENURE_NOT_NOW_FILE`` may
-  give the delay ("30", "2m"), and the remaining lines may give the reason. An at_most_once job starts again only if the
-  program has created ``TENURE_NOTHING_DONE_FILE``.
+  give the delay and a shared limit to hold ("30", "2m limit=openai"), and the remaining lines may give the reason. An
+  at_most_once job starts again only if the program has created ``TENURE_NOTHING_DONE_FILE``.
 * 75, any other status, or a signal: failure, which is retried according to the job's retry policy.
 """
 

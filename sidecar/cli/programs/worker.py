@@ -58,8 +58,9 @@ run, not found). 75 and all other failures are retried according to the job's po
 error become the error message.
 
 Exit status 79 defers the run: it starts again later without using up an attempt. The first line of the file \
-TENURE_NOT_NOW_FILE may give the delay in seconds, and the rest the reason. An at_most_once job starts again only if \
-the command has also created the file TENURE_NOTHING_DONE_FILE.
+TENURE_NOT_NOW_FILE may give the delay in seconds, and the rest the reason. A first line such as "30 limit=openai" \
+also holds that shared limit. An at_most_once job starts again only if the command has also \
+created the file TENURE_NOTHING_DONE_FILE.
 
 The command can append its cost to the file TENURE_COST_FILE, in lines such as "usd=0.012 tokens=4000". When a budget \
 or the job's cap is exhausted, the command gets SIGTERM, and SIGKILL 2 s later.

@@ -4,6 +4,7 @@ The first rule that applies selects the limit:
 
 1. The handler has named a limit, or None, with ``limit=``.
 2. The error has left a block of ``agent.limit(name)``. The innermost such block holds its own limit, and no other.
+   A metered client with a limit counts as such a block for error responses.
 3. The error is a provider's, and exactly one of the job's limits is named after that provider (_provider_names.py).
 
 Otherwise no limit is held.

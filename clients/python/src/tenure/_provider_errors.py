@@ -25,7 +25,16 @@ from tenure import errors
 from tenure._provider_names import Provider, identify_provider
 from tenure._retry_after import OVERLOAD_STATUSES, Answer, Delay, attribute, headers_of, read_delay, status_of
 
-__all__ = ["Verdict", "classify", "classify_response", "find_delay", "has_left_limit", "mark_left_limit", "retry_after"]
+__all__ = [
+    "LEFT_LIMIT",
+    "Verdict",
+    "classify",
+    "classify_response",
+    "find_delay",
+    "has_left_limit",
+    "mark_left_limit",
+    "retry_after",
+]
 
 PERMANENT_CODES = frozenset(
     {"insufficient_quota", "billing_hard_limit_reached", "budget_exceeded", "context_length_exceeded"}
@@ -61,7 +70,8 @@ _NESTED_FIELDS = ("error", "Error", "details", "response")
 _CODE_IN_TEXT = re.compile(r"""(?:code|type|status)\\?["']?\s*[=:]\s*\\?["']?(\w+)|^([a-z_]+):|\((\w+)\) when""")
 _FRAMEWORK = re.compile(r"(litellm|pydantic_ai|agents|langchain_(?!core)\w+)(\.|$)")
 _BEDROCK_OPERATIONS = ("Converse", "ConverseStream", "InvokeModel", "InvokeModelWithResponseStream")
-_LEFT_LIMIT = "_tenure_left_limit"
+# The attribute of an error, or the extension of an httpx response, that a shared limit has already handled.
+LEFT_LIMIT = "_tenure_left_limit"
 ERRORS_MAX, NESTING_MAX, TEXT_MAX, MESSAGE_MAX = 20, 4, 16_384, 300
 
 
@@ -191,13 +201,14 @@ def retry_after(answer: Answer) -> float | None:
 def mark_left_limit(error: BaseException) -> None:
     """Record that ``error`` has left the block of a shared limit, so that it holds no other limit."""
     for each in errors.flatten_group(error):
-        vars(each)[_LEFT_LIMIT] = True
+        vars(each)[LEFT_LIMIT] = True
 
 
 def has_left_limit(error: BaseException) -> bool:
-    """Return whether ``error`` or one of its causes has left the block of a shared limit."""
-    chain = (error, *_causes_of(error))
-    return any(_LEFT_LIMIT in vars(each) for cause in chain for each in errors.flatten_group(cause))
+    """Return whether ``error`` or one of its causes has left a limit's block, or a metered client with a limit."""
+    chain = [each for cause in (error, *_causes_of(error)) for each in errors.flatten_group(cause)]
+    extensions = [attribute(attribute(each, "response"), "extensions") for each in chain]
+    return any(isinstance(marks, dict) and LEFT_LIMIT in marks for marks in (*map(vars, chain), *extensions))
 
 
 def _causes_of(error: BaseException) -> Iterator[BaseException]:

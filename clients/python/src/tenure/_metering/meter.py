@@ -145,11 +145,7 @@ class Call:
         """Hold the shared limit on all replicas, if the provider's error response asks for a pause."""
         verdict = classify_response(status, headers, body)
         if self._limit is not None and verdict.defer and verdict.after:
-            try:
-                await self._limit.hold(verdict.after, verdict.reason)
-            # The caller must still receive the provider's response.
-            except errors.TenureError as error:
-                log.warning("could not put limit %s on hold: %s", self._limit.name, error)
+            await self._limit._try_hold(verdict.after, verdict.reason)
 
     def free(self) -> None:
         """Free the reservation, because the provider is known not to have processed the request."""

@@ -18,6 +18,7 @@ from tenure._metering.meter import Call, Meter
 from tenure._metering.rejections import carried
 from tenure._metering.requests import kind_of
 from tenure._metering.responses import ResponseReader
+from tenure._provider_errors import LEFT_LIMIT
 
 __all__ = ["AsyncTransport", "Transport", "bind"]
 
@@ -94,9 +95,10 @@ class Exchange:
 
     def wrap(self, response: Any, body: Body) -> Any:
         headers = [(name, value) for name, value in response.headers.raw if name.lower() not in ENCODING_HEADERS]
-        return self._library.Response(
-            response.status_code, headers=headers, stream=body, extensions=response.extensions
-        )
+        extensions = dict(response.extensions)
+        if self._meter.limit is not None and not response.is_success:
+            extensions[LEFT_LIMIT] = True
+        return self._library.Response(response.status_code, headers=headers, stream=body, extensions=extensions)
 
     def feed(self, chunk: bytes) -> bytes:
         if self._reader is None:

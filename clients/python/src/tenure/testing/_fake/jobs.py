@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from tenure.testing._fake.backoff import Deferrals, backoff_ms
 from tenure.testing._fake.checks import (
     check_job_name,
     check_required,
@@ -61,6 +62,7 @@ class _Triggered:
     fields: dict[str, Any]  # the fields of the next Run message
     cap: RunCap = field(default_factory=RunCap)
     failures: int = 0
+    deferrals: Deferrals = field(default_factory=Deferrals)
     backing_off: bool = False
     resolved_during_attempt: bool = False  # an operator resolved one of its effects during the current attempt
 
@@ -232,7 +234,7 @@ class FakeJobs(FakeRuns):
             raise _not_retryable("at_most_once", "the job is at-most-once, so a retry must be confirmed")
         if not request.dry_run:
             _check_supported(spec)
-            each.spec, each.failures, each.backing_off = spec, 0, False
+            each.spec, each.failures, each.deferrals, each.backing_off = spec, 0, Deferrals(), False
             occurrence.state, occurrence.held, occurrence.ended_wall_ms = OCCURRENCE_STATE_PENDING, False, 0
             occurrence.reason = occurrence.error = ""
             occurrence.retries += 1
@@ -303,7 +305,11 @@ class FakeJobs(FakeRuns):
         if how == "lost" and verdict.again and each.cap.start_attempt(each.spec):
             verdict = Verdict("crashed", reason=f"holder_lost: {OVER_CAP}")
         if verdict.again and each.failures < (retry.attempts_max or 3):
-            wait_ms = _backoff_ms(retry, each.failures) if counted or verdict.state == "not_now" else 0
+            wait_ms = backoff_ms(retry, each.failures) if counted else 0
+            if verdict.state == "not_now":
+                key = run.idempotency_key
+                progress = (run.checkpoint, len(self.steps.get(key, ())), len(self.effects(key)))
+                wait_ms = each.deferrals.next_delay_ms(retry, report, progress)
             self._retry(each, max(wait_ms, report.retry_after_ms))
             return
         occurrence.state, occurrence.ended_wall_ms = _FINAL.get(verdict.state, OCCURRENCE_STATE_UNKNOWN), self.wall_ms()
@@ -366,9 +372,3 @@ def _check_supported(spec: job_pb2.JobSpec) -> None:
         options.append("shadow mode")
     if options:
         raise unsupported_error(f"triggering a job with {', '.join(options)}")
-
-
-def _backoff_ms(retry: job_pb2.RetryPolicy, failures: int) -> float:
-    initial_ms = retry.initial_ms if retry.HasField("initial_ms") else 1_000
-    longest_ms = retry.max_ms if retry.HasField("max_ms") else 60_000
-    return min(initial_ms * ((retry.multiplier_percent or 200) / 100) ** max(failures - 1, 0), longest_ms)
