@@ -527,16 +527,16 @@ async def test_a_429_holds_only_the_limit_of_the_client(provider: Provider) -> N
     provider.script = [refuse(429, retry_after="200000")]
 
     async def handler(run: tenure.Run) -> None:
-        async with tenure.connect(run._connection.options.address) as client:
-            async with async_openai(provider.url, limit="model") as sdk:
-                with pytest.raises(openai.RateLimitError):
-                    async with client.limit("db"):
-                        await ask(sdk)
-            await client.limit("db").take(wait=0)
-            with pytest.raises(tenure.LimitReached):
-                await client.limit("model").take(wait=0)
+        async with async_openai(provider.url, limit="model") as sdk:
+            with pytest.raises(openai.RateLimitError):
+                async with agent.limit("db"):
+                    await ask(sdk)
+        await agent.limit("db").take(wait=0)
+        with pytest.raises(tenure.LimitReached):
+            await agent.limit("model").take(wait=0)
 
-    ended = await testing.run(handler)
+    agent = tenure.Agent("test")
+    ended = await testing.run(agent.job("ask")(handler))
     assert ended.state == "succeeded", ended.error
 
 

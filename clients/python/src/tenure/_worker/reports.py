@@ -169,7 +169,7 @@ class Reports:
             not_now=not_now,
             needed=needed,
             nothing_done=nothing_done and run._message.feature_level > 0,
-            delay_source=source if run._message.feature_level > 0 else None,
+            delay_source=source if run._message.feature_level > 0 else job_pb2.DELAY_SOURCE_UNSPECIFIED,
         )
         await self._send(run, FAIL_RUN, request)
 
