@@ -53,6 +53,6 @@ def _format_row(change: audit_pb2.Change) -> tuple[str, ...]:
         change.address,
         change.call,
         (f"{change.tenant}/{names}" if names else f"tenant {change.tenant}") if change.tenant else names or "the fleet",
-        change.refusal or "done",
+        change.refusal or (f"done ({change.detail})" if change.detail else "done"),
         change.reason or "-",
     )

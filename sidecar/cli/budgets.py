@@ -17,12 +17,12 @@ from sidecar.cli.terminal import calls, job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.dry_runs import DryRuns
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import USAGE, CliError, reason_of
 from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_cost, format_utc, label
 from sidecar.cli.terminal.options import Actor, AllTenants, Reason, duration
 from sidecar.cli.terminal.stubs import budget_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
-from sidecar.core.costs import Unit, format_amount
+from sidecar.core.costs import Cost, Unit, format_amount, format_change
 from sidecar.files.budgets import UNITS, parse_amount
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
@@ -63,6 +63,18 @@ def print_budgets(target: Target, budgets: Sequence[budget_pb2.Budget]) -> None:
         for budget in budgets for use in budget.uses
     )  # fmt: skip
     target.table(headings, ("when spent", "reserved", "scope", "new window (UTC)")).print(rows)
+    output.lines(_describe_overrun(budget, use) for budget in budgets for use in budget.uses if use.overrun)
+
+
+def _describe_overrun(budget: budget_pb2.Budget, use: budget_pb2.BudgetUse) -> str:
+    amounts = [(f"tenant {each.tenant}", each.amount) for each in use.overruns]
+    if rest := use.overrun - sum(each.amount for each in use.overruns):
+        amounts.append(("other tenants", rest))
+    parts = ", ".join(f"{format_amount(use.cap.unit, amount)} by {who}" for who, amount in amounts)
+    return (
+        f"overrun in {budget.name} ({_format_cap(use)}): {parts}. "
+        "This was spent beyond a tenant's own cap, and counts only against that tenant."
+    )
 
 
 def _format_cap(use: budget_pb2.BudgetUse) -> str:
@@ -72,7 +84,7 @@ def _format_cap(use: budget_pb2.BudgetUse) -> str:
 
 @calling
 async def show(target: Target, name: Name, fleet: Fleet = False) -> None:
-    """Show a budget: spending by job, lost runs whose cost is in doubt, and revisions."""
+    """Show a budget: spending by job, the most expensive runs, costs in doubt, and revisions."""
     async with target.channel() as channel:
         budget = await _find(target, channel, name, fleet=fleet)
     if target.json:
@@ -93,15 +105,29 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
         yield "skipped", display.pluralize(budget.skipped_total, "occurrence")
     for spender in budget.spenders:
         yield "spent", f"{format_cost(spender.spent)} by {spender.tenant}/{spender.job}"
+    for costly in budget.costliest_runs:
+        ended = f"{costly.run_id} of {costly.tenant}/{costly.job}, ended {format_utc(costly.ended_wall_ms)}"
+        yield "run", f"{format_cost(costly.spent)} by {ended}"
+    for costly in budget.costliest_runs[:1]:
+        yield "do", "If a run's cost is wrong, set its real total:"
+        yield "", _settle_command(costly.run_id, costly.tenant, costly.spent, costly.spent, flags)
     for run in budget.unsettled:
-        yield "in doubt", f"{format_cost(run.in_doubt)} of a lost run of {run.job}"
-        yield "do", "To count only the cost that the run reported (--usd and --tokens set another):"
-        yield "", f"tenure budget settle {run.run_id} --tenant {run.tenant} --reason '...'{flags}"
+        yield "in doubt", f"{format_cost(run.in_doubt)} of run {run.run_id} of {run.job}"
+        yield "do", "To count only the cost that is certain (change the amount if you know the real one):"
+        yield "", _settle_command(run.run_id, run.tenant, run.reported, run.in_doubt, flags)
     for each in budget.revisions:
         yield (
             "revision",
             f"{each.revision}, {format_utc(each.wall_ms)} by {each.actor}: {each.reason or '-'}",
         )
+
+
+def _settle_command(run: str, tenant: str, amounts: job_pb2.Cost, units: job_pb2.Cost, flags: str) -> str:
+    """Return the command that sets a run's cost to ``amounts``, in each unit that is not 0 in ``units``."""
+    dollars = format_amount(Unit.USD_MICROS, amounts.usd_micros).lstrip("$").replace(",", "")
+    usd = f" --usd {dollars}" if units.usd_micros or not units.tokens else ""
+    tokens = f" --tokens {amounts.tokens}" if units.tokens else ""
+    return f"tenure budget settle {run}{usd}{tokens} --tenant {tenant} --reason '...'{flags}"
 
 
 @calling
@@ -139,22 +165,33 @@ async def raise_(
 @calling
 async def settle(
     target: Target,
-    run: Annotated[str, Argument("RUN", help="A lost run, as 'tenure budget show' lists it.")],
+    run: Annotated[str, Argument("RUN", help="An ended run, as 'tenure budget show' or 'tenure explain' lists it.")],
     reason: Reason,
     actor: Actor,
     usd: Usd = "",
     tokens: Tokens = "",
 ) -> None:
-    """Record the real total cost of a lost run.
+    """Set the real total cost of a run that has ended, in the budget windows that it was charged to.
 
-    If you omit the dollars or the tokens, that amount stays as the run reported it.
+    If you omit the dollars or the tokens, that amount does not change.
     """
+    cost = _parse_cost(usd=usd, tokens=tokens)
+    exact = budget_pb2.ExactCost(usd_micros=cost.usd_micros if usd else None, tokens=cost.tokens if tokens else None)
     request = budget_pb2.SettleRunRequest(
-        tenant=target.tenant, run_id=run, spent=_parse_cost(usd=usd, tokens=tokens), actor=actor, reason=reason,
-        request_id=calls.new_request_id(),
-    )  # fmt: skip
-    response = await calls.send(target, request)
-    calls.print_result(target, response, f"run {run} is settled")
+        tenant=target.tenant, run_id=run, exact=exact, actor=actor, reason=reason, request_id=calls.new_request_id()
+    )
+    try:
+        response = await calls.send(target, request)
+    except Exception as error:
+        if reason_of(error) != "UNKNOWN_FIELD":
+            raise
+        # A 0.2.0 sidecar settles only lost runs, and keeps an omitted unit as the run reported it.
+        request.ClearField("exact")
+        request.spent.CopyFrom(cost)
+        response = await calls.send(target, request)
+    before, after = (Cost(each.usd_micros, each.tokens) for each in (response.before, response.after))
+    change = f": {format_change(before, after)}" if response.HasField("after") else ""
+    calls.print_result(target, response, f"run {run} is settled{change}")
 
 
 @calling

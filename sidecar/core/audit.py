@@ -12,16 +12,18 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
 from sidecar.core.commands import Command, NoteAct
 from sidecar.core.context import Context
+from sidecar.core.costs import format_change
 from sidecar.core.identity import Author, Role
+from sidecar.core.levels import Since
 from sidecar.core.ordering import Sorted
 from sidecar.core.part import Handlers, Part
-from sidecar.core.results import Done, JobChange, JobsApplied, Reason, Refused, Result
+from sidecar.core.results import Done, JobChange, JobsApplied, Reason, Refused, Result, RunCorrected
 from sidecar.core.snapshot import Saved, Table
 
 # The most rows that one tenant's partition for people, and its partition for agents, can hold. A row that names several
@@ -45,6 +47,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     note: str  # the actor's name as the caller gave it, unverified
     reason: str
     refusal: str = ""  # the reason code of a rejection; empty if the change was applied
+    detail: Annotated[str, Since(3)] = ""  # the old and the new value, if the change records them
 
     @property
     def _partition(self) -> tuple[str, bool]:
@@ -52,6 +55,10 @@ class Change(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 CHANGES = Table(15, list[Change], since=2)
+
+
+def detail_of(result: object) -> str:
+    return f"{result.job}: {format_change(result.before, result.after)}" if isinstance(result, RunCorrected) else ""
 
 
 class Audit(Part):
@@ -78,7 +85,7 @@ class Audit(Part):
             refusal = result.reason.name if isinstance(result, Refused) else ""
             if refusal in UNAUDITED_REASONS:
                 return
-            self._add(by, command, getattr(command, "tenant", ""), (by.object,), refusal)
+            self._add(by, command, getattr(command, "tenant", ""), (by.object,), refusal, detail_of(result))
             return
         changed: dict[str, list[str]] = {}
         for job in result.jobs:
@@ -96,7 +103,9 @@ class Audit(Part):
             if not before or number < before:
                 yield row
 
-    def _add(self, by: Author, command: Any, tenant: str, objects: tuple[str, ...], refusal: str = "") -> None:
+    def _add(
+        self, by: Author, command: Any, tenant: str, objects: tuple[str, ...], refusal: str = "", detail: str = ""
+    ) -> None:
         row = Change(
             number=next(reversed(self.table), 0) + 1,
             wall_ms=self._context.stamp.wall_ms,
@@ -109,6 +118,7 @@ class Audit(Part):
             note=command.actor,
             reason=command.reason,
             refusal=refusal,
+            detail=detail,
         )
         while self._total + len(objects) > ALL_PARTITIONS_MAX:
             _, largest, of_agents = next(iter(self._by_size))

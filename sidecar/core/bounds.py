@@ -231,6 +231,13 @@ def _costs_problem(*costs: Cost | None) -> str | None:
     return None
 
 
+def _settle_run_problem(command: c.SettleRun) -> str | None:
+    if command.session and (command.usd_micros, command.tokens) != (None, None):
+        return "only an operator can set exact totals"
+    exact = Cost(command.usd_micros or 0, command.tokens or 0)
+    return _costs_problem(command.spent, command.in_doubt, exact) or _operator_problem(command)
+
+
 def _budget_problem(command: c.SetBudget) -> str | None:
     spec, offsets = command.spec, command.offsets
     if spec is None:
@@ -284,7 +291,7 @@ _ACROSS_FIELDS: dict[type, Callable[[Any], str | None]] = {
     c.ExtendShare: lambda command: _costs_problem(
         command.spent, command.needed, command.wanted, command.in_use, command.in_doubt
     ),
-    c.SettleRun: lambda command: _costs_problem(command.spent, command.in_doubt) or _operator_problem(command),
+    c.SettleRun: _settle_run_problem,
     c.RaiseBudget: lambda command: _costs_problem(command.by),
     c.SetBudget: _budget_problem,
     c.SetSharedLimit: _trusted_problem,

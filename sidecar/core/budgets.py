@@ -9,23 +9,30 @@ Rules
   * A reservation is the amount that is set aside for an active run. Reservations are derived from the runs and are not
     stored, so none can outlive its run. A reservation counts in every window during which the run is active.
   * A budget cannot be removed while a job or another budget refers to it.
+  * In a fleet budget, a tenant's overrun of its own cap does not count against other tenants (overruns.py).
+
+Older feature levels
+  * Below level 3, neither overruns nor the portions of runs (portions.py) are recorded.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core import windows
+from sidecar.core import overruns, windows
 from sidecar.core.commands import RaiseBudget, SetBudget
 from sidecar.core.context import Context, reject_at_capacity
 from sidecar.core.costs import NOTHING, SUM_MAX, BudgetSpec, Cap, Cost, Unit, Window, format_amount
 from sidecar.core.jobs import Jobs
+from sidecar.core.levels import Since
 from sidecar.core.ordering import Key
+from sidecar.core.overruns import Overruns
 from sidecar.core.part import Handlers, Part
+from sidecar.core.portions import PORTIONS, Booked, Portions
 from sidecar.core.results import Done, Reason, Refused
 from sidecar.core.snapshot import Saved, Table
 
@@ -47,6 +54,16 @@ class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     in_doubt: Cost = NOTHING  # the part of ``spent`` that was provisionally charged for lost runs
     # The start time of the previous window, and the spending to count again if the clock steps back into that window.
     previous: tuple[int, Cost] | None = None
+    overruns: Annotated[Overruns, Since(3)] = ()  # parts of ``spent``
+    previous_overruns: Annotated[Overruns, Since(3)] = ()  # parts of ``previous``
+
+    def seen_by(self, tenant: str) -> Account:
+        own = overruns.of_tenant(self.overruns, tenant)
+        spent = self.spent - (overruns.total(self.overruns) - own)
+        return replace(self, spent=spent, overruns=overruns.with_amount((), tenant, own))
+
+    def with_overrun(self, tenant: str, amount: Cost) -> Account:
+        return replace(self, overruns=overruns.with_amount(self.overruns, tenant, amount))
 
 
 class BudgetRevision(msgspec.Struct, frozen=True, array_like=True):
@@ -84,6 +101,12 @@ class Budget(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     def account(self, cap: Cap) -> Account:
         return self.accounts[cap.window - 1]
+
+    def seen_by(self, tenant: str) -> Budget:
+        """Return the budget as it limits a tenant's runs: without the overruns of other tenants."""
+        if not any(each.overruns for each in self.accounts):
+            return self
+        return replace(self, accounts=tuple(each.seen_by(tenant) for each in self.accounts))
 
     def most(self, cap: Cap) -> int:
         return cap.amount + self.raised.by.of(cap.unit)
@@ -142,7 +165,9 @@ class Shortage(NamedTuple):
         row, cap = self.budget, self.cap
         amounts = (row.remaining_under(cap, self.reserved), row.most(cap), self.need, self.reserved.of(cap.unit))
         left, most, need, held = (format_amount(cap.unit, each) for each in amounts)
-        text = f"{row.name} has {left} left of {most}, this run needs about {need}"
+        overrun = overruns.total(row.account(cap).overruns).of(cap.unit)
+        after = f" after this tenant's overrun of {format_amount(cap.unit, overrun)}" if overrun else ""
+        text = f"{row.name} has {left} left of {most}{after}, this run needs about {need}"
         if not self.is_spent:
             return f"{text}, other runs have reserved {held}"
         if not self.can_ever_fit:
@@ -164,6 +189,7 @@ class Budgets(Part):
         self.spenders: dict[Key, dict[Key, Spender]] = {key: {} for key in self.table}
         for spender in context.stored.rows(SPENDERS):
             self.spenders[spender.budget][spender.job] = spender
+        self.portions = Portions(context.stored.rows(PORTIONS))
         # Derived from the runs: the reserved (USD micros, model tokens) of each budget.
         self._reserved: dict[Key, tuple[int, int]] = {}
         # These two attributes tell ``Gates`` when to recheck the occurrences that wait for a budget. ``changed`` holds
@@ -178,7 +204,7 @@ class Budgets(Part):
 
     def collect_state(self) -> Saved:
         spenders = [row for key in self.table for row in self.spenders[key].values()]
-        return {BUDGETS: list(self.table.values()), SPENDERS: spenders}
+        return {BUDGETS: list(self.table.values()), SPENDERS: spenders, PORTIONS: self.portions.rows()}
 
     def _index(self) -> None:
         rows = self.table.values()
@@ -261,6 +287,8 @@ class Budgets(Part):
 
     def _remove(self, key: Key) -> Done | Refused:
         del self.table[key], self.spenders[key]
+        for window in Window:
+            self.portions.close(key, window)
         return self._reindex()
 
     def raise_(self, command: RaiseBudget) -> Done | Refused:
@@ -283,6 +311,9 @@ class Budgets(Part):
             return
         for key, before in self.table.items():
             self.table[key] = row = before.at(wall_ms, self._context.revision)
+            for old, new in zip(before.accounts, row.accounts, strict=True):
+                if new.start_ms > old.start_ms and new.previous is not None:
+                    self.portions.close(key, new.window)
             if not row.account(row.spec.caps[0]).spent:
                 self.spenders[key] = {}
         self._reindex()
@@ -311,6 +342,10 @@ class Budgets(Part):
         """Return the budgets with these keys. Skip missing ones, because a run can outlive a budget that covered it."""
         return [self.table[key] for key in keys if key in self.table]
 
+    def seen_by(self, tenant: str, keys: Iterable[Key]) -> list[Budget]:
+        """Return the budgets as they limit a tenant's runs. Use this instead of ``rows`` to find what is left."""
+        return [row.seen_by(tenant) for row in self.rows(keys)]
+
     # ---- amounts -------------------------------------------------------------------------------------------------
 
     def reserved(self, key: Key) -> Cost:
@@ -326,24 +361,49 @@ class Budgets(Part):
             if sign < 0:
                 self.changed[key] = None
 
-    def charge(self, keys: Iterable[Key], job: Key, amount: Cost, *, in_doubt: bool = False) -> None:
-        doubt = amount if in_doubt else NOTHING
-        for row in self.rows(keys) if amount else ():
-            accounts = (replace(a, spent=a.spent + amount, in_doubt=a.in_doubt + doubt) for a in row.accounts)
+    def charge(
+        self, keys: Iterable[Key], job: Key, run: str, amount: Cost, *, reserved: Cost, in_doubt: Cost = NOTHING
+    ) -> None:
+        """Charge a run's cost to the current windows. ``reserved`` is the amount that the run had reserved for it."""
+        rows, tenant, legacy = self.rows(keys) if amount else [], job[0], self._legacy_totals_only()
+        overrun = NOTHING if legacy or amount.fits(reserved) else overruns.overrun_in(amount, reserved, _own_left(rows))
+        for row in rows:
+            accounts = [replace(a, spent=a.spent + amount, in_doubt=a.in_doubt + in_doubt) for a in row.accounts]
+            if overrun and not row.tenant:
+                accounts = [a.with_overrun(tenant, overruns.of_tenant(a.overruns, tenant) + overrun) for a in accounts]
             self._book(row, accounts, job, amount, NOTHING)
+            if not legacy:
+                self.portions.add(run, row.key, amount, in_doubt)
 
-    def correct(self, keys: Iterable[Key], job: Key, revision: int, doubt: Cost, real: Cost) -> None:
-        """Replace the provisional charge ``doubt`` for a lost run with the run's real cost.
+    def correct(
+        self, changes: Mapping[Key, Sequence[tuple[Booked, Booked]]], job: Key, revision: int, before: Cost, after: Cost
+    ) -> None:
+        """Change the cost of a run that ended at ``revision`` from ``before`` to ``after``.
 
-        The charge was made at ``revision``. Budget windows that began later never contained it, and do not change.
+        ``changes`` has the run's old and new portion in the hour, the day and the month of each budget. Windows that
+        began after ``revision`` never contained the run, and do not change.
         """
-        for row in self.rows(keys):
-            accounts = (
-                replace(a, spent=a.spent - doubt + real, in_doubt=a.in_doubt - doubt) if a.opened < revision else a
-                for a in row.accounts
-            )
-            counts = row.account(row.spec.caps[0]).opened < revision
-            self._book(row, accounts, job, *((real, doubt) if counts else (NOTHING, NOTHING)))
+        rows, tenant = self.rows(changes), job[0]
+        left = {} if self._legacy_totals_only() else _own_left(rows, revision, before)
+        added = overruns.overrun_in(after - before, NOTHING, left)
+        for row in rows:
+            accounts, more, less = list(row.accounts), NOTHING, NOTHING
+            for at, (old, new) in enumerate(changes[row.key]):
+                if (account := accounts[at]).opened >= revision:
+                    continue
+                spent, in_doubt = account.spent - old.spent + new.spent, account.in_doubt - old.in_doubt + new.in_doubt
+                accounts[at] = replace(account, spent=spent, in_doubt=in_doubt)
+                if not row.tenant:
+                    overrun = overruns.of_tenant(account.overruns, tenant) - (old.spent - new.spent) + added
+                    # An overrun in a unit that the tenant does not cap ends with the overrun that it came from.
+                    is_over = not left or any(overrun.of(unit) for unit in left)
+                    accounts[at] = accounts[at].with_overrun(tenant, overrun if is_over else NOTHING)
+                if account.window is row.spec.caps[0].window:
+                    more, less = new.spent, old.spent
+            self._book(row, accounts, job, more, less)
+
+    def _legacy_totals_only(self) -> bool:
+        return self._context.level < 3
 
     def _book(self, row: Budget, accounts: Iterable[Account], job: Key, more: Cost, less: Cost) -> None:
         self.table[row.key] = replace(row, accounts=tuple(accounts))
@@ -360,19 +420,19 @@ class Budgets(Part):
         for spenders in self.spenders.values():
             spenders.pop(job, None)
 
-    def shortage(self, keys: Iterable[Key], need: Cost, own: Cost = NOTHING) -> Shortage | None:
-        """Return a cap of these budgets that has less than ``need`` left, or None if every cap has enough.
+    def shortage(self, tenant: str, keys: Iterable[Key], need: Cost, own: Cost = NOTHING) -> Shortage | None:
+        """Return a cap of these budgets that has less than ``need`` left for the tenant, or None.
 
         ``own`` is the amount that the run has already reserved, and ``need`` is in addition to it.
 
         If several caps have too little left, prefer a cap that is spent to one that is only reserved by other runs.
         Break ties by the budget's ``when_spent`` policy, and then prefer the cap whose window ends last.
         """
-        found = self._shortages(keys, need, own)
+        found = self._shortages(self.seen_by(tenant, keys), need, own)
         return min(found, key=lambda s: (not s.is_spent, s.budget.spec.when_spent, -s.ends_wall_ms), default=None)
 
-    def _shortages(self, keys: Iterable[Key], need: Cost, own: Cost) -> Iterator[Shortage]:
-        for row in self.rows(keys):
+    def _shortages(self, rows: Iterable[Budget], need: Cost, own: Cost) -> Iterator[Shortage]:
+        for row in rows:
             reserved = self.reserved(row.key)
             for cap in row.spec.caps:
                 if need.of(cap.unit) > row.remaining_under(cap, reserved):
@@ -383,12 +443,28 @@ def _roll_window(old: Account, offsets: windows.Offsets, wall_ms: int, revision:
     if old.start_ms - SKEW_MS <= wall_ms < old.end_ms:
         return old
     start_ms, end_ms = windows.around(old.window, offsets, wall_ms)
-    new = replace(old, start_ms=start_ms, end_ms=end_ms)
+    new = replace(old, start_ms=start_ms, end_ms=end_ms, previous_overruns=())
     if old.previous is not None and old.previous[0] == start_ms:
-        return replace(new, spent=old.spent + old.previous[1], previous=None)
+        both = overruns.merged(old.overruns, old.previous_overruns)
+        return replace(new, spent=old.spent + old.previous[1], previous=None, overruns=both)
     if wall_ms < old.start_ms:
         return replace(new, previous=(old.start_ms, NOTHING))
+    new = replace(new, overruns=(), previous_overruns=old.overruns)
     return replace(new, opened=revision, spent=NOTHING, in_doubt=NOTHING, previous=(old.start_ms, old.spent))
+
+
+def _own_left(rows: Iterable[Budget], revision: int | None = None, of_run: Cost = NOTHING) -> dict[Unit, int]:
+    """Return what the tenant's own budgets among ``rows`` have left, for each unit that they cap.
+
+    With ``revision``, use the windows of that revision. A window that has since ended is known to hold only ``of_run``.
+    """
+    left: dict[Unit, int] = {}
+    for row in rows:
+        for cap in row.spec.caps if row.tenant else ():
+            is_open = revision is None or row.account(cap).opened < revision
+            amount = row.remaining_under(cap) if is_open else max(0, row.most(cap) - of_run.of(cap.unit))
+            left[cap.unit] = min(amount, left.get(cap.unit, amount))
+    return left
 
 
 def _not_found(name: str) -> Refused:

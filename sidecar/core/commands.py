@@ -895,7 +895,7 @@ class ExtendShare(_Command, frozen=True, tag=95):
 
 
 class SettleRun(_Command, frozen=True, tag=96):
-    """Report the actual cost of a lost run. ``session`` is empty if an operator reports it."""
+    """Report the actual cost of an ended run. ``session`` is empty if an operator reports it."""
 
     LEVEL = 2
 
@@ -906,6 +906,9 @@ class SettleRun(_Command, frozen=True, tag=96):
     actor: Actor = ""
     reason: Why = ""
     in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    # An operator's exact totals, which replace ``spent`` if either is set. None leaves that unit unchanged.
+    usd_micros: Annotated[int | None, Since(3)] = None
+    tokens: Annotated[int | None, Since(3)] = None
 
 
 class DecideApproval(_Command, frozen=True, tag=97):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import IntEnum, unique
 
 import msgspec
@@ -44,6 +45,9 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def at_most(self, other: Cost) -> Cost:
         return Cost(min(self.usd_micros, other.usd_micros), min(self.tokens, other.tokens))
+
+    def replacing(self, amounts: Mapping[Unit, int]) -> Cost:
+        return Cost(*(amounts.get(unit, self.of(unit)) for unit in Unit))
 
     def fits(self, available: Cost) -> bool:
         return self.usd_micros <= available.usd_micros and self.tokens <= available.tokens
@@ -96,6 +100,13 @@ class BudgetSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     default_estimate: Cost = NOTHING
     owner: str = ""
     runbook_url: str = ""
+
+
+def format_change(before: Cost, after: Cost) -> str:
+    """Format a correction, for example "$5,000 -> $0.50, 900 tokens". A unit without any amount is left out."""
+    units = [unit for unit in Unit if before.of(unit) or after.of(unit)] or [Unit.USD_MICROS]
+    amounts = (dict.fromkeys(format_amount(unit, cost.of(unit)) for cost in (before, after)) for unit in units)
+    return ", ".join(" -> ".join(each) for each in amounts)
 
 
 def format_amount(unit: int, amount: int) -> str:

@@ -100,7 +100,7 @@ class Coverage(Part):
         for old, new, is_moved in moved:
             was_capped, capped = _units(before, old.share.budgets), _units(self._terms, new.share.budgets)
             withdrawn = capped - was_capped
-            for row in self._budgets.rows(new.share.budgets):
+            for row in self._budgets.seen_by(new.tenant, new.share.budgets):
                 known = before.get(row.key) if row.key in old.share.budgets else None
                 withdrawn += _flags(self._overcommitted_units(row, known))
             allowed = _choose(withdrawn, new.share.spent, old.allowance)

@@ -20,7 +20,7 @@ Older feature levels
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated
 
 import msgspec
@@ -50,6 +50,10 @@ class JobCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     unreported: int = 0
     # The cost of the last run, if the job was declared free.
     despite_free: Annotated[Cost, Since(3)] = NOTHING
+    # The ids of the runs behind the last entries of ``recent``. Entries from level 2 have none.
+    recent_runs: Annotated[tuple[str, ...], Since(3)] = ()
+    # The sum of the amounts by which corrections have lowered ``total``.
+    refunded: Annotated[Cost, Since(3)] = NOTHING
 
 
 JOB_COSTS = Table(25, list[JobCost], since=2)
@@ -116,7 +120,7 @@ class Estimates(Part):
             despite_free = of_run if self._jobs.table[job].spec.free else NOTHING
             self.costs[job] = replace(self.costs[job], despite_free=despite_free)
 
-    def add_success(self, job: Key, spent: Cost | None, in_doubt: Cost) -> None:
+    def add_success(self, job: Key, run: str, spent: Cost | None, in_doubt: Cost) -> None:
         """Record the cost of a successful run. ``spent`` is None if the run reported no cost."""
         if job not in self._jobs.table or (in_doubt and spent == in_doubt):
             return
@@ -128,7 +132,36 @@ class Estimates(Part):
         if spent is None:
             self.costs[job] = replace(known, unreported=known.unreported + 1)
         else:
-            self.costs[job] = replace(known, recent=(*known.recent, spent)[-RECENT_MAX:], unreported=0)
+            self._add_recent(replace(known, unreported=0), run, spent)
+
+    def _add_recent(self, known: JobCost, run: str, spent: Cost) -> None:
+        runs = (*known.recent_runs, run)[-RECENT_MAX:] if self._context.level >= 3 else ()
+        self.costs[known.job] = replace(known, recent=(*known.recent, spent)[-RECENT_MAX:], recent_runs=runs)
+
+    def correct_total(self, job: Key, before: Cost, after: Cost, *, is_last: bool) -> None:
+        """Change the cost of one run in the job's total. ``is_last`` is true if no later run has had a cost."""
+        known = self.history(job)
+        total, refunded = known.total - before + after, known.refunded + (before - after).at_most(known.total)
+        if is_last:
+            # An empty ``despite_free`` after a run with a cost means that a later run was free again.
+            still_counts = self._jobs.table[job].spec.free and (known.despite_free or not before)
+            known = replace(known, last=after, despite_free=after if still_counts else NOTHING)
+        self.costs[job] = replace(known, total=total, refunded=refunded)
+
+    def correct_success(
+        self, job: Key, run: str, certain: Cost, amounts: Mapping[Unit, int], *, succeeded: bool
+    ) -> None:
+        """Correct a run's cost in the estimate. Add the run if it is a recent success whose cost was unknown."""
+        known = self.history(job)
+        if run in known.recent_runs:
+            recent, at = list(known.recent), known.recent_runs.index(run) - len(known.recent_runs)
+            recent[at] = recent[at].replacing(amounts)
+            self.costs[job] = replace(known, recent=tuple(recent))
+        elif succeeded and (len(known.recent_runs) < RECENT_MAX or int(run[1:]) > int(known.recent_runs[0][1:])):
+            # A unit that is still unknown keeps its estimate.
+            before = self.next_run(job, self._jobs.table[job].spec)
+            spent = Cost(*(certain.of(unit) or before.of(unit) for unit in Unit))
+            self._add_recent(known, run, spent.replacing(amounts))
 
     def job_gone(self, job: Key) -> None:
         self.costs.pop(job, None)

@@ -22,7 +22,7 @@ from sidecar.core import run_caps
 from sidecar.core.approvals import Approvals
 from sidecar.core.budgets import Budgets, Shortage
 from sidecar.core.context import Context
-from sidecar.core.costs import WhenSpent
+from sidecar.core.costs import Cost, WhenSpent
 from sidecar.core.estimates import Estimates
 from sidecar.core.jobs import Job
 from sidecar.core.occurrence_rows import Occurrence, OccurrenceState
@@ -60,7 +60,7 @@ class Gates(Part):
             return NO_SHARE if cap == run_caps.UNCAPPED else Share(cap=cap)
         granted = (row.needed if row.may_exceed else share.granted.at_least(row.needed)).at_most(cap)
         need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
-        shortage = self._budgets.shortage((key for key in share.budgets if key not in row.may_exceed), need)
+        shortage = self._budgets.shortage(job.tenant, (key for key in share.budgets if key not in row.may_exceed), need)
         if shortage is None:
             return replace(share, granted=granted, cap=cap)
         self._stop(row, job, shortage, Wait(budget=shortage.budget.key, need=need, spent=shortage.is_spent))
@@ -89,11 +89,11 @@ class Gates(Part):
     def _cluster_ms(self, wall_ms: int) -> int:
         return self._context.now_ms + wall_ms - self._context.stamp.wall_ms
 
-    def waits_for(self, wait: Wait) -> str:
+    def waits_for(self, tenant: str, wait: Wait) -> str:
         if wait.question is not None:
             return f"approval {wait.question.approval}: {wait.question.text}"
         assert wait.budget is not None, "it waits for nothing"
-        shortage = self._budgets.shortage([wait.budget], wait.need)
+        shortage = self._budgets.shortage(tenant, [wait.budget], wait.need)
         if shortage is not None:
             return f"budget: {shortage.text}"
         return "budget" if wait.budget in self._budgets.table else f"budget: there is no budget {wait.budget[1]}"
@@ -126,19 +126,23 @@ class Gates(Part):
             asks = (
                 budget is not None
                 and budget.spec.when_spent is WhenSpent.ASK
-                and not wait.need.fits(budget.remaining())
+                and not wait.need.fits(budget.seen_by(position[2][0]).remaining())
             )
             if wait.question is None or not asks:
                 self._occurrences.resume(self._occurrences.table[position[2]])
 
     def _reopen_fitting(self, key: Key) -> Iterator[None]:
         budget = self._budgets.table[key]
-        unspent, free = budget.remaining(), budget.remaining(self._budgets.reserved(key))
+        left: dict[str, tuple[Cost, Cost]] = {}  # by tenant: what is unspent, and what is not reserved either
         for position, wait in sorted(self._occurrences.budget_waiters[key].items()):
+            if (tenant := position[2][0]) not in left:
+                seen = budget.seen_by(tenant)
+                left[tenant] = seen.remaining(), seen.remaining(self._budgets.reserved(key))
+            unspent, free = left[tenant]
             # Resume the occurrence if its cost now fits into the budget. Also resume it if it waited for a spent budget
             # that is now only reserved by other runs, or the reverse. These two cases have different rules, so
             # ``admit`` must decide again.
             if wait.need.fits(free) or wait.spent == wait.need.fits(unspent):
                 self._occurrences.resume(self._occurrences.table[position[2]])
                 yield
-                free = budget.remaining(self._budgets.reserved(key))
+                left.clear()

@@ -96,6 +96,7 @@ from sidecar.core.results import (
     SessionAttached,
 )
 from sidecar.core.retries import Retries
+from sidecar.core.run_costs import RunCosts
 from sidecar.core.runs import Runs
 from sidecar.core.sessions import Sessions
 from sidecar.core.shared_limits import SharedLimits
@@ -129,6 +130,7 @@ PARTS: tuple[PartFactory, ...] = (
     Retries,
     Budgets,
     Estimates,
+    RunCosts,
     Corrections,
     Spending,
     with_callbacks(Approvals),

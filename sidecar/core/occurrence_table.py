@@ -134,6 +134,10 @@ class OccurrenceTable(Part, ABC):
     def _on_start_deadline(self, key: OccurrenceKey) -> None:
         """Handle an occurrence whose ``start_by_ms`` has passed."""
 
+    @abstractmethod
+    def _on_removed(self, key: OccurrenceKey) -> None:
+        """Handle an occurrence that has left the table."""
+
     def remove_expired(self, *, is_tick: bool = False) -> None:
         """Remove expired history rows. This emits no events."""
         now_ms = self._context.now_ms
@@ -351,6 +355,7 @@ class OccurrenceTable(Part, ABC):
             self._retain(occurrence, -1)
         if self._steps.of(occurrence) and not self.sharing_progress(occurrence):
             self._steps.forget(occurrence)
+        self._on_removed(key)
 
     def _add_ready(self, index: JobIndex, row: Occurrence) -> None:
         if not index.ready:

@@ -128,6 +128,10 @@ class OccurrenceCallbacks(Protocol):
         """Queue the webhook notifications for an occurrence that has reached its outcome."""
 
     @abstractmethod
+    def on_occurrence_removed(self, key: OccurrenceKey) -> None:
+        """Release what was kept for an occurrence that has left the history."""
+
+    @abstractmethod
     def interrupt_run(self, run: str, cause: str) -> None:
         """Ask the run with this id to stop."""
 
@@ -711,6 +715,9 @@ class Occurrences(OccurrenceTable):
                 self._callbacks.interrupt_run(row.run, "job_deleted")
             else:
                 self.end(row, OccurrenceState.CANCELLED, "job_deleted")
+
+    def _on_removed(self, key: OccurrenceKey) -> None:
+        self._callbacks.on_occurrence_removed(key)
 
     def job_gone(self, key: Key) -> None:
         """Reschedule the expiry of a deleted job's history. Each row now expires at its own ``expires_ms``."""

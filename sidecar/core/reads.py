@@ -17,7 +17,6 @@ from sidecar.core.commands import (
     Stamp,
 )
 from sidecar.core.context import Context
-from sidecar.core.corrections import Corrections
 from sidecar.core.costs import NOTHING, Cost
 from sidecar.core.definitions import Definitions
 from sidecar.core.estimates import Estimates
@@ -35,6 +34,7 @@ from sidecar.core.requests import Requests
 from sidecar.core.restored import Restoration
 from sidecar.core.results import Refused
 from sidecar.core.retries import Retries
+from sidecar.core.run_costs import RunCosts
 from sidecar.core.runs import Run, Runs, Worker
 from sidecar.core.sessions import Session, Sessions
 from sidecar.core.shared_limits import SharedLimit, SharedLimits
@@ -65,7 +65,7 @@ class Reads:
         self._approvals, self._gates = context.part(Approvals), context.part(Gates)
         # Code outside the core may read these two parts, but must not change them.
         self.budgets, self.spending = context.part(Budgets), context.part(Spending)
-        self.estimates, self.corrections = context.part(Estimates), context.part(Corrections)
+        self.estimates, self.run_costs = context.part(Estimates), context.part(RunCosts)
         self._hooks, self._steps = context.part(Hooks), context.part(Steps)
         self._retries = context.part(Retries)
 

@@ -77,6 +77,7 @@ class Reason(IntEnum):
     TOKENS_FULL = 73
     OCCURRENCE_NOT_RETRYABLE = 74
     OCCURRENCE_PROTECTED = 75  # only an operator may retry the occurrence
+    RUN_ACTIVE = 78  # the cost of a run cannot be corrected before the run has ended
 
 
 # Rejections with these reasons are not cached, so a retry with the same request key runs the command again. They mean
@@ -260,6 +261,15 @@ class ShareExtended(_Result, frozen=True, tag=62):
     held_by_others: bool = False
 
 
+class RunCorrected(_Result, frozen=True, tag=64):
+    """An operator has corrected the total cost of a run. Used from level 3 on."""
+
+    job: str
+    before: Cost
+    after: Cost
+    revision: int
+
+
 class SwitchIsSet(_Result, frozen=True, tag=60):
     switch: str
     replaced: str
@@ -287,4 +297,5 @@ Result = (
     | SwitchIsSet
     | LimitQueued
     | ShareExtended
+    | RunCorrected
 )

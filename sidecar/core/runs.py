@@ -898,6 +898,8 @@ class Runs(Part):
                 )
             elif not run.undelivered:
                 self._spending.charge_lost_run(key, run.share, run.run, run.session)
+            else:
+                self._spending.forget_undelivered_run(run.run)
         if run.interrupt_switch:
             self._switches.run_ended(run.interrupt_switch, acknowledged=acknowledged)
 
@@ -971,7 +973,7 @@ class Runs(Part):
         if job is None or index is None:
             return ""
         if row.wait is not None:
-            return self._gates.waits_for(row.wait)
+            return self._gates.waits_for(row.tenant, row.wait)
         retrying = row.state is OccurrenceState.RETRYING
         switch = self._switches.blocking_switch(row.tenant, row.job, retrying=retrying)
         if switch is not None and not (row.despite_pause and switch.mode is SwitchMode.PAUSE):

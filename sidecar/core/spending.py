@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from sidecar.core.budgets import Budgets, Shortage
 from sidecar.core.commands import ExtendShare
 from sidecar.core.context import Context
-from sidecar.core.corrections import Charge, Corrections
+from sidecar.core.corrections import Corrections
 from sidecar.core.costs import NOTHING, Cost
 from sidecar.core.estimates import Estimates
 from sidecar.core.jobs import Job
@@ -35,6 +35,7 @@ from sidecar.core.occurrence_rows import OccurrenceKey
 from sidecar.core.ordering import Key
 from sidecar.core.part import Part
 from sidecar.core.run_caps import UNCAPPED
+from sidecar.core.run_costs import Charge
 
 # A run that requests a larger allowance may get a spare amount on top of what it needs. The spare amount is at most the
 # remaining budget divided by SPARE_PART.
@@ -82,19 +83,19 @@ class Spending(Part):
         Return the new allowance, and the shortage if a cap prevented the extension to ``needed``.
         """
         needed, wanted = command.needed, command.wanted
-        share = self._exchange(before, self._report(job, before, command.spent, command.in_doubt))
+        share = self._exchange(before, self._report(job, command.run, before, command.spent, command.in_doubt))
         more = needed - share.granted
         # The run may already have spent all that it requests, which makes ``more`` 0. Check the budget for at least 1
         # unit anyway. Otherwise the check would always pass, and an exhausted budget would never stop the run.
         asked = needed - before.granted
-        shortage = self._budgets.shortage(share.budgets, more.at_least(asked.at_most(Cost(1, 1))), share.held)
+        shortage = self._budgets.shortage(job[0], share.budgets, more.at_least(asked.at_most(Cost(1, 1))), share.held)
         if shortage is not None:
             unit = shortage.cap.unit
             return share, shortage if more.of(unit) else shortage._replace(need=asked.of(unit))
         if needed and not self._estimates.is_free(job):
             wanted = wanted.at_least(self._estimates.fallback(share.budgets, share.granted + more))
         spare = (wanted - share.granted - more).at_most((share.cap - share.granted - more) // SPARE_PART)
-        for row in self._budgets.rows(share.budgets):
+        for row in self._budgets.seen_by(job[0], share.budgets):
             spare = spare.at_most((row.remaining(self._budgets.reserved(row.key)) - more) // SPARE_PART)
         return self._exchange(share, replace(share, granted=share.granted + more + spare)), None
 
@@ -103,11 +104,10 @@ class Spending(Part):
         self.hold(new, 1)
         return new
 
-    def _report(self, job: Key, share: Share, spent: Cost, in_doubt: Cost) -> Share:
+    def _report(self, job: Key, run: str, share: Share, spent: Cost, in_doubt: Cost) -> Share:
         more = spent - share.spent
         doubt = (in_doubt - share.in_doubt).at_most(more)
-        self._budgets.charge(share.budgets, job, more - doubt)
-        self._budgets.charge(share.budgets, job, doubt, in_doubt=True)
+        self._budgets.charge(share.budgets, job, run, more, reserved=share.held, in_doubt=doubt)
         granted = share.granted.at_least(spent)
         return replace(share, granted=granted, spent=share.spent + more, in_doubt=share.in_doubt + doubt)
 
@@ -121,12 +121,12 @@ class Spending(Part):
         if spent is None:
             self._charge_allowance(key, share, run, in_doubt=not self._legacy_doubts())
         else:
-            share = self._report(job, share, spent, in_doubt)
+            share = self._report(job, run, share, spent, in_doubt)
             self._corrections.record(run, key, Charge(share.budgets, share.spent, share.spent), in_doubt=share.in_doubt)
         # A run that reserved nothing in a capped unit may have had a cost in it, so it must not set the estimate to 0.
         incomplete = share.spent and self._estimates.fallback(share.budgets, share.granted)
         if succeeded and (spent is not None or share.budgets) and not incomplete:
-            self._estimates.add_success(job, None if spent is None else share.spent, share.in_doubt)
+            self._estimates.add_success(job, run, None if spent is None else share.spent, share.in_doubt)
 
     def charge_lost_run(self, key: OccurrenceKey, share: Share, run: str, session: str) -> None:
         self._charge_allowance(key, share, run, in_doubt=True, lost_by=session)
@@ -135,9 +135,12 @@ class Spending(Part):
         self, key: OccurrenceKey, share: Share, run: str, *, in_doubt: bool, lost_by: str = ""
     ) -> None:
         """Charge the part of an ended run's allowance that it has not reported."""
-        self._budgets.charge(share.budgets, key[:2], share.held, in_doubt=in_doubt)
         charge, doubt = Charge(share.budgets, share.granted, share.spent), share.held if in_doubt else NOTHING
+        self._budgets.charge(share.budgets, key[:2], run, share.held, reserved=share.held, in_doubt=doubt)
         self._corrections.record(run, key, charge, in_doubt=share.in_doubt + doubt, lost_by=lost_by)
+
+    def forget_undelivered_run(self, run: str) -> None:
+        self._budgets.portions.take(run)
 
     def _legacy_doubts(self) -> bool:
         return self._context.level < 3

@@ -21,9 +21,10 @@ from sidecar.core.hooks import Hooks
 from sidecar.core.jobs import Job, JobCallbacks, Jobs
 from sidecar.core.leases import Leases
 from sidecar.core.limit_queues import LimitQueues
-from sidecar.core.occurrence_rows import Occurrence
+from sidecar.core.occurrence_rows import Occurrence, OccurrenceKey
 from sidecar.core.occurrences import OccurrenceCallbacks, Occurrences
 from sidecar.core.part import EndedSession, Part
+from sidecar.core.run_costs import RunCosts
 from sidecar.core.runs import Runs
 from sidecar.core.sessions import Session, SessionCallbacks, Sessions
 from sidecar.core.shared_limits import SharedLimitCallbacks
@@ -60,6 +61,7 @@ class Wiring(
         self._jobs, self._definitions = context.part(Jobs), context.part(Definitions)
         self._occurrences, self._runs = context.part(Occurrences), context.part(Runs)
         self._approvals, self._spending = context.part(Approvals), context.part(Spending)
+        self._run_costs = context.part(RunCosts)
         self._hooks, self._limit_queues = context.part(Hooks), context.part(LimitQueues)
         self._coverage = context.part(Coverage)
 
@@ -127,6 +129,9 @@ class Wiring(
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
         self._hooks.on_occurrence_ended(row)
+
+    def on_occurrence_removed(self, key: OccurrenceKey) -> None:
+        self._run_costs.on_occurrence_removed(key)
 
     def interrupt_run(self, run: str, cause: str) -> None:
         self._runs.interrupt(run, cause)

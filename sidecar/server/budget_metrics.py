@@ -12,6 +12,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 from tenure.v1 import budget_pb2
 
+from sidecar.core.costs import Unit
 from sidecar.core.machine import Machine
 from sidecar.server.job_metrics import LABELS as JOB_LABELS
 from sidecar.services.translate import budget_views
@@ -24,6 +25,7 @@ AMOUNTS = {
     "spent": "amount spent in the window",
     "reserved": "amount reserved by runs and not yet reported as spent",
     "in_doubt": "part of the spent amount that may not have been billed",
+    "overrun": "part of the spent amount that tenants spent beyond their own caps, and that blocks only them",
 }
 
 
@@ -57,14 +59,17 @@ class BudgetMetrics(Collector):
             for use in budget.uses:
                 unit, scale = UNITS[use.cap.unit]
                 window = budget_pb2.BudgetWindow.Name(use.cap.window).removeprefix("BUDGET_WINDOW_").lower()
-                values = (use.cap.amount + use.raised, use.spent, use.reserved, use.in_doubt)
+                values = (use.cap.amount + use.raised, use.spent, use.reserved, use.in_doubt, use.overrun)
                 for family, value in zip(amounts, values, strict=True):
                     family.add_metric((*labels, unit, window), value / scale)
         return [*amounts, waiting, skipped]
 
     def _job_families(self, machine: Machine) -> list[Metric]:
         """Build the per-job series. Only jobs with a cost or a pending approval have them."""
-        spent = CounterMetricFamily("tenure_job_spent", "total cost of the job's runs", labels=(*JOB_LABELS, "unit"))
+        by_unit = (*JOB_LABELS, "unit")
+        # A counter that falls looks like a restart, so refunds have their own counter.
+        spent = CounterMetricFamily("tenure_job_spent", "total cost of the job's runs, before refunds", labels=by_unit)
+        refunded = CounterMetricFamily("tenure_job_refunded", "cost that corrections have removed", labels=by_unit)
         unreported = GaugeMetricFamily(
             "tenure_job_unreported_runs", "consecutive runs under a budget that reported no cost", labels=JOB_LABELS
         )
@@ -74,9 +79,12 @@ class BudgetMetrics(Collector):
         for job in jobs:
             labels = (job.tenant, job.name, job.spec.owner)
             if (cost := budget_views.job_cost(machine, job)) is not None:
-                spent.add_metric((*labels, "usd"), cost.total.usd_micros / 1e6)
-                spent.add_metric((*labels, "tokens"), cost.total.tokens)
+                known = machine.estimates.history((job.tenant, job.name))
+                for number, (unit, scale) in UNITS.items():
+                    spent.add_metric((*labels, unit), (known.total + known.refunded).of(Unit(number)) / scale)
+                    if known.refunded:
+                        refunded.add_metric((*labels, unit), known.refunded.of(Unit(number)) / scale)
                 unreported.add_metric(labels, cost.unreported)
             if count := pending_approvals[job.tenant, job.name]:
                 approvals.add_metric(labels, count)
-        return [spent, unreported, approvals]
+        return [spent, refunded, unreported, approvals]

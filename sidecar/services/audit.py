@@ -58,4 +58,5 @@ def change_message(row: Change) -> audit_pb2.Change:
         actor=row.note,
         reason=row.reason,
         refusal=row.refusal,
+        detail=row.detail,
     )

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from tenure.v1 import budget_pb2, lease_pb2
+from msgspec.structs import replace
+from tenure.v1 import budget_pb2, job_pb2, lease_pb2
 
 from sidecar.core import commands, field_bounds, results
+from sidecar.core.costs import AMOUNT_MAX, Cost
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
+from sidecar.services.calls.errors import Problem, problem
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.translate import budget_views
-from sidecar.services.translate.budget_specs import budget_of, cost_of, doubt_of, offsets_of
+from sidecar.services.translate.budget_specs import budget_of, cost_message, cost_of, doubt_of, offsets_of
 
 
 class Budgets(Resource):
     @allows_empty_tenant
     def list_budgets(self, request: budget_pb2.ListBudgetsRequest, caller: Caller, answer: Answer) -> None:
         def produce(info: lease_pb2.ReadInfo) -> budget_pb2.ListBudgetsResponse:
-            found = budget_views.budgets(self._machine, caller.tenants, self._runtime.clock.wall_ms(), revisions=True)
+            found = budget_views.budgets(self._machine, caller.tenants, self._runtime.clock.wall_ms(), details=True)
             budget_views.add_unconfirmed(self._machine, found, caller.tenants)
             return budget_pb2.ListBudgetsResponse(budgets=found, read=info)
 
@@ -80,7 +83,29 @@ class Budgets(Resource):
             actor="" if session else caller.actor_of(request.actor),
             reason="" if session else check.reason(request.reason),
         )
-        self._change(command, request, caller, answer, revision_response(budget_pb2.SettleRunResponse))
+        if request.HasField("exact"):
+            command = _with_exact_totals(command, request, self._machine.level)
+        self._change(command, request, caller, answer, _settle_response)
+
+
+def _with_exact_totals(
+    command: commands.SettleRun, request: budget_pb2.SettleRunRequest, level: int
+) -> commands.SettleRun:
+    stated = {
+        field.name: check.number(amount, f"exact.{field.name}", 0, AMOUNT_MAX)
+        for field, amount in request.exact.ListFields()
+    }
+    if command.session or command.spent or not stated:
+        text = "exact needs usd_micros or tokens, and cannot be combined with spent or session_id"
+        raise problem(Problem.FIELD_INVALID, text, field="exact")
+    return replace(command, **stated) if level >= 3 else replace(command, spent=Cost(**stated))
+
+
+def _settle_response(result: results.Done | results.RunCorrected) -> budget_pb2.SettleRunResponse:
+    if isinstance(result, results.Done):
+        return budget_pb2.SettleRunResponse(revision=result.revision)
+    before, after = (cost_message(each) or job_pb2.Cost() for each in (result.before, result.after))
+    return budget_pb2.SettleRunResponse(revision=result.revision, before=before, after=after)
 
 
 def budget_command(request: budget_pb2.SetBudgetRequest, caller: Caller, wall_ms: int) -> commands.SetBudget:

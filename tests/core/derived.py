@@ -93,6 +93,11 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
             if group.members  # others are kept for sessions that poll
         },
         "set aside": (occurrences.by_approval, occurrences.budget_waiters),
+        "run costs": [
+            {key: sorted(runs) for key, runs in each.items()}
+            for each in (machine.run_costs._retired, machine.run_costs._of_occurrence)
+        ],
+        "retired runs": machine.run_costs._retired_count,
         "reserved": machine.budgets._reserved,
         "budgets to look at": (machine.budgets.changed, machine.budgets.renewed),
         "held back": runs.held_back,

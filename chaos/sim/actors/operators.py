@@ -440,7 +440,7 @@ class Operator(Agent):
 
     def _settle_run(self) -> Step:
         tenant, spent = self._pick_job()[0], Cost(self._world.between(0, 60), self._world.between(0, 60))
-        runs = yield from self._read_state(lambda machine: list(machine.corrections.unsettled.get(tenant, ())))
+        runs = yield from self._read_state(lambda machine: list(machine.run_costs.unsettled.get(tenant, ())))
         if runs:
             yield from self._call(SettleRun(tenant=tenant, run=runs[-1], spent=spent, actor=self.name, reason="sim"))
 

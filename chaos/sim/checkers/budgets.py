@@ -30,6 +30,12 @@ class WindowAccount:
     name: str  # identifies the hour, day or month, such as "20261226"
     spent: Cost = NOTHING
     in_doubt: dict[str, Cost] = field(default_factory=dict)  # provisional charges, by run
+    reported: dict[str, Cost] = field(default_factory=dict)  # by run, from level 3 on
+    ended: dict[str, Cost] = field(default_factory=dict)  # the present charge of each run that ended in the window
+    overruns: dict[str, Cost] = field(default_factory=dict)  # by tenant
+
+    def against(self, tenant: str) -> Cost:
+        return self.spent - sum((each for name, each in self.overruns.items() if name != tenant), NOTHING)
 
 
 @dataclass
@@ -43,20 +49,22 @@ class BudgetModel:
 
 @dataclass
 class Reservation:
+    start: Event
     budgets: tuple[Key, ...]
     granted: Cost
     reported: Cost = NOTHING
-    start: Event | None = None  # the event that assigned the run
     withdrawn: Cost = NOTHING  # the part of ``granted`` that the holder may no longer spend
     version: int = 0
     pending: bool = False  # a confirmation can still replace the reservation
+    corrected: Cost | None = None
 
 
 @dataclass
 class JobCosts:
     spec: JobSpec
     unapproved: bool = False
-    recent: list[Cost] = field(default_factory=list)
+    recent: dict[int, Cost] = field(default_factory=dict)  # by fencing token, oldest first
+    created: int = 0  # a revision
 
 
 @dataclass
@@ -66,6 +74,17 @@ class ApprovalState:
     may_exceed: bool = False
     needed: Cost = NOTHING
     asked_for: Cost = NOTHING
+    last_run: str = ""
+    succeeded: bool = False
+
+
+def _beyond(amount: Cost, reserved: Cost, left: Mapping[Unit, int]) -> Cost:
+    """Return the part of an amount that was not reserved and that the tenant's own caps cannot hold."""
+    over = [min(amount.of(unit) - left.get(unit, amount.of(unit)), (amount - reserved).of(unit)) for unit in Unit]
+    for at, (unit, other) in enumerate(zip(Unit, reversed(Unit), strict=True)):
+        if unit not in left and over[1 - at] > 0:
+            over[at] = min(amount.of(unit) * over[1 - at] // amount.of(other), (amount - reserved).of(unit))
+    return Cost(*(max(0, each) for each in over))
 
 
 class BudgetChecker:
@@ -75,7 +94,7 @@ class BudgetChecker:
         self._jobs: dict[Key, JobCosts] = {}
         self._due: dict[tuple[str, str, int, int], ApprovalState] = {}
         self._held: dict[str, Reservation] = {}
-        self._lost: dict[str, Reservation] = {}
+        self._ended: dict[str, Reservation] = {}
         self._undelivered: set[str] = set()
         self._repeats = Repeats()
         self._level = 1
@@ -167,26 +186,67 @@ class BudgetChecker:
             held.granted = allowed.at_least(held.reported)
             if self._level >= 3:
                 held.budgets = self._budgets_due(held)
-            self._check_fits(host, command.run, held.budgets, result.granted - held.granted)
+            self._check_fits(host, held.start, held.budgets, result.granted - held.granted)
             held.granted = result.granted.at_least(at_risk)
             held.withdrawn = held.granted - result.granted
             held.pending, self._asked = bool(held.withdrawn), command.run
             self._reach("share refused" if result.refused_by else "share extended")
         elif isinstance(command, c.SettleRun):
             self._reach("lost run settled")
-            held = self._lost.pop(command.run)
-            for window_account in self._accounts_of(held):
-                if command.run in window_account.in_doubt:
-                    window_account.spent = (
-                        window_account.spent
-                        - window_account.in_doubt.pop(command.run)
-                        + (command.spent - held.reported)
+            self._on_settled(self._ended[command.run], command)
+
+    # ---- corrections and overruns --------------------------------------------------------------------------------
+
+    def _on_settled(self, held: Reservation, command: c.SettleRun) -> None:
+        """Apply an operator's correction, which in the simulator always sets both units."""
+        run, tenant, known = held.start.run, held.start.tenant, held.corrected
+        before = held.reported if known is None else known
+        total = command.spent.at_least(held.reported)
+        if self._level >= 3:
+            total = Cost(*(command.spent.of(unit) or before.of(unit) for unit in Unit))
+        charged = held.granted if known is None else known
+        left, held.corrected = self._own_left(held, charged), total
+        for key in held.budgets:
+            for account in self._budgets[key].accounts.values():
+                if run not in account.ended:
+                    continue
+                old = account.ended[run]
+                new = account.reported.get(run, NOTHING).at_most(total) + (total - held.reported)
+                account.spent, account.ended[run] = account.spent - old + new, new
+                account.in_doubt.pop(run, None)
+                if not key[0] and self._level >= 3:
+                    overrun = (
+                        account.overruns.get(tenant, NOTHING) - (old - new) + _beyond(total - charged, NOTHING, left)
                     )
+                    account.overruns[tenant] = overrun if not left or any(map(overrun.of, left)) else NOTHING
+        job, due = self._jobs.get((tenant, held.start.subject)), self._approval_state(held.start)
+        if self._level < 3 or job is None or job.created > held.start.revision:
+            return
+        is_recent = len(job.recent) < RECENT_RUNS or held.start.token > next(iter(job.recent))
+        if held.start.token in job.recent or (due.succeeded and due.last_run == run and is_recent):
+            job.recent = dict([*(job.recent | {held.start.token: total}).items()][-RECENT_RUNS:])
+        if due.last_run == run:
+            due.needed -= before - total
+
+    def _own_left(self, held: Reservation, charged: Cost | None = None) -> dict[Unit, int]:
+        """Return what the tenant's own caps have left. ``charged`` is the cost of the run, if it has ended."""
+        left: dict[Unit, list[int]] = {}
+        for budget in (self._budgets[key] for key in held.budgets if key[0]):
+            for cap in budget.spec.caps:
+                account = budget.accounts[cap.window]
+                used = account.spent if charged is None or held.start.run in account.ended else charged
+                left.setdefault(cap.unit, []).append(cap.amount + budget.raised.of(cap.unit) - used.of(cap.unit))
+        return {unit: max(0, min(amounts)) for unit, amounts in left.items()}
+
+    def _add_overrun(self, held: Reservation, amount: Cost, reserved: Cost) -> None:
+        overrun = _beyond(amount, reserved, self._own_left(held)) if self._level >= 3 else NOTHING
+        for key in held.budgets if overrun else ():
+            for account in () if key[0] else self._budgets[key].accounts.values():
+                account.overruns[held.start.tenant] = account.overruns.get(held.start.tenant, NOTHING) + overrun
 
     # ---- changes that reach active runs --------------------------------------------------------------------------
 
     def _budgets_due(self, held: Reservation) -> tuple[Key, ...]:
-        assert held.start is not None
         job = (held.start.tenant, held.start.subject)
         name = self._jobs[job].spec.budget
         if job in self._deleted or (name and (job[0], name) not in self._budgets):
@@ -207,7 +267,7 @@ class BudgetChecker:
             capped = {unit for key in held.budgets for unit, _ in old[key]}
             held.budgets = tuple(dict.fromkeys((*self._budgets_due(held), *held.budgets)))
             new_units[run] = {unit for key in held.budgets for unit, _ in self._caps[key]} - capped
-            if new_units[run] and held.start and (held.start.tenant, held.start.subject) not in self._deleted:
+            if new_units[run] and (held.start.tenant, held.start.subject) not in self._deleted:
                 least = held.reported + self._estimate_cost(held.start)
                 held.granted = held.granted.at_least(Cost(*(least.of(u) * (u in new_units[run]) for u in Unit)))
         for run, held in self._held.items():
@@ -216,7 +276,7 @@ class BudgetChecker:
             for key in held.budgets:
                 for (unit, window), most in self._caps[key].items():
                     if key not in budgets or most < old[key].get((unit, window), most + 1):
-                        left = max(0, most - self._budgets[key].accounts[window].spent.of(unit))
+                        left = max(0, most - self._budgets[key].accounts[window].against(held.start.tenant).of(unit))
                         units |= {unit} if self._total_reserved(key).of(unit) > left else set()
             now = Cost(*((held.reported if unit in units else allowed).of(unit) for unit in Unit))
             held.withdrawn = held.granted - now
@@ -242,7 +302,7 @@ class BudgetChecker:
 
     def _on_job_applied(self, event: Event, spec: JobSpec) -> None:
         key = (event.tenant, event.subject)
-        job = self._jobs[key] = JobCosts(spec) if event.cause == "created" else self._jobs[key]
+        job = self._jobs[key] = JobCosts(spec, created=event.revision) if event.cause == "created" else self._jobs[key]
         guarded = job.spec.approval is not None and job.spec.approval.required is not Required.OVER_BUDGET
         job.spec, job.unapproved = spec, event.cause == "changed" and (job.unapproved or guarded)
         self._due = {name: due for name, due in self._due.items() if name[:2] != key}
@@ -276,9 +336,9 @@ class BudgetChecker:
             self._violation("unapproved", host, f"{event.run} of {event.subject} starts without an approval")
         budgets = self._covering(event.tenant, job.spec.budget)
         need = due.asked_for if due.may_exceed else self._estimate_cost(event)
-        self._check_fits(host, event.run, budgets[1:] if due.may_exceed else budgets, need)
-        self._held[event.run], due.may_exceed, due.needed = Reservation(budgets, need), False, NOTHING
-        self._held[event.run].start = event
+        self._check_fits(host, event, budgets[1:] if due.may_exceed else budgets, need)
+        self._held[event.run], due.may_exceed, due.needed = Reservation(event, budgets, need), False, NOTHING
+        due.last_run = event.run
         if job.spec.delivery is Delivery.AT_MOST_ONCE and not claimed:
             self._undelivered.add(event.run)
 
@@ -288,27 +348,33 @@ class BudgetChecker:
         for unit, stated in zip(Unit, (job.spec.estimated_cost_micros, job.spec.estimated_tokens), strict=True):
             cap_amounts, total = (
                 [cap.amount for cap in caps if cap.unit is unit],
-                sum(each.of(unit) for each in job.recent),
+                sum(each.of(unit) for each in job.recent.values()),
             )
             amounts.append(
                 max(int(bool(cap_amounts)), min([total // len(job.recent), *cap_amounts]) if job.recent else stated)
             )
         return Cost(*amounts).at_least(self._approval_state(event).needed) if caps else NOTHING
 
-    def _check_fits(self, host: str, run: str, budgets: Sequence[Key], more: Cost) -> None:
+    def _check_fits(self, host: str, start: Event, budgets: Sequence[Key], more: Cost) -> None:
         for key in budgets:
             budget = self._budgets[key]
             for cap in budget.spec.caps:
-                used = (budget.accounts[cap.window].spent + self._total_reserved(key)).of(cap.unit)
+                used = (budget.accounts[cap.window].against(start.tenant) + self._total_reserved(key)).of(cap.unit)
                 if more.of(cap.unit) > max(0, cap.amount + budget.raised.of(cap.unit) - used):
-                    self._violation("over-budget", host, f"{run} gets {more} of {key}, which has used {used} of {cap}")
+                    self._violation(
+                        "over-budget", host, f"{start.run} gets {more} of {key}, which has used {used} of {cap}"
+                    )
 
     def _total_reserved(self, key: Key) -> Cost:
         return sum((held.granted - held.reported for held in self._held.values() if key in held.budgets), NOTHING)
 
     def _report(self, held: Reservation, total: Cost) -> None:
+        self._add_overrun(held, total - held.reported, held.granted - held.reported)
         for window_account in self._accounts_of(held):
             window_account.spent += total - held.reported
+            if self._level >= 3:
+                earlier = window_account.reported.get(held.start.run, NOTHING)
+                window_account.reported[held.start.run] = earlier + (total - held.reported)
         held.reported, held.granted = held.reported.at_least(total), held.granted.at_least(total)
 
     def _on_run_ended(self, event: Event, command: c.Command | None) -> None:
@@ -321,16 +387,23 @@ class BudgetChecker:
                 self._report(held, default_cost if command.spent is None else command.spent)
             job = self._jobs[event.tenant, event.subject]
             if event.cause == "succeeded" and command.spent is not None:
-                job.recent = [*job.recent, held.reported][-RECENT_RUNS:]
+                job.recent = dict([*job.recent.items(), (event.token, held.reported)][-RECENT_RUNS:])
             if event.cause == "not_now" and isinstance(command, c.FailRun):
                 self._approval_state(event).needed = command.needed
         elif event.run not in self._undelivered:
             if held.budgets:
                 self._reach("share of a lost run in doubt")
             self._charge_in_doubt(event.run, held)
+        self._ended[event.run], self._approval_state(event).succeeded = held, event.cause == "succeeded"
+        # A correction also reaches the budgets that left the run after they were charged.
+        for key, budget in self._budgets.items():
+            if key not in held.budgets and any(each.reported.get(event.run) for each in budget.accounts.values()):
+                held.budgets += (key,)
+        for account in self._accounts_of(held):
+            doubt = account.in_doubt.get(event.run, NOTHING)
+            account.ended[event.run] = account.reported.get(event.run, NOTHING) + doubt
 
     def _charge_in_doubt(self, run: str, held: Reservation) -> None:
-        self._lost[run] = held
         for window_account in self._accounts_of(held):
             window_account.spent += held.granted - held.reported
             window_account.in_doubt[run] = held.granted - held.reported
@@ -343,6 +416,8 @@ class BudgetChecker:
                 )
             for account in machine.budgets.table[key].accounts:
                 window_account = budget.accounts[account.window]
+                if dict(account.overruns) != {name: each for name, each in window_account.overruns.items() if each}:
+                    self._violation("spent", host, f"{key} has {account}, the overruns are {window_account.overruns}")
                 if (account.spent, account.in_doubt) != (
                     window_account.spent,
                     sum(window_account.in_doubt.values(), NOTHING),

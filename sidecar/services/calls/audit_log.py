@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+from sidecar.core.audit import detail_of
 from sidecar.core.commands import AddApprovalLink, ApplyJobs, ClearSwitch, Command, DecideApproval, InterruptRun
 from sidecar.core.identity import Author
 from sidecar.core.machine import Machine
@@ -33,17 +34,19 @@ def with_audit_log(by: Author | None, command: Command, done: Callable[[Outcome]
         if isinstance(outcome, Failed):
             result = outcome.failure.name if outcome.definite else "not known"
         tenant, actor, why = (getattr(command, name, "") for name in ("tenant", "actor", "reason"))
-        write_audit_line(by, tenant, result, actor, why)
+        write_audit_line(by, tenant, result, actor, why, detail_of(outcome))
         done(outcome)
 
     return log_outcome
 
 
-def write_audit_line(by: Author, tenant: str, outcome: str, note: str = "", reason: str = "") -> None:
+def write_audit_line(by: Author, tenant: str, outcome: str, note: str = "", reason: str = "", detail: str = "") -> None:
     facts = {
         "identity": by.identity, "role": by.role.name.lower(), "address": by.address, "call": by.call, "tenant": tenant,
         "object": by.object, "reason": reason, "outcome": outcome, "note": note,
     }  # fmt: skip
+    if detail:
+        facts["detail"] = detail
     log.info("change", extra={"facts": facts})
 
 

@@ -7,19 +7,20 @@ from collections.abc import Collection, Iterable, Iterator
 
 from tenure.v1 import approval_pb2, budget_pb2, job_pb2
 
+from sidecar.core import overruns
 from sidecar.core.budgets import Budget
-from sidecar.core.corrections import RunCost
 from sidecar.core.costs import NOTHING, Cap, Cost, Unit, format_amount
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.core.occurrence_rows import Occurrence
 from sidecar.core.ordering import Key
 from sidecar.core.run_caps import OPTIONS, UNCAPPED
+from sidecar.core.run_costs import RunCost
 from sidecar.core.runs import Run
 from sidecar.core.specification import JobSpec
 from sidecar.services.translate.budget_specs import budget_message, cap_message, cost_message
 
-UNSETTLED_SHOWN_MAX, SPENDERS_SHOWN_MAX = 20, 10
+UNSETTLED_SHOWN_MAX, SPENDERS_SHOWN_MAX, RUNS_SHOWN_PER_CAP = 20, 10, 5
 UNCONFIRMED_SHOWN_MAX = 20
 # A job gets a warning once this many consecutive runs have reported no cost.
 UNREPORTED_MIN = 3
@@ -27,22 +28,49 @@ UNIT_NAMES = {Unit.USD_MICROS: "money", Unit.TOKENS: "tokens"}
 
 
 def budgets(
-    machine: Machine, tenants: Collection[str], wall_ms: int, *, revisions: bool = False
+    machine: Machine, tenants: Collection[str], wall_ms: int, *, details: bool = False
 ) -> list[budget_pb2.Budget]:
-    """Return the budgets of the fleet and of the given tenants, sorted by tenant and name."""
-    lost: dict[Key, list[RunCost]] = {}
-    for tenant in tenants:
-        for run in machine.corrections.unsettled.get(tenant, {}).values():
-            for key in run.charge.budgets:
-                lost.setdefault(key, []).append(run)
+    """Return the budgets of the fleet and of the given tenants, sorted by tenant and name.
+
+    ``details`` adds the revisions and the most expensive runs, which takes a scan of all recorded runs.
+    """
+    ended = _by_budget(row for row in machine.run_costs.rows() if row.occurrence[0] in tenants) if details else {}
+    lost = _by_budget(row for tenant in tenants for row in machine.run_costs.unsettled.get(tenant, {}).values())
     found = []
     for key, row in sorted(machine.budgets.table.items()):
         if not row.tenant or row.tenant in tenants:
             found.append(_budget(machine, row.at(wall_ms, machine.revision), tenants, lost.get(key, ())))
-            for each in row.revisions if revisions else ():
+            found[-1].costliest_runs.extend(_costliest_runs(row.at(wall_ms, machine.revision), ended.get(key, ())))
+            for each in row.revisions if details else ():
                 facts = {"actor": each.actor, "reason": each.reason, "wall_ms": each.wall_ms}
                 found[-1].revisions.add(revision=each.revision, spec=budget_message(each.spec), **facts)
     return found
+
+
+def _by_budget(runs: Iterable[RunCost]) -> dict[Key, list[RunCost]]:
+    found: dict[Key, list[RunCost]] = {}
+    for run in runs:
+        for key in run.charge.budgets:
+            found.setdefault(key, []).append(run)
+    return found
+
+
+def _costliest_runs(row: Budget, runs: Collection[RunCost]) -> Iterator[budget_pb2.BudgetRun]:
+    found: dict[str, RunCost] = {}
+    for cap in row.spec.caps:
+        opened = row.account(cap).opened
+        held = ((run.held_by(row.key, cap.window).spent.of(cap.unit), run) for run in runs if run.revision > opened)
+        largest = heapq.nlargest(RUNS_SHOWN_PER_CAP, held, key=lambda each: each[0])
+        found |= {run.run: run for amount, run in largest if amount}
+    for run in found.values():
+        yield budget_pb2.BudgetRun(
+            tenant=run.occurrence[0],
+            job=run.occurrence[1],
+            run_id=run.run,
+            spent=cost_message(run.booked.spent),
+            in_doubt=cost_message(run.booked.in_doubt),
+            ended_wall_ms=run.wall_ms,
+        )
 
 
 def fullness(budget: budget_pb2.Budget) -> float:
@@ -58,7 +86,7 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
         tenant=row.tenant,
         name=row.name,
         spec=budget_message(row.spec),
-        uses=[_use(row, cap, machine.budgets.reserved(row.key)) for cap in row.spec.caps],
+        uses=[_use(row, cap, machine.budgets.reserved(row.key), tenants) for cap in row.spec.caps],
         source=row.source,
         raised_until_wall_ms=row.raised.until_wall_ms,
         raised_by=row.raised.actor,
@@ -73,15 +101,22 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
     )
 
 
-def _use(row: Budget, cap: Cap, reserved: Cost) -> budget_pb2.BudgetUse:
+def _use(row: Budget, cap: Cap, reserved: Cost, tenants: Collection[str]) -> budget_pb2.BudgetUse:
     account = row.account(cap)
+    seen = ((amount.of(cap.unit), tenant) for tenant, amount in account.overruns if tenant in tenants)
     return budget_pb2.BudgetUse(
         cap=cap_message(cap),
         raised=row.raised.by.of(cap.unit),
         spent=account.spent.of(cap.unit),
         in_doubt=account.in_doubt.of(cap.unit),
         reserved=reserved.of(cap.unit),
-        left=row.remaining_under(cap, reserved),
+        left=row.seen_by("").remaining_under(cap, reserved),
+        overrun=overruns.total(account.overruns).of(cap.unit),
+        overruns=[
+            budget_pb2.TenantOverrun(tenant=tenant, amount=amount)
+            for amount, tenant in heapq.nlargest(SPENDERS_SHOWN_MAX, seen)
+            if amount
+        ],
         starts_wall_ms=account.start_ms,
         ends_wall_ms=account.end_ms,
     )
@@ -92,8 +127,8 @@ def _unsettled_message(row: RunCost) -> budget_pb2.UnsettledRun:
         tenant=row.occurrence[0],
         job=row.occurrence[1],
         run_id=row.run,
-        reported=cost_message(row.charge.total - row.in_doubt),
-        in_doubt=cost_message(row.in_doubt),
+        reported=cost_message(row.booked.certain),
+        in_doubt=cost_message(row.booked.in_doubt),
         lost_wall_ms=row.wall_ms,
     )
 

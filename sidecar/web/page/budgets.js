@@ -14,27 +14,34 @@ const WHEN_SPENT = { WHEN_SPENT_SKIP: 'are skipped', WHEN_SPENT_ASK: 'need appro
 const BOUNDS = { runsAtOnce: 'concurrent runs', startsPerMinute: 'starts', requestsPerMinute: 'requests', tokensPerMinute: 'tokens' }
 const fullName = each => each.tenant ? `${each.tenant}/${each.name}` : `${each.name} (fleet)`
 const rowJobLink = row => jobLink({ tenant: row.tenant, name: row.job })
+// A run can be listed under several budgets.
+const uniqueRuns = runs => [...new Map(runs.map(run => [run.runId, run])).values()]
 const isMoney = use => use.cap.unit === 'BUDGET_UNIT_USD_MICROS'
 const amount = (use, value) => (isMoney(use) ? dollars : tokens)(value)
 const capWithRaise = use => number(use.cap.amount) + number(use.raised)
 const actionButton = (text, what, onclick) => canAct() && Object.assign(button(text, onclick), { ariaLabel: `${text} ${what}` })
-const isExhausted = use => number(use.spent) >= capWithRaise(use)
+// An overrun is spent, but counts only against its own tenant.
+const counted = use => number(use.spent) - number(use.overrun)
+const isExhausted = use => counted(use) >= capWithRaise(use)
 export const isSpent = budget => budget.waiting > 0 || budget.uses.some(isExhausted)
 
 // Project when the cap runs out, at the average spending rate of the current window. Return Infinity if the cap lasts
 // until the window ends, or if less than a tenth of the window has passed, which is too little data.
 function runsOutAt(use) {
   const starts = number(use.startsWallMs), ends = number(use.endsWallMs), passed = now() - starts
-  const at = starts + passed * capWithRaise(use) / number(use.spent)
+  const at = starts + passed * capWithRaise(use) / counted(use)
   return passed > (ends - starts) / 10 && at < ends ? at : Infinity
 }
 
-export const load = () => call('OverviewService.GetOverview', { omitTroubled: true, pageSize: 1 })
+export async function load() {
+  const [overview, listed] = await Promise.all([call('OverviewService.GetOverview', { omitTroubled: true, pageSize: 1 }), call('BudgetService.ListBudgets', {})])
+  return { ...overview, runs: uniqueRuns((listed.budgets ?? []).flatMap(each => each.costliestRuns ?? [])) }
+}
 
-export function show({ budgets = [], sharedLimits: limits = [], costliest = [], approvals: pending = [], approvalsTotal }, reload) {
+export function show({ budgets = [], sharedLimits: limits = [], costliest = [], runs = [], approvals: pending = [], approvalsTotal }, reload) {
   document.title = 'Budgets · Tenure'
-  // A run can be listed under several budgets, so deduplicate by run id.
-  const lost = [...new Map(budgets.flatMap(each => each.unsettled ?? []).map(run => [run.runId, run])).values()]
+  const lost = uniqueRuns(budgets.flatMap(each => each.unsettled ?? []))
+  const dearest = runs.toSorted((one, other) => number(other.spent?.usdMicros) - number(one.spent?.usdMicros) || number(other.spent?.tokens) - number(one.spent?.tokens)).slice(0, 10)
   const none = (text, command) => h('p', { class: 'soft pages' }, text, h('code', null, command), '.')
   return [
     h('h1', { tabindex: -1 }, headline(budgets)),
@@ -43,8 +50,10 @@ export function show({ budgets = [], sharedLimits: limits = [], costliest = [], 
       h('div', null,
         section('Budgets', h('a', { href: '#/runbook/TenureBudgetSpent' }, 'What to do'),
           budgets.length ? h('ul', null, budgets.map(each => budget(each, reload))) : none('Add a budget to your job file: ', 'budgets: [{name: all, usd: 10/day, all_jobs: true}]')),
-        lost.length > 0 && section('Lost runs', h('span', { class: 'soft' }, 'they count as spent until they are settled'), table([['Run'], ['Lost', 'wide'], ['In doubt'], ['']],
+        lost.length > 0 && section('Costs in doubt', h('span', { class: 'soft' }, 'they count as spent until they are settled'), table([['Run'], ['Ended', 'wide'], ['In doubt'], ['']],
           lost.map(run => [[`${run.runId} of `, rowJobLink(run)], renderTime(run.lostWallMs), cost(run.inDoubt), actionButton('Settle…', run.runId, () => settle(run, reload))]), 'numbers')),
+        dearest.length > 0 && section('Most expensive runs', null, table([['Run'], ['Ended', 'wide'], ['Cost'], ['']],
+          dearest.map(run => [[`${run.runId} of `, rowJobLink(run)], renderTime(run.endedWallMs), cost(run.spent), actionButton('Correct…', run.runId, () => settle(run, reload))]), 'numbers')),
         costliest.length > 0 && section('Most expensive jobs', null, table([['Job'], ['Last run'], ['All runs', 'wide'], ['']],
           costliest.map(job => [[jobLink(job), number(job.cost.unreported) > 0 && h('div', { class: 'late' }, 'This job reports no cost, so its estimate is charged.')],
             cost(job.cost.last), cost(job.cost.total), actionButton('Stop…', fullName(job), () => stop(job, reload))]), 'numbers'))),
@@ -75,7 +84,9 @@ function capUsage(use, { spec, waiting }) {
   const out = runsOutAt(use), kind = isExhausted(use) ? 'failing' : out < Infinity ? 'late' : 'soft'
   return h('div', null, h('p', null, h('b', null, (isMoney(use) ? dollars : count)(use.spent)), ` of ${amount(use, capWithRaise(use))} ${WINDOWS[use.cap.window]}`,
     h('span', { class: 'soft' }, number(use.reserved) > 0 && `, ${amount(use, use.reserved)} reserved`, ', resets ', renderTime(use.endsWallMs))),
-  bar(kind, capWithRaise(use), use.spent, use.reserved),
+  bar(kind, capWithRaise(use), counted(use), use.reserved),
+  number(use.overrun) > 0 && state('late', `${amount(use, use.overrun)} of it is beyond tenants' own caps, and counts only against them${
+    (use.overruns ?? []).map((each, at) => `${at ? ',' : ':'} ${each.tenant} ${amount(use, each.amount)}`).join('')}.`),
   kind !== 'soft' && !waiting && state(kind, isExhausted(use) ? `Exhausted. Runs ${then}.` : ['At this rate it runs out ', renderTime(out), `. Then runs ${then}.`]))
 }
 
@@ -121,12 +132,12 @@ function raise(each, reload) {
 }
 
 function settle(run, reload) {
-  const most = unit => number(run.reported?.[unit]) + number(run.inDoubt?.[unit])
+  const most = unit => run.spent ? number(run.spent[unit]) : number(run.reported?.[unit]) + number(run.inDoubt?.[unit])
   confirmAction({
     question: `What did run ${run.runId} of ${run.tenant}/${run.job} cost?`, submitLabel: 'Settle', reload,
     fields: [field('Total dollars', input('usd', most('usdMicros') / 1e6, 'any')), field('Total tokens', input('tokens', most('tokens'), 1))],
-    preview: async () => [h('span', null, 'The run was lost ', renderTime(run.lostWallMs), `, and had reported ${cost(run.reported, 'nothing')}.`), 'The rest of its allowance returns to the budget. This cannot be undone.'],
-    perform: async (by, values) => { await call('BudgetService.SettleRun', { ...by, tenant: run.tenant, runId: run.runId, spent: enteredCost(values) }) },
+    preview: async () => [h('span', null, 'The run ended ', renderTime(run.endedWallMs ?? run.lostWallMs), `. In doubt: ${cost(run.inDoubt, 'nothing')}.`), 'The budget windows that it was charged to will count the new total.'],
+    perform: async (by, values) => { await call('BudgetService.SettleRun', { ...by, tenant: run.tenant, runId: run.runId, exact: enteredCost(values) }) },
   })
 }
 

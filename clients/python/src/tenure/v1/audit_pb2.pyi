@@ -35,6 +35,7 @@ class Change(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     REFUSAL_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     wall_ms: _builtins.int
     """UTC wall time, in milliseconds since 1970."""
@@ -51,6 +52,8 @@ class Change(_message.Message):
     reason: _builtins.str
     refusal: _builtins.str
     """The reason why the change was rejected. Empty if the change was applied."""
+    detail: _builtins.str
+    """For a corrected cost: the job, and the old and new amounts, such as "digest: $5,000 -> $0.50"."""
     @_builtins.property
     def objects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The jobs, lease or key that the change affected."""
@@ -69,10 +72,11 @@ class Change(_message.Message):
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
         refusal: _builtins.str = ...,
+        detail: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "address", b"address", "call", b"call", "identity", b"identity", "number", b"number", "objects", b"objects", "reason", b"reason", "refusal", b"refusal", "role", b"role", "tenant", b"tenant", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "address", b"address", "call", b"call", "detail", b"detail", "identity", b"identity", "number", b"number", "objects", b"objects", "reason", b"reason", "refusal", b"refusal", "role", b"role", "tenant", b"tenant", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

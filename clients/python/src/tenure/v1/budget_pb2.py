@@ -18,7 +18,7 @@ from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 from tenure.v1 import limit_pb2 as tenure_dot_v1_dot_limit__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/budget.proto\x12\ttenure.v1\x1a\x13tenure/v1/job.proto\x1a\x15tenure/v1/lease.proto\x1a\x15tenure/v1/limit.proto\"i\n\tBudgetCap\x12#\n\x04unit\x18\x01 \x01(\x0e\x32\x15.tenure.v1.BudgetUnit\x12\'\n\x06window\x18\x02 \x01(\x0e\x32\x17.tenure.v1.BudgetWindow\x12\x0e\n\x06\x61mount\x18\x03 \x01(\x03\"\xd9\x01\n\nBudgetSpec\x12\"\n\x04\x63\x61ps\x18\x01 \x03(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0e\n\x06parent\x18\x03 \x01(\t\x12\x10\n\x08\x61ll_jobs\x18\x04 \x01(\x08\x12(\n\nwhen_spent\x18\x05 \x01(\x0e\x32\x14.tenure.v1.WhenSpent\x12)\n\x10\x64\x65\x66\x61ult_estimate\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\r\n\x05owner\x18\x07 \x01(\t\x12\x13\n\x0brunbook_url\x18\x08 \x01(\t\"\xad\x01\n\tBudgetUse\x12!\n\x03\x63\x61p\x18\x01 \x01(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0e\n\x06raised\x18\x02 \x01(\x03\x12\r\n\x05spent\x18\x03 \x01(\x03\x12\x10\n\x08in_doubt\x18\x04 \x01(\x03\x12\x10\n\x08reserved\x18\x05 \x01(\x03\x12\x0c\n\x04left\x18\x06 \x01(\x03\x12\x16\n\x0estarts_wall_ms\x18\x07 \x01(\x03\x12\x14\n\x0c\x65nds_wall_ms\x18\x08 \x01(\x03\"w\n\x0e\x42udgetRevision\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12#\n\x04spec\x18\x02 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07wall_ms\x18\x05 \x01(\x03\"\x97\x01\n\x0cUnsettledRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12!\n\x08reported\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x14\n\x0clost_wall_ms\x18\x06 \x01(\x03\"L\n\rBudgetSpender\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\"\xa5\x03\n\x06\x42udget\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\"\n\x04uses\x18\x04 \x03(\x0b\x32\x14.tenure.v1.BudgetUse\x12\x0e\n\x06source\x18\x05 \x01(\t\x12,\n\trevisions\x18\x06 \x03(\x0b\x32\x19.tenure.v1.BudgetRevision\x12\x1c\n\x14raised_until_wall_ms\x18\x07 \x01(\x03\x12\x11\n\traised_by\x18\x08 \x01(\t\x12\x15\n\rraised_reason\x18\t \x01(\t\x12\x0f\n\x07waiting\x18\n \x01(\x05\x12\x15\n\rskipped_total\x18\x0b \x01(\x03\x12*\n\tunsettled\x18\x0c \x03(\x0b\x32\x17.tenure.v1.UnsettledRun\x12*\n\x08spenders\x18\r \x03(\x0b\x32\x18.tenure.v1.BudgetSpender\x12.\n\x0bunconfirmed\x18\x14 \x03(\x0b\x32\x19.tenure.v1.UnconfirmedRun\"=\n\x0eUnconfirmedRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\"Q\n\x12ListBudgetsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\\\n\x13ListBudgetsResponse\x12\"\n\x07\x62udgets\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Budget\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\xa9\x01\n\x10SetBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x0e\n\x06source\x18\x07 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x08 \x01(\x08\"%\n\x11SetBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\x8a\x02\n\x10\x41pplyFileRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12*\n\x06limits\x18\x03 \x03(\x0b\x32\x1a.tenure.v1.SetLimitRequest\x12,\n\x07\x62udgets\x18\x04 \x03(\x0b\x32\x1b.tenure.v1.SetBudgetRequest\x12,\n\x05\x61pply\x18\x05 \x01(\x0b\x32\x1b.tenure.v1.ApplyJobsRequestH\x00\x12\x31\n\x08rollback\x18\x06 \x01(\x0b\x32\x1d.tenure.v1.RollbackJobRequestH\x00\x12\x0f\n\x07\x64ry_run\x18\x07 \x01(\x08\x42\x06\n\x04jobs\"~\n\x11\x41pplyFileResponse\x12-\n\x05\x61pply\x18\x01 \x01(\x0b\x32\x1c.tenure.v1.ApplyJobsResponseH\x00\x12\x32\n\x08rollback\x18\x02 \x01(\x0b\x32\x1e.tenure.v1.RollbackJobResponseH\x00\x42\x06\n\x04jobs\"\x92\x01\n\x12RaiseBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x1b\n\x02\x62y\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x0e\n\x06\x66or_ms\x18\x04 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\"\'\n\x13RaiseBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xa8\x02\n\x12\x45xtendShareRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nsession_id\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\x03\x12\x1e\n\x05spent\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06needed\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06wanted\x18\x07 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nrequest_id\x18\x08 \x01(\t\x12!\n\x08in_doubt\x18\t \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x15\n\rshare_version\x18\x0c \x01(\x03\x12\x1f\n\x06in_use\x18\r \x01(\x0b\x32\x0f.tenure.v1.Cost\"\x93\x01\n\x13\x45xtendShareResponse\x12\x1f\n\x05share\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Share\x12\x12\n\nrefused_by\x18\x02 \x01(\t\x12\x13\n\x0b\x65xplanation\x18\x03 \x01(\t\x12\x1a\n\x12new_window_wall_ms\x18\x04 \x01(\x03\x12\x16\n\x0eheld_by_others\x18\x05 \x01(\x08\"\xbc\x01\n\x10SettleRunRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nsession_id\x18\x04 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\x12!\n\x08in_doubt\x18\x08 \x01(\x0b\x32\x0f.tenure.v1.Cost\"%\n\x11SettleRunResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03*u\n\x0c\x42udgetWindow\x12\x1d\n\x19\x42UDGET_WINDOW_UNSPECIFIED\x10\x00\x12\x16\n\x12\x42UDGET_WINDOW_HOUR\x10\x01\x12\x15\n\x11\x42UDGET_WINDOW_DAY\x10\x02\x12\x17\n\x13\x42UDGET_WINDOW_MONTH\x10\x03*]\n\nBudgetUnit\x12\x1b\n\x17\x42UDGET_UNIT_UNSPECIFIED\x10\x00\x12\x1a\n\x16\x42UDGET_UNIT_USD_MICROS\x10\x01\x12\x16\n\x12\x42UDGET_UNIT_TOKENS\x10\x02*e\n\tWhenSpent\x12\x1a\n\x16WHEN_SPENT_UNSPECIFIED\x10\x00\x12\x13\n\x0fWHEN_SPENT_SKIP\x10\x01\x12\x13\n\x0fWHEN_SPENT_WAIT\x10\x02\x12\x12\n\x0eWHEN_SPENT_ASK\x10\x03\x32\xd1\x03\n\rBudgetService\x12L\n\x0bListBudgets\x12\x1d.tenure.v1.ListBudgetsRequest\x1a\x1e.tenure.v1.ListBudgetsResponse\x12\x46\n\tSetBudget\x12\x1b.tenure.v1.SetBudgetRequest\x1a\x1c.tenure.v1.SetBudgetResponse\x12\x46\n\tApplyFile\x12\x1b.tenure.v1.ApplyFileRequest\x1a\x1c.tenure.v1.ApplyFileResponse\x12L\n\x0bRaiseBudget\x12\x1d.tenure.v1.RaiseBudgetRequest\x1a\x1e.tenure.v1.RaiseBudgetResponse\x12L\n\x0b\x45xtendShare\x12\x1d.tenure.v1.ExtendShareRequest\x1a\x1e.tenure.v1.ExtendShareResponse\x12\x46\n\tSettleRun\x12\x1b.tenure.v1.SettleRunRequest\x1a\x1c.tenure.v1.SettleRunResponseBh\n\ttenure.v1B\x0b\x42udgetProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16tenure/v1/budget.proto\x12\ttenure.v1\x1a\x13tenure/v1/job.proto\x1a\x15tenure/v1/lease.proto\x1a\x15tenure/v1/limit.proto\"i\n\tBudgetCap\x12#\n\x04unit\x18\x01 \x01(\x0e\x32\x15.tenure.v1.BudgetUnit\x12\'\n\x06window\x18\x02 \x01(\x0e\x32\x17.tenure.v1.BudgetWindow\x12\x0e\n\x06\x61mount\x18\x03 \x01(\x03\"\xd9\x01\n\nBudgetSpec\x12\"\n\x04\x63\x61ps\x18\x01 \x03(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0e\n\x06parent\x18\x03 \x01(\t\x12\x10\n\x08\x61ll_jobs\x18\x04 \x01(\x08\x12(\n\nwhen_spent\x18\x05 \x01(\x0e\x32\x14.tenure.v1.WhenSpent\x12)\n\x10\x64\x65\x66\x61ult_estimate\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\r\n\x05owner\x18\x07 \x01(\t\x12\x13\n\x0brunbook_url\x18\x08 \x01(\t\"\xea\x01\n\tBudgetUse\x12!\n\x03\x63\x61p\x18\x01 \x01(\x0b\x32\x14.tenure.v1.BudgetCap\x12\x0e\n\x06raised\x18\x02 \x01(\x03\x12\r\n\x05spent\x18\x03 \x01(\x03\x12\x10\n\x08in_doubt\x18\x04 \x01(\x03\x12\x10\n\x08reserved\x18\x05 \x01(\x03\x12\x0c\n\x04left\x18\x06 \x01(\x03\x12\x16\n\x0estarts_wall_ms\x18\x07 \x01(\x03\x12\x14\n\x0c\x65nds_wall_ms\x18\x08 \x01(\x03\x12\x0f\n\x07overrun\x18\t \x01(\x03\x12*\n\x08overruns\x18\n \x03(\x0b\x32\x18.tenure.v1.TenantOverrun\"/\n\rTenantOverrun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06\x61mount\x18\x02 \x01(\x03\"\x92\x01\n\tBudgetRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12\x1e\n\x05spent\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x15\n\rended_wall_ms\x18\x06 \x01(\x03\"w\n\x0e\x42udgetRevision\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12#\n\x04spec\x18\x02 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07wall_ms\x18\x05 \x01(\x03\"\x97\x01\n\x0cUnsettledRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12!\n\x08reported\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x14\n\x0clost_wall_ms\x18\x06 \x01(\x03\"L\n\rBudgetSpender\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\"\xd3\x03\n\x06\x42udget\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\"\n\x04uses\x18\x04 \x03(\x0b\x32\x14.tenure.v1.BudgetUse\x12\x0e\n\x06source\x18\x05 \x01(\t\x12,\n\trevisions\x18\x06 \x03(\x0b\x32\x19.tenure.v1.BudgetRevision\x12\x1c\n\x14raised_until_wall_ms\x18\x07 \x01(\x03\x12\x11\n\traised_by\x18\x08 \x01(\t\x12\x15\n\rraised_reason\x18\t \x01(\t\x12\x0f\n\x07waiting\x18\n \x01(\x05\x12\x15\n\rskipped_total\x18\x0b \x01(\x03\x12*\n\tunsettled\x18\x0c \x03(\x0b\x32\x17.tenure.v1.UnsettledRun\x12*\n\x08spenders\x18\r \x03(\x0b\x32\x18.tenure.v1.BudgetSpender\x12,\n\x0e\x63ostliest_runs\x18\x0e \x03(\x0b\x32\x14.tenure.v1.BudgetRun\x12.\n\x0bunconfirmed\x18\x14 \x03(\x0b\x32\x19.tenure.v1.UnconfirmedRun\"=\n\x0eUnconfirmedRun\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\"Q\n\x12ListBudgetsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12+\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\\\n\x13ListBudgetsResponse\x12\"\n\x07\x62udgets\x18\x01 \x03(\x0b\x32\x11.tenure.v1.Budget\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\xa9\x01\n\x10SetBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04spec\x18\x03 \x01(\x0b\x32\x15.tenure.v1.BudgetSpec\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x0e\n\x06source\x18\x07 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x08 \x01(\x08\"%\n\x11SetBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\x8a\x02\n\x10\x41pplyFileRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12*\n\x06limits\x18\x03 \x03(\x0b\x32\x1a.tenure.v1.SetLimitRequest\x12,\n\x07\x62udgets\x18\x04 \x03(\x0b\x32\x1b.tenure.v1.SetBudgetRequest\x12,\n\x05\x61pply\x18\x05 \x01(\x0b\x32\x1b.tenure.v1.ApplyJobsRequestH\x00\x12\x31\n\x08rollback\x18\x06 \x01(\x0b\x32\x1d.tenure.v1.RollbackJobRequestH\x00\x12\x0f\n\x07\x64ry_run\x18\x07 \x01(\x08\x42\x06\n\x04jobs\"~\n\x11\x41pplyFileResponse\x12-\n\x05\x61pply\x18\x01 \x01(\x0b\x32\x1c.tenure.v1.ApplyJobsResponseH\x00\x12\x32\n\x08rollback\x18\x02 \x01(\x0b\x32\x1e.tenure.v1.RollbackJobResponseH\x00\x42\x06\n\x04jobs\"\x92\x01\n\x12RaiseBudgetRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x1b\n\x02\x62y\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x0e\n\x06\x66or_ms\x18\x04 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\"\'\n\x13RaiseBudgetResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\xa8\x02\n\x12\x45xtendShareRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x12\n\nsession_id\x18\x02 \x01(\t\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\x03\x12\x1e\n\x05spent\x18\x05 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06needed\x18\x06 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1f\n\x06wanted\x18\x07 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nrequest_id\x18\x08 \x01(\t\x12!\n\x08in_doubt\x18\t \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x15\n\rshare_version\x18\x0c \x01(\x03\x12\x1f\n\x06in_use\x18\r \x01(\x0b\x32\x0f.tenure.v1.Cost\"\x93\x01\n\x13\x45xtendShareResponse\x12\x1f\n\x05share\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Share\x12\x12\n\nrefused_by\x18\x02 \x01(\t\x12\x13\n\x0b\x65xplanation\x18\x03 \x01(\t\x12\x1a\n\x12new_window_wall_ms\x18\x04 \x01(\x03\x12\x16\n\x0eheld_by_others\x18\x05 \x01(\x08\"\xe1\x01\n\x10SettleRunRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x1e\n\x05spent\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x12\n\nsession_id\x18\x04 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\x12!\n\x08in_doubt\x18\x08 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12#\n\x05\x65xact\x18\t \x01(\x0b\x32\x14.tenure.v1.ExactCost\"S\n\tExactCost\x12\x17\n\nusd_micros\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x13\n\x06tokens\x18\x02 \x01(\x03H\x01\x88\x01\x01\x42\r\n\x0b_usd_microsB\t\n\x07_tokens\"f\n\x11SettleRunResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x1f\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x0f.tenure.v1.Cost\x12\x1e\n\x05\x61\x66ter\x18\x03 \x01(\x0b\x32\x0f.tenure.v1.Cost*u\n\x0c\x42udgetWindow\x12\x1d\n\x19\x42UDGET_WINDOW_UNSPECIFIED\x10\x00\x12\x16\n\x12\x42UDGET_WINDOW_HOUR\x10\x01\x12\x15\n\x11\x42UDGET_WINDOW_DAY\x10\x02\x12\x17\n\x13\x42UDGET_WINDOW_MONTH\x10\x03*]\n\nBudgetUnit\x12\x1b\n\x17\x42UDGET_UNIT_UNSPECIFIED\x10\x00\x12\x1a\n\x16\x42UDGET_UNIT_USD_MICROS\x10\x01\x12\x16\n\x12\x42UDGET_UNIT_TOKENS\x10\x02*e\n\tWhenSpent\x12\x1a\n\x16WHEN_SPENT_UNSPECIFIED\x10\x00\x12\x13\n\x0fWHEN_SPENT_SKIP\x10\x01\x12\x13\n\x0fWHEN_SPENT_WAIT\x10\x02\x12\x12\n\x0eWHEN_SPENT_ASK\x10\x03\x32\xd1\x03\n\rBudgetService\x12L\n\x0bListBudgets\x12\x1d.tenure.v1.ListBudgetsRequest\x1a\x1e.tenure.v1.ListBudgetsResponse\x12\x46\n\tSetBudget\x12\x1b.tenure.v1.SetBudgetRequest\x1a\x1c.tenure.v1.SetBudgetResponse\x12\x46\n\tApplyFile\x12\x1b.tenure.v1.ApplyFileRequest\x1a\x1c.tenure.v1.ApplyFileResponse\x12L\n\x0bRaiseBudget\x12\x1d.tenure.v1.RaiseBudgetRequest\x1a\x1e.tenure.v1.RaiseBudgetResponse\x12L\n\x0b\x45xtendShare\x12\x1d.tenure.v1.ExtendShareRequest\x1a\x1e.tenure.v1.ExtendShareResponse\x12\x46\n\tSettleRun\x12\x1b.tenure.v1.SettleRunRequest\x1a\x1c.tenure.v1.SettleRunResponseBh\n\ttenure.v1B\x0b\x42udgetProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,52 +26,58 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.budget_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\013BudgetProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_BUDGETWINDOW']._serialized_start=3101
-  _globals['_BUDGETWINDOW']._serialized_end=3218
-  _globals['_BUDGETUNIT']._serialized_start=3220
-  _globals['_BUDGETUNIT']._serialized_end=3313
-  _globals['_WHENSPENT']._serialized_start=3315
-  _globals['_WHENSPENT']._serialized_end=3416
+  _globals['_BUDGETWINDOW']._serialized_start=3593
+  _globals['_BUDGETWINDOW']._serialized_end=3710
+  _globals['_BUDGETUNIT']._serialized_start=3712
+  _globals['_BUDGETUNIT']._serialized_end=3805
+  _globals['_WHENSPENT']._serialized_start=3807
+  _globals['_WHENSPENT']._serialized_end=3908
   _globals['_BUDGETCAP']._serialized_start=104
   _globals['_BUDGETCAP']._serialized_end=209
   _globals['_BUDGETSPEC']._serialized_start=212
   _globals['_BUDGETSPEC']._serialized_end=429
   _globals['_BUDGETUSE']._serialized_start=432
-  _globals['_BUDGETUSE']._serialized_end=605
-  _globals['_BUDGETREVISION']._serialized_start=607
-  _globals['_BUDGETREVISION']._serialized_end=726
-  _globals['_UNSETTLEDRUN']._serialized_start=729
-  _globals['_UNSETTLEDRUN']._serialized_end=880
-  _globals['_BUDGETSPENDER']._serialized_start=882
-  _globals['_BUDGETSPENDER']._serialized_end=958
-  _globals['_BUDGET']._serialized_start=961
-  _globals['_BUDGET']._serialized_end=1382
-  _globals['_UNCONFIRMEDRUN']._serialized_start=1384
-  _globals['_UNCONFIRMEDRUN']._serialized_end=1445
-  _globals['_LISTBUDGETSREQUEST']._serialized_start=1447
-  _globals['_LISTBUDGETSREQUEST']._serialized_end=1528
-  _globals['_LISTBUDGETSRESPONSE']._serialized_start=1530
-  _globals['_LISTBUDGETSRESPONSE']._serialized_end=1622
-  _globals['_SETBUDGETREQUEST']._serialized_start=1625
-  _globals['_SETBUDGETREQUEST']._serialized_end=1794
-  _globals['_SETBUDGETRESPONSE']._serialized_start=1796
-  _globals['_SETBUDGETRESPONSE']._serialized_end=1833
-  _globals['_APPLYFILEREQUEST']._serialized_start=1836
-  _globals['_APPLYFILEREQUEST']._serialized_end=2102
-  _globals['_APPLYFILERESPONSE']._serialized_start=2104
-  _globals['_APPLYFILERESPONSE']._serialized_end=2230
-  _globals['_RAISEBUDGETREQUEST']._serialized_start=2233
-  _globals['_RAISEBUDGETREQUEST']._serialized_end=2379
-  _globals['_RAISEBUDGETRESPONSE']._serialized_start=2381
-  _globals['_RAISEBUDGETRESPONSE']._serialized_end=2420
-  _globals['_EXTENDSHAREREQUEST']._serialized_start=2423
-  _globals['_EXTENDSHAREREQUEST']._serialized_end=2719
-  _globals['_EXTENDSHARERESPONSE']._serialized_start=2722
-  _globals['_EXTENDSHARERESPONSE']._serialized_end=2869
-  _globals['_SETTLERUNREQUEST']._serialized_start=2872
-  _globals['_SETTLERUNREQUEST']._serialized_end=3060
-  _globals['_SETTLERUNRESPONSE']._serialized_start=3062
-  _globals['_SETTLERUNRESPONSE']._serialized_end=3099
-  _globals['_BUDGETSERVICE']._serialized_start=3419
-  _globals['_BUDGETSERVICE']._serialized_end=3884
+  _globals['_BUDGETUSE']._serialized_end=666
+  _globals['_TENANTOVERRUN']._serialized_start=668
+  _globals['_TENANTOVERRUN']._serialized_end=715
+  _globals['_BUDGETRUN']._serialized_start=718
+  _globals['_BUDGETRUN']._serialized_end=864
+  _globals['_BUDGETREVISION']._serialized_start=866
+  _globals['_BUDGETREVISION']._serialized_end=985
+  _globals['_UNSETTLEDRUN']._serialized_start=988
+  _globals['_UNSETTLEDRUN']._serialized_end=1139
+  _globals['_BUDGETSPENDER']._serialized_start=1141
+  _globals['_BUDGETSPENDER']._serialized_end=1217
+  _globals['_BUDGET']._serialized_start=1220
+  _globals['_BUDGET']._serialized_end=1687
+  _globals['_UNCONFIRMEDRUN']._serialized_start=1689
+  _globals['_UNCONFIRMEDRUN']._serialized_end=1750
+  _globals['_LISTBUDGETSREQUEST']._serialized_start=1752
+  _globals['_LISTBUDGETSREQUEST']._serialized_end=1833
+  _globals['_LISTBUDGETSRESPONSE']._serialized_start=1835
+  _globals['_LISTBUDGETSRESPONSE']._serialized_end=1927
+  _globals['_SETBUDGETREQUEST']._serialized_start=1930
+  _globals['_SETBUDGETREQUEST']._serialized_end=2099
+  _globals['_SETBUDGETRESPONSE']._serialized_start=2101
+  _globals['_SETBUDGETRESPONSE']._serialized_end=2138
+  _globals['_APPLYFILEREQUEST']._serialized_start=2141
+  _globals['_APPLYFILEREQUEST']._serialized_end=2407
+  _globals['_APPLYFILERESPONSE']._serialized_start=2409
+  _globals['_APPLYFILERESPONSE']._serialized_end=2535
+  _globals['_RAISEBUDGETREQUEST']._serialized_start=2538
+  _globals['_RAISEBUDGETREQUEST']._serialized_end=2684
+  _globals['_RAISEBUDGETRESPONSE']._serialized_start=2686
+  _globals['_RAISEBUDGETRESPONSE']._serialized_end=2725
+  _globals['_EXTENDSHAREREQUEST']._serialized_start=2728
+  _globals['_EXTENDSHAREREQUEST']._serialized_end=3024
+  _globals['_EXTENDSHARERESPONSE']._serialized_start=3027
+  _globals['_EXTENDSHARERESPONSE']._serialized_end=3174
+  _globals['_SETTLERUNREQUEST']._serialized_start=3177
+  _globals['_SETTLERUNREQUEST']._serialized_end=3402
+  _globals['_EXACTCOST']._serialized_start=3404
+  _globals['_EXACTCOST']._serialized_end=3487
+  _globals['_SETTLERUNRESPONSE']._serialized_start=3489
+  _globals['_SETTLERUNRESPONSE']._serialized_end=3591
+  _globals['_BUDGETSERVICE']._serialized_start=3911
+  _globals['_BUDGETSERVICE']._serialized_end=4376
 # @@protoc_insertion_point(module_scope)

@@ -174,6 +174,8 @@ class BudgetUse(_message.Message):
     LEFT_FIELD_NUMBER: _builtins.int
     STARTS_WALL_MS_FIELD_NUMBER: _builtins.int
     ENDS_WALL_MS_FIELD_NUMBER: _builtins.int
+    OVERRUN_FIELD_NUMBER: _builtins.int
+    OVERRUNS_FIELD_NUMBER: _builtins.int
     raised: _builtins.int
     spent: _builtins.int
     in_doubt: _builtins.int
@@ -183,11 +185,21 @@ class BudgetUse(_message.Message):
     reserved: _builtins.int
     """The amount that active runs have reserved but not yet reported as spent."""
     left: _builtins.int
-    """The remaining amount: cap.amount + raised - spent - reserved, but never below 0."""
+    """The remaining amount: cap.amount + raised - (spent - overrun) - reserved, but never below 0. A tenant with an
+    overrun has that much less.
+    """
     starts_wall_ms: _builtins.int
     ends_wall_ms: _builtins.int
+    overrun: _builtins.int
+    """In a fleet budget, the part of `spent` that tenants have spent beyond their own caps. An overrun counts only
+    against its own tenant.
+    """
     @_builtins.property
     def cap(self) -> Global___BudgetCap: ...
+    @_builtins.property
+    def overruns(self) -> _containers.RepeatedCompositeFieldContainer[Global___TenantOverrun]:
+        """The 10 largest overruns of the tenants that the caller may see."""
+
     def __init__(
         self,
         *,
@@ -199,14 +211,78 @@ class BudgetUse(_message.Message):
         left: _builtins.int = ...,
         starts_wall_ms: _builtins.int = ...,
         ends_wall_ms: _builtins.int = ...,
+        overrun: _builtins.int = ...,
+        overruns: _abc.Iterable[Global___TenantOverrun] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cap", b"cap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap", b"cap", "ends_wall_ms", b"ends_wall_ms", "in_doubt", b"in_doubt", "left", b"left", "raised", b"raised", "reserved", b"reserved", "spent", b"spent", "starts_wall_ms", b"starts_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap", b"cap", "ends_wall_ms", b"ends_wall_ms", "in_doubt", b"in_doubt", "left", b"left", "overrun", b"overrun", "overruns", b"overruns", "raised", b"raised", "reserved", b"reserved", "spent", b"spent", "starts_wall_ms", b"starts_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BudgetUse: _TypeAlias = BudgetUse  # noqa: Y015
+
+@_typing.final
+class TenantOverrun(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    amount: _builtins.int
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        amount: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount", b"amount", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TenantOverrun: _TypeAlias = TenantOverrun  # noqa: Y015
+
+@_typing.final
+class BudgetRun(_message.Message):
+    """An ended run and its cost."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    SPENT_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
+    ENDED_WALL_MS_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    job: _builtins.str
+    run_id: _builtins.str
+    ended_wall_ms: _builtins.int
+    @_builtins.property
+    def spent(self) -> _job_pb2.Cost:
+        """The whole cost of the run, after any correction. Earlier windows may hold a part of it."""
+
+    @_builtins.property
+    def in_doubt(self) -> _job_pb2.Cost: ...
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        job: _builtins.str = ...,
+        run_id: _builtins.str = ...,
+        spent: _job_pb2.Cost | None = ...,
+        in_doubt: _job_pb2.Cost | None = ...,
+        ended_wall_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "spent", b"spent"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended_wall_ms", b"ended_wall_ms", "in_doubt", b"in_doubt", "job", b"job", "run_id", b"run_id", "spent", b"spent", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BudgetRun: _TypeAlias = BudgetRun  # noqa: Y015
 
 @_typing.final
 class BudgetRevision(_message.Message):
@@ -321,6 +397,7 @@ class Budget(_message.Message):
     SKIPPED_TOTAL_FIELD_NUMBER: _builtins.int
     UNSETTLED_FIELD_NUMBER: _builtins.int
     SPENDERS_FIELD_NUMBER: _builtins.int
+    COSTLIEST_RUNS_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty for a fleet budget."""
@@ -354,6 +431,12 @@ class Budget(_message.Message):
         """The 10 jobs that spent the most in the current window of the first cap."""
 
     @_builtins.property
+    def costliest_runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetRun]:
+        """For each cap, the 5 ended runs that spent the most in its current window. Only ListBudgets sets this field, and only
+        with runs of tenants that the caller may see.
+        """
+
+    @_builtins.property
     def unconfirmed(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnconfirmedRun]:
         """Up to 20 active runs whose allowance was withdrawn by a change, and whose holders have not reported since. They may
         exceed the budget. Only ListBudgets sets this field.
@@ -375,11 +458,12 @@ class Budget(_message.Message):
         skipped_total: _builtins.int = ...,
         unsettled: _abc.Iterable[Global___UnsettledRun] | None = ...,
         spenders: _abc.Iterable[Global___BudgetSpender] | None = ...,
+        costliest_runs: _abc.Iterable[Global___BudgetRun] | None = ...,
         unconfirmed: _abc.Iterable[Global___UnconfirmedRun] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "raised_by", b"raised_by", "raised_reason", b"raised_reason", "raised_until_wall_ms", b"raised_until_wall_ms", "revisions", b"revisions", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "spenders", b"spenders", "tenant", b"tenant", "unconfirmed", b"unconfirmed", "unsettled", b"unsettled", "uses", b"uses", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["costliest_runs", b"costliest_runs", "name", b"name", "raised_by", b"raised_by", "raised_reason", b"raised_reason", "raised_until_wall_ms", b"raised_until_wall_ms", "revisions", b"revisions", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "spenders", b"spenders", "tenant", b"tenant", "unconfirmed", b"unconfirmed", "unsettled", b"unsettled", "uses", b"uses", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -795,6 +879,7 @@ class SettleRunRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     run_id: _builtins.str
     session_id: _builtins.str
@@ -806,11 +891,19 @@ class SettleRunRequest(_message.Message):
     request_id: _builtins.str
     @_builtins.property
     def spent(self) -> _job_pb2.Cost:
-        """The total cost of the run."""
+        """The total cost of the run. A session cannot go below what the run has reported. From an operator, 0 in a unit means
+        the amount that the run has reported; use `exact` to set a unit to 0 or to leave it in doubt.
+        """
 
     @_builtins.property
     def in_doubt(self) -> _job_pb2.Cost:
         """The part of `spent` that remains in doubt. See ExtendShareRequest.in_doubt."""
+
+    @_builtins.property
+    def exact(self) -> Global___ExactCost:
+        """For operators, instead of `spent`: the exact total in each unit that is set. The other unit does not change. Below
+        feature level 3 it is treated as `spent`.
+        """
 
     def __init__(
         self,
@@ -823,29 +916,69 @@ class SettleRunRequest(_message.Message):
         reason: _builtins.str = ...,
         request_id: _builtins.str = ...,
         in_doubt: _job_pb2.Cost | None = ...,
+        exact: Global___ExactCost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "spent", b"spent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "in_doubt", b"in_doubt", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "in_doubt", b"in_doubt", "reason", b"reason", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "exact", b"exact", "in_doubt", b"in_doubt", "reason", b"reason", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SettleRunRequest: _TypeAlias = SettleRunRequest  # noqa: Y015
 
 @_typing.final
+class ExactCost(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USD_MICROS_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    usd_micros: _builtins.int
+    tokens: _builtins.int
+    def __init__(
+        self,
+        *,
+        usd_micros: _builtins.int | None = ...,
+        tokens: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_tokens", b"_tokens", "_usd_micros", b"_usd_micros", "tokens", b"tokens", "usd_micros", b"usd_micros"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tokens", b"_tokens", "_usd_micros", b"_usd_micros", "tokens", b"tokens", "usd_micros", b"usd_micros"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__tokens: _TypeAlias = _typing.Literal["tokens"]  # noqa: Y015
+    _WhichOneofArgType__tokens: _TypeAlias = _typing.Literal["_tokens", b"_tokens"]  # noqa: Y015
+    _WhichOneofReturnType__usd_micros: _TypeAlias = _typing.Literal["usd_micros"]  # noqa: Y015
+    _WhichOneofArgType__usd_micros: _TypeAlias = _typing.Literal["_usd_micros", b"_usd_micros"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tokens) -> _WhichOneofReturnType__tokens | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__usd_micros) -> _WhichOneofReturnType__usd_micros | None: ...
+
+Global___ExactCost: _TypeAlias = ExactCost  # noqa: Y015
+
+@_typing.final
 class SettleRunResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REVISION_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
+    @_builtins.property
+    def before(self) -> _job_pb2.Cost:
+        """The run's total before and after an operator's correction. Set from feature level 3 on."""
+
+    @_builtins.property
+    def after(self) -> _job_pb2.Cost: ...
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
+        before: _job_pb2.Cost | None = ...,
+        after: _job_pb2.Cost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

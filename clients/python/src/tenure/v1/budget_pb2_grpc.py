@@ -82,8 +82,8 @@ class BudgetServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SettleRun(self, request, context):
-        """Reports the real cost of a run that was lost before its holder reported a cost. Until this call, the whole amount
-        that the run was allowed to spend counts as spent.
+        """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
+        operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -45,8 +45,8 @@ class BudgetServiceStub:
     ExtendShare: _grpc.UnaryUnaryMultiCallable[_budget_pb2.ExtendShareRequest, _budget_pb2.ExtendShareResponse]
     """Reports what a run has spent, and requests a larger allowance (Share). The holder of the run calls this method."""
     SettleRun: _grpc.UnaryUnaryMultiCallable[_budget_pb2.SettleRunRequest, _budget_pb2.SettleRunResponse]
-    """Reports the real cost of a run that was lost before its holder reported a cost. Until this call, the whole amount
-    that the run was allowed to spend counts as spent.
+    """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
+    operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
     """
 
 @_typing.type_check_only
@@ -66,8 +66,8 @@ class BudgetServiceAsyncStub(BudgetServiceStub):
     ExtendShare: _aio.UnaryUnaryMultiCallable[_budget_pb2.ExtendShareRequest, _budget_pb2.ExtendShareResponse]  # type: ignore[assignment]
     """Reports what a run has spent, and requests a larger allowance (Share). The holder of the run calls this method."""
     SettleRun: _aio.UnaryUnaryMultiCallable[_budget_pb2.SettleRunRequest, _budget_pb2.SettleRunResponse]  # type: ignore[assignment]
-    """Reports the real cost of a run that was lost before its holder reported a cost. Until this call, the whole amount
-    that the run was allowed to spend counts as spent.
+    """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
+    operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
     """
 
 class BudgetServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -120,8 +120,8 @@ class BudgetServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _budget_pb2.SettleRunRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_budget_pb2.SettleRunResponse, _abc.Awaitable[_budget_pb2.SettleRunResponse]]:
-        """Reports the real cost of a run that was lost before its holder reported a cost. Until this call, the whole amount
-        that the run was allowed to spend counts as spent.
+        """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
+        operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
         """
 
 def add_BudgetServiceServicer_to_server(servicer: BudgetServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
