@@ -16,8 +16,8 @@ from sidecar.cli.jobs.budget_changes import (
 from sidecar.cli.terminal import calls, job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.dry_runs import DryRuns
-from sidecar.cli.terminal.failures import USAGE, CliError, reason_of
+from sidecar.cli.terminal.dry_runs import DryRuns, reason_of
+from sidecar.cli.terminal.failures import USAGE, CliError
 from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_cost, format_utc, label
 from sidecar.cli.terminal.options import Actor, AllTenants, Reason, duration
 from sidecar.cli.terminal.stubs import budget_pb2, job_pb2

@@ -31,12 +31,12 @@ class CostWorld(World):
         spec = BudgetSpec(caps=(cap,), **{"all_jobs": True, **spec})
         self.do(c.SetBudget(tenant=tenant, name=tenant or "all", spec=spec, actor="ann"))
 
-    def start(self, tenant="a", trigger=True):
+    def start(self, tenant="a", trigger=True, job="j"):
         """Start a run and return the fields that identify its holder, or None if the run must wait."""
         session = self.do(c.OpenSession(tenant=tenant, suffix="x", ttl_ms=HOUR_MS)).session
         if trigger:
-            self.created = self.do(c.TriggerJob(tenant=tenant, name="j", **WHO))
-        claimed = self.do(c.ClaimRun(tenant=tenant, session=session, jobs=("j",)))
+            self.created = self.do(c.TriggerJob(tenant=tenant, name=job, **WHO))
+        claimed = self.do(c.ClaimRun(tenant=tenant, session=session, jobs=(job,)))
         run = self.machine.run(claimed.run)
         return run and {"tenant": tenant, "session": run.session, "run": run.run, "token": run.token}
 

@@ -3,7 +3,7 @@
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core import run_costs
+from sidecar.core import run_caps, run_costs
 from sidecar.core.costs import Cost, WhenSpent, Window
 from sidecar.core.identity import Author, Role
 from sidecar.core.results import Done, Reason
@@ -88,7 +88,11 @@ def test_a_window_frees_only_its_portion_of_a_run(world):
 def test_a_new_budget_or_job_of_the_same_name_does_not_change(world):
     run = world.spend(usd(50))
     world.do(c.SetBudget(tenant="a", name="a", spec=None, actor="ann"))
+    job = world.machine.job("a", "j")
+    at = {"revision": job.revision, "settled_ms": job.settled_ms, "through_ms": job.settled_ms}
+    world.do(c.SettleDue(settlements=(c.Settlement(tenant="a", name="j", next_due_ms=0, **at),)))
     world.do(c.DeleteJob(tenant="a", name="j", **WHO))
+    assert world.machine.job("a", "j") is None
     world.job("a")
     world.budget("a", 100)
     world.spend(usd(7))
@@ -123,6 +127,45 @@ def test_an_omitted_unit_stays_in_doubt(world):
     world.correct(holder["run"], tokens=30)
     assert (world.account().spent, world.account().in_doubt) == (usd(4, 30), Cost())
     assert not world.machine.run_costs.unsettled["a"]
+
+
+def test_an_omitted_unit_keeps_its_estimate():
+    world = CostWorld(estimated_tokens=70)
+    world.budget("a", 100)
+    world.correct(world.spend(None), 3)
+    assert world.costs.recent == (usd(3, 70),)
+
+
+def test_a_correction_frees_the_cap_of_an_occurrence(world):
+    world.job("a", max_cost_micros=usd(5).usd_micros, estimated_tokens=70)
+    holder = world.start()
+    world.lose(holder)
+    assert world.row.lost_allowance == usd(1, 70)
+    for amounts, lost in [((9, None), usd(0, 70)), ((2, None), usd(0, 70)), ((None, 5), usd(0))]:
+        world.correct(holder["run"], *amounts)
+        assert world.row.lost_allowance == lost
+    assert run_caps.remaining(world.machine.job("a", "j").spec, world.row).usd_micros == usd(3).usd_micros
+
+
+def test_a_free_job_runs_again_when_its_cost_is_corrected_to_nothing(world):
+    world.job("a", free=True, estimated_cost_micros=0)
+    run = world.spend(usd(5))
+    world.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant="a", name="k", spec=world.machine.job("b", "j").spec),), **WHO))
+    world.do(c.TriggerJob(tenant="a", name="k", **WHO))
+    world.do(c.CompleteRun(**world.start(trigger=False, job="k"), spent=usd(200)))
+    assert world.start() is None
+    world.correct(run, 0)
+    assert world.start(trigger=False)
+
+
+def test_a_budget_that_came_later_frees_only_what_it_was_charged(world):
+    holder = world.start()
+    world.do(c.ExtendShare(**holder, spent=usd(30), needed=Cost(), wanted=Cost()))
+    world.budget("", 1_000)
+    world.do(c.CompleteRun(**holder, spent=usd(40)))
+    world.spend(usd(7))
+    world.correct(holder["run"], 0)
+    assert world.account().spent == world.account("").spent == usd(7)
 
 
 def settle_as_agent(world, holder, dollars, **more):

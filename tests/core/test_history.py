@@ -37,6 +37,7 @@ RELEASES = {
 
 # Reasons that occur in no recorded log.
 UNRECORDED = {
+    Reason.RUN_ACTIVE,
     Reason.APPROVAL_NOT_FOUND,
     Reason.APPROVAL_PROTECTED,
     Reason.OCCURRENCE_NOT_RETRYABLE,

@@ -62,6 +62,14 @@ def test_a_waiting_tenant_resumes_when_a_reservation_is_released():
     assert world.start("b", trigger=False)
 
 
+def test_a_lowered_fleet_cap_ignores_the_overrun_of_another_tenant():
+    world = fleet()
+    world.spend(usd(5_000))
+    holder = world.start("b")
+    world.budget("", 50)
+    assert world.machine.run(holder["run"]).allowance == usd(1)
+
+
 def test_a_raise_counts_while_it_lasts_but_not_backwards():
     world = fleet()
     world.do(c.RaiseBudget(tenant="a", name="a", by=usd(20), for_ms=HOUR_MS, **WHO))

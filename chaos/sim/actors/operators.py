@@ -441,6 +441,9 @@ class Operator(Agent):
     def _settle_run(self) -> Step:
         tenant, spent = self._pick_job()[0], Cost(self._world.between(0, 60), self._world.between(0, 60))
         runs = yield from self._read_state(lambda machine: list(machine.run_costs.unsettled.get(tenant, ())))
+        if not runs or self._world.chance(300):
+            rows = yield from self._read_state(lambda machine: list(machine.run_costs.table.values()))
+            runs = [row.run for row in rows or () if row.occurrence[0] == tenant]
         if runs:
             yield from self._call(SettleRun(tenant=tenant, run=runs[-1], spent=spent, actor=self.name, reason="sim"))
 

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from chaos.sim.mutants.registry import Patches, register_mutant
-from sidecar.core import shared_limits
+from sidecar.core import overruns, shared_limits
 from sidecar.core.approvals import Approvals
 from sidecar.core.budgets import Budget, Budgets
 from sidecar.core.costs import NOTHING
@@ -145,6 +145,12 @@ def overlook_reservations() -> Patches:
 def keep_an_allowance_above_a_lowered_cap() -> Patches:
     """Let an active run keep its allowance, although its budget can no longer hold it."""
     yield Coverage, "_overcommitted_units", lambda self, row, known: iter(())
+
+
+@register_mutant("jobs-budgets", breaks="spent")
+def count_an_overrun_against_every_tenant() -> Patches:
+    """Charge a fleet budget with a tenant's overrun of its own cap as if it were ordinary spending."""
+    yield overruns, "overrun_in", lambda *amounts: NOTHING
 
 
 @register_mutant("jobs-budgets", breaks="unapproved")

@@ -113,10 +113,10 @@ const TIMELINE_CALLS = ['ApplyJobs', 'DeleteJob', 'RollbackJob', 'SetSwitch', 'C
 
 // Merge audit log entries and cluster events, newest first. Entries with `mark` also appear on the timeline.
 function changes(now) {
-  const made = (now.changes ?? []).map(({ wallMs, actor, identity, call: method, tenant, objects = [], reason }) => {
+  const made = (now.changes ?? []).map(({ wallMs, actor, identity, call: method, tenant, objects = [], reason, detail }) => {
     const of = objects.slice(0, 3).join(', ') || tenant || 'everything', more = objects.length > 3 && ` and ${objects.length - 3} more`
     const linked = objects.length === 1 && /Job|Switch|InterruptRun|Occurrence/.test(method) ? jobLink({ tenant, name: objects[0] }) : of
-    return { wallMs, mark: TIMELINE_CALLS.includes(method), text: `${of} ${CHANGE_VERBS[method]}`, line: [h('b', null, actor || identity), ` ${CHANGE_VERBS[method] ?? method} `, linked, more, reason && [': ', h('q', null, reason)]] }
+    return { wallMs, mark: TIMELINE_CALLS.includes(method), text: `${of} ${CHANGE_VERBS[method]}`, line: [h('b', null, actor || identity), ` ${CHANGE_VERBS[method] ?? method} `, linked, more, detail && ` (${detail})`, reason && [': ', h('q', null, reason)]] }
   })
   // Lost nodes are recognised by the wording of their event, which comes from sidecar/duties/vitals.py.
   const happened = (now.notes ?? []).map(({ wallMs, text }) => ({ wallMs, mark: /unreachable|cut off/.test(text), text, line: text }))
