@@ -57,6 +57,8 @@ class Reservation:
     version: int = 0
     pending: bool = False  # a confirmation can still replace the reservation
     corrected: Cost | None = None
+    last_budgets: tuple[Key, ...] = ()  # the budgets that covered the run when it ended
+    booked: Cost = NOTHING  # the run's cost when it ended, including the part in doubt
 
 
 @dataclass
@@ -204,14 +206,16 @@ class BudgetChecker:
         total = command.spent.at_least(held.reported)
         if self._level >= 3:
             total = Cost(*(command.spent.of(unit) or before.of(unit) for unit in Unit))
-        charged = held.granted if known is None else known
+        charged = held.booked if known is None else known
         left, held.corrected = self._own_left(held, charged), total
         for key in held.budgets:
             for account in self._budgets[key].accounts.values():
                 if run not in account.ended:
                     continue
                 old = account.ended[run]
-                new = account.reported.get(run, NOTHING).at_most(total) + (total - held.reported)
+                # A budget that had left the run was not charged its allowance, so it gets only an increase beyond it.
+                covered = held.reported if key in held.last_budgets else held.booked
+                new = account.reported.get(run, NOTHING).at_most(total) + (total - covered)
                 account.spent, account.ended[run] = account.spent - old + new, new
                 account.in_doubt.pop(run, None)
                 if not key[0] and self._level >= 3:
@@ -395,6 +399,7 @@ class BudgetChecker:
                 self._reach("share of a lost run in doubt")
             self._charge_in_doubt(event.run, held)
         self._ended[event.run], self._approval_state(event).succeeded = held, event.cause == "succeeded"
+        held.last_budgets, held.booked = held.budgets, held.booked.at_least(held.reported)
         # A correction also reaches the budgets that left the run after they were charged.
         for key, budget in self._budgets.items():
             if key not in held.budgets and any(each.reported.get(event.run) for each in budget.accounts.values()):
@@ -404,6 +409,7 @@ class BudgetChecker:
             account.ended[event.run] = account.reported.get(event.run, NOTHING) + doubt
 
     def _charge_in_doubt(self, run: str, held: Reservation) -> None:
+        held.booked = held.granted
         for window_account in self._accounts_of(held):
             window_account.spent += held.granted - held.reported
             window_account.in_doubt[run] = held.granted - held.reported
