@@ -76,8 +76,12 @@ class ApprovalState:
     may_exceed: bool = False
     needed: Cost = NOTHING
     asked_for: Cost = NOTHING
-    last_run: str = ""
-    succeeded: bool = False
+
+
+@dataclass
+class LastAttempt:
+    run: str = ""
+    succeeded: bool = False  # the outcome of the occurrence, which an operator may have set
 
 
 def _beyond(amount: Cost, reserved: Cost, left: Mapping[Unit, int]) -> Cost:
@@ -95,6 +99,7 @@ class BudgetChecker:
         self._budgets: dict[Key, BudgetModel] = {}
         self._jobs: dict[Key, JobCosts] = {}
         self._due: dict[tuple[str, str, int, int], ApprovalState] = {}
+        self._last: dict[tuple[str, str, int, int], LastAttempt] = {}
         self._held: dict[str, Reservation] = {}
         self._ended: dict[str, Reservation] = {}
         self._undelivered: set[str] = set()
@@ -125,6 +130,8 @@ class BudgetChecker:
         for event in events:
             if event.kind is Kind.RUN_ENDED:
                 self._on_run_ended(event, command)
+            elif event.kind in (Kind.OCCURRENCE_ENDED, Kind.OCCURRENCE_RESOLVED):
+                self._last_attempt(event).succeeded = event.cause == "succeeded"
         self._on_command(host, wall_ms, command, result, events)
         for event in events:
             if event.kind is Kind.JOB_APPLIED:
@@ -223,14 +230,17 @@ class BudgetChecker:
                         account.overruns.get(tenant, NOTHING) - (old - new) + _beyond(total - charged, NOTHING, left)
                     )
                     account.overruns[tenant] = overrun if not left or any(map(overrun.of, left)) else NOTHING
-        job, due = self._jobs.get((tenant, held.start.subject)), self._approval_state(held.start)
+        job, last = self._jobs.get((tenant, held.start.subject)), self._last_attempt(held.start)
         if self._level < 3 or job is None or job.created > held.start.revision:
             return
         is_recent = len(job.recent) < RECENT_RUNS or held.start.token > next(iter(job.recent))
-        if held.start.token in job.recent or (due.succeeded and due.last_run == run and is_recent):
+        if held.start.token in job.recent or (last.succeeded and last.run == run and is_recent):
             job.recent = dict([*(job.recent | {held.start.token: total}).items()][-RECENT_RUNS:])
-        if due.last_run == run:
-            due.needed -= before - total
+        if last.run == run:
+            self._approval_state(held.start).needed -= before - total
+
+    def _last_attempt(self, event: Event) -> LastAttempt:
+        return self._last.setdefault((event.tenant, event.subject, event.due_ms, event.sequence), LastAttempt())
 
     def _own_left(self, held: Reservation, charged: Cost | None = None) -> dict[Unit, int]:
         """Return what the tenant's own caps have left. ``charged`` is the cost of the run, if it has ended."""
@@ -342,7 +352,7 @@ class BudgetChecker:
         need = due.asked_for if due.may_exceed else self._estimate_cost(event)
         self._check_fits(host, event, budgets[1:] if due.may_exceed else budgets, need)
         self._held[event.run], due.may_exceed, due.needed = Reservation(event, budgets, need), False, NOTHING
-        due.last_run = event.run
+        self._last[event.tenant, event.subject, event.due_ms, event.sequence] = LastAttempt(event.run)
         if job.spec.delivery is Delivery.AT_MOST_ONCE and not claimed:
             self._undelivered.add(event.run)
 
@@ -398,7 +408,7 @@ class BudgetChecker:
             if held.budgets:
                 self._reach("share of a lost run in doubt")
             self._charge_in_doubt(event.run, held)
-        self._ended[event.run], self._approval_state(event).succeeded = held, event.cause == "succeeded"
+        self._ended[event.run] = held
         held.last_budgets, held.booked = held.budgets, held.booked.at_least(held.reported)
         # A correction also reaches the budgets that left the run after they were charged.
         for key, budget in self._budgets.items():
