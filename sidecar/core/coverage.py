@@ -156,7 +156,7 @@ class Coverage(Part):
             run = self._runs.table[run.run]
         share = replace(run.share, budgets=covering, granted=allowance.at_least(run.share.spent))
         self._runs.set_share(run, share, run.change)
-        result = self._runs.extend_share(command)
+        result = self._runs.extend_share(command, withdrawn=run.share.granted - share.granted)
         run = self._runs.table[run.run]
         allowance, granted = run.share.granted, run.share.granted.at_least(at_risk)
         change = ShareChange(version, None if allowance == granted else allowance)

@@ -482,14 +482,14 @@ class Runs(Part):
         self._occurrences.put(replace(updated, checkpoint=command.state, deferrals_in_a_row=in_a_row))
         return Done(revision=self._emit(Kind.RUN_CHECKPOINTED, run))
 
-    def extend_share(self, command: ExtendShare) -> ShareExtended | Refused:
+    def extend_share(self, command: ExtendShare, withdrawn: Cost = NOTHING) -> ShareExtended | Refused:
         run = self.held_by(command)
         if isinstance(run, Refused):
             return run
         job, needed = (run.tenant, run.job), command.needed
         if (over := run_caps.exceeded_unit(run.share.cap, needed)) is not None:
             command = replace(command, needed=NOTHING, wanted=NOTHING)  # only record the spending
-        share, shortage = self._spending.extend(job, run.share, command)
+        share, shortage = self._spending.extend(job, run.share, command, withdrawn)
         if over is not None or not needed.fits(run.share.granted):
             share = replace(share, cap_reached=over is not None)
         self.table[run.run] = replace(run, share=share)

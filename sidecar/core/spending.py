@@ -77,13 +77,16 @@ class Spending(Part):
         if share.budgets:
             self._budgets.reserve(share.budgets, share.held, sign)
 
-    def extend(self, job: Key, before: Share, command: ExtendShare) -> tuple[Share, Shortage | None]:
+    def extend(self, job: Key, before: Share, command: ExtendShare, withdrawn: Cost) -> tuple[Share, Shortage | None]:
         """Charge a run's spending and try to extend its allowance.
 
-        Return the new allowance, and the shortage if a cap prevented the extension to ``needed``.
+        Return the new allowance, and the shortage if a cap prevented the extension to ``needed``. ``withdrawn`` was
+        reserved for the run until this request, in addition to ``before`` (coverage.py).
         """
         needed, wanted = command.needed, command.wanted
-        share = self._exchange(before, self._report(job, command.run, before, command.spent, command.in_doubt))
+        share = self._exchange(
+            before, self._report(job, command.run, before, command.spent, command.in_doubt, withdrawn)
+        )
         more = needed - share.granted
         # The run may already have spent all that it requests, which makes ``more`` 0. Check the budget for at least 1
         # unit anyway. Otherwise the check would always pass, and an exhausted budget would never stop the run.
@@ -104,10 +107,12 @@ class Spending(Part):
         self.hold(new, 1)
         return new
 
-    def _report(self, job: Key, run: str, share: Share, spent: Cost, in_doubt: Cost) -> Share:
+    def _report(
+        self, job: Key, run: str, share: Share, spent: Cost, in_doubt: Cost, withdrawn: Cost = NOTHING
+    ) -> Share:
         more = spent - share.spent
         doubt = (in_doubt - share.in_doubt).at_most(more)
-        self._budgets.charge(share.budgets, job, run, more, reserved=share.held, in_doubt=doubt)
+        self._budgets.charge(share.budgets, job, run, more, reserved=share.held + withdrawn, in_doubt=doubt)
         granted = share.granted.at_least(spent)
         return replace(share, granted=granted, spent=share.spent + more, in_doubt=share.in_doubt + doubt)
 

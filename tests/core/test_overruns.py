@@ -70,6 +70,16 @@ def test_a_lowered_fleet_cap_ignores_the_overrun_of_another_tenant():
     assert world.machine.run(holder["run"]).allowance == usd(1)
 
 
+def test_a_withdrawn_allowance_that_was_spent_is_no_overrun():
+    world = fleet()
+    world.spend(usd(2))
+    holder = world.start()
+    world.budget("a", 2)
+    assert world.machine.run(holder["run"]).allowance == usd(0)
+    world.do(c.ExtendShare(**holder, spent=usd(1), needed=usd(0), wanted=usd(0)))
+    assert (world.account("").spent, world.account("").overruns) == (usd(3), ())
+
+
 def test_a_raise_counts_while_it_lasts_but_not_backwards():
     world = fleet()
     world.do(c.RaiseBudget(tenant="a", name="a", by=usd(20), for_ms=HOUR_MS, **WHO))
