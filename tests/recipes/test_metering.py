@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 import tenure
 from tenure import metering, testing
+from tenure._metering import notices
 from tenure.usage import Cost
 
 from tests.client.failing_servers import refusing
@@ -417,6 +418,41 @@ def test_a_request_outside_a_run_is_never_silent(provider: Provider, caplog: pyt
     with sync_openai(provider.url, outside_run="allow") as sdk:
         assert ask(sdk).id == ask(sdk).id == "c"
     assert caplog.text.count("outside a run") == 1
+
+
+@pytest.mark.parametrize("where", ["handler", "pool"])
+def test_a_request_inside_a_reservation_is_rejected_and_not_counted(provider: Provider, where: str) -> None:
+    def handler(run: tenure.SyncRun) -> None:
+        with sync_openai(provider.url, retries=2) as sdk, ThreadPoolExecutor(1) as pool:
+            with pytest.raises(tenure.InvalidArgument, match=r"inside a run\.reserve block"), run.reserve(usd=1):
+                ask(sdk) if where == "handler" else pool.submit(ask, sdk).result()
+            ask(sdk)
+
+    ended = testing.run(handler)
+    assert (ended.state, ended.spent, len(provider.bodies)) == ("succeeded", PAID, 1)
+
+
+async def test_a_reservation_of_another_task_stops_no_request(provider: Provider) -> None:
+    async def handler(run: tenure.Run) -> None:
+        asking = asyncio.ensure_future(ask(sdk))
+        async with run.reserve(usd=1) as search:
+            await asking
+            search.settle(usd=0.001)
+
+    async with async_openai(provider.url) as sdk:
+        assert (await testing.run(handler)).spent == (1_070, 15)
+
+
+def test_spending_a_metered_response_again_warns(provider: Provider, caplog: pytest.LogCaptureFixture) -> None:
+    def handler(run: tenure.SyncRun) -> None:
+        with sync_openai(provider.url) as sdk:
+            response = ask(sdk)
+        run.spend(usd=0.001)
+        assert "counts twice" not in caplog.text
+        run.spend(response, price=PRICE)
+
+    notices.warn_once.cache_clear()
+    assert testing.run(handler).state == "succeeded" and "counts twice" in caplog.text
 
 
 # ---- Tenure's errors ---------------------------------------------------------------------------------------------

@@ -21,6 +21,7 @@ from tenure import durations, errors
 from tenure._compat import forward_old_names
 from tenure._connection.session import CHECKPOINT, Session
 from tenure._metering.account import Account
+from tenure._metering.notices import warn_once
 from tenure._names import file_name
 from tenure._provider_errors import Verdict, find_delay, has_left_limit, mark_left_limit
 from tenure._retry_after import Answer
@@ -429,6 +430,11 @@ class Run:
                 raise errors.UnsupportedType("pass the cost: a usage object, usd= or tokens=", facts={"field": "usage"})
             if usage is None:
                 warn_unreadable("None", "a stream has usage only with stream_options={'include_usage': True}")
+        if self._account.has_metered and usage is not _NO_USAGE:
+            warn_once(
+                "run.spend was given a usage in a run that also uses a metered client. If that client made the call, "
+                "it now counts twice: remove run.spend"
+            )
         self._account.spend(*amounts(None if usage is _NO_USAGE else usage, usd, tokens, price, model))
 
     @property

@@ -61,6 +61,7 @@ class Account:
         self._refused_total = Cost()  # the total in that report, including open reservations
         # The cost up to the last checkpoint. The next attempt does not need to spend this again.
         self.checkpointed = Cost()
+        self.has_metered = False  # whether a metered client has charged this run
         if run.share.version:
             self._schedule_report()
 

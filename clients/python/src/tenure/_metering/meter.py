@@ -12,6 +12,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, cast
 
 from tenure import errors
+from tenure._metering.request_log import current_logs
 from tenure._metering.requests import Assumptions, ModelRequest, read_request
 from tenure._metering.responses import stored_sizes
 from tenure._provider_errors import classify_response
@@ -48,12 +49,17 @@ class Meter:
         self._warned: set[str] = set()
         # The API URLs that reject `stream_options`.
         self.without_stream_options: set[str] = set()
-        self._find_run = pass_to_thread_pools(current)
+        self._find_run, self._find_logs = pass_to_thread_pools(current), pass_to_thread_pools(current_logs)
 
     def prepare(self, url: str, path: str, content: bytes) -> Call | None:
         """Return the call to account for, or None if the request is allowed to go uncounted."""
         run = self._find_run()
         if run is not None:
+            if any(each.is_open for each in (*current_logs.get(), *(self._find_logs() or ()))):
+                raise errors.InvalidArgument(
+                    f"a metered client was asked to call {path} inside a run.reserve block. Both would count the cost, "
+                    "so the request was not sent. Remove the reservation, or move this call out of its block"
+                )
             request = read_request(path, content, self._assumed, self._sizes.get)
             return Call(self, cast("Run", run), request, self._provider or url)
         if self._strict:
@@ -94,6 +100,7 @@ class Call:
         self._usd = None if usd is None else min(usd, AMOUNT_MAX)
         self._tokens = min(request.input + request.output, AMOUNT_MAX)
         self._reservation = run.reserve(usd=_dollars(self._usd), tokens=self._tokens)
+        run._account.has_metered = True
         self._ended = threading.Lock()
         self._limit: Limit | None = None
         if meter.limit is not None:

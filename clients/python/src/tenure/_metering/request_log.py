@@ -10,12 +10,13 @@ from contextvars import ContextVar
 
 from tenure import errors
 from tenure._error_outcomes import IN_DOUBT, NOT_DONE, outcome_of, outcome_of_status
+from tenure._metering.rejections import rejection_in
 from tenure._retry_after import attribute, status_of
 from tenure._runtime.host_process import OnRequestEnd, watch_requests
 
-__all__ = ["RequestLog", "was_rejected"]
+__all__ = ["RequestLog", "current_logs", "was_rejected"]
 
-_current: ContextVar[tuple[RequestLog, ...]] = ContextVar("tenure_request_logs", default=())
+current_logs: ContextVar[tuple[RequestLog, ...]] = ContextVar("tenure_request_logs", default=())
 
 
 class RequestLog:
@@ -28,7 +29,7 @@ class RequestLog:
         self.billable: set[object] = set()  # the requests that are not known to have been rejected
         self.is_open, self.saw_request = True, False
         # A block may end in another context than it started in, so closed logs are dropped here and not on exit.
-        _current.set((*(log for log in _current.get() if log.is_open), self))
+        current_logs.set((*(log for log in current_logs.get() if log.is_open), self))
 
     def cost_nothing(self, error: BaseException) -> bool:
         """Return whether the block that raised ``error`` is known to have made no billable request."""
@@ -36,14 +37,14 @@ class RequestLog:
 
 
 def _record_request() -> OnRequestEnd | None:
-    logs, request = [log for log in _current.get() if log.is_open], object()
+    logs, request = [log for log in current_logs.get() if log.is_open], object()
     for log in logs:
         log.saw_request = True
         log.billable.add(request)
 
     def finish(result: int | BaseException) -> None:
         outcome = outcome_of_status(result) if isinstance(result, int) else outcome_of(result, retries_known=True)
-        if outcome == NOT_DONE:
+        if outcome == NOT_DONE or (isinstance(result, BaseException) and rejection_in(result)):
             for log in logs:
                 log.billable.discard(request)
 
@@ -56,6 +57,8 @@ def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:
     if outcome is not None:
         return outcome != IN_DOUBT
     if isinstance(error, errors.LimitReached | errors.OverBudget) or attribute(error, "not_now") is True:
+        return True
+    if rejection_in(error):
         return True
     status = status_of(error) or 0
     return 400 <= status < 600 and outcome_of_status(status) == NOT_DONE

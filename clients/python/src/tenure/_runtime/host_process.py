@@ -62,9 +62,9 @@ OnRequest = Callable[[], OnRequestEnd | None]
 
 _wrapping = threading.Lock()
 _wrapped: set[type] = set()
-# The variable that calls in thread pools inherit from their submitter, and the variable in which they receive it.
-_passed: ContextVar[Any] | None = None
-_received: ContextVar[Any] = ContextVar("tenure_received", default=None)
+# The variables that calls in thread pools inherit from their submitter, and the variable in which they receive them.
+_passed: frozenset[ContextVar[Any]] = frozenset()
+_received: ContextVar[dict[ContextVar[Any], Any]] = ContextVar("tenure_received")
 # For each HTTP library that is not wrapped yet: the classes and methods that wait for the response to one request.
 # urllib and requests use http.client. So does boto3, but its retries of a refused connection never get that far.
 _unwrapped_senders = {
@@ -110,8 +110,8 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
     def submit(self: Executor, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         # The pool of interpreters is a subclass of the thread pool, but cannot share objects with its calls.
         in_thread = executor is ThreadPoolExecutor and type(self).__name__ != "InterpreterPoolExecutor"
-        value = _find_passed() if in_thread else None
-        call = original(self, fn if value is None else functools.partial(_call_with, fn, value), *args, **kwargs)
+        values = {variable: value for variable in _passed if in_thread and (value := _find_passed(variable))}
+        call = original(self, functools.partial(_call_with, fn, values) if values else fn, *args, **kwargs)
         on_submit(call, fn)
         return call
 
@@ -121,16 +121,17 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
 def pass_to_thread_pools(variable: ContextVar[Any]) -> Callable[[], Any]:
     """Return a function that reads ``variable``, also in a thread pool's call, which inherits no context."""
     global _passed
-    _passed = variable
-    return _find_passed
+    with _wrapping:
+        _passed |= {variable}
+    return functools.partial(_find_passed, variable)
 
 
-def _find_passed() -> Any:
-    return None if _passed is None else _received.get() or _passed.get(None)
+def _find_passed(variable: ContextVar[Any]) -> Any:
+    return _received.get({}).get(variable) or variable.get(None)
 
 
-def _call_with(function: Callable[..., Any], value: object, /, *args: Any, **kwargs: Any) -> Any:
-    token = _received.set(value)
+def _call_with(function: Callable[..., Any], values: dict[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
+    token = _received.set(values)
     try:
         return function(*args, **kwargs)
     finally:
