@@ -109,15 +109,21 @@ format: $(VENV)/.dev  ## format the code
 lowest: $(VENV)/.dev  ## the client with the lowest versions of its dependencies, against a real sidecar
 	@$(BIN)/python scripts/check_lowest.py
 
-# A separate environment, because some of these packages install pytest plugins.
+# A separate environment, because some of these packages install pytest plugins. uv installs them, because pip needs
+# more than half an hour to resolve them.
 $(VENV)/recipes/.installed: tests/recipes/requirements.txt clients/python/pyproject.toml | $(BIN)/python
 	@echo "installing into $(VENV)/recipes"
+ifneq ($(UV),)
+	@rm -rf $(VENV)/recipes && $(UV) venv --quiet --python $(BIN)/python $(VENV)/recipes
+else
 	@$(BIN)/python -m venv --clear $(VENV)/recipes
-	@$(VENV)/recipes/bin/python -m pip install --quiet --disable-pip-version-check \
-	  --editable clients/python --requirement tests/recipes/requirements.txt
+	@$(VENV)/recipes/bin/python -m pip install --quiet --disable-pip-version-check uv
+endif
+	@$(or $(UV),$(VENV)/recipes/bin/uv) pip install --quiet --compile-bytecode --python $(VENV)/recipes/bin/python \
+	  --editable 'clients/python[prices]' --requirement tests/recipes/requirements.txt
 	@touch $@
 
-recipes: $(VENV)/.dev $(VENV)/recipes/.installed  ## docs/RECIPES.md with the real packages
+recipes: $(VENV)/.dev $(VENV)/recipes/.installed  ## docs/RECIPES.md and the metering of model calls, with the real packages
 	@PATH="$(abspath $(BIN)):$$PATH" $(VENV)/recipes/bin/python -m pytest -q -W default tests/recipes
 
 types: $(VENV)/.dev  ## mypy --strict

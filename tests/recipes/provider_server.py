@@ -467,7 +467,9 @@ class ProviderServer(ThreadingHTTPServer):
         if request.output_max is not None:
             output = request.output_max if self.worst_case else min(output, request.output_max)
         text = min(output, TEXT_TOKENS)
-        return Charge(request.model, uncached, read, written, text, output - text)
+        # At xAI, a request's maximum does not bound the reasoning.
+        reasoning = REASONING_TOKENS if request.model == GROK else output - text
+        return Charge(request.model, uncached, read, written, text, reasoning)
 
 
 class Handler(BaseHTTPRequestHandler):
