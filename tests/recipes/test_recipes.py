@@ -23,7 +23,7 @@ from tenure.usage import Price, read_usage
 from tests.support.waiting import eventually, wait_until
 
 PAGE = (Path(__file__).parents[2] / "docs/RECIPES.md").read_text()
-PROGRAMS = dict(re.findall(r"^## ([^\n]+)\n(?:(?!^## ).)*?```python\n(.*?)```", PAGE, re.DOTALL | re.MULTILINE))
+PROGRAMS = dict(re.findall(r"^##+ ([^\n]+)\n(?:(?!^##).)*?```python\n(.*?)```", PAGE, re.DOTALL | re.MULTILINE))
 
 
 @pytest.fixture
