@@ -16,7 +16,7 @@ SLOTS = 3
 
 def main(job: str, url: str) -> None:
     agent = tenure.Agent("metered", slots=SLOTS)
-    http = tenure.metering.async_client(wait=1)
+    http = tenure.metering.async_client()
 
     @agent.job(job)
     async def explore(run: tenure.Run) -> None:

@@ -64,7 +64,7 @@ def gemini_client(call: Call) -> Any:
     return genai.Client(api_key=KEY, vertexai=False, http_options=options)
 
 
-# ---- one request each; the result carries the usage --------------------------------------------------------------------
+# ---- one request each; the result carries the usage ------------------------------------------------------------------
 
 
 async def chat(call: Call) -> Any:
@@ -146,7 +146,7 @@ async def litellm(call: Call) -> Any:
     return await last(answer) if call.stream else answer
 
 
-# ---- tool loops of three requests each; the result is a list of objects that carry the usage ---------------------------
+# ---- tool loops of three requests each; the result is a list of objects that carry the usage -------------------------
 
 
 async def openai_agents(call: Call) -> list[Any]:

@@ -201,7 +201,7 @@ def both_modes(call: Call) -> list[Call]:
     return [call, replace(call, stream=True)]
 
 
-# ---- every answer arrives ----------------------------------------------------------------------------------------------
+# ---- every answer arrives --------------------------------------------------------------------------------------------
 
 
 @each_of(SDKS + LITELLM + FRAMEWORKS)
@@ -248,15 +248,13 @@ async def test_a_long_prompt_counts_at_its_higher_price(budget: Budget, send: Cl
 
 
 @pytest.mark.parametrize("model", [GPT])
-async def test_a_chat_stream_that_does_not_request_its_usage_is_never_counted_too_low(
-    budget: Budget, call: Call
-) -> None:
+async def test_a_chat_stream_that_does_not_request_its_usage_counts_the_bill(budget: Budget, call: Call) -> None:
     async def handler(run: tenure.Run) -> None:
         create = model_clients.openai_client(call).chat.completions.create
         await model_clients.last(await create(model=GPT, messages=call.messages, max_tokens=OUTPUT_MAX, stream=True))
 
     await budget.run(handler)
-    await budget.assert_covers_bill()
+    await budget.assert_equals_bill(1)
 
 
 @pytest.mark.parametrize(
@@ -296,7 +294,7 @@ async def test_the_cli_shows_the_bill_while_the_run_continues(budget: Budget, se
     await budget.assert_equals_bill(1)
 
 
-# ---- 429s and resets ---------------------------------------------------------------------------------------------------
+# ---- 429s and resets -------------------------------------------------------------------------------------------------
 
 
 @each_of(ONE_PER_FORMAT + BOTO3)
@@ -332,7 +330,7 @@ async def test_a_lost_answer_is_in_doubt(budget: Budget, send: Client, call: Cal
     async def handler(run: tenure.Run) -> None:
         for each in both_modes(call):
             budget.server.script.append(fault)
-            with pytest.raises(Exception):  # noqa: B017, PT011 - each library has its own error
+            with pytest.raises(Exception):  # noqa: B017 - each library has its own error
                 await attempt(run, each)
         await attempt(run, call)
 
@@ -372,7 +370,7 @@ async def test_a_cancelled_request_is_in_doubt(budget: Budget, send: Client, cal
     await budget.assert_covers_bill()
 
 
-# ---- caps and killed agents --------------------------------------------------------------------------------------------
+# ---- caps and killed agents ------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
