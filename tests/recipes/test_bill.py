@@ -86,13 +86,13 @@ class Budget:
         request = budget_pb2.SetBudgetRequest(
             tenant="default", name=self.name, spec={"caps": caps}, actor="test", reason="test"
         )
-        await self.api.SetBudget(request)
+        await self.api.SetBudget(request, timeout=PATIENCE)
         job = {"owner": "test", "runbook_url": "https://example.org/runbook", "attempts_max": 1, **job}
         await self.client.apply_job(self.name, budget=self.name, **job)
 
     async def uses(self) -> list[budget_pb2.BudgetUse]:
         """Return the use of dollars, and that of model tokens."""
-        listed = await self.api.ListBudgets(budget_pb2.ListBudgetsRequest(tenant="default"))
+        listed = await self.api.ListBudgets(budget_pb2.ListBudgetsRequest(tenant="default"), timeout=PATIENCE)
         budget = next(each for each in listed.budgets if each.name == self.name)
         return sorted(budget.uses, key=lambda use: use.cap.unit)
 
