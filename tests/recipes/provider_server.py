@@ -234,7 +234,8 @@ class Responses(Format):
             "total_tokens": charge.tokens,
         }
         return {
-            "id": "resp_1", "object": "response", "created_at": 1, "model": charge.model, "status": "completed",
+            "id": f"resp_{self.request.tool_results}",
+            "object": "response", "created_at": 1, "model": charge.model, "status": "completed",
             "output": [item], "usage": usage, "parallel_tool_calls": True, "tool_choice": "auto", "tools": [],
         }  # fmt: skip
 
@@ -299,7 +300,9 @@ class Messages(Format):
             yield sse({"type": "content_block_delta", "index": 0, "delta": delta})
         yield sse({"type": "content_block_stop", "index": 0})
         stop = {"stop_reason": whole["stop_reason"], "stop_sequence": None}
-        yield sse({"type": "message_delta", "delta": stop, "usage": {"output_tokens": charge.output}})
+        # The last delta repeats the counts of the prompt, without the retention of cache writes.
+        counts = {name: count for name, count in whole["usage"].items() if name.endswith("tokens")}
+        yield sse({"type": "message_delta", "delta": stop, "usage": counts})
         yield sse({"type": "message_stop"})
 
 

@@ -49,6 +49,7 @@ pytest.importorskip("litellm", reason="make recipes")
 pytestmark = pytest.mark.filterwarnings("ignore:Model .* is deprecated by its provider")
 
 PATIENCE = 60
+TEMPLATE_TOKENS = 100
 BOTO3 = [(model_clients.converse, BEDROCK)]
 ONE_PER_FORMAT = [
     (model_clients.chat, GPT),
@@ -162,6 +163,16 @@ def only_loopback(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     assert not others
 
 
+@pytest.fixture(autouse=True)
+async def litellm_logger() -> AsyncIterator[None]:
+    """Start LiteLLM's permanent task outside the run, which would otherwise wait 10 s for it in each test."""
+    from litellm.litellm_core_utils.logging_worker import GLOBAL_LOGGING_WORKER
+
+    GLOBAL_LOGGING_WORKER.start()
+    yield
+    await GLOBAL_LOGGING_WORKER.stop()
+
+
 @pytest.fixture
 def server() -> Iterator[ProviderServer]:
     with provider_server() as running:
@@ -192,7 +203,7 @@ async def unmetered(server: ProviderServer, model: str) -> AsyncIterator[Call]:
 
 
 async def reserve_and_send(run: tenure.Run, send: Client, call: Call) -> None:
-    most = len(SYSTEM) + OUTPUT_MAX
+    most = len(SYSTEM) + len(call.question) + TEMPLATE_TOKENS + OUTPUT_MAX
     async with run.reserve(tokens=most, model=call.model, price=price_of(call.model)) as reservation:
         reservation.settle(await send(call))
 
@@ -323,7 +334,7 @@ async def test_calls_before_a_429_in_a_tool_loop_stay_counted(budget: Budget, se
 
 
 @pytest.mark.parametrize("fault", [Step.RESET, Step.CUT])
-@each_of(ONE_PER_FORMAT + BOTO3 + [(model_clients.litellm, CLAUDE)])
+@each_of(ONE_PER_FORMAT + BOTO3 + [(model_clients.litellm, CLAUDE), (model_clients.litellm, BEDROCK)])
 async def test_a_lost_answer_is_in_doubt(budget: Budget, send: Client, call: Call, fault: Step) -> None:
     budget.server.worst_case = True
 
@@ -335,7 +346,7 @@ async def test_a_lost_answer_is_in_doubt(budget: Budget, send: Client, call: Cal
         await attempt(run, call)
 
     async def attempt(run: tenure.Run, each: Call) -> None:
-        await (reserve_and_send(run, send, each) if call.model == BEDROCK else send(each))
+        await (reserve_and_send(run, send, each) if send is model_clients.converse else send(each))
 
     await budget.run(handler)
     await budget.assert_covers_bill()

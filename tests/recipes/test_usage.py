@@ -404,6 +404,14 @@ async def test_streams_through_frameworks(serve, bedrock, caplog, framework, mod
         assert read_usage(last, None) == cost
 
 
+def test_a_langchain_stream_that_lost_its_input_is_not_taken_for_the_cost(serve):
+    from langchain_anthropic import ChatAnthropic
+
+    first, *others = ChatAnthropic(model=SONNET, base_url=serve(CLAUDE_EVENTS), api_key="none").stream("hello")
+    with pytest.raises(UnsupportedType, match="without its input"):
+        read_usage(sum(others, first), None)
+
+
 async def test_pydantic_ai_counts_an_agent_that_a_tool_calls(serve, bedrock):
     from pydantic_ai import Agent, RunContext
     from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart

@@ -48,6 +48,7 @@ def test_requests_are_told_apart(kind, paths):
         ({}, "/openai/deployments/mine/chat/completions", "mine"),
         ({}, GEMINI, "gemini-2.5-pro"),
         ({}, "/model/us.anthropic.claude-v1:0/invoke", "us.anthropic.claude-v1:0"),
+        ({}, "/model/us.anthropic.claude-v1:0/converse-stream", "us.anthropic.claude-v1:0"),
         ({"model": 5}, CHAT, ""),
     ],
 )
@@ -63,6 +64,7 @@ def test_the_model_is_found(body, path, model):
         ({"max_tokens": -1}, 8_000),
         ({"max_completion_tokens": 10, "n": 3}, 30),
         ({"max_output_tokens": 10}, 10),
+        ({"inferenceConfig": {"maxTokens": 10}}, 10),
         ({"max_tokens": 10, "prompt": ["a", "b"], "n": 2, "best_of": 3}, 60),
         ({"max_tokens": 10, "prompt": [1, 2, 3]}, 10),
         ({"max_tokens": 10, "prediction": {"content": "12345"}}, 15),
@@ -137,3 +139,9 @@ VALUES = strategies.recursive(
 def test_a_malformed_request_still_has_a_bound(body):
     request = read(body)
     assert request.input > 0 and 0 < request.output <= 10**15
+
+
+@pytest.mark.parametrize(("kind", "tokens"), [("image", IMAGE_TOKENS), ("document", ASSUMED.input)])
+def test_the_attachments_of_bedrock_count_as_assumed(kind, tokens):
+    body = {"messages": [{"content": [{kind: {"source": {"bytes": DATA}}}]}]}
+    assert tokens < read(body, "/model/a/converse").input < tokens + 1_000

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import json
+import struct
 import tracemalloc
 
 import pytest
@@ -21,11 +23,23 @@ GEMINI_STOP = {
     "candidates": [{"finishReason": "STOP"}],
     "usageMetadata": {"promptTokenCount": 10, "candidatesTokenCount": 5, "totalTokenCount": 15},
 }
+CONVERSE_END = {"usage": {"inputTokens": 10, "outputTokens": 5}, "metrics": {}}
+INVOKE_END = {"amazon-bedrock-invocationMetrics": {"inputTokenCount": 10, "outputTokenCount": 5}}
 
 
 def sse(*events, newline="\n"):
     texts = [each if isinstance(each, str) else json.dumps(each, ensure_ascii=False) for each in events]
     return "".join(f": hi{newline}event: x{newline}data: {text}{newline}{newline}" for text in texts).encode()
+
+
+def frames(*events, wrapped=False):
+    """Encode an AWS event stream, with seven bytes of headers in each frame and without checksums."""
+    body = b""
+    for event in events:
+        payload = json.dumps(event).encode()
+        payload = json.dumps({"bytes": base64.b64encode(payload).decode()}).encode() if wrapped else payload
+        body += struct.pack(">III", 23 + len(payload), 7, 0) + b"headers" + payload + bytes(4)
+    return body
 
 
 def read(body, size, **options):
@@ -49,13 +63,31 @@ def tokens(reader):
         b"\xef\xbb\xbfdata:" + json.dumps(ONLY_USAGE, indent=1).replace("\n", "\r\ndata:").encode(),
         json.dumps([GEMINI, GEMINI_STOP]).encode(),
         b"\n \n" + json.dumps(RESPONSE).encode(),
+        frames({"delta": {"text": "hi"}}, CONVERSE_END),
+        frames(START, DELTA, {"type": "message_stop", **INVOKE_END}, wrapped=True),
+        frames({"generation": "hi"}, INVOKE_END, wrapped=True),
     ],
-    ids=range(8),
+    ids=range(11),
 )
 def test_usage_is_found_wherever_the_chunks_end(body):
     for size in (1, 2, 3, 7, 50, len(body)):
         reader, passed = read(body, size)
         assert (tokens(reader), passed) == (15, body)
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        (frames({"delta": "A" * (2 << 20)}, [], {"bytes": "?!a"}, CONVERSE_END), 15),
+        (frames(CONVERSE_END)[:-1], None),
+        (bytes(12) + frames(CONVERSE_END), None),
+        (frames(START, {"message": "throttled"}, wrapped=True), None),
+    ],
+    ids=["large and odd frames", "cut", "malformed", "failed"],
+)
+def test_an_aws_stream_is_complete_only_with_its_last_frame(body, expected):
+    reader, passed = read(body, 50_000)
+    assert (tokens(reader), passed) == (expected, body)
 
 
 @pytest.mark.parametrize(

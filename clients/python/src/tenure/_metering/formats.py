@@ -127,6 +127,9 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
     if not any(call.units.get("web_searches") for call in calls):
         _add_searches(calls[0], get, metadata)
     is_delta = get("type") == "message_delta" or (get("type") == "AIMessageChunk" and calls[0].provider == "anthropic")
+    # LangChain reads only the last event of an Anthropic stream, in which some servers omit the input.
+    if metadata("model_provider") == "anthropic" and calls[0].output and not calls[0].input:
+        raise UnreadableUsage("has the output of a stream without its input")
     if is_delta and calls[0].cache_write and not calls[0].long_write:
         warn_once("the end of an Anthropic stream omits one-hour cache writes, so they count as five-minute ones")
     if (

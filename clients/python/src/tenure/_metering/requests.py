@@ -31,12 +31,13 @@ STORAGE_PATHS = re.compile(r"/(files|uploads|conversations|vector_stores)(/|$)")
 EMBEDDING_PATHS = re.compile(r"(/embeddings|:embedContent|:batchEmbedContents)$")
 GENERATION_PATHS = re.compile(
     r"(/completions|/responses|/responses/compact|/messages|/interactions|/invoke|/invoke-with-response-stream"
-    r"|:generateContent|:streamGenerateContent|:rawPredict|:streamRawPredict)$"
+    r"|/converse|/converse-stream|:generateContent|:streamGenerateContent|:rawPredict|:streamRawPredict)$"
 )
 MODEL_IN_PATH = re.compile(r"/models/([^/:]+):|/model/(.+)/[^/]+$|/deployments/([^/]+)/")
 
 IMAGE_TYPES = ("image", "image_url", "input_image", "computer_screenshot")
 FILE_TYPES = ("file", "input_file", "document", "input_audio", "audio", "audio_url", "video", "video_url")
+BEDROCK_MEDIA_KEYS = ("image", "document", "video", "audio")
 MEDIA_KEYS = ("inlineData", "inline_data", "fileData", "file_data")
 # Fields that make the provider add input that it stores or fetches.
 CONTEXT_KEYS = ("conversation", "cachedContent", "cached_content", "web_search_options", "mcp_servers", "container")
@@ -44,7 +45,7 @@ CONTEXT_KEYS = ("conversation", "cachedContent", "cached_content", "web_search_o
 CALLER_TOOLS = re.compile(r"function|custom|namespace|local_shell|apply_patch|computer|bash|text_editor|memory")
 FUNCTION_KEYS = {"functionDeclarations", "function_declarations"}
 # The values of these keys are the caller's own JSON, in which "type": "image" does not mean an image.
-SCHEMA_KEYS = ("tools", "functions", "response_format", "args", "response")
+SCHEMA_KEYS = ("tools", "toolConfig", "toolUse", "functions", "response_format", "args", "response")
 
 Kind = Literal["free", "model", "unknown"]
 
@@ -110,12 +111,12 @@ def read_request(path: str, content: bytes, assumed: Assumptions, size_of: Calla
     if EMBEDDING_PATHS.search(path):
         return ModelRequest(model, most, 0, typical, 0, None)
 
-    most += TEMPLATE_TOKENS + (TOOLS_TOKENS if body.get("tools") or body.get("functions") else 0)
-    config = _object(body, "generationConfig", "generation_config")
+    most += TEMPLATE_TOKENS + (TOOLS_TOKENS if any(map(body.get, ("tools", "functions", "toolConfig"))) else 0)
+    config = _object(body, "generationConfig", "generation_config", "inferenceConfig")
     choices = (_number(body, "n") or _number(config, "candidateCount", "candidate_count") or 1) * _prompts(body)
     generated = min(max(choices, _number(body, "best_of") * _prompts(body)), NUMBER_MAX)
     stated = _number(body, "max_completion_tokens", "max_output_tokens", "max_tokens")
-    stated = stated or _number(config, "maxOutputTokens", "max_output_tokens")
+    stated = stated or _number(config, "maxOutputTokens", "max_output_tokens", "maxTokens")
     # Gemini can think beyond the maximum output. Rejected tokens of a predicted output are billed as output.
     extra = _number(_object(config, "thinkingConfig", "thinking_config"), "thinkingBudget", "thinking_budget")
     extra += sum(len(each.encode(errors="replace")) for each in _strings(body.get("prediction")))
@@ -176,6 +177,8 @@ def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
                 mime = str(media.get("mimeType") or media.get("mime_type"))
                 if not (mime.startswith("text/") and "data" in media):
                     yield ("image" if mime.startswith("image/") else "file"), media
+            elif "source" in (block := _object(value, *BEDROCK_MEDIA_KEYS)):
+                yield ("image" if "image" in value else "file"), block
             elif kind == "item_reference" or (kind == "reasoning" and not value.get("encrypted_content")):
                 yield "item", value
             elif kind in IMAGE_TYPES:

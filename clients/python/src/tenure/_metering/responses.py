@@ -1,4 +1,4 @@
-"""Finds the usage in a provider's response while its body passes by, as JSON or as server-sent events.
+"""Finds the usage in a provider's response while its body passes by, as JSON, server-sent events or AWS frames.
 
 Memory is bounded for a body of any size, and the body may be split into chunks anywhere.
 """
@@ -9,6 +9,8 @@ import json
 import re
 from collections.abc import Iterator
 from typing import Any
+
+from tenure._metering.event_stream import EventStream
 
 __all__ = ["ResponseReader", "stored_sizes"]
 
@@ -22,6 +24,7 @@ STRUCTURE, IN_STRING = re.compile(rb'["\[\]]'), re.compile(rb'["\\]')
 LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 USAGE_KEYS = ("usage", "usageMetadata")
 UNFINISHED = ("queued", "in_progress")
+BEDROCK_METRICS = "amazon-bedrock-invocationMetrics"
 DATA = b"data:"
 # White space and a byte order mark, which can precede both JSON and events.
 PADDING = b" \t\r\n\xef\xbb\xbf"
@@ -117,6 +120,7 @@ class ResponseReader:
         self._unfinished, self._hide_usage = choices, hide_usage
         # The first byte shows whether the body has events, because not every server sends the right content type.
         self._events: bool | None = None
+        self._frames: EventStream | None = None
         self._document = Document()
         self._field = b""  # the first bytes of the current line
         self._after_cr = self._hidden = self._passing = self._failed = False
@@ -124,6 +128,12 @@ class ResponseReader:
 
     def feed(self, chunk: bytes) -> bytes:
         """Read a chunk of the body. Return the bytes for the caller, which include every event that has ended."""
+        if self._events is None and chunk.startswith(b"\0"):  # the size of a frame
+            self._events, self._frames = True, EventStream()
+        if self._frames is not None:
+            for event in self._frames.feed(chunk):
+                self._read_frame(event)
+            return chunk
         if self._events is None:
             if not (rest := chunk.lstrip(PADDING)):
                 return chunk
@@ -178,6 +188,16 @@ class ResponseReader:
             document, self._document = self._document, Document()
             self._read_event(document.parse())
         return is_blank
+
+    def _read_frame(self, event: dict[str, Any]) -> None:
+        """Read an event of Bedrock. The last one has the usage."""
+        if "metrics" in event and self._take(event):  # Converse
+            self.complete = self.final = True
+            return
+        self._read_event(event)
+        # The model's own usage is preferred, because only that shows the retention of cache writes.
+        if not self.complete and self._take({"usage": event.get(BEDROCK_METRICS)}):
+            self.complete = self.final = True
 
     def _read_event(self, event: Any) -> None:
         self._hidden = False
