@@ -16,7 +16,7 @@ SLOTS = 3
 
 def main(job: str, url: str) -> None:
     agent = tenure.Agent("metered", slots=SLOTS)
-    http = tenure.metering.async_client()
+    http = tenure.metering.async_client(wait=0)  # At the cap, the runs would otherwise wait for each other.
 
     @agent.job(job)
     async def explore(run: tenure.Run) -> None:

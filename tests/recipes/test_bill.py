@@ -50,6 +50,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:Model .* is deprecated by its pr
 
 PATIENCE = 60
 TEMPLATE_TOKENS = 100
+# Otherwise the run of a killed agent is retried, whatever `attempts_max` is.
+NOT_RETRIED: dict[str, Any] = {"delivery": "at_most_once"}
 BOTO3 = [(model_clients.converse, BEDROCK)]
 ONE_PER_FORMAT = [
     (model_clients.chat, GPT),
@@ -402,7 +404,7 @@ async def test_the_requests_of_a_killed_agent_are_in_doubt(
     budget: Budget, start_agent: Callable[[], subprocess.Popen[bytes]]
 ) -> None:
     server = budget.server
-    await budget.define(estimated_cost_micros=1, estimated_tokens=1)  # The run must extend its allowance.
+    await budget.define(estimated_cost_micros=1, estimated_tokens=1, **NOT_RETRIED)  # The allowance must grow.
     server.worst_case = True
     server.script.extend([Step.ANSWER] * 5 + [Step.HOLD])
     agent = start_agent()
@@ -421,7 +423,7 @@ async def test_concurrent_agents_stay_under_the_cap(
     budget: Budget, start_agent: Callable[[], subprocess.Popen[bytes]], unit: str, cap: int, kill: bool
 ) -> None:
     server, runs = budget.server, 2 * SLOTS
-    await budget.define(**{unit: cap}, overlap_policy="allow", concurrent_max=runs)
+    await budget.define(**{unit: cap}, overlap_policy="allow", concurrent_max=runs, **NOT_RETRIED)
     server.worst_case = True
     server.script.extend([Step.HOLD] * runs)
     agents = [start_agent(), start_agent()]

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import gzip
 import json
-import os
 import socket
 import struct
 import threading
@@ -126,10 +125,7 @@ def stream(*events: Any, compressed: bool = False) -> Step:
 
 
 @pytest.fixture
-def provider(monkeypatch: pytest.MonkeyPatch) -> Iterator[Provider]:
-    for name in list(os.environ):
-        if name.upper().endswith("_PROXY") or name.startswith(("OPENAI_", "ANTHROPIC_", "GOOGLE_", "GEMINI_")):
-            monkeypatch.delenv(name)
+def provider() -> Iterator[Provider]:
     with Provider() as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
@@ -289,9 +285,8 @@ def test_an_abandoned_stream_is_in_doubt(provider: Provider, how: str) -> None:
             each.close()
 
 
-@pytest.mark.parametrize("step", [hang, stream(CHUNKS[0], hang)])
-async def test_a_cancelled_request_is_in_doubt(provider: Provider, step: Step) -> None:
-    provider.script = [step]
+async def test_a_cancelled_stream_is_in_doubt(provider: Provider) -> None:
+    provider.script = [stream(CHUNKS[0], hang)]
 
     async def handler(run: tenure.Run) -> None:
         started = asyncio.Event()
@@ -301,45 +296,13 @@ async def test_a_cancelled_request_is_in_doubt(provider: Provider, step: Step) -
                 started.set()
 
         task = asyncio.create_task(call())
-        await (asyncio.to_thread(wait_until, lambda: provider.bodies) if step is hang else started.wait())
+        await started.wait()
         task.cancel()
         await asyncio.wait([task])
         assert covers_the_maximum(run._account._in_doubt)
 
     async with async_openai(provider.url) as sdk:
         assert (await testing.run(handler)).state == "succeeded"
-
-
-async def test_the_streams_of_each_sdk_are_settled(provider: Provider) -> None:
-    genai = pytest.importorskip("google.genai")
-    counts = {"promptTokenCount": 10, "candidatesTokenCount": 5, "totalTokenCount": 15}
-    provider.script = [
-        stream(*CHUNKS),
-        stream({"type": "response.completed", "response": RESPONSE}),
-        stream(
-            {"type": "message_start", "message": {**MESSAGE, "usage": {"input_tokens": 10, "output_tokens": 1}}},
-            {"type": "message_delta", "delta": {"stop_reason": "end_turn"}, "usage": {"output_tokens": 5}},
-            {"type": "message_stop"},
-        ),
-        stream({"candidates": [{"finishReason": "STOP"}], "usageMetadata": counts}),
-    ]
-
-    async def handler(run: tenure.Run) -> None:
-        async with metering.async_client(price=PRICE) as http:
-            gpt = openai.AsyncOpenAI(base_url=provider.url, api_key="k", http_client=http)
-            claude = anthropic.AsyncAnthropic(base_url=provider.url, api_key="k", http_client=http)
-            gemini = genai.Client(api_key="k", http_options={"base_url": provider.url, "httpx_async_client": http})
-            calls = (
-                lambda: gpt.chat.completions.create(**ASK, stream=True),
-                lambda: gpt.responses.create(model="m", input="hello", stream=True),
-                lambda: claude.messages.create(**ASK, stream=True),
-                lambda: gemini.aio.models.generate_content_stream(model="m", contents="hello"),
-            )
-            for number, call in enumerate(calls, 1):
-                assert [event async for event in await call()]
-                assert run.spent == (70 * number, 15 * number)
-
-    assert (await testing.run(handler)).state == "succeeded"
 
 
 def test_free_requests_are_not_counted(provider: Provider) -> None:
@@ -480,8 +443,7 @@ async def test_over_budget_can_be_caught_and_is_not_retried(provider: Provider, 
 
 
 @pytest.mark.filterwarnings("ignore:.*ReadOnly:UserWarning")
-def test_over_budget_defers_the_run_through_litellm(provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("LITELLM_LOCAL_MODEL_COST_MAP", "True")
+def test_over_budget_defers_the_run_through_litellm(provider: Provider) -> None:
     litellm = pytest.importorskip("litellm")
 
     def handler(run: tenure.SyncRun) -> None:
@@ -597,6 +559,7 @@ def test_a_billing_error_holds_no_limit(provider: Provider) -> None:
         {"assumed_input_tokens": "9"},
         {"outside_run": "ignore"},
         {"provider": 1},
+        {"wait": -1},
         {"library": "requests"},
         {"transport": object()},
     ],

@@ -130,9 +130,7 @@ AWS = {"aws_access_key_id": "none", "aws_secret_access_key": "none"}
 
 
 @pytest.fixture(autouse=True)
-def offline_and_without_warnings(monkeypatch, caplog):
-    monkeypatch.setenv("LITELLM_LOCAL_MODEL_COST_MAP", "True")
-    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+def without_warnings(caplog):
     notices.warn_once.cache_clear()
     yield
     assert not [record.getMessage() for record in caplog.get_records("call") if record.name == "tenure"]

@@ -20,6 +20,7 @@ from tenure._metering.meter import LimitUse, Meter
 from tenure._metering.rejections import rejection_in
 from tenure._metering.requests import NUMBER_MAX, Assumptions
 from tenure._metering.transport import AsyncTransport, Transport, bind
+from tenure.durations import Seconds, seconds
 from tenure.limits import Limit
 from tenure.sync import SyncLimit
 from tenure.usage import Price
@@ -27,7 +28,7 @@ from tenure.usage import Price
 __all__ = ["Options", "async_client", "async_transport", "client", "rejection_in", "transport"]
 
 ASSUMED = {"assumed_input_tokens": 100_000, "assumed_output_tokens": 8_192}
-LIMIT_WAIT_S = 60.0
+BUDGET_WAIT_S, LIMIT_WAIT_S = 30.0, 60.0
 LIBRARIES = ("httpx2", "httpx")
 
 
@@ -40,6 +41,8 @@ class Options(TypedDict, total=False):
     """The output to reserve for a request that states no maximum. The default is 8,192."""
     assumed_input_tokens: int
     """The input to reserve for each file, and for context that the provider stores or fetches. 100,000 by default."""
+    wait: Seconds
+    """How long a request waits for a budget that only other reservations fill, as in `Run.reserve`. 30 s by default."""
     outside_run: Literal["raise", "allow"]
     """Whether a model request outside a run raises InvalidArgument (the default), or is sent without being counted."""
     library: Literal["httpx2", "httpx"]
@@ -114,7 +117,8 @@ def _meter(limit: object, price: object, options: Options) -> Meter:
         raise _invalid("outside_run", "'raise' or 'allow'", outside_run)
     if provider is not None and not isinstance(provider, str):
         raise _invalid("provider", "a name such as 'openai'", provider)
-    return Meter(_limit_use(limit), price, provider, Assumptions(*assumed), strict=outside_run == "raise")
+    wait = seconds(options.get("wait", BUDGET_WAIT_S), "wait")
+    return Meter(_limit_use(limit), price, provider, Assumptions(*assumed), wait, strict=outside_run == "raise")
 
 
 def _limit_use(limit: object) -> LimitUse | None:

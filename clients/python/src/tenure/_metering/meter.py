@@ -40,10 +40,16 @@ class Meter:
     """The settings and the memory of one metered client. Thread-safe, and shared by all runs that use the client."""
 
     def __init__(
-        self, limit: LimitUse | None, price: Price | None, provider: str | None, assumed: Assumptions, strict: bool
+        self,
+        limit: LimitUse | None,
+        price: Price | None,
+        provider: str | None,
+        assumed: Assumptions,
+        wait: float,
+        strict: bool,
     ) -> None:
         self.limit, self.price, self._provider, self._assumed, self._strict = limit, price, provider, assumed, strict
-        self._lock = threading.Lock()
+        self.wait, self._lock = wait, threading.Lock()
         # The model tokens of recent responses and their items, to which a later request can refer by ID.
         self._sizes: OrderedDict[str, int] = OrderedDict()
         self._warned: set[str] = set()
@@ -99,7 +105,7 @@ class Call:
         usd = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
         self._usd = None if usd is None else min(usd, AMOUNT_MAX)
         self._tokens = min(request.input + request.output, AMOUNT_MAX)
-        self._reservation = run.reserve(usd=_dollars(self._usd), tokens=self._tokens)
+        self._reservation = run.reserve(usd=_dollars(self._usd), tokens=self._tokens, wait=meter.wait)
         run._account.has_metered = True
         self._ended = threading.Lock()
         self._limit: Limit | None = None
