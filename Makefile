@@ -124,7 +124,7 @@ endif
 	@touch $@
 
 recipes: $(VENV)/.dev $(VENV)/recipes/.installed  ## docs/RECIPES.md and the metering of model calls, with the real packages
-	@PATH="$(abspath $(BIN)):$$PATH" $(VENV)/recipes/bin/python -m pytest -q -W default tests/recipes
+	@PATH="$(abspath $(BIN)):$$PATH" $(VENV)/recipes/bin/python -m pytest -q -W default -n 2 --dist worksteal tests/recipes
 
 types: $(VENV)/.dev  ## mypy --strict
 	@$(BIN)/mypy

@@ -131,6 +131,7 @@ AWS = {"aws_access_key_id": "none", "aws_secret_access_key": "none"}
 
 @pytest.fixture(autouse=True)
 def without_warnings(caplog):
+    caplog.set_level("WARNING", "tenure")  # Celery's test worker raises the level of the root logger.
     notices.warn_once.cache_clear()
     yield
     assert not [record.getMessage() for record in caplog.get_records("call") if record.name == "tenure"]
