@@ -221,7 +221,7 @@ def _messages(get: Fields) -> list[Call]:
     _add_details(call, get, inputs, get("output_tokens_details") or get("output_token_details"))
     _reconcile(call, get("total_tokens"))
     if iterations := get("iterations"):
-        inside, beside = [], []
+        inside, beside = list[Call](), list[Call]()
         for entry in _entries(iterations):
             is_inside = entry("type") in ("message", "fallback_message")
             (inside if is_inside else beside).append(_iteration(entry))

@@ -24,7 +24,7 @@ def carried(*, through_anthropic: bool) -> Iterator[None]:
         # Anthropic's SDK wraps every other exception in APIConnectionError, and retries the request.
         base = getattr(sys.modules.get("anthropic"), "AnthropicError", None)
         if through_anthropic and base is not None and not isinstance(error, base):
-            error.__class__ = _combine(type(error), base)
+            error.__class__ = _combine(type(error), base)  # type: ignore[arg-type]
         raise
 
 
