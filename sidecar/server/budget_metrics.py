@@ -80,8 +80,9 @@ class BudgetMetrics(Collector):
             labels = (job.tenant, job.name, job.spec.owner)
             if (cost := budget_views.job_cost(machine, job)) is not None:
                 known = machine.estimates.history((job.tenant, job.name))
+                gross = known.total + known.refunded + machine.cost_of_active_runs(job.tenant, job.name)
                 for number, (unit, scale) in UNITS.items():
-                    spent.add_metric((*labels, unit), (known.total + known.refunded).of(Unit(number)) / scale)
+                    spent.add_metric((*labels, unit), gross.of(Unit(number)) / scale)
                     if known.refunded:
                         refunded.add_metric((*labels, unit), known.refunded.of(Unit(number)) / scale)
                 unreported.add_metric(labels, cost.unreported)

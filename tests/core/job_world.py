@@ -32,6 +32,14 @@ class World:
         job = JobSpec(owner="a", runbook_url="https://a.example", **spec)
         return self.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant="t", name=name, spec=job),), actor="ann"))
 
+    def delete(self, tenant="t", name="j"):
+        """Delete a job. The scheduler must first have caught up with it."""
+        job = self.machine.job(tenant, name)
+        at = {"revision": job.revision, "settled_ms": job.settled_ms, "through_ms": job.settled_ms}
+        self.do(c.SettleDue(settlements=(c.Settlement(tenant=tenant, name=name, next_due_ms=0, **at),)))
+        self.do(c.DeleteJob(tenant=tenant, name=name, **WHO))
+        assert self.machine.job(tenant, name) is None
+
     def do(self, command, by=None):
         self.now_ms += 1
         stamp, request = c.Stamp(self.now_ms, EPOCH_MS + self.now_ms), c.Request(command=command, by=by)

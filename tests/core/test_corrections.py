@@ -88,11 +88,7 @@ def test_a_window_frees_only_its_portion_of_a_run(world):
 def test_a_new_budget_or_job_of_the_same_name_does_not_change(world):
     run = world.spend(usd(50))
     world.do(c.SetBudget(tenant="a", name="a", spec=None, actor="ann"))
-    job = world.machine.job("a", "j")
-    at = {"revision": job.revision, "settled_ms": job.settled_ms, "through_ms": job.settled_ms}
-    world.do(c.SettleDue(settlements=(c.Settlement(tenant="a", name="j", next_due_ms=0, **at),)))
-    world.do(c.DeleteJob(tenant="a", name="j", **WHO))
-    assert world.machine.job("a", "j") is None
+    world.delete("a")
     world.job("a")
     world.budget("a", 100)
     world.spend(usd(7))

@@ -194,7 +194,7 @@ def test_a_run_keeps_its_budget_if_the_job_is_deleted_or_names_a_missing_one(del
     world = Running(WIDE, budget="lab")
     world.ask(needed=4_000)
     holder = world.holder
-    world.do(c.DeleteJob(tenant="t", name="j", **WHO)) if deleted else world.define(budget="typo")
+    world.delete() if deleted else world.define(budget="typo")
     world.do(NARROW)
     assert world.do(c.ExtendShare(**holder, needed=tokens(501), share_version=1)).refused_by == "lab"
 

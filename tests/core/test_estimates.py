@@ -26,7 +26,7 @@ def exhausted(caps=CAPS, **spec):
     world = BudgetWorld(caps)
     world.trigger()
     world.succeed(caps)
-    world.do(c.DeleteJob(tenant="t", name="j", actor="ann", reason="test"))
+    world.delete()
     world.define(**spec)
     return world
 

@@ -111,7 +111,7 @@ def test_a_run_that_handles_the_refusal_succeeds():
 def test_a_run_of_a_deleted_job_keeps_its_cap():
     world = started()
     holder = world.holder
-    world.do(c.DeleteJob(tenant="t", name="j", actor="ann", reason="test"))
+    world.delete()
     assert world.do(c.ExtendShare(**holder, needed=usd(101))).refused_by == "max_cost_micros"
     assert not world.do(c.FailRun(**holder, error="no", retryable=True, not_now=True, spent=usd(5))).retrying
 

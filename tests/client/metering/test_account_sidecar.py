@@ -126,6 +126,7 @@ async def test_a_doubt_survives_every_ending_until_an_operator_settles_it(folder
         await budgets(cluster).SettleRun(settle, timeout=DEADLINE_S)
         assert booked(cluster) == (25, 0, 0)
         assert (await get_job(cluster.stubs(), "ask")).cost.total.tokens == 25
+        assert metric(cluster, "job_spent_total") - metric(cluster, "job_refunded_total") == 25
 
 
 @pytest.mark.process

@@ -313,6 +313,15 @@ def test_a_handler_may_reserve_and_spend(outbox: list[Any]) -> None:
     explore(handler, effects={"email": outbox}).assert_ok()
 
 
+def test_a_deferral_may_name_a_limit(outbox: list[Any]) -> None:
+    async def handler(run: tenure.Run) -> None:
+        if run.attempt == 1:
+            raise tenure.NotNow(after=30, limit="model")
+        await run.once("email", "ann", outbox.append)
+
+    explore(handler, effects={"email": outbox}).assert_ok()
+
+
 def test_a_mock_without_a_return_value_raises_no_alarm():
     send = Mock()
     explore(lambda run: run.once("email", {"to": "ann"}, send), effects={"email": send}).assert_ok()

@@ -84,11 +84,13 @@ class MemoryConnection:
     """The connection of one attempt. The scenario can interrupt the attempt at each operation."""
 
     closing = False
+    # A run sends no cost reports in the background of a closed connection. It still reports its cost at its end.
+    closed = True
 
     def __init__(self, store: Store, scenario: Scenario) -> None:
         self.io_thread, self.owner = InlineIOThread(), forks.Owner()
         self.attempts: set[object] = set()
-        self.options = SimpleNamespace(timeout=CALL_TIMEOUT_S)
+        self.options = SimpleNamespace(timeout=CALL_TIMEOUT_S, tenant="default", info=SimpleNamespace(agent="explore"))
         self.switches = SimpleNamespace(none_in_force=lambda now: True, stops=lambda: False)
         validity = SimpleNamespace(safe_until=math.inf)
         self.session: Any = SimpleNamespace(id="explore", clock=clock.now, validity=validity, ended=None)
@@ -105,6 +107,9 @@ class MemoryConnection:
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> None:
         self.io_thread.run(lambda: work)
+
+    async def unary(self, call: object, **options: object) -> None:
+        """Ignore the hold that a deferral puts on a shared limit. It is the only unary call of a run."""
 
     async def call(
         self,
