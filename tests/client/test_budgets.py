@@ -111,6 +111,19 @@ def test_threads_together_keep_to_the_share():
     assert ended.json() == ended.spent.tokens == 994
 
 
+async def test_a_stopped_run_does_not_need_the_cost_of_its_steps_and_effects_again():
+    async def handler(run):
+        run.spend(usd=0.5)
+        await run.step("draft", lambda: run.spend(usd=2))
+        await run.once("review", None, lambda: run.spend(usd=1.5))
+        async with run.reserve(usd=2):
+            raise AssertionError("it does not fit")
+
+    with testing.cluster() as cluster:
+        await testing.run(handler, budget_usd=5)
+        assert cluster.sidecar.reports[0][1].needed.usd_micros == 2_500_000
+
+
 async def test_a_spent_budget_puts_the_run_off_and_it_needs_only_what_follows_its_checkpoint():
     async def handler(run):
         run.spend(usd=3)

@@ -324,6 +324,26 @@ def test_an_unknown_endpoint_is_sent_with_one_warning(provider: Provider, caplog
     assert caplog.text.count("POST /images/generations is not metered") == 1
 
 
+@pytest.mark.parametrize(
+    ("budget", "price", "sent"),
+    [
+        ({"budget_usd": 1}, None, 0),
+        ({"budget_usd": 1}, tenure.Price(input=0, output=0), 1),
+        ({"budget_tokens": 999}, None, 1),
+    ],
+)
+def test_a_model_without_a_price_cannot_pass_a_cap_in_dollars(
+    provider: Provider, budget: Any, price: Any, sent: int
+) -> None:
+    def handler(run: tenure.SyncRun) -> None:
+        with openai.OpenAI(base_url=provider.url, api_key="k", http_client=metering.client(price=price)) as sdk:
+            ask(sdk)
+
+    ended = testing.run(handler, **budget)
+    assert (len(provider.bodies), ended.spent) == (sent, Cost(0, 15 * sent))
+    assert ended.state == "succeeded" if sent else "the price of model 'm' is unknown" in ended.error
+
+
 def test_nested_transports_count_once(provider: Provider) -> None:
     assert measure(ask, provider.url, transport=metering.transport(price=PRICE)) == (PAID, NOTHING)
 

@@ -308,7 +308,8 @@ def unfinished_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
         approve, reject = f"tenure approval approve {approval}", f"tenure approval reject {approval}"
         return [f"{do}To approve it:", approve, "  To reject it:", reject]
     if waits_for_budget(occurrence):
-        return [f"{do}Wait, or raise the budget. To list the budgets:", f"tenure budget ls --tenant {tenant}{flags}"]
+        advice = "Raise the budget, or wait for a window that can hold the run. To list the budgets:"
+        return [f"{do}{advice}", f"tenure budget ls --tenant {tenant}{flags}"]
     if occurrence.run_id:
         return [f"{do}To stop it:", f"tenure interrupt {occurrence.run_id} --tenant {tenant} --reason '...'{flags}"]
     return []

@@ -19,7 +19,10 @@ from sidecar.core.costs import AMOUNT_MAX, MICROS
 READ_BYTES_MAX = 65_536
 # A file is taken to have been rewritten if this many bytes before the read position have changed.
 TAIL_BYTES = 256
-_TERM = re.compile(rb"(usd|tokens)=((?:\d{1,18}(?:\.\d{0,200})?|\.\d{1,200})(?:[eE][+-]?\d{1,2})?)")
+_TERM = re.compile(
+    rb"(?i:(usd|tokens(?!=\$)))=\$?((?:\d{1,18}(?:\.\d{0,200})?|\.\d{1,200})(?:[eE][+-]?\d{1,2})?)([kKMB]?)"
+)
+_FACTORS = {b"": 1, b"k": 10**3, b"K": 10**3, b"M": 10**6, b"B": 10**9}
 _UNFINISHED_TERM = re.compile(rb"\S*")
 _SCALES = {"usd": MICROS, "tokens": 1}
 
@@ -77,8 +80,8 @@ class CostFile:
         if term is None:
             self.warn(f"{word[:40].decode(errors='replace')!r} is not a cost; write usd=0.012 or tokens=4000")
             return
-        unit = term[1].decode()
-        self._sums[unit] = self._sums.get(unit, Decimal(0)) + Decimal(term[2].decode())
+        unit = term[1].decode().lower()
+        self._sums[unit] = self._sums.get(unit, Decimal(0)) + Decimal(term[2].decode()) * _FACTORS[term[3]]
 
     def warn(self, problem: str) -> None:
         self.problem = self.problem or f"part of TENURE_COST_FILE is not counted: {problem}"

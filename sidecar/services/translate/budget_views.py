@@ -156,6 +156,8 @@ def run_share(machine: Machine, run: Run) -> job_pb2.Share | None:
         if not run.share.granted:
             # Limit both units, so that the cluster learns of the run's first paid call, whichever unit it reserves.
             message.usd_micros = message.tokens = 0
+    if message is not None:
+        message.free = machine.estimates.is_free((run.tenant, run.job))
     if run.change.version:
         message = message or job_pb2.Share()
         message.MergeFrom(job_pb2.Share(version=run.change.version, reserved=cost_message(run.share.granted)))

@@ -60,6 +60,11 @@ def test_a_malformed_term_loses_no_other(costs, bad):
     assert "is not a cost; write usd=0.012" in costs.problem
 
 
+def test_amounts_are_written_as_in_a_job_file(costs):
+    append(costs, b"usd=$0.50 USD=3 Tokens=2k tokens=1.5M\n")
+    assert (drain(costs), costs.problem) == ((3_500_000, 1_502_000), "")
+
+
 def test_a_long_file_counts_in_full(costs):
     append(costs, b"tokens=7\n" * 120_000)
     assert drain(costs, final=True) == (None, 840_000)

@@ -455,7 +455,8 @@ class Run:
         An exception is not stored. If a result exceeds 900,000 bytes or cannot be stored, it is still returned and a
         warning is logged. A later attempt then repeats the step.
         """
-        value: T = await Step(self, name, function, args, kwargs, key).run()
+        with self._account.saving():
+            value: T = await Step(self, name, function, args, kwargs, key).run()
         return value
 
     @must_be_awaited
@@ -488,7 +489,8 @@ class Run:
           if the effect has not happened.
         """
         call = bind_arguments(function, arguments)
-        return await Effect(self, name, arguments, key, in_doubt, classify, other_errors).happen(call)
+        with self._account.saving():
+            return await Effect(self, name, arguments, key, in_doubt, classify, other_errors).happen(call)
 
     # ---- notifications from the worker ---------------------------------------------------------------------------
 
@@ -542,7 +544,8 @@ class SyncRun(Run):
 
     def step(self, name: str, function: Callable[..., T], /, *args: Any, key: object = None, **kwargs: Any) -> T:  # type: ignore[override]
         """Call a function in this thread, and store its result for later attempts. See `Run.step`."""
-        value: T = Step(self, name, function, args, kwargs, key).run_in_thread()
+        with self._account.saving():
+            value: T = Step(self, name, function, args, kwargs, key).run_in_thread()
         return value
 
     def once(
@@ -558,7 +561,8 @@ class SyncRun(Run):
     ) -> Any:
         """Call a function in this thread, once across all attempts at this occurrence. See `Run.once`."""
         call = bind_arguments(function, arguments)
-        return Effect(self, name, arguments, key, in_doubt, classify, other_errors).happen_in_thread(call)
+        with self._account.saving():
+            return Effect(self, name, arguments, key, in_doubt, classify, other_errors).happen_in_thread(call)
 
     def wait_cancelled(self, seconds: Seconds | None) -> bool:
         """Sleep for ``seconds``, or until the run is cancelled. Return True if the handler must stop."""

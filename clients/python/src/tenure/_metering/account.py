@@ -21,7 +21,8 @@ import logging
 import math
 import threading
 import uuid
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from tenure import errors
@@ -59,7 +60,7 @@ class Account:
         self._sends_doubt = run.feature_level > 0
         self._refusal: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
         self._refused_total = Cost()  # the total in that report, including open reservations
-        # The cost up to the last checkpoint. The next attempt does not need to spend this again.
+        # The cost up to the last checkpoint, and of later steps and effects. The next attempt need not spend it again.
         self.checkpointed = Cost()
         self.has_metered = False  # whether a metered client has charged this run
         if run.share.version:
@@ -68,6 +69,20 @@ class Account:
     @property
     def spent(self) -> Cost:
         return Cost(self._usd, self._tokens)
+
+    @property
+    def caps_dollars(self) -> bool:
+        """True if a budget or the job's own cap limits dollars, and the job is not declared free."""
+        return self._share[0] < math.inf and not self._granted.free
+
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        """Note that the next attempt need not spend again what the block spends, because its result is stored."""
+        before = self.spent
+        yield
+        # Concurrent blocks see each other's costs, so the sum is limited to the total.
+        amounts = zip(self.checkpointed, before, self.spent, strict=True)
+        self.checkpointed = Cost(*(min(saved + now - then, now) for saved, then, now in amounts))
 
     def take(self, usd: int | None, tokens: int | None) -> bool:
         """Reserve the amount if it fits into the allowance, and return whether it did."""

@@ -124,6 +124,7 @@ class Call:
         """Reserve the request's highest cost, and wait for the shared limit."""
         if not self._fits():
             await self.io_thread.run_async(self._reservation._take_more, self._reservation._end)
+        self._require_price()
         if self._limit is not None:
             try:
                 await self.io_thread.run_async(self._take_from_limit)
@@ -135,6 +136,7 @@ class Call:
         """Block until the request is admitted. Unlike `with run.reserve()`, this also works in an event loop."""
         if not self._fits():
             self.io_thread.run(self._reservation._take_more, self._reservation._end)
+        self._require_price()
         if self._limit is not None:
             try:
                 self.io_thread.run(self._take_from_limit)
@@ -145,6 +147,16 @@ class Call:
     def _fits(self) -> bool:
         # A reservation records the later requests of its context. This one covers a single request, so it gets a copy.
         return copy_context().run(self._reservation._fits)
+
+    def _require_price(self) -> None:
+        """Reject a request that a cap in dollars could not bound. Only an admitted run knows which units are capped."""
+        if self._usd is None and self._run._account.caps_dollars:
+            self.free()
+            raise errors.InvalidArgument(
+                f"job {self._run.job} has a cap in dollars, but the price of model {self.request.model!r} is unknown, "
+                "so the request was not sent. Install or upgrade genai-prices, or create the metered client with "
+                "price=tenure.Price(input=..., output=...). For a model that costs nothing, both prices are 0"
+            )
 
     async def _take_from_limit(self) -> None:
         limit = self._limit

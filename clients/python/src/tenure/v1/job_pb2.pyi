@@ -643,12 +643,15 @@ class Share(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     RESERVED_FIELD_NUMBER: _builtins.int
     FALLBACK_FIELD_NUMBER: _builtins.int
+    FREE_FIELD_NUMBER: _builtins.int
     usd_micros: _builtins.int
     tokens: _builtins.int
     version: _builtins.int
     """Increases each time a change of a budget or of the job changes the allowance, which may then be smaller than before.
     Ignore an allowance with a lower version than the one that you have (requirement 16).
     """
+    free: _builtins.bool
+    """True if the job is declared free. A call without a known price can then be taken to cost no money."""
     @_builtins.property
     def reserved(self) -> Global___Cost:
         """The total that counts as spent if the run reports no cost. Set only if `version` is not 0, because it otherwise
@@ -669,10 +672,11 @@ class Share(_message.Message):
         version: _builtins.int = ...,
         reserved: Global___Cost | None = ...,
         fallback: Global___Cost | None = ...,
+        free: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_tokens", b"_tokens", "_usd_micros", b"_usd_micros", "fallback", b"fallback", "reserved", b"reserved", "tokens", b"tokens", "usd_micros", b"usd_micros"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tokens", b"_tokens", "_usd_micros", b"_usd_micros", "fallback", b"fallback", "reserved", b"reserved", "tokens", b"tokens", "usd_micros", b"usd_micros", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tokens", b"_tokens", "_usd_micros", b"_usd_micros", "fallback", b"fallback", "free", b"free", "reserved", b"reserved", "tokens", b"tokens", "usd_micros", b"usd_micros", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tokens: _TypeAlias = _typing.Literal["tokens"]  # noqa: Y015
     _WhichOneofArgType__tokens: _TypeAlias = _typing.Literal["_tokens", b"_tokens"]  # noqa: Y015
