@@ -119,7 +119,7 @@ def test_each_part_of_a_file_needs_its_own_rights(part):
 
 def test_every_field_that_can_hold_a_secret_is_known() -> None:
     """Bytes and errors in what is answered. The others of these are no users' content."""
-    open_to_all = {"Record.fingerprint", "OperationResult.error"}
+    open_to_all = {"Record.fingerprint", "OperationResult.error", "Change.detail"}  # the last has only amounts
     of_administrators = {"SaveBackupResponse.data"}
     detail = ("detail", FieldDescriptor.TYPE_STRING)
     found = {
