@@ -54,7 +54,7 @@ async def agent(client: tenure.Client, address: str, release: str) -> AsyncItera
 @pytest.mark.parametrize("release", ["0.2.0", "now"])
 async def test_a_deleted_job_stays_deleted(tmp_path: Path, release: str) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
-        client, address = fleet.client, fleet._address
+        client, address = fleet.client, fleet.address
 
         async def operate(*words: str) -> None:
             assert await asyncio.to_thread(run, [*words, "--reason", "moved", "--address", address]) == 0
