@@ -125,7 +125,7 @@ class Account:
             raise self._over_budget(refusal, total)
 
     def apply_share(self, share: job_pb2.Share) -> None:
-        """Adopt an allowance from the cluster, unless a newer one has already arrived."""
+        """Adopt an allowance from the cluster, unless a newer one has already arrived (requirement 16)."""
         with self._lock:
             if share.version < self._granted.version:
                 return
