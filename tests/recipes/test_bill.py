@@ -437,7 +437,10 @@ async def test_concurrent_agents_stay_under_the_cap(
     states = [each.state for each in await budget.finished()]
     assert states.count("succeeded") == (SLOTS if kill else runs)
     await (budget.assert_covers_bill() if kill else budget.assert_equals_bill(len(server.charges)))
-    assert cap / 2 < getattr(server, unit) <= cap
+    assert getattr(server, unit) <= cap
+    # The runs stopped because the budget was nearly used. After a kill, the lost allowances take a part of it that
+    # depends on the order of the first requests, so the bill alone has no fixed lower bound.
+    assert (await budget.uses())[unit == "tokens"].spent > cap / 2
 
 
 @each_of([(model_clients.openai_agents, GPT), (model_clients.pydantic_ai, CLAUDE), (model_clients.langgraph, GPT)])

@@ -130,8 +130,8 @@ class Reports:
 
         found = [(*hold, str(each)) for each in deferrals if (hold := find_hold(each, run._message.limits))]
         longest = {name: (after, reason) for name, after, reason in sorted(found)}
-        for name, hold in longest.items():
-            await Limit(reach, name, 0, 0, None)._try_hold(*hold)
+        for name, (after, reason) in longest.items():
+            await Limit(reach, name, 0, 0, None)._try_hold(after, reason)
 
     async def _wait_for_effects(self, run: Run) -> None:
         while any(effect in self._connection.attempts and effect.at_work for effect in list(run._open_effects)):
