@@ -2,7 +2,8 @@
 
 Rules
   * The values in ``Limits`` apply to the whole cluster. A tenant may have a quota (``Shares``) for each kind of
-    resource, and never exceeds it. A tenant without a quota may use whatever the other tenants leave.
+    resource, and never exceeds it. A tenant without a quota may use whatever the other tenants leave, unless the
+    kind has a built-in quota.
   * Each limit has an extra reserve of 25% for small tenants. When the limit is reached, a tenant may still grow while
     it uses less than a quarter of the remaining reserve. One tenant that fills a limit therefore does not block the
     others, and many small tenants fit into the reserve.
@@ -44,7 +45,12 @@ KINDS = {
     "job_bytes": ("job_bytes_max", Reason.JOBS_FULL, "no room for a specification"),
     "occurrences": ("occurrences_max", Reason.OCCURRENCES_FULL, "no room for an occurrence"),
     "switches": ("switches_max", Reason.SWITCHES_FULL, "no room for a switch"),
+    "tokens": ("tokens_max", Reason.TOKENS_FULL, "cannot create an access token"),
 }
+# The cluster's limits that are not settings, and so are not in ``Limits``.
+FIXED_LIMITS = {"tokens_max": 5_000}
+# The quotas that apply to a tenant for which no quota of that kind is set.
+BUILT_IN_QUOTAS = {"tokens": 1_000}
 # The name of the quota on a tenant's write requests per second. Each node counts these requests itself, so the counts
 # are not replicated.
 REQUESTS = "requests"
@@ -82,7 +88,7 @@ class Usage:
 
     @property
     def limit(self) -> int:
-        limit: int = getattr(self._tenants.limits, self.limit_name)
+        limit: int = FIXED_LIMITS.get(self.limit_name) or getattr(self._tenants.limits, self.limit_name)
         return limit
 
     def copy(self) -> Usage:
@@ -206,10 +212,11 @@ class Tenants(Part):
 
     def share(self, tenant: str, kind: str) -> int | None:
         """Return a tenant's quota for a kind of resource, or None if it has none."""
+        built_in = BUILT_IN_QUOTAS.get(kind)
         if not self.shares:
-            return None
+            return built_in
         shares = self.shares.get(tenant) or self.shares.get("")
-        return None if shares is None else next((most for name, most in shares.most if name == kind), None)
+        return built_in if shares is None else next((most for name, most in shares.most if name == kind), built_in)
 
     # ---- turns ---------------------------------------------------------------------------------------------------
 
