@@ -4,8 +4,9 @@ Rules:
 
 1. A watcher is a cursor into the state machine's shared event history, so a slow watcher uses no extra memory.
 2. Every event is delivered exactly once and in order, or the watch fails. Nothing is skipped silently.
-   ``CompactedError`` means that the cursor is before the first retained revision. ``SlowWatcherError`` means that the
-   watcher lags by too many events and its reader has been busy for a while. Both errors carry a revision to resume at.
+   ``CompactedError`` means that an event of the watched tenants was evicted at or after the cursor.
+   ``SlowWatcherError`` means that the watcher lags by too many events and its reader has been busy for a while. Both
+   errors carry a revision to resume at.
 3. A ``from_revision`` of 0 means "from now on". The next revision is also a valid start. A later one is rejected with
    ``FutureRevisionError``, after a read barrier has confirmed that no node can have reached it.
 4. The first delivery is sent immediately, even if it is empty. It confirms the watch and gives a revision to resume
@@ -20,8 +21,11 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from sidecar.core.event_history import EventHistory
 from sidecar.core.events import Event, Kind
+from sidecar.core.tenants import OBSERVERS, WATCHES
 from sidecar.proposer import Failed, Subscriber
+from sidecar.stream_quotas import StreamQuota
 
 
 class WatchFilter(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,12 +72,6 @@ class SlowWatcherError(WatchError):
         self.resume_revision = resume_revision
 
 
-class TooManyWatchersError(WatchError):
-    def __init__(self, watchers_max: int) -> None:
-        super().__init__(f"this node serves at most {watchers_max} watchers")
-        self.watchers_max = watchers_max
-
-
 class UnconfirmedRevisionError(WatchError):
     """There is no quorum, so this node cannot tell whether the requested revision is in the future."""
 
@@ -87,8 +85,9 @@ class History(Protocol):
 
     @property
     def revision(self) -> int: ...
-    def first_revision(self) -> int: ...
-    def events_from(self, revision: int, limit: int) -> list[Event]: ...
+    @property
+    def event_history(self) -> EventHistory: ...
+    def share(self, tenant: str, kind: str) -> int | None: ...
 
 
 class Changes(Protocol):
@@ -100,13 +99,16 @@ class Changes(Protocol):
 class _Watcher:
     """A cursor. Every event before ``next_revision`` was either delivered or filtered out."""
 
-    def __init__(self, next_revision: int, on_cut: Callable[[], None] | None) -> None:
+    def __init__(self, next_revision: int, tenants: frozenset[str], on_cut: Callable[[], None] | None) -> None:
+        self.tenants = tenants
+        self.owners = tenants - {""}  # fleet events count against no quota
         self.next_revision = next_revision
         self.on_cut = on_cut
         self.cut = False
         # The time at which the reader got the delivery that it is still processing. None while the reader is idle.
         self.busy_since_s: float | None = None
         self.wakeup: asyncio.Future[None] | None = None
+        self.has_timer = False  # whether the watcher is waiting, and a timer will wake it to report progress
 
     def wake(self) -> None:
         if self.wakeup is not None and not self.wakeup.done():
@@ -127,6 +129,7 @@ class WatchHub:
         barrier: Callable[[int], Awaitable[Failed | None]],
         *,
         watchers_max: int = 1_000,
+        observers_max: int = 10_000,
         lag_max: int = 1_000,
         delivery_max: int = 256,
         progress_s: float = 5.0,
@@ -138,7 +141,8 @@ class WatchHub:
         """
         self._machine = machine
         self._barrier = barrier
-        self._watchers_max = watchers_max
+        self.watches = StreamQuota(WATCHES, watchers_max, machine.share)
+        self.observers = StreamQuota(OBSERVERS, observers_max, machine.share)  # the streams of ObserveLease
         self._lag_max = lag_max
         self._delivery_max = delivery_max
         self._progress_s = progress_s
@@ -160,14 +164,15 @@ class WatchHub:
     ) -> AsyncGenerator[Delivery, None]:
         """Yield deliveries until the consumer closes the generator or the hub is closed.
 
-        Raise a WatchError as described in the module's rules. ``timeout_ms`` limits only the check of whether
-        ``from_revision`` is in the future. ``on_cut`` is called if the hub drops the watcher while the consumer is
-        still processing a delivery. The consumer's next iteration then raises SlowWatcherError.
+        Raise StreamsFullError at a quota, or a WatchError as described in the module's rules.
+
+        ``timeout_ms`` limits only the check of whether ``from_revision`` is in the future. ``on_cut`` is called if the
+        hub drops the watcher while the consumer is still processing a delivery. The consumer's next iteration then
+        raises SlowWatcherError.
         """
-        if len(self._watchers) >= self._watchers_max:
-            raise TooManyWatchersError(self._watchers_max)
-        watcher = _Watcher(from_revision or self._machine.revision + 1, on_cut)
         wanted = wanted or WatchFilter()
+        watcher = _Watcher(from_revision or self._machine.revision + 1, wanted.tenants, on_cut)
+        self.watches.acquire(watcher.owners)
         self._watchers.add(watcher)
         try:
             if from_revision > self._machine.revision + 1:
@@ -188,7 +193,7 @@ class WatchHub:
                 else:
                     await self._wait(watcher, progress_s)
         finally:
-            self._watchers.discard(watcher)
+            self._remove(watcher)
 
     def close(self) -> None:
         """End all watches. Each one stops after its current delivery."""
@@ -211,10 +216,12 @@ class WatchHub:
         """Advance the cursor by up to ``delivery_max`` events, and return those that match the filter."""
         if watcher.cut:
             raise SlowWatcherError(watcher.next_revision)
-        first_revision = self._machine.first_revision()
-        if watcher.next_revision < first_revision:
-            raise CompactedError(first_revision)
-        events = self._machine.events_from(watcher.next_revision, self._delivery_max)
+        history = self._machine.event_history
+        if watcher.next_revision < history.first_revision():
+            first_revision = history.first_revision_of(wanted.tenants)
+            if watcher.next_revision < first_revision:
+                raise CompactedError(first_revision)
+        events = history.events_for(wanted.tenants, watcher.next_revision, self._delivery_max)
         if events:
             watcher.next_revision = events[-1].revision + 1
         return [event for event in events if wanted.matches(event)]
@@ -224,25 +231,37 @@ class WatchHub:
         loop = asyncio.get_running_loop()
         watcher.wakeup = loop.create_future()
         timer = loop.call_at(until_s, watcher.wake) if until_s is not None else None
+        watcher.has_timer = timer is not None
         try:
             await watcher.wakeup
         finally:
-            watcher.wakeup = None
+            watcher.wakeup, watcher.has_timer = None, False
             if timer is not None:
                 timer.cancel()
 
     def _on_events(self, events: Sequence[Event]) -> None:
         now_s = self._now_s()
         newest = events[-1].revision
+        oldest, tenants = events[0].revision, {event.tenant for event in events}
         for watcher in list(self._watchers):
+            is_idle = watcher.has_timer and watcher.next_revision == oldest
+            if is_idle and watcher.tenants and watcher.tenants.isdisjoint(tenants):
+                # Skip other tenants' events here. Waking every watcher would delay the watchers that they concern.
+                watcher.next_revision = newest + 1
+                continue
             watcher.wake()
             stuck = watcher.busy_since_s is not None and now_s - watcher.busy_since_s >= self.SLOW_AFTER_S
             if stuck and newest - watcher.next_revision >= self._lag_max:
                 self._drop(watcher)
 
+    def _remove(self, watcher: _Watcher) -> None:
+        if watcher in self._watchers:
+            self._watchers.remove(watcher)
+            self.watches.release(watcher.owners)
+
     def _drop(self, watcher: _Watcher) -> None:
         watcher.cut = True
-        self._watchers.discard(watcher)
+        self._remove(watcher)
         if watcher.on_cut is not None:
             watcher.on_cut()
 

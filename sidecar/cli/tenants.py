@@ -13,21 +13,30 @@ from sidecar.cli.terminal.stubs import tenant_pb2
 from sidecar.cli.terminal.target import Target
 
 TARGET = "A webhook URL, or the name of a job to trigger."
+# The tenants in one table. Further tenants continue in another table, so that the lines fit a terminal.
+COLUMNS_MAX = 4
 
 
 @calling
 async def list_(target: Target) -> None:
-    """List each tenant's usage against its quota, or against the cluster's limit if it has no quota."""
+    """List each tenant's usage against its quota, or against the cluster's limit if it has no quota.
+
+    Watches and observers are those of the node that responds.
+    """
     response: tenant_pb2.ListTenantsResponse = await calls.send(target, tenant_pb2.ListTenantsRequest())
     if target.json:
         target.print(calls.as_dict(response))
         return
-    kinds = [use.kind for use in response.cluster.uses]
-    rows = [
-        (kind, *(f"{tenant.uses[at].used}/{tenant.uses[at].most}" for tenant in (*response.tenants, response.cluster)))
-        for at, kind in enumerate(kinds)
-    ]
-    target.print_table(("used/max", *(tenant.tenant for tenant in response.tenants), "total"), rows)
+    tenants = (*response.tenants, response.cluster)
+    cells = [{use.kind: f"{use.used}/{use.most}" for use in tenant.uses} for tenant in tenants]
+    kinds = dict.fromkeys(kind for column in cells for kind in column)
+    names = [tenant.tenant or "total" for tenant in tenants]
+    for start in range(0, len(tenants), COLUMNS_MAX):
+        shown = slice(start, start + COLUMNS_MAX)
+        if start:
+            print()
+        rows = [(kind, *(column.get(kind, "-") for column in cells[shown])) for kind in kinds]
+        target.print_table(("used/max", *names[shown]), rows)
     hook_rows = [
         (tenant.tenant or "the fleet", described.name, getattr(tenant.hooks, described.name))
         for tenant in (*response.tenants, response.cluster)

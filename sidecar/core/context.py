@@ -2,8 +2,7 @@
 
 It consists of the time, the limits, the feature level, the deadlines, the change stream, and the parts themselves.
 
-Events have contiguous revisions, and the last ``events_max`` events are part of the replicated state. Every node can
-therefore serve all events from ``first_revision`` on.
+Events have contiguous revisions. The retained events are part of the replicated state (event_history.py).
 """
 
 from __future__ import annotations
@@ -12,15 +11,12 @@ from typing import Any, TypeVar
 
 from sidecar.core.agenda import Agenda
 from sidecar.core.commands import Limits, Stamp
+from sidecar.core.event_history import EventHistory
 from sidecar.core.events import Event, Kind
 from sidecar.core.identity import Author
 from sidecar.core.levels import as_of_level
 from sidecar.core.results import Reason, Refused
-from sidecar.core.snapshot import FEATURE, Saved, Stored, Table, Value
-
-# Old events are deleted from the event list only once this many have accumulated, because deleting from the front of a
-# list moves all other entries.
-_TRIM_EVENTS = 1_024
+from sidecar.core.snapshot import FEATURE, Saved, Stored, Value
 
 # The suggested retry delay when a capacity limit is reached. A retry can succeed once other entries have expired.
 FULL_RETRY_DELAY_MS = 1_000
@@ -29,7 +25,6 @@ FULL_RETRY_DELAY_MS = 1_000
 LIMITS = Value(0, Limits, as_of_level(1, Limits()))
 STAMP = Value(1, Stamp, Stamp(0, 0))
 REVISION = Value(2, int, 0)
-EVENTS = Table(7, list[Event])
 
 P = TypeVar("P")
 
@@ -43,9 +38,7 @@ class Context:
         self.stamp = self.stored.value(STAMP)
         self.now_ms = self.stamp.cluster_ms
         self.revision = self.stored.value(REVISION)
-        # The event history is ``self._events[self._start:]``, and has at most ``limits.events_max`` events.
-        self._events = self.stored.rows(EVENTS)
-        self._start = 0
+        self.history = EventHistory(self.stored, self.revision)
         self._new_events: list[Event] = []
         self.agenda = Agenda()
         # The author of the request that is being applied, if the request names one.
@@ -60,7 +53,7 @@ class Context:
             FEATURE: self.feature,
             STAMP: self.stamp,
             REVISION: self.revision,
-            EVENTS: self.history(),
+            **self.history.collect_state(),
         }
 
     # ---- the parts of the machine --------------------------------------------------------------------------------
@@ -110,14 +103,14 @@ class Context:
             self.revision, kind, tenant, subject, self.now_ms, self.stamp.wall_ms, session, token, attempt, waiter,
             cause, actor, reason, due_ms, sequence, run, count,
         )  # fmt: skip
-        self._events.append(event)
+        self.history.append(event, self.limits.events_max, self._keeps_older_events)
         self._new_events.append(event)
-        self._trim()
         return self.revision
 
     def jump(self, revision: int) -> None:
         """Skip to ``revision`` and discard the event history, so that no watcher can resume from before it."""
-        self.revision, self._events, self._start = revision, [], 0
+        self.revision = revision
+        self.history.clear(revision)
 
     def take_new_events(self) -> list[Event]:
         """Return the events that were emitted since the last call."""
@@ -126,32 +119,11 @@ class Context:
 
     def set_limits(self, limits: Limits) -> None:
         self.limits = limits
-        self._trim()
+        self.history.trim(limits.events_max, self._keeps_older_events)
 
-    # ---- the event history -------------------------------------------------------------------------------------------
-
-    def history(self) -> list[Event]:
-        return self._events[self._start :]
-
-    def history_length(self) -> int:
-        return len(self._events) - self._start
-
-    def first_revision(self) -> int:
-        return self.revision - self.history_length() + 1
-
-    def events_from(self, revision: int, limit: int) -> list[Event]:
-        first = self.first_revision()
-        assert revision >= first, f"revision {revision} is no longer held, the first is {first}"
-        position = self._start + revision - first
-        return self._events[position : position + limit]
-
-    def _trim(self) -> None:
-        start = len(self._events) - self.limits.events_max
-        if start > self._start:
-            self._start = start
-            if start >= _TRIM_EVENTS:
-                del self._events[: self._start]
-                self._start = 0
+    @property
+    def _keeps_older_events(self) -> bool:
+        return self.feature.level >= 3
 
 
 def reject_at_capacity(reason: Reason, what: str, limit_name: str, limit: int) -> Refused:

@@ -20,6 +20,7 @@ from sidecar.core.context import Context
 from sidecar.core.costs import NOTHING, Cost
 from sidecar.core.definitions import Definitions
 from sidecar.core.estimates import Estimates
+from sidecar.core.event_history import EventHistory
 from sidecar.core.events import Event
 from sidecar.core.gates import Gates
 from sidecar.core.hooks import Hooks, Scope, Told
@@ -425,7 +426,7 @@ class Reads:
             "runs": len(self._runs.table),
             "workers": len(self._runs.workers),
             "requests": len(self._requests),
-            "events": self._context.history_length(),
+            "events": len(self._context.history),
         }
 
     def token(self, digest: bytes, wall_ms: int) -> Token | None:
@@ -442,9 +443,14 @@ class Reads:
     # ---- the change stream ---------------------------------------------------------------------------------------
 
     def first_revision(self) -> int:
-        """Return the oldest revision whose event is still stored, or ``revision + 1`` if no event is stored."""
-        return self._context.first_revision()
+        """Return the revision from which all events are stored, or ``revision + 1`` if no event is stored."""
+        return self._context.history.first_revision()
 
     def events_from(self, revision: int, limit: int) -> list[Event]:
         """Return events in order, starting at ``revision``, which must be at least ``first_revision()``."""
-        return self._context.events_from(revision, limit)
+        return self._context.history.events_from(revision, limit)
+
+    @property
+    def event_history(self) -> EventHistory:
+        """The retained events, including each tenant's older ones. Code outside the core must not change it."""
+        return self._context.history

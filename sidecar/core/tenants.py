@@ -54,6 +54,22 @@ BUILT_IN_QUOTAS = {"tokens": 1_000}
 # The name of the quota on a tenant's write requests per second. Each node counts these requests itself, so the counts
 # are not replicated.
 REQUESTS = "requests"
+# The quotas on a tenant's open watches and lease observers. Each node counts these itself (sidecar/stream_quotas.py).
+WATCHES, OBSERVERS = "watches", "observers"
+# The quota on a tenant's retained events. Exceeding it evicts events, and rejects nothing (event_history.py).
+EVENTS = "events"
+# Every kind for which a tenant can have a quota.
+QUOTA_KINDS = (*KINDS, REQUESTS, WATCHES, OBSERVERS, EVENTS)
+# The kinds that feature level 2 knows. A quota of any other kind needs level 3.
+LEVEL_2_KINDS = frozenset((
+    "sessions", "leases", "holders", "waiters", "records", "record_bytes", "step_bytes", "jobs", "job_bytes",
+    "occurrences", "switches", REQUESTS,
+))  # fmt: skip
+
+
+def fits_reserve(limit: int, total: int, used: int) -> bool:
+    """Return whether a tenant may grow to ``used`` in the reserve, if all tenants then use ``total`` of ``limit``."""
+    return used * RESERVE_PART <= limit // RESERVE_PART - (total - limit)
 
 
 class Shares(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -132,9 +148,8 @@ class Usage:
         share = self._tenants.share(tenant, self.kind)
         if share is not None and used > share:
             return False
-        limit = self.limit
-        beyond = self.total + growth + beside - limit
-        return beyond <= 0 or (self._tenants.fairness_enabled and used * RESERVE_PART <= limit // RESERVE_PART - beyond)
+        limit, total = self.limit, self.total + growth + beside
+        return total <= limit or (self._tenants.fairness_enabled and fits_reserve(limit, total, used))
 
     def refusal_of(self, growths: Mapping[str, int]) -> Refused | None:
         """Return a rejection unless all of these tenants can grow by the given amounts at once."""
@@ -178,6 +193,7 @@ class Tenants(Part):
         self._last_turn = len(self._turns)
         # Derived: each part reports its own usage to these counters.
         self.usage = {kind: Usage(self, kind) for kind in KINDS}
+        context.history.quota_of = lambda tenant: self.share(tenant, EVENTS)
 
     def handlers(self) -> Handlers:
         return {SetShares: self.set_shares}

@@ -51,7 +51,7 @@ from sidecar.core.machine import Captured as MachineCaptured
 from sidecar.core.machine import Machine
 from sidecar.core.results import Reason, Refused, Result, SessionsRenewed
 from sidecar.core.snapshot import array_start, as_bytes, never_yield
-from sidecar.core.tenants import REQUESTS
+from sidecar.core.tenants import LEVEL_2_KINDS, REQUESTS
 from sidecar.proposer.batches import (
     BATCH_OVERHEAD_BYTES,
     AppliedWindow,
@@ -997,6 +997,8 @@ class Proposer:
 
 def level_of(command: Command) -> int:
     """Return the feature level required by the command and by the fields that it uses."""
+    if isinstance(command, SetShares) and any(kind not in LEVEL_2_KINDS for kind, _ in command.most):
+        return 3
     return max(command.LEVEL, required_level(command))
 
 

@@ -178,7 +178,15 @@ class Assembly:
 
     def _add_duties(self, proposer: AsyncProposer) -> None:
         settings, clock, node = self.settings, self.clock, self.node
-        hub = WatchHub(proposer.machine, proposer, proposer.read_barrier, watchers_max=settings.watchers_max)
+        # Every observer occupies a gRPC call. Where tenants share the node, half of the calls are kept for other work.
+        observers_max = settings.rpcs_max if len(settings.tenants) == 1 else max(1, settings.rpcs_max // 2)
+        hub = WatchHub(
+            proposer.machine,
+            proposer,
+            proposer.read_barrier,
+            watchers_max=settings.watchers_max,
+            observers_max=observers_max,
+        )
         scheduler = Scheduler(proposer, node, clock, SchedulerSettings(skew_max_ms=settings.schedule_skew_max_ms))
         scheduler.voters = lambda: len(node.roster().voters)
         cluster = f"{settings.cluster_id}/{secrets.token_hex(8)}"

@@ -48,6 +48,7 @@ from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.calls.waiting import Once, Running, derive_key, is_from_ended_switch, propose_until_decided
+from sidecar.stream_quotas import StreamsFullError
 
 if TYPE_CHECKING:
     from sidecar.proposer import AsyncProposer
@@ -177,6 +178,11 @@ class Leases(Resource):
         def on_event(_: Event | None) -> None:
             changed.set()
 
+        observers = self._runtime.hub.observers
+        try:
+            observers.acquire((caller.tenant,))
+        except StreamsFullError as error:
+            raise problem(Problem.WATCHERS_FULL, str(error), limit=error.limit) from None
         remove = self._notices.leases.add((caller.tenant, name), on_event)
         try:
             await self._reads.wait_until_current(OBSERVE_CONFIRM_MS)  # ensures that the first state is up to date
@@ -190,6 +196,7 @@ class Leases(Resource):
                 await changed.wait()
         finally:
             remove()
+            observers.release((caller.tenant,))
 
     def _current_lease(self, tenant: str, name: str) -> lease_pb2.Lease:
         """Build a lease's message from this node's current state."""

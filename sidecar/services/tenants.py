@@ -8,7 +8,7 @@ from tenure.v1 import lease_pb2, tenant_pb2
 
 from sidecar.core import commands
 from sidecar.core.specification import HookTargets
-from sidecar.core.tenants import KINDS, REQUESTS
+from sidecar.core.tenants import EVENTS, QUOTA_KINDS
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
@@ -34,8 +34,8 @@ class Tenants(Resource):
     @allows_empty_tenant
     def set_tenant_shares(self, request: tenant_pb2.SetTenantSharesRequest, caller: Caller, answer: Answer) -> None:
         for kind, most in request.shares.items():
-            if kind not in (*KINDS, REQUESTS):
-                raise check.invalid(Problem.FIELD_INVALID, "shares", kind, ", ".join((*KINDS, REQUESTS)))
+            if kind not in QUOTA_KINDS:
+                raise check.invalid(Problem.FIELD_INVALID, "shares", kind, ", ".join(QUOTA_KINDS))
             check.number(most, f"shares[{kind}]", 0, SHARE_MAX)
         command = commands.SetShares(
             tenant=caller.tenant,
@@ -73,3 +73,11 @@ class Tenants(Resource):
         for kind, usage in self._machine.usage.items():
             used = usage.used.get(tenant, 0) if tenant else usage.total
             yield tenant_pb2.Use(kind=kind, used=used, most=usage.most(tenant) if tenant else usage.limit)
+        history, events_max = self._machine.event_history, self._machine.limits.events_max
+        if tenant:
+            yield tenant_pb2.Use(kind=EVENTS, used=history.used[tenant], most=history.most(tenant, events_max))
+        else:  # the recent events, and as many older ones
+            yield tenant_pb2.Use(kind=EVENTS, used=len(history), most=2 * events_max)
+        for streams in (self._runtime.hub.watches, self._runtime.hub.observers):
+            used, most = (streams.used(tenant), streams.most(tenant)) if tenant else (streams.total, streams.limit)
+            yield tenant_pb2.Use(kind=streams.kind, used=used, most=most)

@@ -12,11 +12,11 @@ from sidecar.services.calls.errors import ApiError, Problem, problem
 from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.notices import FLEET
 from sidecar.services.calls.resource import Resource
+from sidecar.stream_quotas import StreamsFullError
 from sidecar.watch import (
     CompactedError,
     FutureRevisionError,
     SlowWatcherError,
-    TooManyWatchersError,
     UnconfirmedRevisionError,
     WatchError,
     WatchFilter,
@@ -39,6 +39,8 @@ class Watching(Resource):
                 events = [_event_message(event) for event in delivery.events]
                 response = watch_pb2.WatchResponse(events=events, revision=delivery.revision)
                 await writer.write(response, delivery.revision + 1)
+        except StreamsFullError as error:
+            raise problem(Problem.WATCHERS_FULL, str(error), limit=error.limit) from None
         except WatchError as error:
             raise _convert_watch_error(error, first) from None
         raise problem(Problem.STREAM_ENDED, "this sidecar is stopping")
@@ -74,8 +76,6 @@ def _convert_watch_error(error: WatchError, from_revision: int) -> ApiError:
         return problem(Problem.SLOW_READER, message, resume_revision=error.resume_revision)
     if isinstance(error, FutureRevisionError):
         return problem(Problem.REVISION_FUTURE, message, from_revision=from_revision, revision=error.revision)
-    if isinstance(error, TooManyWatchersError):
-        return problem(Problem.WATCHERS_FULL, message, limit=error.watchers_max)
     if isinstance(error, UnconfirmedRevisionError):
         cause = error.failed
         delay_ms = cause.retry_delay_ms

@@ -14,12 +14,12 @@ from sidecar.core.commands import Limits, OpenSession, Request, SetLimits, Stamp
 from sidecar.core.events import Event, Kind
 from sidecar.core.machine import Machine
 from sidecar.proposer import Failed, Failure, Subscriber
+from sidecar.stream_quotas import StreamsFullError
 from sidecar.watch import (
     CompactedError,
     Delivery,
     FutureRevisionError,
     SlowWatcherError,
-    TooManyWatchersError,
     UnconfirmedRevisionError,
     WatchError,
     WatchFilter,
@@ -81,7 +81,7 @@ class Reader:
                 async for delivery in deliveries:
                     self.deliveries.append(delivery)
                     await self.may_go_on.wait()
-        except WatchError as error:
+        except (WatchError, StreamsFullError) as error:
             self.error = error
 
     def _on_cut(self) -> None:
@@ -240,7 +240,7 @@ async def test_the_number_of_watchers_is_bounded_and_their_places_come_back() ->
     await eventually(lambda: one.deliveries and two.deliveries)
     three = Reader(hub, 0)
     await eventually(lambda: three.error)
-    assert isinstance(three.error, TooManyWatchersError)
+    assert isinstance(three.error, StreamsFullError)
     await one.end()
     four = Reader(hub, 0)
     await eventually(lambda: four.deliveries)

@@ -90,7 +90,7 @@ PROBLEMS: Mapping[Problem, Row] = {
     Problem.SLOW_READER: _row(Code.RESOURCE_EXHAUSTED, "The client read too slowly and was disconnected. A watcher resumes from the fact `resume_revision`; an agent reconnects and resumes its session.", retry_ms=100),
     Problem.REVISION_COMPACTED: _row(Code.OUT_OF_RANGE, "The events at this revision have been compacted. List again, or watch from the fact `first_revision`."),
     Problem.REVISION_FUTURE: _row(Code.OUT_OF_RANGE, "The revision is beyond the cluster's next revision: it comes from another cluster, or from before a restore. List again."),
-    Problem.WATCHERS_FULL: _row(Code.RESOURCE_EXHAUSTED, "This sidecar has reached its limit of watchers. Close some, or use another node.", retry_ms=5_000),
+    Problem.WATCHERS_FULL: _row(Code.RESOURCE_EXHAUSTED, "This sidecar's limit or the tenant's quota of watches or lease observers is reached. Close some, or use another node.", retry_ms=5_000),
     Problem.DRAINING: _row(Code.UNAVAILABLE, "The sidecar is shutting down. It serves existing sessions but opens no new ones. Use another sidecar.", retry_ms=1_000),
     Problem.READ_NOT_CONFIRMED: _row(Code.UNAVAILABLE, "A linearizable read could not be confirmed: no leader, or no quorum. Try again, or read with `CONSISTENCY_LOCAL`.", retry_ms=500),
     Problem.WAIT_CANCELLED: _row(Code.ABORTED, "The caller cancelled the wait and left the queue; the lease is not held."),

@@ -1,0 +1,62 @@
+"""Quotas on the long-lived streams that tenants hold at one node: watches and lease observers.
+
+Each node counts its own streams. The rules are those of the replicated resources (core/tenants.py): a tenant never
+exceeds its quota, and small tenants may use a reserve when another tenant has filled the node's limit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+
+from sidecar.core.tenants import fits_reserve
+
+
+class StreamsFullError(Exception):
+    """A stream would exceed the tenant's quota or the node's limit, whose value is ``limit``."""
+
+    def __init__(self, message: str, limit: int) -> None:
+        super().__init__(message)
+        self.limit = limit
+
+
+class StreamQuota:
+    """The open streams of one kind. ``quota_of(tenant, kind)`` returns a tenant's quota, or None if it has none."""
+
+    def __init__(self, kind: str, limit: int, quota_of: Callable[[str, str], int | None]) -> None:
+        self.kind, self.limit, self._quota_of = kind, limit, quota_of
+        self.total = 0
+        self._used: Counter[frozenset[str]] = Counter()
+
+    def used(self, tenant: str) -> int:
+        return self._used[frozenset((tenant,))]
+
+    def most(self, tenant: str) -> int:
+        """Return the tenant's quota or the node's limit, whichever is lower."""
+        quota = self._quota_of(tenant, self.kind)
+        return self.limit if quota is None else min(quota, self.limit)
+
+    def acquire(self, tenants: Collection[str]) -> None:
+        """Count a new stream over ``tenants``, or raise StreamsFullError.
+
+        Streams over several tenants are counted apart and have no quota, so that a tenant at its quota cannot block
+        the fleet's operators.
+        """
+        owner = frozenset(tenants)
+        used, names = self._used[owner], ", ".join(sorted(owner))
+        quota = self._quota_of(names, self.kind) if len(owner) == 1 else None
+        if quota is not None and used >= quota:
+            message = f"tenant {names} uses {used} of its quota of {quota} {self.kind} at this node"
+            raise StreamsFullError(f"{message}. Close some, or ask an operator to raise the quota", quota)
+        if self.total >= self.limit and not fits_reserve(self.limit, self.total + 1, used + 1):
+            message = f"this node has reached its limit of {self.limit} {self.kind}, and your tenant uses {used}"
+            raise StreamsFullError(f"{message}. Close some, or use another node", self.limit)
+        self._used[owner] += 1
+        self.total += 1
+
+    def release(self, tenants: Collection[str]) -> None:
+        owner = frozenset(tenants)
+        self.total -= 1
+        self._used[owner] -= 1
+        if not self._used[owner]:
+            del self._used[owner]
