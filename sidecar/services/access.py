@@ -28,7 +28,6 @@ class AccessControl(Resource):
     def check_access(self, request: access_pb2.CheckAccessRequest, caller: Caller, answer: Answer) -> None:
         access = caller.peer.access
         if request.role:
-            caller.need(Role.OPERATOR, "to check another role's access")
             role = Role(check.choice(request.role, "role", _ROLE_NAMES))
             access = Access(role.name.lower(), role, request.of_tenant)
         call = check.text(request.call, "call", field_bounds.INFO_FIELD_BYTES_MAX)

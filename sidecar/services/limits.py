@@ -12,7 +12,6 @@ from tenure.v1 import lease_pb2, limit_pb2
 from sidecar.core import commands, field_bounds, results
 from sidecar.core.commands import RequestKey
 from sidecar.core.events import Event
-from sidecar.core.identity import Role
 from sidecar.core.limit_queues import GRANTED, waiter_of
 from sidecar.core.shared_limits import EVERY_TENANT, SharedLimit, used_in_minute
 from sidecar.services.calls import fields as check
@@ -46,8 +45,6 @@ class Limits(Resource):
     @allows_empty_tenant
     def hold_limit(self, request: limit_pb2.HoldLimitRequest, caller: Caller, answer: Answer) -> None:
         for_ms = check.number(request.for_ms, "for_ms", 0, field_bounds.HOLD_MAX_MS)
-        if not for_ms:
-            caller.need(Role.OPERATOR, "to end a hold")
         actor = caller.actor_of(request.actor) if request.actor else ""
         agent = check.text(request.agent, "agent", field_bounds.ACTOR_BYTES_MAX)
         command = commands.HoldSharedLimit(

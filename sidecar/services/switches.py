@@ -37,8 +37,6 @@ class Switches(Resource):
     @allows_empty_tenant
     def set_switch(self, request: switch_pb2.SetSwitchRequest, caller: Caller, answer: Answer) -> None:
         scope = check.choice(request.scope, "scope", _SCOPE_NAMES)
-        if scope != switch_pb2.SWITCH_SCOPE_JOB:
-            caller.need(Role.OPERATOR, "for more than one job")
         self._require_operator_before_level_2(caller)
         mode = commands.SwitchMode(check.choice(request.mode, "mode", _MODE_NAMES))
         if scope == switch_pb2.SWITCH_SCOPE_FLEET:

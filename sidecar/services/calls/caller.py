@@ -7,6 +7,7 @@ Rules:
 3. Admission normalizes the Unicode form of the names in the request (unicode.py).
 4. Admission rejects a request that has a field unknown to this sidecar.
 5. A caller's rights depend on its listener (authentication.py) and on the role that the operation needs (roles.py).
+   Some uses of a field need a higher role (authority.py).
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ from sidecar.core import field_bounds
 from sidecar.core.access import Token
 from sidecar.core.commands import RequestKey
 from sidecar.core.identity import Author, Role
+from sidecar.services.calls import authority, roles
 from sidecar.services.calls import fields as check
-from sidecar.services.calls import roles
 from sidecar.services.calls.errors import ApiError, Problem, problem
 from sidecar.services.calls.unicode import NameNormalizer, names_in
 from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fields
@@ -138,10 +139,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
 
     def session_or_operator(self, stated: str) -> str:
         """Return the id of the calling session, or "" for an operator's unary call without a session."""
-        if stated or self.session:
-            return self.session_of(stated)
-        self.need(Role.OPERATOR, "to act for another session")
-        return ""
+        return self.session_of(stated) if stated or self.session else ""
 
     def need(self, role: Role, what: str = "") -> None:
         """Reject the caller if its role is below ``role``.
@@ -188,6 +186,7 @@ class Operation:
         self.ours = method.containing_service.file.package == "tenure.v1"
         self.needs = roles.NEEDED.get(roles.name_of(method))
         self.needs_for_fleet = roles.FLEET.get(roles.name_of(method))
+        self.rules = authority.rules_for(method.name) if self.ours else ()
         # ``strict`` rejects requests that have unknown fields. It is off for the standard gRPC services. It is also off
         # for the first (attach) message of a stream, so that a newer client can attach to an older sidecar.
         self.strict = self.ours and request is None
@@ -284,6 +283,9 @@ class Admission:
             acknowledged=acknowledged,
         )
         self.check(caller)
+        for rule in operation.rules:
+            if rule.applies(request, session):
+                caller.need(Role.OPERATOR, rule.action)
         return caller
 
     def recheck(self, peer: Peer) -> None:

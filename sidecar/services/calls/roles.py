@@ -4,8 +4,8 @@ Rules:
 1. An operation that is not in the table is rejected for every caller.
 2. A role applies to one tenant or to all tenants. Fleet-wide changes (``FLEET``) and administrator operations require a
    role that applies to all tenants.
-3. Some operations need a higher role for certain requests, and check that with ``Caller.need``. For example, an agent
-   can release its own lease, but only an operator can release another session's lease.
+3. Some operations need a higher role for certain requests (authority.py). For example, an agent can release its own
+   lease, but only an operator can release another session's lease.
 """
 
 from __future__ import annotations

@@ -49,6 +49,9 @@ def let_in(method: MethodDescriptor, role: Role, tenant: str = "", *, named: str
     api = api_with(Noting())
     kind = session_pb2.Attach.DESCRIPTOR if method.client_streaming else method.input_type
     request = addressed(kind, named)
+    for field, value in (("session_id", "s1-a"), ("for_ms", 1)):  # without these, some calls need an operator
+        if field in kind.fields_by_name:
+            setattr(request, field, value)
     return api.admission.admit(api.operations[method.name], request, Peer("unix:", Access("me", role, tenant)), 1_000)
 
 
