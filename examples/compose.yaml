@@ -22,7 +22,8 @@ x-environment: &environment
   TENURE_PEER_TLS_CA: /certificates/ca.pem
   # Creates the cluster when all nodes in TENURE_PEERS are empty. Remove it if you add voters that are not listed there.
   TENURE_BOOTSTRAP: "true"
-  TENURE_HTTP_LISTEN: 0.0.0.0:8321
+  # /metrics needs no credentials and covers all tenants, so agents on this network must not reach it.
+  TENURE_HTTP_LISTEN: 127.0.0.1:8321
 
 services:
   # Issues the certificates, and renews them if they expire soon. This service also builds the image, and the others
@@ -42,7 +43,6 @@ services:
       TENURE_NODE_ID: n1
       TENURE_PEER_TLS_CERT: /certificates/n1.pem
       TENURE_PEER_TLS_KEY: /certificates/n1.key
-    ports: ["127.0.0.1:8321:8321"]
     volumes:
       - n1-data:/var/lib/tenure
       - n1-socket:/run/tenure
@@ -55,7 +55,6 @@ services:
       TENURE_NODE_ID: n2
       TENURE_PEER_TLS_CERT: /certificates/n2.pem
       TENURE_PEER_TLS_KEY: /certificates/n2.key
-    ports: ["127.0.0.1:8322:8321"]
     volumes:
       - n2-data:/var/lib/tenure
       - n2-socket:/run/tenure
@@ -68,7 +67,6 @@ services:
       TENURE_NODE_ID: n3
       TENURE_PEER_TLS_CERT: /certificates/n3.pem
       TENURE_PEER_TLS_KEY: /certificates/n3.key
-    ports: ["127.0.0.1:8323:8321"]
     volumes:
       - n3-data:/var/lib/tenure
       - n3-socket:/run/tenure

@@ -103,7 +103,8 @@ def check_allowed(target: str, allowed: Sequence[str]) -> str:
         if same and (wanted.path == path or wanted.path.startswith(f"{path}/")):
             return ""
     where = f"{wanted.scheme}://{wanted.netloc}"
-    return f"the setting hooks_allowed does not cover {where}: it is {', '.join(allowed) or 'empty'}"
+    # The entries are not listed, because their paths may be secrets of other tenants.
+    return f"the setting hooks_allowed does not cover {where}{' with this path' if allowed else ': it is empty'}"
 
 
 def _split_url(url: str) -> SplitResult:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from sidecar.files import budgets, shared_limits, times, yaml_nodes
 from sidecar.files.job_fields import format_enum
 from sidecar.text import decoding
+from sidecar.text.redacted import HIDDEN, HIDDEN_CHANGED, hide_url, is_placeholder
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import FieldDescriptor
@@ -48,9 +49,6 @@ def fields_of(job: job_pb2.JobDefinition) -> dict[str, Any]:
     if job.HasField("expected_revision"):
         own["expected_revision"] = job.expected_revision
     return own | spec_fields(job.spec)
-
-
-PAYLOADS = ("payload", "payload_json", "payload_base64")
 
 
 def spec_fields(spec: job_pb2.JobSpec) -> dict[str, Any]:
@@ -214,15 +212,30 @@ def diff(before: str, after: str, name: str, old: str, new: str) -> list[str]:
 def spec_diff(name: str, before: job_pb2.JobSpec, after: job_pb2.JobSpec, old: str, new: str) -> list[str]:
     """Return the diff of two job specifications.
 
-    It shows only whether the payload is present or has changed, because payloads may hold secrets and diffs get shared.
+    Of payloads and webhook URLs, it shows only whether they are present or have changed, because diffs get shared.
     """
-    fields = [without_payload(before), without_payload(after)]
-    if before.payload and after.payload not in (b"", before.payload):
-        fields[1]["payload"] = "(another value)"
-    return diff(dump(fields[0]), dump(fields[1]), name, old, new)
+    hidden = without_secrets(before), without_secrets(after, before)
+    return diff(dump(spec_fields(hidden[0])), dump(spec_fields(hidden[1])), name, old, new)
 
 
-def without_payload(spec: job_pb2.JobSpec) -> dict[str, Any]:
-    """Return a job's fields with the payload replaced by a placeholder."""
-    payload = {"payload": "(a value)"} if spec.payload else {}
-    return {key: value for key, value in spec_fields(spec).items() if key not in PAYLOADS} | payload
+def without_secrets(spec: job_pb2.JobSpec, before: job_pb2.JobSpec | None = None) -> job_pb2.JobSpec:
+    """Return a copy with placeholders for the payload and webhook URLs. They show which differ from ``before``."""
+    copy = type(spec)()
+    copy.CopyFrom(spec)
+    for (message, name), (earlier, _) in zip(_secret_fields(copy), _secret_fields(before or spec), strict=True):
+        if value := getattr(message, name):
+            placeholder = HIDDEN_CHANGED if getattr(earlier, name) and getattr(earlier, name) != value else HIDDEN
+            setattr(message, name, placeholder.encode() if isinstance(value, bytes) else hide_url(value, placeholder))
+    return copy
+
+
+def has_placeholders(spec: job_pb2.JobSpec) -> bool:
+    """Return whether a specification was redacted."""
+    return any(is_placeholder(getattr(message, name)) for message, name in _secret_fields(spec))
+
+
+def _secret_fields(spec: job_pb2.JobSpec) -> list[tuple[Message, str]]:
+    return [
+        *((spec, name) for name in ("payload", "on_failure", "on_missed", "on_recovery")),
+        (spec.approval, "notify"),
+    ]

@@ -14,6 +14,7 @@ from sidecar.core.events import Event, Kind
 from sidecar.core.occurrence_rows import Occurrence, OccurrenceState, Step
 from sidecar.observability.traces import Spans
 from sidecar.runtime import Runtime
+from sidecar.services.calls.secret_text import conceal, mark_stored
 from sidecar.services.translate import traces
 
 _BROKEN = (OccurrenceState.FAILED, OccurrenceState.MISSED, OccurrenceState.UNKNOWN)
@@ -37,8 +38,10 @@ class OccurrenceSpans:
     def _export(self, row: Occurrence, key: str) -> None:
         whole = traces.context(row, key, row.traceparent)
         facts: dict[str, Any] = {"tenure.tenant": row.tenant, "tenure.job": row.job, "tenure.due_ms": row.due_ms}
-        outcome = {"tenure.outcome": row.state.name.lower(), "tenure.reason": row.reason}
-        error = (row.error or row.reason) if row.state in _BROKEN else ""
+        # Whoever reads traces gets no more than a viewer, so the span has the reason but not the agent's error.
+        state, reason = row.state.name.lower(), conceal(mark_stored(row.reason))
+        outcome = {"tenure.outcome": state, "tenure.reason": reason}
+        error = (reason or state) if row.state in _BROKEN else ""
         began_ms = row.steps[0].wall_ms
         self._spans.add(f"due {row.job}", whole, row.traceparent, began_ms, row.ended_wall_ms, facts | outcome, error)
         for begun, until_ms in _attempts(row):

@@ -1,4 +1,7 @@
-"""Explains, from this node's state, why an occurrence ended or is waiting, or why a given time has no occurrence."""
+"""Explains, from this node's state, why an occurrence ended or is waiting, or why a given time has no occurrence.
+
+Agents' text in an explanation is marked as secret (calls/secret_text.py).
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from sidecar.core.switches import Switch
 from sidecar.core.waits import Question
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
-from sidecar.services.calls.redaction import quote_error
+from sidecar.services.calls.secret_text import mark_stored, secret
 from sidecar.services.runs import fits
 from sidecar.services.translate import job_specs
 from sidecar.services.translate.reasons import OVERLAPPED, WORDS, why
@@ -158,7 +161,7 @@ class Explainer:
         return self._clock.wall_ms() + cluster_ms - self._proposer.cluster_now_ms()
 
     def _explain_ended(self, job: Job | None, row: Occurrence) -> str:
-        reason = why(row.reason)
+        reason = why(mark_stored(row.reason))
         text = row.state.name.lower()
         if row.count > 1:
             text += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"
@@ -222,7 +225,7 @@ class Explainer:
             most = self._machine.limits.starts_per_second_max
             return f"it waits for its turn, by priority: starts are limited to {most} per second across all jobs"
         if what.startswith(("limit ", "budget", "approval ")):
-            return f"it waits for the {what}"
+            return f"it waits for the {mark_stored(what)}"
         return self._free_slot(job, row)
 
     def _overlap(self, job: Job, row: Occurrence) -> str:
@@ -327,7 +330,7 @@ def explain_ineligible(spec: JobSpec, session: Session, worker: Worker) -> str:
 def switch_text(row: Switch) -> str:
     """Describe a switch, as in "paused by alice since 2026-03-01 10:00:00Z (tenant switch k12): too expensive"."""
     mode, since = _MODES[row.mode.name], utc(row.set_wall_ms)
-    return f"{mode} by {row.actor} since {since} ({row.scope} switch {row.switch}): {row.reason}"
+    return f"{mode} by {row.actor} since {since} ({row.scope} switch {row.switch}): {mark_stored(row.reason)}"
 
 
 _MODES = {"PAUSE": "paused", "DRAIN": "drained", "KILL": "killed"}
@@ -380,4 +383,5 @@ def _error(row: Occurrence) -> str:
     # Remove any command that the error suggests. The error is truncated and quoted here, so the command would no longer
     # work when pasted.
     before, command, _ = row.error.partition("tenure dedup resolve")
-    return quote_error(shorten(f"{before}..." if command else before)) if row.error else ""
+    quoted = repr(shorten(f"{before}..." if command else before))
+    return f" with {secret(quoted, 'an error')}" if row.error else ""

@@ -14,6 +14,7 @@ from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.translate import hooks
+from sidecar.text.redacted import hide_url
 
 SHARE_MAX = 2**53
 
@@ -23,7 +24,7 @@ class Tenants(Resource):
         def produce(info: lease_pb2.ReadInfo) -> tenant_pb2.ListTenantsResponse:
             default = self._machine.shares.get("")
             return tenant_pb2.ListTenantsResponse(
-                cluster=tenant_pb2.Tenant(uses=self._uses(""), hooks=self._hooks("")),
+                cluster=tenant_pb2.Tenant(uses=self._uses(""), hooks=self._fleet_hooks(caller)),
                 tenants=[self._tenant(tenant) for tenant in sorted(caller.tenants)],
                 default_shares=dict(default.most) if default else {},
                 read=info,
@@ -67,6 +68,13 @@ class Tenants(Resource):
     def _hooks(self, tenant: str) -> tenant_pb2.Hooks | None:
         scope = self._machine.hooks.get(tenant)
         return tenant_pb2.Hooks(**scope.hooks._asdict()) if scope is not None else None
+
+    def _fleet_hooks(self, caller: Caller) -> tenant_pb2.Hooks | None:
+        """Return the fleet's webhooks. A caller of one tenant sees only the hosts of their URLs."""
+        found = self._hooks("")
+        if found is None or not caller.peer.access.tenant:
+            return found
+        return tenant_pb2.Hooks(**{field.name: hide_url(target) for field, target in found.ListFields()})
 
     def _uses(self, tenant: str) -> Iterator[tenant_pb2.Use]:
         """Yield a tenant's usage and quota for each resource. Tenant "" means the whole cluster."""

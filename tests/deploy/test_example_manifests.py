@@ -73,7 +73,7 @@ def test_compose(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         assert found[node].data_dir == folder / f"{node}-data"
         assert Path(found[node].agent_socket).parent == folder / f"{node}-socket"
         assert Path(found[node].operator_socket).parent == found[node].data_dir
-        assert service["ports"][0].endswith(f":{split_address(found[node].http_listen)[1]}")
+        assert "ports" not in service and split_address(found[node].http_listen)[0] == "127.0.0.1"
         assert found[node].drain_timeout_ms < 1_000 * int(service["stop_grace_period"].removesuffix("s"))
     all_agree(found)
 

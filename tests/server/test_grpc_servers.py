@@ -26,7 +26,7 @@ from tenure.v1 import (
 )
 
 from sidecar.dev.ports import free_ports
-from sidecar.services.calls.redaction import HIDDEN
+from sidecar.text.redacted import HIDDEN
 from sidecar.tls.issue import write_certificates
 from tests.services.api import DEADLINE_S, Code, acquire, open_session, refused, refused_stream
 from tests.services.calls.test_caller import serving

@@ -97,6 +97,7 @@ async def apply(
     if crowded := crowds.warning((each.definition for each in located), times.now_ms()):
         target.print_notice(f"tenure: warning: {crowded}")
     if target.json:
+        hide_secrets(done.jobs)
         extra = {"budgets": [calls.as_dict(each.after) for each in changes]} if budgets else {}
         target.print({key: value for key, value in calls.as_dict(done).items() if key != "growth"} | extra)
     elif output is Form.MARKDOWN:
@@ -106,6 +107,16 @@ async def apply(
     else:
         print_changes(changes, dry_run=dry_run)
         print_applied(done.jobs, dry_run, [line for _, line in limit_changes])
+
+
+def hide_secrets(jobs: Sequence[job_pb2.AppliedJob]) -> None:
+    """Replace payloads and webhook URLs as the text diff does, because the output of an apply ends up in CI logs."""
+    from sidecar.files import job_yaml
+
+    for job in jobs:
+        job.after.CopyFrom(job_yaml.without_secrets(job.after, job.before))
+        if job.HasField("before"):
+            job.before.CopyFrom(job_yaml.without_secrets(job.before))
 
 
 def drop_missing_budgets(jobs: Sequence[job_pb2.AppliedJob], changes: Sequence[budget_changes.Change]) -> None:

@@ -18,7 +18,6 @@ from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 
 CONCURRENT_CALLS_MAX = 20
-REDACTED_PAYLOAD = b"(a value)"  # the placeholder that the sidecar sends to viewers instead of a payload
 
 
 @calling
@@ -49,8 +48,8 @@ async def export(
         fetching = limits.fetch_limits(target, channel, sorted({job.tenant for job in listed}))
         shared = await left_out.unless_unsupported(fetching, {})
         notes = await left_out.find(target, channel, request.tenant, listed) if listed else []
-    if any(job.spec.payload == REDACTED_PAYLOAD for job in jobs):
-        message = "the viewer role cannot read payloads, so the exported file would be incomplete"
+    if any(job_yaml.has_placeholders(job.spec) for job in jobs):
+        message = "the viewer role cannot read payloads and webhook URLs, so the exported file would be incomplete"
         raise CliError(message, reason="NOT_ALLOWED", todo="run the command as an agent or operator")
     covering = budget_changes.select_covering(budgets, listed)
     named = {(tenant, name) for job in jobs for name in job.spec.limits for tenant in (job.tenant, "")}

@@ -74,7 +74,8 @@ def job_section(job: job_pb2.AppliedJob) -> Iterator[str]:
     yield f"### {format_inline_code(name)}: {'new' if created else f'revision {job.revision - 1} to {job.revision}'}\n"
     yield f"{format_inline_code(job.schedule_text.partition('; ')[0])}\n"
     if created:
-        yield format_code_block("yaml", job_yaml.dump(job_yaml.without_payload(job.after)).rstrip())
+        shown = job_yaml.spec_fields(job_yaml.without_secrets(job.after))
+        yield format_code_block("yaml", job_yaml.dump(shown).rstrip())
     else:
         old, new = f"revision {job.revision - 1}", f"revision {job.revision}"
         yield format_code_block("diff", "\n".join(job_yaml.spec_diff(name, job.before, job.after, old, new)))

@@ -23,7 +23,7 @@ from sidecar.services.calls.authentication import Context as Context
 from sidecar.services.calls.batching import Batcher
 from sidecar.services.calls.caller import Admission, Caller, Operation
 from sidecar.services.calls.errors import ApiError, Problem, problem
-from sidecar.services.calls.redaction import redact
+from sidecar.services.calls.redaction import for_caller
 from sidecar.services.calls.waiting import Running
 
 if TYPE_CHECKING:
@@ -89,8 +89,7 @@ async def serve_unary(
         result = await answered
         if isinstance(result, ApiError):
             raise result
-        if caller.is_viewer:
-            result = redact(result)
+        result = for_caller(result, is_viewer=caller.is_viewer)
         if send is not None:
             await send(result)
     except (asyncio.CancelledError, grpc.aio.BaseError):
@@ -261,8 +260,7 @@ class Writer:
         ``resume_revision``. gRPC delivers ``message`` before the error, so the client does not miss it.
         """
         self._admission.recheck(self._caller.peer)
-        if self._caller.is_viewer:
-            message = redact(message)
+        message = for_caller(message, is_viewer=self._caller.is_viewer)
         try:
             async with asyncio.timeout(WRITE_MAX_S) as self._limit:
                 await self._context.write(message)

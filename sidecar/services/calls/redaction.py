@@ -1,68 +1,87 @@
-"""Redaction of fields that may hold secrets. Viewers see that such a field is set, but not its value."""
+"""Removes secrets from responses to viewers, according to the table in visibility.py.
+
+Every unary response and every message of a server stream passes through ``for_caller``. Session streams do not: they
+need the agent role, and contain no sentences with marks.
+"""
 
 from __future__ import annotations
 
-import re
 from collections import deque
-from typing import TypeVar, cast
+from collections.abc import Callable
+from functools import cache
+from typing import Any, TypeVar, cast
 
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from tenure.v1 import job_pb2, overview_pb2, watch_pb2
 
+from sidecar.services.calls.secret_text import conceal, mark_stored, reveal
+from sidecar.services.calls.visibility import Visibility, text_fields, visibility_of
+from sidecar.text.redacted import HIDDEN, hide_url
+
 M = TypeVar("M", bound=Message)
+Rewrite = Callable[[Message, FieldDescriptor, Any], Any]
 
-HIDDEN = "(a value)"
-
-FIELDS = frozenset(
-    f"tenure.v1.{name}"
-    for name in (
-        "JobSpec.payload", "Run.payload", "Run.checkpoint", "Occurrence.error", "Occurrence.result", "Record.error",
-        "Record.result", "Record.detail", "ProgressEntry.detail", "ProgressEntry.error", "GetStepResponse.result",
-    )
-)  # fmt: skip
-# In these kinds of occurrence steps and events, ``reason`` is free text from an agent, so it may hold secrets.
-WITH_AGENT_TEXT = ("run_ended", "acknowledged", watch_pb2.EVENT_KIND_RUN_INTERRUPT_ACKNOWLEDGED)
-# Matches an agent's quoted error in an explanation. The match is greedy, so quotes within the error are covered.
-_QUOTED = re.compile(r" with (['\"]).*\1")
+# Recent overviews as (original, is for a viewer, result). An overview is large and all open dashboards share it, so it
+# is rewritten only once.
+_overviews: deque[tuple[Message, bool, Message]] = deque(maxlen=20)
 
 
-def quote_error(error: str) -> str:
-    """Format an agent's error for an explanation, in the form that redaction recognizes."""
-    return f" with {error!r}"
+def for_caller(message: M, *, is_viewer: bool) -> M:
+    """Return a response as the caller may read it. The original may be shared, so it stays unchanged."""
+    if not is_viewer and not _has_sentences(message.DESCRIPTOR):
+        return message
+    for original, for_viewer, result in _overviews:
+        if original is message and for_viewer == is_viewer:
+            return cast(M, result)
+    copy = type(message)()
+    copy.CopyFrom(message)
+    _rewrite(copy, _hide if is_viewer else _show)
+    if isinstance(message, overview_pb2.GetOverviewResponse):
+        _overviews.append((message, is_viewer, copy))
+    return copy
 
 
-# Recent pairs of (overview response, its redacted copy). An overview is large and all open dashboards share it, so it
-# is redacted only once.
-_overviews: deque[tuple[Message, Message]] = deque(maxlen=20)
+@cache
+def _has_sentences(kind: Descriptor) -> bool:
+    return any(visibility_of(field) is Visibility.SENTENCE for field in text_fields(kind))
 
 
-def redact(message: M) -> M:
-    """Return a copy without secrets, for viewers. The original may be shared, so it stays unchanged."""
-    if not isinstance(message, overview_pb2.GetOverviewResponse):
-        return _redact_copy(message)
-    if not any(known is message for known, _ in _overviews):
-        _overviews.append((message, _redact_copy(message)))
-    return next(cast(M, redacted) for known, redacted in _overviews if known is message)
-
-
-def _redact_copy(message: M) -> M:
-    redacted = type(message)()
-    redacted.CopyFrom(message)
-    _redact_in_place(redacted)
-    return redacted
-
-
-def _redact_in_place(message: Message) -> None:
-    """Redact the message and all nested messages in place."""
-    if isinstance(message, job_pb2.OccurrenceStep | watch_pb2.Event):
-        what = message.what if isinstance(message, job_pb2.OccurrenceStep) else message.kind
-        if message.reason and what in WITH_AGENT_TEXT:
-            message.reason = HIDDEN
+def _rewrite(message: Message, rewrite: Rewrite) -> None:
+    """Rewrite every text in a message and in its nested messages, in place."""
     for field, value in message.ListFields():
-        if field.full_name in FIELDS:
-            setattr(message, field.name, HIDDEN.encode() if isinstance(value, bytes) else HIDDEN)
-        elif field.name in ("explanation", "postponed_by"):
-            setattr(message, field.name, _QUOTED.sub(" with an error", value))
-        elif field.message_type is not None and not field.message_type.GetOptions().map_entry:
+        if field.message_type is None:
+            if field.type not in (field.TYPE_STRING, field.TYPE_BYTES) or visibility_of(field) is Visibility.PUBLIC:
+                continue
+            if field.is_repeated:
+                value[:] = [rewrite(message, field, each) for each in value]
+            else:
+                setattr(message, field.name, rewrite(message, field, value))
+        elif field.message_type.GetOptions().map_entry:
+            if rewrite is _hide and visibility_of(field) is not Visibility.PUBLIC:
+                message.ClearField(field.name)
+        elif rewrite is _hide or _has_sentences(field.message_type):
             for each in value if field.is_repeated else (value,):
-                _redact_in_place(each)
+                _rewrite(each, rewrite)
+
+
+def _show(_: Message, field: FieldDescriptor, value: Any) -> Any:
+    return reveal(value) if visibility_of(field) is Visibility.SENTENCE else value
+
+
+def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
+    visibility = visibility_of(field)
+    if visibility is Visibility.SENTENCE:
+        return conceal(value)
+    if visibility is Visibility.WEBHOOK:
+        return hide_url(value)
+    if visibility is Visibility.STORED_REASON and not (field.name == "reason" and _is_agent_report(message)):
+        return conceal(mark_stored(value))
+    return HIDDEN.encode() if isinstance(value, bytes) else HIDDEN
+
+
+def _is_agent_report(message: Message) -> bool:
+    """Return whether this is a timeline entry or an event whose whole reason is an agent's text."""
+    if isinstance(message, job_pb2.OccurrenceStep):
+        return message.what in ("run_ended", "acknowledged")
+    return isinstance(message, watch_pb2.Event) and message.kind == watch_pb2.EVENT_KIND_RUN_INTERRUPT_ACKNOWLEDGED

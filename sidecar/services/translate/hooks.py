@@ -12,6 +12,8 @@ from sidecar.core.specification import URL_BYTES_MAX
 from sidecar.duties import webhooks
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem
+from sidecar.services.calls.secret_text import secret
+from sidecar.text.redacted import is_placeholder
 
 
 def target(text: str, field: str) -> str:
@@ -21,9 +23,17 @@ def target(text: str, field: str) -> str:
     if is_job(text):
         return check.job_name(text, field)
     check.text(text, field, URL_BYTES_MAX)
+    reject_placeholder(text, field)
     if wrong := webhooks.check_url(text):
         raise check.invalid(Problem.FIELD_INVALID, field, text, f"an http or https URL, or the name of a job; {wrong}")
     return text
+
+
+def reject_placeholder(value: str | bytes, field: str) -> None:
+    """Raise ApiError if a payload or a webhook URL is a placeholder, which must not replace the real value."""
+    if is_placeholder(value):
+        remedy = "the real value, not the placeholder that viewers and diffs get; export the job as an operator"
+        raise check.invalid(Problem.FIELD_INVALID, field, value, remedy)
 
 
 def warnings(machine: Machine, allowed: Sequence[str], job: JobDefinition) -> Iterator[str]:
@@ -53,4 +63,5 @@ def _describe_failure(row: Told) -> str:
     tries = "once" if row.tries == 1 else f"{row.tries} times"
     next_step = "it will be retried" if row.next_ms >= 0 else "it will not be retried"
     about = f"{row.tenant}/{row.job}, {row.what}"
-    return f"A notification has not reached {target_name} ({about}): {row.trouble}; tried {tries}, {next_step}"
+    trouble = secret(row.trouble, "the delivery failed")  # The receiver's response may repeat the URL.
+    return f"A notification has not reached {target_name} ({about}): {trouble}; tried {tries}, {next_step}"

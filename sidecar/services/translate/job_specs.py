@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from enum import IntEnum
 
 from google.protobuf.message import Message
+from msgspec.structs import replace
 from tenure.v1 import job_pb2
 
 from sidecar.core import bounds, field_bounds
@@ -21,6 +22,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import ApiError, Problem, problem, shorten
 from sidecar.services.translate import budget_specs, hooks
 from sidecar.text import durations
+from sidecar.text.redacted import hide_url
 
 LABEL_BYTES_MAX = field_bounds.INFO_FIELD_BYTES_MAX
 
@@ -47,6 +49,7 @@ _MODE = _names(dict(job_pb2.JobMode.items()))
 
 def spec_of(message: job_pb2.JobSpec, at: str) -> JobSpec:
     """Validate a job specification and fill in its defaults. Raise ApiError for the first invalid field."""
+    hooks.reject_placeholder(message.payload, f"{at}.payload")
     delivery = s.Delivery(check.choice(message.delivery, f"{at}.delivery", _DELIVERY) or s.Delivery.AT_LEAST_ONCE)
     spec = JobSpec(
         owner=check.required_text(message.owner, f"{at}.owner", s.TEXT_BYTES_MAX),
@@ -430,7 +433,11 @@ def differences(wanted: JobSpec | Schedule | Retry, there: JobSpec | Schedule | 
 
 
 def _format_value(name: str, value: object) -> str:
-    """Format a field's value for logs: on one line and without control characters."""
+    """Format a field's value for logs: on one line, and without control characters or secrets."""
+    if name in s.HookTargets._fields and isinstance(value, str):
+        value = hide_url(value)
+    if isinstance(value, s.Approval):
+        value = replace(value, notify=hide_url(value.notify))
     if isinstance(value, IntEnum):
         return value.name.lower()
     if name in ("at_ms", "anchor_ms", "start_ms", "end_ms") and isinstance(value, int):

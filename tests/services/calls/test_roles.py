@@ -5,17 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from google.protobuf.descriptor import FieldDescriptor, MethodDescriptor
+from google.protobuf.descriptor import MethodDescriptor
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
-from tenure.v1 import budget_pb2, job_pb2, session_pb2
+from tenure.v1 import budget_pb2, session_pb2
 
 from sidecar.core.identity import Role
 from sidecar.observability.metrics import Metrics
 from sidecar.services.calls import roles
 from sidecar.services.calls.caller import Access, Caller, Peer
 from sidecar.services.calls.errors import ApiError
-from sidecar.services.calls.redaction import FIELDS, quote_error, redact
 from sidecar.services.registration import API
 from sidecar.web.health import Health, HealthServer
 from tests.services.api import Code
@@ -118,26 +117,3 @@ def test_each_part_of_a_file_needs_its_own_rights(part):
     with pytest.raises(ApiError) as caught:
         operation.serve(request, let_in(operation.method, Role.OPERATOR, "default"), None)
     assert caught.value.reason == "NOT_ALLOWED"
-
-
-def test_every_field_that_can_hold_a_secret_is_known() -> None:
-    """Bytes and errors in what is answered. The others of these are no users' content."""
-    open_to_all = {"Record.fingerprint", "OperationResult.error", "Change.detail"}  # the last has only amounts
-    of_administrators = {"SaveBackupResponse.data"}
-    detail = ("detail", FieldDescriptor.TYPE_STRING)
-    found = {
-        field.full_name.removeprefix("tenure.v1.")
-        for file in API
-        for message in file.DESCRIPTOR.message_types_by_name.values()
-        if not message.name.endswith("Request")
-        for field in message.fields
-        if field.type == field.TYPE_BYTES or field.name == "error" or (field.name, field.type) == detail
-    }
-    assert found - open_to_all - of_administrators == {name.removeprefix("tenure.v1.") for name in FIELDS}
-
-
-def test_an_error_in_a_sentence_is_hidden() -> None:
-    for error in ("key 'hush' is wrong", 'say "hush"', "hush", "\"hush' with 'hush\""):
-        explanation = f"attempt 1 of 3 ended{quote_error(error)}; the next one is due"
-        shown = redact(job_pb2.ExplainOccurrenceResponse(explanation=explanation))
-        assert "hush" not in shown.explanation and shown.explanation.startswith("attempt 1 of 3 ended with an error")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from sidecar.services.calls.redaction import redact
 from sidecar.services.overview.groups import GROUPS_MAX, error_signature
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_jobs, overview_with, provider_errors
@@ -37,7 +36,7 @@ async def test_one_cause_is_one_group(cluster: Cluster) -> None:
         (2, "", False),
         (2, "mail-", False),
     ]
-    assert "APIError: 503" in now.groups[0].example.explanation and "APIError" not in str(redact(now))
+    assert "APIError: 503" in now.groups[0].example.explanation
     members = await overview(cluster, group_id=now.groups[2].group_id)
     assert [job.name for job in members.jobs] == list(named) and len(members.troubled) == 16
     assert not (await overview(cluster, group_id="gone")).jobs

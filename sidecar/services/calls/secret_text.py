@@ -1,0 +1,46 @@
+"""Marks the secret parts of a sentence, so that one sentence serves both viewers and other callers.
+
+Code that puts a secret into a sentence wraps it in ``secret``. redaction.py resolves the marks when the response is
+sent. Marks are random and never leave this process, so users' text cannot imitate or close one.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+
+from sidecar.text.redacted import HIDDEN
+
+_OPEN, _MIDDLE, _CLOSE = (f"<{os.urandom(12).hex()}>" for _ in range(3))
+# If a sentence was truncated inside a secret, the secret extends to its end.
+_MARKED = re.compile(f"{_OPEN}(.*?){_MIDDLE}(.*?)(?:{_CLOSE}|\\Z)", re.DOTALL)
+
+# The state machine stores three kinds of reasons that end with an agent's text. All releases write the same bytes, and
+# old data keeps them, so these reasons are marked when they are read.
+_STORED_PREFIX = re.compile(
+    r"it failed \d+ times in a row, the last time with: "  # an automatic pause
+    r"|(?:starting_deadline: )?limit .*?: held by .*?: "  # a wait for a limit that is on hold
+    r"|result_not_kept: ",
+    re.DOTALL,
+)
+
+
+def secret(text: str, instead: str = HIDDEN) -> str:
+    """Mark ``text`` as secret. Viewers read ``instead``."""
+    return f"{_OPEN}{instead}{_MIDDLE}{text}{_CLOSE}" if text else ""
+
+
+def mark_stored(reason: str) -> str:
+    """Mark the agent's text in a reason that comes from the state machine."""
+    prefix = _STORED_PREFIX.match(reason)
+    return prefix[0] + secret(reason[prefix.end() :]) if prefix else reason
+
+
+def conceal(sentence: str) -> str:
+    """Return a sentence without its secrets."""
+    return _MARKED.sub(r"\1", sentence)
+
+
+def reveal(sentence: str) -> str:
+    """Return a sentence with its secrets, and without the marks."""
+    return _MARKED.sub(r"\2", sentence)

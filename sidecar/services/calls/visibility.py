@@ -1,0 +1,137 @@
+"""Which text fields of responses a viewer may read.
+
+Payloads, results, checkpoints, agents' error texts and the paths of webhook URLs are secret. Names, labels, owners, and
+the reasons that users give for their changes are public within a tenant.
+
+Every string, bytes or map field that a viewer can receive must be listed here; a test checks that. A field that is not
+listed is treated as secret.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import Enum, auto
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+
+
+class Visibility(Enum):
+    SECRET = auto()  # viewers see only that the field is set
+    WEBHOOK = auto()  # viewers see the host of a URL, or the name of a job
+    SENTENCE = auto()  # the services compose it, and mark its secrets with ``secret_text.secret``
+    STORED_REASON = auto()  # the state machine composes it, and may append an agent's text
+    PUBLIC = auto()
+
+
+# Each line has the name of a message, followed by names of its fields.
+_TABLE: Mapping[Visibility, str] = {
+    Visibility.SECRET: """
+        JobSpec payload
+        Limit held_reason
+        Occurrence error result
+        ProgressEntry detail error
+        Record fingerprint result error detail
+        Run payload checkpoint
+    """,
+    Visibility.WEBHOOK: """
+        ApprovalPolicy notify
+        Hooks on_failure on_missed on_recovery
+        JobSpec on_failure on_missed on_recovery
+    """,
+    Visibility.SENTENCE: """
+        ExplainOccurrenceResponse explanation
+        GetStatusResponse warnings
+        JobSummary explanation postponed_by
+    """,
+    Visibility.STORED_REASON: """
+        Event cause reason
+        Occurrence reason
+        OccurrenceStep cause reason
+        Switch reason
+    """,
+    Visibility.PUBLIC: """
+        AgentInfo agent version host labels
+        Approval approval_id tenant job explanation owner runbook_url description
+        Budget tenant name source raised_by raised_reason
+        BudgetRevision actor reason
+        BudgetRun tenant job run_id
+        BudgetSpec zone parent owner runbook_url
+        BudgetSpender tenant job
+        Canary label value
+        Change identity address call tenant objects actor reason refusal detail
+        CheckAccessResponse reason identity of_tenant
+        CheckLeaseResponse holder_session_id killed_by
+        ClusterNote text
+        Dashboard url problem
+        DueTime utc local clock_change
+        Event tenant subject session_id actor run_id
+        FeatureLevel release actor reason
+        Fence lease_name
+        GetOverviewResponse next_page_token
+        GetStatusResponse cluster_id node_id leader_id not_ready_reason version tzdata_version cluster_tzdata_version
+        GetStatusResponse schedule_held_reason way_back open_access cluster_identity
+        Job tenant name schedule_text changed_by switch_id warnings source
+        JobCost budgets
+        JobGroup group_id summary names job_prefix budget
+        JobRevision actor reason
+        JobSpec owner runbook_url description labels expected_by limits budget
+        JobSummary tenant name owner runbook_url otherwise schedule_text switch_id
+        Lease tenant name
+        LeaseHolder session_id metadata agent host
+        LeaseWaiter session_id
+        Limit tenant name held_by actor reason source trusted_tenants
+        LimitUse limit tenant
+        ListChangesResponse next_page_token
+        ListJobsResponse next_page_token
+        ListLeasesResponse next_page_token
+        ListOccurrencesResponse next_page_token
+        ListRecordsResponse next_page_token
+        ListRunsResponse next_page_token
+        ListSessionsResponse next_page_token
+        ListSwitchesResponse next_page_token
+        ListTenantsResponse default_shares
+        LostAgent tenant agent host node_id
+        Member node_id address
+        NodeSummary node_id release not_ready_reason warnings
+        Occurrence tenant job run_id session_id idempotency_key approval_id why_no_retry
+        OccurrenceStep what run_id session_id agent host actor
+        PeerStatus node_id address
+        PreviewJobResponse schedule_text tzdata_version
+        ProgressEntry name key
+        Record tenant key owner_session_id job name
+        Run run_id tenant job session_id idempotency_key traceparent interrupt_cause interrupt_reason agent host
+        Run due_local zone parent_traceparent limits
+        Schedule cron zone exclude
+        SelectorTerm key values
+        Session session_id tenant node_id
+        Switch switch_id tenant job actor end_cause end_actor end_reason identity
+        Team tenant
+        Tenant tenant actor reason
+        TenantOverrun tenant
+        UnconfirmedRun tenant job run_id
+        UnsettledRun tenant job run_id
+        Use kind
+        VoterVersion node_id release
+    """,
+}
+CLASSIFIED: Mapping[str, Visibility] = {
+    f"tenure.v1.{message}.{field}": visibility
+    for visibility, lines in _TABLE.items()
+    for message, *fields in map(str.split, lines.strip().splitlines())
+    for field in fields
+}
+
+
+def visibility_of(field: FieldDescriptor) -> Visibility:
+    """Return a field's visibility. The standard gRPC services, such as health checks, have no secrets."""
+    is_ours = field.full_name.startswith("tenure.")
+    return CLASSIFIED.get(field.full_name, Visibility.SECRET if is_ours else Visibility.PUBLIC)
+
+
+def text_fields(kind: Descriptor) -> Iterator[FieldDescriptor]:
+    """Yield the string, bytes and map fields of a message type and of the types that it contains."""
+    for field in kind.fields:
+        if field.message_type is not None and not field.message_type.GetOptions().map_entry:
+            yield from text_fields(field.message_type)
+        elif field.type in (field.TYPE_STRING, field.TYPE_BYTES, field.TYPE_MESSAGE):
+            yield field

@@ -1,0 +1,25 @@
+"""The placeholders that stand for secrets, in responses to viewers and in diffs."""
+
+from __future__ import annotations
+
+import re
+
+HIDDEN = "(a value)"
+HIDDEN_CHANGED = "(another value)"  # in a diff, for a secret that differs from the one before
+
+_ORIGIN = re.compile(r"(\w+://)(?:[^/?#]*@)?([^/?#]*)")
+
+
+def hide_url(target: str, placeholder: str = HIDDEN) -> str:
+    """Return a webhook URL with only its scheme, host and port. A target that names a job stays as it is."""
+    if "://" not in target:
+        return target
+    origin = _ORIGIN.match(target)
+    return f"{origin[1]}{origin[2]}/{placeholder}" if origin else placeholder
+
+
+def is_placeholder(value: str | bytes) -> bool:
+    """Return whether a payload or a webhook URL is what a viewer or a diff got instead of the real one."""
+    if isinstance(value, bytes):
+        return value in (HIDDEN.encode(), HIDDEN_CHANGED.encode())
+    return "://" in value and value.endswith((f"/{HIDDEN}", f"/{HIDDEN_CHANGED}"))
