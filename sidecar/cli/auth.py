@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 import secrets
 from collections.abc import Sequence
 from enum import StrEnum
@@ -16,11 +15,10 @@ from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
 from sidecar.cli.terminal.options import Actor, OneOf, Reason, duration
 from sidecar.cli.terminal.stubs import access_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.link_tokens import is_link_name
 from sidecar.text import display
 
 TOKEN_BYTES = 32
-# The access token of a dashboard link is named with this prefix and a random suffix.
-LINK_PREFIX = "page-"
 # Maps each verb of 'tenure auth can-i' to the RPC whose permission is checked.
 VERBS = {
     "show": "GetJob", "explain": "ExplainOccurrence", "apply": "ApplyJobs", "delete": "DeleteJob",
@@ -43,6 +41,8 @@ Job = Annotated[str, Argument("JOB", help="NAME or TENANT/NAME. Omit it for the 
 As = Annotated[str, Option("--as", metavar="[TENANT/]ROLE", help="Check for another role.", show_default="yourself")]
 TokenName = Annotated[str, Argument("NAME")]
 Everywhere = Annotated[bool, Option("--all-tenants", help="The token is for all tenants, not only --tenant.")]
+Cascade = Annotated[bool, Option("--cascade", help="Also revoke the tokens that it created, and theirs.")]
+TokenId = Annotated[str, Option("--id", metavar="ID", help="Select one of the tokens that have had this name.")]
 
 
 @calling
@@ -120,48 +120,100 @@ async def list_tokens(target: Target) -> None:
     """List the valid access tokens."""
     found = await _fetch_tokens(target)
     rows = (
-        (each.name, _format_role(each.role), _format_scope(each.tenant), each.made_by,
+        (each.name, each.id, _format_role(each.role), _format_scope(each.tenant),
+         f"{each.made_by} ({each.creator_id})" if each.creator_id else each.made_by,
          display.wall(each.made_wall_ms)[:10], display.wall(each.expires_wall_ms)[:10])
         for each in found
     )  # fmt: skip
-    calls.print_list(
-        target, found, ("token", "role", "in", "created by", "created", "expires"), rows, empty="no valid access tokens"
-    )
+    headings = ("token", "id", "role", "in", "created by", "created", "expires")
+    calls.print_list(target, found, headings, rows, empty="no valid access tokens")
 
 
 @calling
-async def revoke(target: Target, name: TokenName, reason: Reason, actor: Actor, everywhere: Everywhere = False) -> None:
-    """Revoke an access token immediately, on all nodes."""
+async def revoke(
+    target: Target,
+    name: TokenName,
+    reason: Reason,
+    actor: Actor,
+    everywhere: Everywhere = False,
+    cascade: Cascade = False,
+    token_id: TokenId = "",
+) -> None:
+    """Revoke an access token immediately, on all nodes. With --cascade, it may have expired or been revoked already."""
     request = access_pb2.RevokeTokenRequest(
         name=name,
         tenant="" if everywhere else target.tenant,
         actor=actor,
         reason=reason,
         request_id=calls.new_request_id(),
+        cascade=cascade,
+        id=token_id,
     )
+    # Listed first, because the caller may be revoking its own token.
+    tokens = await _fetch_tokens(target)
+    response = await _send_revocation(target, request, tokens)
+    # Below feature level 3, a token recorded only its creator's name. Such a token is reported, but not revoked.
+    gone = {(request.tenant, name), *((each.tenant, each.name) for each in response.revoked)}
+    creators = {(tenant, f"token {each}") for tenant, each in gone}
+    untracked = [
+        each
+        for each in tokens
+        if not each.creator_id
+        and (each.tenant, each.name) not in gone
+        and creators & {(each.tenant, each.made_by), ("", each.made_by)}
+    ]
+    if target.json:
+        lists = {"also_revoked": response.revoked, "surviving": [*response.surviving, *untracked]}
+        target.print({"revoked": name} | {key: [*map(calls.as_dict, found)] for key, found in lists.items() if found})
+        return
+    print(f"{name} is revoked")
+    if response.revoked:
+        print(f"also revoked: {_format_names(response.revoked)}")
+    if response.surviving:
+        command = _revoke_command(target, name, request.tenant, reason, f" --cascade --id {response.id}")
+        target.print_notice(f"tokens that it created are still valid: {_format_names(response.surviving)}")
+        target.print_notice(f"to revoke them: {command}")
+    for each in untracked:
+        command = _revoke_command(target, each.name, each.tenant, reason, " --cascade" if response.id else "")
+        target.print_notice(f"{each.name} was created by a {each.made_by}, and is still valid. To revoke it: {command}")
+
+
+def _revoke_command(target: Target, name: str, tenant: str, reason: str, flags: str) -> str:
+    flags += (target.tenant_flag(tenant) if tenant else " --all-tenants") + target.connection_flags
+    return f"tenure auth token revoke {display.pasteable(name)} --reason {display.pasteable(reason)}{flags}"
+
+
+def _format_names(tokens: Sequence[access_pb2.Token]) -> str:
+    return ", ".join(f"{each.name} ({_format_scope(each.tenant)})" for each in tokens)
+
+
+async def _send_revocation(
+    target: Target, request: access_pb2.RevokeTokenRequest, tokens: Sequence[access_pb2.Token]
+) -> access_pb2.RevokeTokenResponse:
+    name = request.name
     try:
-        await calls.send(target, request)
+        response: access_pb2.RevokeTokenResponse = await calls.send(target, request)
     except Exception as error:
         failure = failures.explain(error)
+        if failure is not None and failure.reason == "UNKNOWN_FIELD":
+            message = "nothing was revoked: this sidecar is too old for --cascade and --id"
+            raise CliError(message, reason=failure.reason, todo="upgrade it, or revoke each token by name") from error
         if failure is None or failure.reason != "TOKEN_NOT_FOUND":
             raise
-        tenants = [each.tenant for each in await _fetch_tokens(target) if each.name == name]
-        if not tenants:
+        tenants = [each.tenant for each in tokens if each.name == name and request.id in ("", each.id)]
+        if not tenants or request.tenant in tenants:
             raise
         # The selected tenant has no access token of this name, but another tenant does. Revoke that token only if it
         # belongs to a dashboard link, because such names are random and so unambiguous. With a name that a person
         # chose, the other tenant's token could be an unrelated one.
-        if len(tenants) > 1 or not re.fullmatch(f"{LINK_PREFIX}[0-9a-f]{{8}}", name):
+        if len(tenants) > 1 or not is_link_name(name):
             flags = " or ".join(f"--tenant {display.quote(each)}" if each else "--all-tenants" for each in tenants)
             scopes = " and ".join(map(_format_scope, tenants))
             message = f"the access token {name} is for {scopes}, not for {_format_scope(request.tenant)}"
             raise CliError(message, reason=failure.reason, todo=f"repeat the command with {flags}") from error
         request.tenant, request.request_id = tenants[0], calls.new_request_id()
-        await calls.send(target, request)
-    if target.json:
-        target.print({"revoked": name})
-    else:
-        print(f"{name} is revoked")
+        response = await calls.send(target, request)
+    return response
 
 
 async def _fetch_tokens(target: Target) -> Sequence[access_pb2.Token]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from typing import Annotated
 
 from sidecar.cli import auth
@@ -12,6 +11,7 @@ from sidecar.cli.terminal.commands import Option
 from sidecar.cli.terminal.dashboard_url import At, find_dashboard
 from sidecar.cli.terminal.options import Actor, OneOf, duration
 from sidecar.cli.terminal.target import Target
+from sidecar.link_tokens import generate_link_name
 
 
 @calling
@@ -27,7 +27,7 @@ async def dashboard(
 ) -> None:
     """Print a dashboard link that allows changes. Without such a link, the dashboard is read-only."""
     url = await find_dashboard(target, at)
-    name = f"{auth.LINK_PREFIX}{secrets.token_hex(4)}"
+    name = generate_link_name()
     token, result = await auth.make_token(target, name, role, "a link to the page", actor, lasts, everywhere=everywhere)
     link = f"{url}/#token={token}"
     if target.json:

@@ -23,7 +23,7 @@ from sidecar.core.identity import Author, Role
 from sidecar.core.levels import Since
 from sidecar.core.ordering import Sorted
 from sidecar.core.part import Handlers, Part
-from sidecar.core.results import Done, JobChange, JobsApplied, Reason, Refused, Result, RunCorrected
+from sidecar.core.results import Done, JobChange, JobsApplied, Reason, Refused, Result, RunCorrected, TokenRevoked
 from sidecar.core.snapshot import Saved, Table
 
 # The most rows that one tenant's partition for people, and its partition for agents, can hold. A row that names several
@@ -58,6 +58,8 @@ CHANGES = Table(15, list[Change], since=2)
 
 
 def detail_of(result: object) -> str:
+    if isinstance(result, TokenRevoked) and result.descendants:
+        return f"descendants revoked: {len(result.descendants)}"
     return f"{result.job}: {format_change(result.before, result.after)}" if isinstance(result, RunCorrected) else ""
 
 

@@ -996,9 +996,13 @@ class MakeToken(_Command, frozen=True, tag=70):
     expires_after_ms: Annotated[int, Bound(1_000, TOKEN_EXPIRY_MAX_MS)]
     actor: Actor
     reason: Why
+    # The hash of the access token that the caller presented, if any.
+    creator: Annotated[Fingerprint, Since(3)] = b""
 
 
 class RevokeToken(_Command, frozen=True, tag=71):
+    """Revoke an access token. ``cascade`` includes its descendants, and ``id`` selects among tokens of one name."""
+
     LEVEL = 2
     REQUIRED = ("name", "actor", "reason")
 
@@ -1006,6 +1010,8 @@ class RevokeToken(_Command, frozen=True, tag=71):
     name: Name
     actor: Actor
     reason: Why
+    cascade: Annotated[bool, Since(3)] = False
+    id: Annotated[Name, Since(3)] = ""
 
 
 class NoteAct(_Command, frozen=True, tag=72):

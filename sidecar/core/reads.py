@@ -433,6 +433,10 @@ class Reads:
         """Return the access token with this hash, if it is valid at ``wall_ms``."""
         return self._tokens.valid(digest, wall_ms)
 
+    def token_descendants(self, token_id: str, wall_ms: int) -> list[Token]:
+        """Return the valid access tokens that a token has created, directly or through others."""
+        return self._tokens.descendants(token_id, wall_ms)
+
     def tokens(self) -> list[Token]:
         return list(self._tokens.table.values())
 

@@ -78,6 +78,8 @@ class Reason(IntEnum):
     OCCURRENCE_NOT_RETRYABLE = 74
     OCCURRENCE_PROTECTED = 75  # only an operator may retry the occurrence
     RUN_ACTIVE = 78  # the cost of a run cannot be corrected before the run has ended
+    TOKEN_CREATOR_INVALID = 96
+    TOKEN_AMBIGUOUS = 97
 
 
 # Rejections with these reasons are not cached, so a retry with the same request key runs the command again. They mean
@@ -270,6 +272,13 @@ class RunCorrected(_Result, frozen=True, tag=64):
     revision: int
 
 
+class TokenRevoked(_Result, frozen=True, tag=105):
+    """The access token with this ``id`` is revoked, with the (tenant, name) ``descendants``. Used from level 3 on."""
+
+    id: str
+    descendants: tuple[tuple[str, str], ...] = ()
+
+
 class SwitchIsSet(_Result, frozen=True, tag=60):
     switch: str
     replaced: str
@@ -295,6 +304,7 @@ Result = (
     | RunClaimed
     | RunFailed
     | SwitchIsSet
+    | TokenRevoked
     | LimitQueued
     | ShareExtended
     | RunCorrected

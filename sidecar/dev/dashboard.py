@@ -11,6 +11,7 @@ import grpc
 from tenure.v1 import access_pb2, access_pb2_grpc
 
 from sidecar.dev.errors import DevError
+from sidecar.link_tokens import DEV_LINK_NAME
 
 if TYPE_CHECKING:
     from sidecar.dev.cluster import DevCluster
@@ -24,7 +25,7 @@ async def announce_dashboard(cluster: DevCluster, note: Callable[[str], None]) -
     name, node = next(iter(cluster.nodes.items()))
     token = f"tenure_{secrets.token_urlsafe()}"
     request = access_pb2.CreateTokenRequest(
-        name="dev-page",
+        name=DEV_LINK_NAME,
         role=access_pb2.ACCESS_ROLE_ADMIN,
         sha256=hashlib.sha256(token.encode()).digest(),
         expires_after_ms=EXPIRES_MS,

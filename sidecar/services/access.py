@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
 DIGEST_BYTES = 32
+TOKEN_ID_BYTES_MAX = 64
 TOKEN_EXPIRY_MIN_MS = 1_000
 
 _ROLE_NAMES = {int(number): name for name, number in access_pb2.AccessRole.items() if number}
@@ -49,6 +50,8 @@ class AccessControl(Resource):
         needed = roles.NEEDED[name] if tenant else max(roles.NEEDED[name], roles.FLEET.get(name, Role.NOBODY))
         if access.role < needed:
             return f"it needs the role {needed.name.lower()}"
+        if access.from_link and name in roles.CREATES_CREDENTIAL:
+            return "a dashboard link cannot create access tokens or approval links"
         if access.tenant and (needed is Role.ADMIN or (tenant != access.tenant and (tenant or needed > Role.AGENT))):
             return f"the role applies only to tenant {access.tenant}"
         if name.startswith("SwitchService.") and needed is Role.AGENT:
@@ -82,6 +85,7 @@ class AccessControl(Resource):
             ),
             actor=caller.actor_of(request.actor),
             reason=check.reason(request.reason),
+            creator=caller.peer.token if self._machine.level >= 3 else b"",
         )
 
         def build_response(_: results.Done) -> Message:
@@ -100,8 +104,21 @@ class AccessControl(Resource):
             name=_name(request.name),
             actor=caller.actor_of(request.actor),
             reason=check.reason(request.reason),
+            cascade=request.cascade,
+            id=check.text(request.id, "id", TOKEN_ID_BYTES_MAX),
         )
-        self._change(command, request, caller, answer, lambda _: access_pb2.RevokeTokenResponse())
+
+        def build_response(result: results.Done | results.TokenRevoked) -> Message:
+            if isinstance(result, results.Done):
+                return access_pb2.RevokeTokenResponse()
+            surviving = self._machine.token_descendants(result.id, self._runtime.clock.wall_ms())
+            return access_pb2.RevokeTokenResponse(
+                id=result.id,
+                revoked=[access_pb2.Token(tenant=tenant, name=name) for tenant, name in result.descendants],
+                surviving=map(_token_message, surviving),
+            )
+
+        self._change(command, request, caller, answer, build_response)
 
     @allows_empty_tenant
     def list_tokens(self, request: access_pb2.ListTokensRequest, caller: Caller, answer: Answer) -> None:
@@ -128,4 +145,6 @@ def _token_message(row: Token) -> access_pb2.Token:
         made_by=row.made_by,
         made_wall_ms=row.made_wall_ms,
         expires_wall_ms=row.expires_wall_ms,
+        id=row.id,
+        creator_id=row.creator,
     )

@@ -38,6 +38,7 @@ from sidecar.services.budgets import Budgets
 from sidecar.services.calls.authentication import OPEN, Authenticator
 from sidecar.services.calls.availability import check_available
 from sidecar.services.calls.caller import Admission, Caller, Operation
+from sidecar.services.calls.catch_up import CatchUp
 from sidecar.services.calls.handlers import Handlers
 from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.reads import Reads
@@ -79,13 +80,14 @@ class Api:
 
     def __init__(self, runtime: Runtime) -> None:
         machine = runtime.proposer.machine
+        self.notices, reads = Notices(runtime.proposer), Reads(runtime)
         self.admission = Admission(
             runtime.settings.tenants,
             NameNormalizer(machine),
             lambda digest: machine.token(digest, runtime.clock.wall_ms()),
             partial(check_available, runtime),
+            CatchUp(reads).wait,
         )
-        self.notices, reads = Notices(runtime.proposer), Reads(runtime)
         resources: list[Any] = [kind(runtime, self.notices, reads) for kind in RESOURCES]
         resources.append(Files(runtime, resources[RESOURCES.index(Jobs)], self._admit_part))
         self.services = [service for file in API for service in file.DESCRIPTOR.services_by_name.values()]

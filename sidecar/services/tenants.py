@@ -80,6 +80,10 @@ class Tenants(Resource):
         """Yield a tenant's usage and quota for each resource. Tenant "" means the whole cluster."""
         for kind, usage in self._machine.usage.items():
             used = usage.used.get(tenant, 0) if tenant else usage.total
+            if kind == "tokens":  # Expired tokens keep their rows until the next token is created.
+                now_ms = self._runtime.clock.wall_ms()
+                owners = [row.tenant for row in self._machine.tokens() if row.tenant and now_ms < row.expires_wall_ms]
+                used = owners.count(tenant) if tenant else len(owners)
             yield tenant_pb2.Use(kind=kind, used=used, most=usage.most(tenant) if tenant else usage.limit)
         history, events_max = self._machine.event_history, self._machine.limits.events_max
         if tenant:

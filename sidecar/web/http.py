@@ -97,6 +97,10 @@ class HttpServer(ABC):
                 connection.receive_data(await reader.read(HEAD_BYTES_MAX))
             elif isinstance(event, h11.Request):
                 request = event
+                try:
+                    path_of(request)
+                except ValueError as error:
+                    raise h11.RemoteProtocolError(f"invalid target: {error}") from None
                 if not self.body_bytes_max:
                     return request, b""
             elif isinstance(event, h11.Data):

@@ -107,7 +107,11 @@ class DashboardServer(HttpServer):
         headers = {name.decode(): value.decode("latin-1") for name, value in request.headers}
         path = path_of(request)
         host = headers.get("host", "")
-        if urlsplit(f"//{host}").hostname not in self._hosts:
+        try:
+            hostname, origin = urlsplit(f"//{host}").hostname, urlsplit(headers.get("origin", ""))
+        except ValueError as error:
+            return text_response(400, f"malformed Host or Origin header: {error}")
+        if hostname not in self._hosts:
             return text_response(421, f"the host {host!r} is not allowed; add it to the page_hosts setting")
         if path in self._files:
             if request.method not in (b"GET", b"HEAD"):
@@ -117,7 +121,7 @@ class DashboardServer(HttpServer):
             return text_response(404, "not found")
         if request.method != b"POST" or headers.get("content-type", "").partition(";")[0] != "application/json":
             return text_response(405, "API calls must use POST with Content-Type application/json")
-        if (origin := headers.get("origin")) and urlsplit(origin).netloc != host:
+        if headers.get("origin") and origin.netloc != host:
             return text_response(403, "cross-origin requests are not allowed")
         operation = self._find_operation(path.removeprefix("/call/"))
         if operation is None:
@@ -149,11 +153,15 @@ class DashboardServer(HttpServer):
         from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 
         try:
-            request = ParseDict(json.loads(body or b"{}"), GetMessageClass(operation.method.input_type)())
-        except (ValueError, ParseError, RecursionError) as error:
+            if not isinstance(fields := json.loads(body or b"{}"), dict):
+                raise ValueError("the body is not a JSON object")
+            request = ParseDict(fields, GetMessageClass(operation.method.input_type)())
+        except (ValueError, TypeError, OverflowError, ParseError, RecursionError) as error:
             raise problem(Problem.MALFORMED_MESSAGE, f"the request could not be read: {error}") from None
         if local and "consistency" in request.DESCRIPTOR.fields_by_name:
             ParseDict({"consistency": "CONSISTENCY_LOCAL"}, request)
+        if not local:
+            await self._api.admission.wait_for_token(peer)
         caller = self._api.admission.admit(operation, request, peer, CALL_MS)
         result = await serve_unary(operation, request, caller)
         if not isinstance(result, overview_pb2.GetOverviewResponse):

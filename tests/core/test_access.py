@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from sidecar.core import audit, results
 from sidecar.core import commands as c
-from sidecar.core.access import TOKENS_MAX
+from sidecar.core.access import ENDED_MAX, TOKENS_MAX
 from sidecar.core.audit import Change
 from sidecar.core.commands import SwitchMode
 from sidecar.core.identity import Author, Role
@@ -26,9 +26,9 @@ TODAY_MS = 1_800_000_000_000
 class Life:
     """A machine that is told who asks."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int = LEVEL) -> None:
         self.machine, self.now_ms = Machine(), 0
-        self.do(c.SetLevel(level=LEVEL, release="2", actor="a"))
+        self.do(c.SetLevel(level=level, release="2", actor="a"))
 
     def do(self, command: c.Command, by: Role | None = None, name: str = "") -> results.Result:
         self.now_ms += 1
@@ -185,7 +185,7 @@ def test_a_token_is_valid_until_it_expires_or_is_revoked() -> None:
         refused = life.do(again)
         assert isinstance(refused, results.Refused) and refused.reason is Reason.TOKEN_EXISTS
     revoke = c.RevokeToken(tenant="t", name="a", actor="ann", reason="lost")
-    assert isinstance(life.do(revoke, OPERATOR), results.Done)
+    assert life.do(revoke, OPERATOR) == results.TokenRevoked(id=row.id)
     assert life.machine.token(b"a", TODAY_MS) is None
     assert isinstance(life.do(revoke), results.Refused)
     assert [row.call for row in life.changes()] == ["RevokeToken", "MakeToken"]
@@ -201,3 +201,65 @@ def test_expired_tokens_make_room() -> None:
     assert isinstance(life.do(make("one more")), results.Done)
     assert [row.name for row in life.machine.tokens()] == ["one more"]
     check_derived(life.machine)
+
+
+def create_chain(life: Life, *names: str, creator: str = "") -> None:
+    for name in names:
+        assert isinstance(life.do(make(name, creator=creator.encode())), results.Done)
+        creator = name
+
+
+def revoke(life: Life, name: str, **fields: Any) -> Any:
+    result = life.do(c.RevokeToken(tenant="t", name=name, actor="ann", reason="leak", **fields), OPERATOR)
+    check_derived(life.machine)
+    return result
+
+
+def token_names(life: Life) -> list[str]:
+    return [row.name for row in life.machine.tokens()]
+
+
+def test_a_cascade_passes_through_removed_tokens_and_stops_requests_in_flight() -> None:
+    life = Life()
+    create_chain(life, "root", "a", "b", "c", "d")
+    create_chain(life, "sibling", creator="root")
+    revoke(life, "b")
+    assert revoke(life, "a", cascade=True).descendants == (("t", "c"), ("t", "d"))
+    assert token_names(life) == ["root", "sibling"]
+    assert life.changes()[0].detail == "descendants revoked: 2"
+    late = life.do(make("late", creator=b"d"))
+    assert isinstance(late, results.Refused) and late.reason is Reason.TOKEN_CREATOR_INVALID
+
+
+def test_a_cascade_tells_the_holders_of_a_name_apart() -> None:
+    life, ids = Life(), []
+    for child in ("first", "second", "third"):
+        create_chain(life, "ci", child)
+        ids.append(revoke(life, "ci").id)
+    assert revoke(life, "ci", cascade=True).reason is Reason.TOKEN_AMBIGUOUS
+    create_chain(life, "ci", "fourth")
+    assert revoke(life, "ci", cascade=True, id=ids[1]).descendants == (("t", "second"),)
+    assert revoke(life, "ci", cascade=True).descendants == (("t", "fourth"),)
+    assert token_names(life) == ["first", "third"]
+
+
+@pytest.mark.parametrize("start", ["root", "t0"])
+def test_a_token_cannot_escape_a_cascade_by_replacing_itself(start: str) -> None:
+    life = Life()
+    life.do(make("root", expires_after_ms=1_000_000))
+    for number in range(3 * ENDED_MAX):
+        create_chain(life, f"t{number}", creator=f"t{number - 1}" if number else "root")
+        life.now_ms += 600
+    assert max(len(row.ended) for row in life.machine.tokens()) == ENDED_MAX
+    revoke(life, start, cascade=True)
+    assert token_names(life) == ([] if start == "root" else ["root"])
+
+
+@pytest.mark.parametrize("level", [2, 3])
+def test_a_full_tenant_blocks_no_other_from_level_3_on(level: int) -> None:
+    life = Life(level)
+    for number in range(TOKENS_MAX):
+        assert isinstance(life.do(make(f"t{number}", expires_after_ms=10_000)), results.Done)
+    created = [isinstance(life.do(make(f"of {each}", tenant=each)), results.Done) for each in ("t", "u", "")]
+    assert created == [False, level == 3, level == 3]
+    assert isinstance(revoke(life, "t0"), results.Done) == (level == 2)

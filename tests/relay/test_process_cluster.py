@@ -229,6 +229,13 @@ async def test_a_token_counts_through_a_relay(one):
     assert (await who("tenure_a")).role == Role.OPERATOR
     assert (await refused(who("tenure_b"))).reason == "TOKEN_INVALID"
 
+    near = access_pb2_grpc.AccessServiceStub(one.near.channel).CreateToken
+    create.name, create.sha256 = "page-0123abcd", sha256(b"tenure_link").digest()
+    await near(create, timeout=WAIT_S, metadata=[("authorization", "Bearer tenure_a")])
+    create.name, create.sha256 = "child", sha256(b"tenure_child").digest()
+    from_link = near(create, timeout=WAIT_S, metadata=[("authorization", "Bearer tenure_link")])
+    assert (await refused(from_link)).reason == "NOT_ALLOWED"
+
 
 @pytest.mark.parametrize(
     ("tenant", "role", "stated", "given"),

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import hashlib
 import json
 from collections.abc import AsyncIterator
 from typing import Any
 
 import aiohttp
+import pytest
 import pytest_asyncio
 from tenure.v1 import access_pb2, access_pb2_grpc
 
@@ -90,6 +92,38 @@ async def test_no_other_site_reaches_it(page: Page) -> None:
     async with page.session.get(page.address) as answer:
         policy = answer.headers["Content-Security-Policy"]
         assert answer.status == 200 and "default-src 'none'" in policy and "unsafe" not in policy
+
+
+async def test_malformed_requests_get_status_400(page: Page, caplog: pytest.LogCaptureFixture) -> None:
+    call, local = "/call/JobService.GetJob", "Host: localhost"
+    bodies = (b"5", b"null", b"\xff", b'{"name": "\\ud800"}', b'{"\\ud800": 1}', b'{"consistency": 1e999}')
+    for target, headers, body in (
+        ("/", "Host: [bad", b""),
+        ("/", "Host: [bad]", b""),
+        ("http://[bad/", local, b""),
+        (call, f"{local}\r\nOrigin: http://[bad", b""),
+        *((call, local, body) for body in bodies),
+    ):
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(page.address.rpartition(":")[2]))
+        head = f"POST {target} HTTP/1.1\r\n{headers}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+        writer.write(f"{head}\r\n\r\n".encode() + body)
+        response = await reader.read()
+        writer.close()
+        await writer.wait_closed()
+        assert response.startswith(b"HTTP/1.1 400 "), (target, headers, body)
+    assert not [record for record in caplog.records if record.exc_info]
+
+
+async def test_a_link_creates_no_credentials(page: Page) -> None:
+    def request(name: str) -> dict[str, Any]:
+        digest = base64.b64encode(hashlib.sha256(f"tenure_{name}".encode()).digest()).decode()
+        return {"name": name, "role": 3, "sha256": digest, "expiresAfterMs": 60_000, "actor": "ann", "reason": "test"}
+
+    for name in ("page-0123abcd", "dev-page"):
+        assert (await page.call("AccessService.CreateToken", request(name), Authorization=f"Bearer {TOKEN}"))[0] == 200
+        for method, fields in (("AccessService.CreateToken", request("x")), ("ApprovalService.CreateApprovalLink", {})):
+            status, error = await page.call(method, fields, Authorization=f"Bearer tenure_{name}")
+            assert status == 403 and "dashboard link" in error["message"]
 
 
 async def test_what_is_no_call(page: Page) -> None:

@@ -16,7 +16,7 @@ import inspect
 import itertools
 import logging
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -27,6 +27,7 @@ from sidecar.core import field_bounds
 from sidecar.core.access import Token
 from sidecar.core.commands import RequestKey
 from sidecar.core.identity import Author, Role
+from sidecar.link_tokens import is_link_name
 from sidecar.services.calls import authority, roles
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import ApiError, Problem, problem
@@ -46,12 +47,14 @@ Answer = Callable[[Message | ApiError], None]
 class Access(msgspec.Struct, frozen=True):
     """A caller's role in one tenant, or in all tenants if ``tenant`` is empty.
 
-    ``identity`` is the authenticated name that the audit log records.
+    ``identity`` is the authenticated name that the audit log records. ``from_link`` is true for the access token of a
+    dashboard link.
     """
 
     identity: str
     role: Role
     tenant: str = ""
+    from_link: bool = False
 
 
 class Peer(msgspec.Struct, frozen=True):
@@ -187,6 +190,7 @@ class Operation:
         self.needs = roles.NEEDED.get(roles.name_of(method))
         self.needs_for_fleet = roles.FLEET.get(roles.name_of(method))
         self.rules = authority.rules_for(method.name) if self.ours else ()
+        self.creates_credential = roles.name_of(method) in roles.CREATES_CREDENTIAL
         # ``strict`` rejects requests that have unknown fields. It is off for the standard gRPC services. It is also off
         # for the first (attach) message of a stream, so that a newer client can attach to an older sidecar.
         self.strict = self.ours and request is None
@@ -210,12 +214,14 @@ class Admission:
         normalizer: NameNormalizer,
         token_of: Callable[[bytes], Token | None] = lambda _: None,
         check_available: Callable[[Operation, Peer], None] = lambda operation, peer: None,
+        catch_up: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Set up admission. ``token_of`` returns the valid access token with a given hash, or None.
 
-        ``check_available`` raises ApiError if this node cannot serve a call in its current state.
+        ``check_available`` raises ApiError if this node cannot serve a call in its current state. ``catch_up``
+        returns once this node knows all access tokens that were created before it was called.
         """
-        self._check_available = check_available
+        self._check_available, self._catch_up = check_available, catch_up
         self._tenants, self._normalizer, self._token_of = tuple(tenants), normalizer, token_of
 
     def check(self, caller: Caller) -> None:
@@ -223,6 +229,18 @@ class Admission:
         caller.need(caller.needs)
         if caller.everywhere and caller.peer.access.tenant:
             raise _not_allowed(caller.peer, caller.operation, "concerns all tenants", caller.needs)
+
+    async def wait_for_token(self, peer: Peer) -> None:
+        """Let this node catch up if it does not know the peer's access token, which may have just been created.
+
+        Call this before ``admit``. Raise ApiError if the node cannot tell whether it is up to date.
+        """
+        if peer.token and self._catch_up is not None and self._token_of(peer.token) is None:
+            try:
+                await self._catch_up()
+            except ApiError:
+                if self._token_of(peer.token) is None:
+                    raise
 
     def admit(
         self,
@@ -247,6 +265,12 @@ class Admission:
             raise _not_allowed(peer, operation.name, "is not available to any role")
         if peer.access.role < needs:  # checked first, so that errors reveal nothing about tenants
             raise _insufficient_role(peer, operation.name, needs)
+        if operation.creates_credential and peer.access.from_link:
+            message = (
+                f"{peer.access.identity} belongs to a dashboard link, which cannot create access tokens or approval "
+                "links; use the operator socket, a certificate or another access token"
+            )
+            raise reject_caller(peer, operation.name, message)
         if operation.strict:
             reject_unknown_fields(request)
         only, tenants = peer.access.tenant, self._tenants
@@ -297,7 +321,8 @@ class Admission:
         token = self._token_of(peer.token)
         if token is None:
             raise problem(Problem.TOKEN_INVALID, "the token is not valid: it is unknown, expired or revoked")
-        return msgspec.structs.replace(peer, access=Access(f"token {token.name}", token.role, token.tenant))
+        access = Access(f"token {token.name}", token.role, token.tenant, is_link_name(token.name))
+        return msgspec.structs.replace(peer, access=access)
 
     def _resolve_tenant(
         self, operation: Operation, peer: Peer, stated: str, stream_tenant: str, field: str = "tenant"

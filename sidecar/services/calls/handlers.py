@@ -148,7 +148,7 @@ class Handlers:
 
         async def handle(message: Any, context: Context) -> Any:
             try:
-                self._admit(operation, require_parsed(message), context)
+                await self._admit(operation, require_parsed(message), context)
             except ApiError as error:
                 return await abort(context, error)
             return await operation.serve(message, context)
@@ -159,7 +159,7 @@ class Handlers:
         """Add a handler for a server-streaming method. Such calls need no deadline."""
 
         async def run(message: Any, context: Context) -> None:
-            caller = self._admit(operation, require_parsed(message), context)
+            caller = await self._admit(operation, require_parsed(message), context)
             await operation.serve(message, caller, Writer(context, caller, self._admission))
 
         async def handle(message: Any, context: Context) -> None:
@@ -176,6 +176,7 @@ class Handlers:
 
         async def run(context: Context) -> None:
             peer = self._authenticator.peer(context)
+            await self._admission.wait_for_token(peer)
             if not operation.names_tenant:
                 self._admission.admit(operation, None, peer, 0)
             await operation.serve(context, peer)
@@ -204,11 +205,13 @@ class Handlers:
     ) -> Message:
         if operation.changes:
             await self._batcher.join()
-        caller = self._admit(operation, require_parsed(message), context, self._timeout_ms(context))
+        caller = await self._admit(operation, require_parsed(message), context, timed=True)
         return await serve_unary(operation, message, caller, send)
 
-    def _admit(self, operation: Operation, message: Any, context: Context, timeout_ms: int = 0) -> Caller:
-        return self._admission.admit(operation, message, self._authenticator.peer(context), timeout_ms)
+    async def _admit(self, operation: Operation, message: Any, context: Context, *, timed: bool = False) -> Caller:
+        peer = self._authenticator.peer(context)
+        await self._admission.wait_for_token(peer)
+        return self._admission.admit(operation, message, peer, self._timeout_ms(context) if timed else 0)
 
     def _timeout_ms(self, context: Context) -> int:
         remaining_s: float | None = context.time_remaining()

@@ -78,6 +78,10 @@ FLEET: Mapping[str, Role] = {
     "AccessService.RevokeToken": Role.OPERATOR,
 }
 
+# Calls that create a credential. The token of a dashboard link may not make them, whatever its role, because the new
+# credential would outlive the link.
+CREATES_CREDENTIAL = frozenset({"AccessService.CreateToken", "ApprovalService.CreateApprovalLink"})
+
 # These routes on ``http_listen`` need no role, because health probes and Prometheus have no identity. Each dashboard
 # request needs the role of the API operation that it calls.
 ROUTES: Mapping[str, Role] = {"/healthz": Role.NOBODY, "/readyz": Role.NOBODY, "/metrics": Role.NOBODY}

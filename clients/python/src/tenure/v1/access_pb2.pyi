@@ -131,6 +131,8 @@ class Token(_message.Message):
     MADE_BY_FIELD_NUMBER: _builtins.int
     MADE_WALL_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_WALL_MS_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    CREATOR_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     tenant: _builtins.str
     """The tenant in which the token is valid. Empty means all tenants."""
@@ -138,6 +140,10 @@ class Token(_message.Message):
     made_by: _builtins.str
     made_wall_ms: _builtins.int
     expires_wall_ms: _builtins.int
+    id: _builtins.str
+    """Identifies the token. Unlike a name, an id is not reused. It is not a secret."""
+    creator_id: _builtins.str
+    """The id of the token that created this one. Empty if the creator used no token, or below feature level 3."""
     def __init__(
         self,
         *,
@@ -147,10 +153,12 @@ class Token(_message.Message):
         made_by: _builtins.str = ...,
         made_wall_ms: _builtins.int = ...,
         expires_wall_ms: _builtins.int = ...,
+        id: _builtins.str = ...,
+        creator_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_wall_ms", b"expires_wall_ms", "made_by", b"made_by", "made_wall_ms", b"made_wall_ms", "name", b"name", "role", b"role", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["creator_id", b"creator_id", "expires_wall_ms", b"expires_wall_ms", "id", b"id", "made_by", b"made_by", "made_wall_ms", b"made_wall_ms", "name", b"name", "role", b"role", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -169,7 +177,9 @@ class CreateTokenRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """The name that identifies the token in lists, in RevokeToken and in the audit log."""
+    """The name that identifies the token in lists, in RevokeToken and in the audit log. "page-" followed by eight
+    lowercase hexadecimal digits, and "dev-page", mark the token of a dashboard link.
+    """
     tenant: _builtins.str
     """The tenant in which the token is valid. Empty means all tenants."""
     role: Global___AccessRole.ValueType
@@ -231,11 +241,21 @@ class RevokeTokenRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    CASCADE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     tenant: _builtins.str
     actor: _builtins.str
     reason: _builtins.str
     request_id: _builtins.str
+    cascade: _builtins.bool
+    """Also revokes the tokens that this token has created, directly or through others. The token itself may have expired
+    or been revoked already. Needs feature level 3.
+    """
+    id: _builtins.str
+    """Selects the token with this name and this id. If empty, the current holder of the name is selected. Needs feature
+    level 3.
+    """
     def __init__(
         self,
         *,
@@ -244,10 +264,12 @@ class RevokeTokenRequest(_message.Message):
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
         request_id: _builtins.str = ...,
+        cascade: _builtins.bool = ...,
+        id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "name", b"name", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "cascade", b"cascade", "id", b"id", "name", b"name", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -255,14 +277,33 @@ Global___RevokeTokenRequest: _TypeAlias = RevokeTokenRequest  # noqa: Y015
 
 @_typing.final
 class RevokeTokenResponse(_message.Message):
+    """All fields are empty below feature level 3."""
+
     DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    REVOKED_FIELD_NUMBER: _builtins.int
+    SURVIVING_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The id of the token that the request selected."""
+    @_builtins.property
+    def revoked(self) -> _containers.RepeatedCompositeFieldContainer[Global___Token]:
+        """The descendants that `cascade` has revoked. Only `name` and `tenant` are set."""
+
+    @_builtins.property
+    def surviving(self) -> _containers.RepeatedCompositeFieldContainer[Global___Token]:
+        """The descendants that are still valid."""
 
     def __init__(
         self,
+        *,
+        id: _builtins.str = ...,
+        revoked: _abc.Iterable[Global___Token] | None = ...,
+        surviving: _abc.Iterable[Global___Token] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "revoked", b"revoked", "surviving", b"surviving"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -50,7 +50,8 @@ class AccessServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CreateToken(self, request, context):
-        """Registers an access token. The token cannot grant more access than the caller has.
+        """Registers an access token. The token cannot grant more access than the caller has. The token of a dashboard link
+        cannot make this call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -39,7 +39,9 @@ class AccessServiceStub:
     CheckAccess: _grpc.UnaryUnaryMultiCallable[_access_pb2.CheckAccessRequest, _access_pb2.CheckAccessResponse]
     """Reports whether a call would be allowed. Any caller can check its own access. Operators can also check other roles."""
     CreateToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.CreateTokenRequest, _access_pb2.CreateTokenResponse]
-    """Registers an access token. The token cannot grant more access than the caller has."""
+    """Registers an access token. The token cannot grant more access than the caller has. The token of a dashboard link
+    cannot make this call.
+    """
     RevokeToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.RevokeTokenRequest, _access_pb2.RevokeTokenResponse]
     ListTokens: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListTokensRequest, _access_pb2.ListTokensResponse]
 
@@ -54,7 +56,9 @@ class AccessServiceAsyncStub(AccessServiceStub):
     CheckAccess: _aio.UnaryUnaryMultiCallable[_access_pb2.CheckAccessRequest, _access_pb2.CheckAccessResponse]  # type: ignore[assignment]
     """Reports whether a call would be allowed. Any caller can check its own access. Operators can also check other roles."""
     CreateToken: _aio.UnaryUnaryMultiCallable[_access_pb2.CreateTokenRequest, _access_pb2.CreateTokenResponse]  # type: ignore[assignment]
-    """Registers an access token. The token cannot grant more access than the caller has."""
+    """Registers an access token. The token cannot grant more access than the caller has. The token of a dashboard link
+    cannot make this call.
+    """
     RevokeToken: _aio.UnaryUnaryMultiCallable[_access_pb2.RevokeTokenRequest, _access_pb2.RevokeTokenResponse]  # type: ignore[assignment]
     ListTokens: _aio.UnaryUnaryMultiCallable[_access_pb2.ListTokensRequest, _access_pb2.ListTokensResponse]  # type: ignore[assignment]
 
@@ -78,7 +82,9 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.CreateTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.CreateTokenResponse, _abc.Awaitable[_access_pb2.CreateTokenResponse]]:
-        """Registers an access token. The token cannot grant more access than the caller has."""
+        """Registers an access token. The token cannot grant more access than the caller has. The token of a dashboard link
+        cannot make this call.
+        """
 
     @_abc_1.abstractmethod
     def RevokeToken(
