@@ -150,13 +150,13 @@ class DashboardServer(HttpServer):
 
     async def _call(self, operation: Operation, body: bytes, peer: Peer, *, local: bool) -> bytes:
         # Imported here because most sidecars never serve a dashboard call.
-        from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
+        from google.protobuf.json_format import MessageToDict, ParseDict
 
         try:
             if not isinstance(fields := json.loads(body or b"{}"), dict):
                 raise ValueError("the body is not a JSON object")
             request = ParseDict(fields, GetMessageClass(operation.method.input_type)())
-        except (ValueError, TypeError, OverflowError, ParseError, RecursionError) as error:
+        except Exception as error:  # Bad input makes protobuf raise many types, even SystemError.
             raise problem(Problem.MALFORMED_MESSAGE, f"the request could not be read: {error}") from None
         if local and "consistency" in request.DESCRIPTOR.fields_by_name:
             ParseDict({"consistency": "CONSISTENCY_LOCAL"}, request)

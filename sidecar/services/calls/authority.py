@@ -173,7 +173,7 @@ UNRESTRICTED: Mapping[str, str] = {
     """,
     "Is an operator's decision within the request's tenant. A parent in the fleet only adds a cap.": """
         CreateToken: name sha256 expires_after_ms
-        RevokeToken: name
+        RevokeToken: name cascade id
         DecideApproval: decision
         SetBudget: name spec source
         BudgetSpec: caps zone parent all_jobs when_spent default_estimate owner runbook_url
