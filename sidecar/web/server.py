@@ -156,7 +156,7 @@ class DashboardServer(HttpServer):
             if not isinstance(fields := json.loads(body or b"{}"), dict):
                 raise ValueError("the body is not a JSON object")
             request = ParseDict(fields, GetMessageClass(operation.method.input_type)())
-        except Exception as error:  # Bad input makes protobuf raise many types, even SystemError.
+        except Exception as error:  # noqa: BLE001 - bad input makes protobuf raise many types, even SystemError
             raise problem(Problem.MALFORMED_MESSAGE, f"the request could not be read: {error}") from None
         if local and "consistency" in request.DESCRIPTOR.fields_by_name:
             ParseDict({"consistency": "CONSISTENCY_LOCAL"}, request)
