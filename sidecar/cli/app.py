@@ -114,9 +114,11 @@ APPROVAL = Group(
     {
         "": {
             "ls": "sidecar.cli.approvals:list_",
+            "show": "sidecar.cli.approvals:show",
             "approve": "sidecar.cli.approvals:approve",
             "reject": "sidecar.cli.approvals:reject",
             "link": "sidecar.cli.approvals:link",
+            "trust": "sidecar.cli.approvals:trust",
         }
     },
 )

@@ -1,15 +1,16 @@
-"""``tenure approval``: list, approve and reject occurrences that need approval."""
+"""``tenure approval``: list, show, approve and reject occurrences that need approval."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Annotated
 
+from sidecar.cli.approval_facts import fact_lines
 from sidecar.cli.terminal import calls, job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.dashboard_url import At, find_dashboard
-from sidecar.cli.terminal.job_helpers import format_utc
+from sidecar.cli.terminal.job_helpers import JobName, format_utc, label
 from sidecar.cli.terminal.options import Actor, AllTenants, Reason
 from sidecar.cli.terminal.stubs import approval_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
@@ -27,6 +28,9 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
         target.print([calls.as_dict(each) for each in response.approvals])
     elif response.approvals:
         print_approvals(target, response.approvals, everywhere=everywhere)
+        for each in response.approvals:
+            name = display.qualified_name(each, each.approval_id, everywhere=everywhere)
+            output.lines(["", f"{label('approval')}{name} of {each.job}", *fact_lines(each, target.connection_flags)])
     else:
         output.line("no approvals are pending")
     if more := response.total - len(response.approvals):
@@ -40,6 +44,38 @@ def print_approvals(target: Target, approvals: Sequence[approval_pb2.Approval], 
         for each in approvals
     )  # fmt: skip
     target.table(("approval", "job", "due (UTC)", "decide by (UTC)", "otherwise", "why"), ("due (UTC)",)).print(rows)
+
+
+@calling
+async def show(target: Target, approval: Approval) -> None:
+    """Show one approval in full: who asks, the payload, what has changed, and the estimated cost."""
+    tenant, name = job_helpers.split_name(target, approval)
+    request = approval_pb2.ListApprovalsRequest(tenant=tenant, approval_id=name)
+    response: approval_pb2.ListApprovalsResponse = await calls.send(target, request)
+    found = response.approvals[0]
+    if target.json:
+        target.print(calls.as_dict(found))
+        return
+    output.line(f"{label('approval')}{name} of {found.tenant}/{found.job}, due {format_utc(found.due_wall_ms)} UTC")
+    output.line(f"{label('why')}{found.explanation}")
+    output.line(f"{label('deadline')}{format_utc(found.deadline_wall_ms)} UTC, then {display.enum(found, 'otherwise')}")
+    output.lines(fact_lines(found, target.connection_flags))
+
+
+@calling
+async def trust(
+    target: Target,
+    job: JobName,
+    url: Annotated[str, Argument("URL", help="The job's approval.notify. Whoever reads its messages can approve.")],
+    actor: Actor,
+    reason: Reason = "",
+) -> None:
+    """Send approval links and payloads to a job's approval.notify, although no operator is known to have set it."""
+    tenant, name = job_helpers.split_name(target, job)
+    request = approval_pb2.TrustApprovalTargetRequest(
+        tenant=tenant, job=name, notify=url, actor=actor, reason=reason, request_id=calls.new_request_id()
+    )
+    calls.print_result(target, await calls.send(target, request), f"{name}: approval.notify now gets approval links")
 
 
 @calling

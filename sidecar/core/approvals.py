@@ -14,7 +14,14 @@ Rules
   * An approval to exceed a budget covers one attempt, one budget and the requested amount. Its default decision is
     always to reject. Accepted work (such as a trigger or a backfill) is then held for review, because an exhausted
     budget must not drop it.
+  * A timeout never approves a change that weakens the policy (approval_policies.py).
+  * With ``after_change``, a payload that differs from the job's needs an approval too, unless an operator triggered it.
+  * Only a target that an operator has chosen gets approval links and payloads: the budget's ``notify``, or else the
+    job's trusted ``approval.notify`` (jobs.py). Any other target is notified without them.
   * The state stores only the hash of each approval link.
+
+Older feature levels
+  * Below level 3, the old policy alone judges a change, payloads need no approval, and no target is trusted.
 """
 
 from __future__ import annotations
@@ -24,10 +31,12 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from sidecar.core.commands import AddApprovalLink, DecideApproval
+from sidecar.core.approval_policies import DEFAULT_POLICY, notify_of, policy_for_change
+from sidecar.core.budgets import Budgets
+from sidecar.core.commands import AddApprovalLink, DecideApproval, TrustApprovalTarget
 from sidecar.core.context import Context
 from sidecar.core.events import Kind
-from sidecar.core.jobs import Job, Jobs
+from sidecar.core.jobs import Job, Jobs, job_not_found
 from sidecar.core.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.occurrences import Occurrences
 from sidecar.core.part import Handlers, Part
@@ -36,7 +45,6 @@ from sidecar.core.specification import Approval, Decision, Mode, Required
 from sidecar.core.waits import Cause, Question, Wait
 
 LINKS_MAX = 64  # The most approval links per approval request. Creating one more link removes the oldest.
-_DEFAULT_POLICY = Approval(required=Required.OVER_BUDGET)
 
 
 class ApprovalCallbacks(Protocol):
@@ -52,9 +60,10 @@ class Approvals(Part):
         super().__init__(context)
         self._callbacks = callbacks
         self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
+        self._budgets = context.part(Budgets)
 
     def handlers(self) -> Handlers:
-        return {DecideApproval: self.decide, AddApprovalLink: self.add_link}
+        return {DecideApproval: self.decide, AddApprovalLink: self.add_link, TrustApprovalTarget: self.trust_target}
 
     def find(self, approval: str) -> Occurrence | None:
         key = self._occurrences.by_approval.get(approval)
@@ -79,15 +88,30 @@ class Approvals(Part):
         if policy is None or job.spec.mode is Mode.SHADOW or row.approved_revision == job.revision:
             return False
         if job.unapproved is not None:
-            text = f"{job.changed_by} has changed the job, and nobody has approved revision {job.revision} yet"
+            if self._legacy_rules():
+                text = f"{job.changed_by} has changed the job, and nobody has approved revision {job.revision} yet"
+            else:
+                text, policy = describe_change(job), policy_for_change(policy, job.spec.approval)
+                policy = replace(policy, notify=job.trusted_notify or policy.notify)
             self._ask(row, job, policy, Wait(), Cause.CHANGE, text)
             return True
         if policy.required is Required.ALWAYS:
             self._ask(row, job, policy, Wait(), Cause.RUN, "each due time of this job needs an approval")
-        return policy.required is Required.ALWAYS
+            return True
+        if self._has_unapproved_payload(row, job):
+            self._ask(row, job, policy, Wait(), Cause.RUN, "its payload differs from the job's approved payload")
+            return True
+        return False
+
+    def _has_unapproved_payload(self, row: Occurrence, job: Job) -> bool:
+        policy = job.spec.approval
+        if self._legacy_rules() or policy is None or policy.required is not Required.AFTER_CHANGE:
+            return False
+        return row.payload not in (None, job.spec.payload) and not row.by_operator
 
     def ask_to_exceed(self, row: Occurrence, job: Job, wait: Wait, text: str) -> None:
-        policy = replace(job.spec.approval or _DEFAULT_POLICY, otherwise=Decision.REJECT)
+        policy = replace(job.spec.approval or DEFAULT_POLICY, otherwise=Decision.REJECT)
+        policy = replace(policy, within_ms=max(policy.within_ms, job.within_floor_ms))
         self._ask(row, job, policy, wait, Cause.BUDGET, text)
 
     def _ask(self, row: Occurrence, job: Job, policy: Approval, wait: Wait, cause: Cause, text: str) -> None:
@@ -99,7 +123,30 @@ class Approvals(Part):
         )
         row = self._occurrences.with_timeline_entry(row, "approval_asked", cause=name, reason=text)
         self._occurrences.set_aside(row, replace(wait, question=question), context.now_ms + policy.within_ms)
-        self._callbacks.on_approval_requested(job, row, question, policy.notify)
+        for target in dict.fromkeys((self._budget_target(wait), policy.notify)):
+            self._callbacks.on_approval_requested(job, row, question, target)
+
+    # ---- links -------------------------------------------------------------------------------------------------------
+
+    def _budget_target(self, wait: Wait) -> str:
+        budget = None if wait.budget is None else self._budgets.table.get(wait.budget)
+        return "" if budget is None else budget.spec.notify
+
+    def trusted_target(self, row: Occurrence) -> str:
+        """Return the only notification target that may decide the occurrence's open request, or "" if there is none."""
+        wait = row.approval_request()[0]
+        of_job = "" if wait.concerns_fleet else self._jobs.table[(row.tenant, row.job)].trusted_notify
+        return self._budget_target(wait) or of_job
+
+    def trust_target(self, command: TrustApprovalTarget) -> Done | Refused:
+        job = self._jobs.table.get((command.tenant, command.name))
+        if job is None:
+            return job_not_found(command.name)
+        if notify_of(job.spec) != command.notify:
+            message = f"that address is not the approval.notify of job {job.name}"
+            return Refused(reason=Reason.APPROVAL_TARGET_MISMATCH, message=message, facts=(("job", job.name),))
+        self._jobs.trust_notify(job)
+        return Done(revision=self._context.revision)
 
     def add_link(self, command: AddApprovalLink) -> Done | Refused:
         row = self._find_open(command)
@@ -142,9 +189,17 @@ class Approvals(Part):
             row = replace(row, may_exceed=(*row.may_exceed, wait.budget), needed=wait.need)
         self._occurrences.resume(replace(row, approved_revision=job.revision))
         if question.cause is Cause.CHANGE:
-            job = replace(job, unapproved=None)
-            self._jobs.put(job)
+            job = self._jobs.mark_approved(job)
             if job.spec.approval is None or job.spec.approval.required is not Required.ALWAYS:
                 for other in self._occurrences.unfinished((job.tenant, job.name)):
                     if other.question is not None:
-                        self._occurrences.resume(other)
+                        resumed = self._occurrences.resume(other)
+                        if self._has_unapproved_payload(resumed, job):
+                            self.review(resumed, job)
+
+    def _legacy_rules(self) -> bool:
+        return self._context.level < 3
+
+
+def describe_change(job: Job) -> str:
+    return f"the job has changed, and nobody has approved revision {job.revision} yet"

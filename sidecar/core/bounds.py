@@ -248,7 +248,7 @@ def _budget_problem(command: c.SetBudget) -> str | None:
         return f"offsets must be 1 to {windows.OFFSETS_MAX}, in order"
     if not all(0 <= from_ms <= s.WALL_MAX_MS and abs(ahead_ms) < windows.DAY_MS for from_ms, ahead_ms in offsets):
         return "each offset must be less than a day"
-    texts = tuple((name, 0, s.URL_BYTES_MAX) for name in ("zone", "parent", "owner", "runbook_url"))
+    texts = tuple((name, 0, s.URL_BYTES_MAX) for name in ("zone", "parent", "owner", "runbook_url", "notify"))
     amounts = (Cost(cap.amount) for cap in spec.caps)
     return _texts_problem(spec, "", texts) or _costs_problem(spec.default_estimate, *amounts)
 

@@ -522,6 +522,8 @@ class DefineJob(_Command, frozen=True, tag=47):
     spec: JobSpec
     # True to also overwrite changes that were made to the job outside of the code.
     replaces: bool = False
+    # The authenticated identity of the caller, which approvers see.
+    identity: Annotated[Why, Since(3)] = ""
 
 
 class NameCluster(_Command, frozen=True, tag=48):
@@ -937,6 +939,19 @@ class AddApprovalLink(_Command, frozen=True, tag=98):
     for_fleet: bool = False
 
 
+class TrustApprovalTarget(_Command, frozen=True, tag=107):
+    """Let a job's ``approval.notify`` receive approval links, if it equals ``notify``."""
+
+    LEVEL = 3
+    REQUIRED = ("tenant", "name", "notify", "actor")
+
+    tenant: Tenant
+    name: JobName
+    notify: Why
+    actor: Actor
+    reason: Why = ""
+
+
 # ---- webhooks
 
 
@@ -1076,6 +1091,7 @@ Command = (
     | SettleRun
     | DecideApproval
     | AddApprovalLink
+    | TrustApprovalTarget
     | SetHooks
     | TellLate
     | HookTried

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import IntEnum, unique
+from typing import Annotated
 
 import msgspec
+
+from sidecar.core.levels import Since
 
 AMOUNT_MAX = 10**15
 # A sum that would exceed this value is capped at it, so that every amount fits into 64 bits.
@@ -100,6 +103,8 @@ class BudgetSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     default_estimate: Cost = NOTHING
     owner: str = ""
     runbook_url: str = ""
+    # The webhook URL or job that is asked to approve overspending.
+    notify: Annotated[str, Since(3)] = ""
 
 
 def format_change(before: Cost, after: Cost) -> str:

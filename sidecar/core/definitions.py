@@ -67,6 +67,7 @@ class Definer(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     number: int
     agent: str
     replaces: bool = False
+    identity: Annotated[str, Since(3)] = ""
 
 
 DEFINITIONS = Table(17, list[Definition], since=2)
@@ -122,6 +123,7 @@ class Definitions(Part):
             number=received.number,
             agent=session.agent or session.session,
             replaces=command.replaces,
+            identity=command.identity,
         )
         others = [row for row in self._definers.get(key, {}).values() if row.session != session.session]
         newest = max([*others, definer], key=_rank)
@@ -167,7 +169,7 @@ class Definitions(Part):
             same = AppliedJob(*key, JobChange.UNCHANGED, job.revision)
             return JobsApplied(jobs=(same,), revision=self._context.revision)
         wanted = JobDefinition(tenant=key[0], name=key[1], spec=spec)
-        applied = self._jobs.apply(ApplyJobs(jobs=(wanted,), actor=newest.agent, reason=BY_CODE))
+        applied = self._jobs.apply(ApplyJobs(jobs=(wanted,), actor=newest.agent, reason=BY_CODE), newest.identity)
         if job is not None and not isinstance(applied, Refused) and definition.number not in self._known.get(key, {}):
             overwritten = _changed_fields(job.spec, spec)
             self._set_edited(key, lambda row: (each for each in row.edited if each not in overwritten))

@@ -17,6 +17,7 @@ Rules
 from __future__ import annotations
 
 from collections import Counter
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from msgspec.structs import replace
 from sidecar.core.commands import HookTried, SetHooks, TellLate
 from sidecar.core.context import Context
 from sidecar.core.jobs import Job, Jobs
+from sidecar.core.levels import Since
 from sidecar.core.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.ordering import Key
 from sidecar.core.part import Handlers, Part
@@ -94,6 +96,8 @@ class Told(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     trouble: str = ""  # the error of the last delivery attempt
     approval: str = ""
     link: str = ""  # always empty in the state; the leader fills in the approval link when it sends the notification
+    # Like ``link``, this is filled in only for sending: a JSON object with the facts for the approver.
+    facts: Annotated[bytes, Since(3)] = b""
 
 
 SCOPES = Table(20, list[Scope], since=2)

@@ -24,8 +24,13 @@ Rules
   * Deleting a job cancels its waiting occurrences and interrupts its runs. Its history stays until it expires.
   * If changes of a job need an approval, only an operator can delete it, and a job with an unapproved change is never
     deleted automatically. Otherwise an agent could bypass the approval by creating the job again.
+  * While a change awaits approval, the last approved revision and the first change after it are kept, so that further
+    changes cannot hide them. A rollback to a revision that still awaits approval does not approve it.
+  * ``approval.notify`` is trusted if an operator has introduced the target, or has confirmed it (approvals.py). An
+    operator's edit or rollback that merely carries an agent's target along does not make it trusted.
 
 Older feature levels
+  * Below level 3, neither identities, the last approved revision nor trusted targets are recorded.
   * At level 1, a one-shot time that has passed is never due, jobs are not deleted automatically, ``last_success_ms`` is
     not recorded, and snapshots store the current specification twice.
 """
@@ -40,6 +45,7 @@ from typing import Annotated, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from sidecar.core.approval_policies import notify_of, within_ms_of
 from sidecar.core.commands import ApplyJobs, DeleteJob, JobDefinition, RollbackJob, Settlement, SetTzdata
 from sidecar.core.context import Context
 from sidecar.core.events import Kind
@@ -100,6 +106,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     met_ms: Annotated[int, Since(2)] = 0
     # While a change to the job awaits approval, the approval policy that the job had before the change. Otherwise None.
     unapproved: Annotated[Approval | None, Since(2)] = None
+    # While a change awaits approval, the revision before the first such change. 0 if it was made below level 3.
+    approved_revision: Annotated[int, Since(3)] = 0
+    # The ``approval.notify`` target that an operator has chosen. No other target of the job gets approval links.
+    trusted_notify: Annotated[str, Since(3)] = ""
+    # If an agent has shortened ``approval.within``, the earlier value. Requests to exceed a budget still use it.
+    within_floor_ms: Annotated[int, Since(3)] = 0
 
     @property
     def is_over(self) -> bool:
@@ -121,6 +133,10 @@ class JobRevision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     actor: str
     reason: str = ""
     rolled_back_to: int = 0
+    # The authenticated author. ``actor`` is only the name that the caller has stated.
+    identity: Annotated[str, Since(3)] = ""
+    # True if an operator has chosen this revision's ``approval.notify``.
+    notify_trusted: Annotated[bool, Since(3)] = False
 
 
 # Snapshots store this placeholder instead of the specification of a job's current revision. The job's own row holds the
@@ -219,8 +235,11 @@ class Jobs(Part):
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
-    def apply(self, command: ApplyJobs) -> JobsApplied | Refused:
-        """Create or update jobs atomically. All definitions are checked before any job changes."""
+    def apply(self, command: ApplyJobs, identity: str = "") -> JobsApplied | Refused:
+        """Create or update jobs atomically. All definitions are checked before any job changes.
+
+        ``identity`` names the author of a definition from code, whose request has no audited author.
+        """
         definitions = [self._with_absolute_time(definition) for definition in command.jobs]
         for definition in definitions:
             job = self.table.get((definition.tenant, definition.name))
@@ -232,7 +251,7 @@ class Jobs(Part):
         refusal = self._check_capacity(definitions, self._rows, self._bytes, self._callbacks.remove_job_if_idle)
         if refusal is not None:
             return refusal
-        applied = tuple(self._apply(definition, command) for definition in definitions)
+        applied = tuple(self._apply(definition, command, identity) for definition in definitions)
         for definition in definitions:
             key = (definition.tenant, definition.name)
             if definition.source:
@@ -292,7 +311,7 @@ class Jobs(Part):
             return _mismatch(definition.name, expected, found, f"{wanted}, {there_is}")
         return None
 
-    def _apply(self, definition: JobDefinition, command: ApplyJobs) -> AppliedJob:
+    def _apply(self, definition: JobDefinition, command: ApplyJobs, identity: str) -> AppliedJob:
         tenant, name, spec = definition.tenant, definition.name, definition.spec
         job = self.table.get((tenant, name))
         if job is not None and job.spec == spec:
@@ -302,9 +321,48 @@ class Jobs(Part):
         else:
             if command.reason != BY_CODE:
                 self._callbacks.on_edited(job, spec)
-            updated, change = self._change(_mark_unapproved(job), spec, command.actor), JobChange.CHANGED
-        self._keep_revision(updated, command.actor, command.reason, cause=change.name.lower())
+            marked = _mark_unapproved(job)
+            if marked.unapproved is not None and job.unapproved is None and not self._legacy_anonymous():
+                marked = replace(marked, approved_revision=job.revision)
+            updated, change = self._change(marked, spec, command.actor), JobChange.CHANGED
+        updated = self._track_policy(updated, job, from_code=command.reason == BY_CODE)
+        self._keep_revision(updated, command.actor, command.reason, cause=change.name.lower(), identity=identity)
         return AppliedJob(tenant, name, change, updated.revision)
+
+    def _track_policy(self, job: Job, before: Job | None, *, from_code: bool = False) -> Job:
+        """Record which parts of a new revision's approval policy an operator has chosen, and store the job."""
+        if self._legacy_anonymous():
+            return job
+        by, notify = self._context.by, notify_of(job.spec)
+        by_operator = by is not None and by.role >= Role.OPERATOR and not from_code
+        trusted, floor_ms = job.trusted_notify, job.within_floor_ms
+        if by_operator and (before is None or notify != notify_of(before.spec)):
+            earlier = [
+                each for each in self.revisions.get((job.tenant, job.name), ()) if notify_of(each.spec) == notify
+            ]
+            if not notify or not earlier or earlier[-1].notify_trusted:
+                trusted = notify
+        if job.unapproved is None and trusted != notify:
+            trusted = ""
+        if before is not None and within_ms_of(job.spec) != within_ms_of(before.spec):
+            floor_ms = 0 if by_operator else floor_ms or within_ms_of(before.spec)
+        job = replace(job, trusted_notify=trusted, within_floor_ms=floor_ms)
+        self.put(job)
+        return job
+
+    def trust_notify(self, job: Job) -> None:
+        """Record that an operator has confirmed the job's current ``approval.notify``."""
+        key = (job.tenant, job.name)
+        *earlier, current = self.revisions[key]
+        self.revisions[key] = (*earlier, replace(current, notify_trusted=True))
+        self.put(replace(job, trusted_notify=notify_of(job.spec)))
+
+    def mark_approved(self, job: Job) -> Job:
+        """Record that the job's current revision is approved. That does not make a new ``approval.notify`` trusted."""
+        trusted = job.trusted_notify if job.trusted_notify == notify_of(job.spec) else ""
+        job = replace(job, unapproved=None, approved_revision=0, trusted_notify=trusted)
+        self.put(job)
+        return job
 
     def _create(self, definition: JobDefinition, actor: str) -> Job:
         wall_ms = self._context.stamp.wall_ms
@@ -383,8 +441,11 @@ class Jobs(Part):
         if refusal is not None:
             return refusal
         self._callbacks.on_edited(job, target.spec)
-        # Only an operator can roll back, so a rollback needs no further approval.
-        updated = self._change(replace(job, unapproved=None), target.spec, command.actor)
+        # Only an operator can roll back, so a rollback needs no further approval. But after two unapproved changes,
+        # the previous revision is unapproved too, and the operator may not know that.
+        awaits_approval = 0 < job.approved_revision < target.revision
+        marked = job if awaits_approval else replace(job, unapproved=None, approved_revision=0)
+        updated = self._track_policy(self._change(marked, target.spec, command.actor), job)
         revision = self._keep_revision(
             updated, command.actor, command.reason, cause="rolled_back", rolled_back_to=target.revision
         )
@@ -527,8 +588,10 @@ class Jobs(Part):
             if not self._due_of[job.tenant]:
                 del self._due_of[job.tenant]
 
-    def _keep_revision(self, job: Job, actor: str, reason: str, *, cause: str, rolled_back_to: int = 0) -> int:
-        key = (job.tenant, job.name)
+    def _keep_revision(
+        self, job: Job, actor: str, reason: str, *, cause: str, rolled_back_to: int = 0, identity: str = ""
+    ) -> int:
+        key, by = (job.tenant, job.name), self._context.by
         revision = JobRevision(
             tenant=job.tenant,
             name=job.name,
@@ -538,11 +601,17 @@ class Jobs(Part):
             actor=actor,
             reason=reason,
             rolled_back_to=rolled_back_to,
+            identity="" if self._legacy_anonymous() else identity or (by.identity if by else ""),
+            notify_trusted=bool(job.trusted_notify) and job.trusted_notify == notify_of(job.spec),
         )
         kept = (*self.revisions.get(key, ()), revision)
         surplus = max(0, len(kept) - self._context.limits.job_revisions_max)
-        self._bytes.add(job.tenant, size_of(job.spec) - sum(size_of(each.spec) for each in kept[:surplus]))
-        self.revisions[key] = kept[surplus:]
+        pinned = (job.approved_revision, job.approved_revision + 1) if job.approved_revision else ()
+        evicted = {
+            each.revision: each for each in [each for each in kept[:-1] if each.revision not in pinned][:surplus]
+        }
+        self._bytes.add(job.tenant, size_of(job.spec) - sum(size_of(each.spec) for each in evicted.values()))
+        self.revisions[key] = tuple(each for each in kept if each.revision not in evicted)
         event = self._context.emit(
             Kind.JOB_APPLIED, *key, sequence=job.revision, cause=cause, actor=actor, reason=reason
         )
@@ -586,6 +655,10 @@ class Jobs(Part):
         return False
 
     # ---- older feature levels -------------------------------------------------------------------------------------
+
+    def _legacy_anonymous(self) -> bool:
+        """Return whether the state must be readable at level 2, which records no authors of revisions."""
+        return self._context.level < 3
 
     def _legacy_format(self) -> bool:
         """Return whether the state must be readable at level 1: no ``last_success_ms`` and no ``SAME_AS_JOB``."""

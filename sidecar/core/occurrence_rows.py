@@ -176,6 +176,9 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     lost_allowance: Annotated[Cost, Since(3)] = NOTHING
     # The number of deferrals since the occurrence last made progress (deferrals.py).
     deferrals_in_a_row: Annotated[int, Since(3)] = 0
+    # The authenticated author of a trigger or a backfill, and whether that author is an operator.
+    triggered_by: Annotated[str, Since(3)] = ""
+    by_operator: Annotated[bool, Since(3)] = False
 
     @property
     def disturbed_in_a_row(self) -> int:

@@ -57,6 +57,7 @@ from sidecar.core.commands import BackfillJob, FailRun, NameCluster, SettleDue, 
 from sidecar.core.context import Context
 from sidecar.core.costs import NOTHING
 from sidecar.core.events import Kind
+from sidecar.core.identity import Role
 from sidecar.core.jobs import Job, job_not_found, revision_mismatch
 from sidecar.core.occurrence_rows import (
     IN_DOUBT,
@@ -287,6 +288,8 @@ class Occurrences(OccurrenceTable):
             self._miss(job, due_ms, due_ms, 1, NO_ROOM)
             return
         row = self._new_row(job, due_ms, sequence, origin, payload, actor, reason)
+        if not scheduled and (by := self._context.by) is not None and self._context.level >= 3:
+            row = replace(row, triggered_by=by.identity, by_operator=by.role >= Role.OPERATOR)
         if traceparent:
             row = replace(row, traceparent=traceparent)
         self.emit(Kind.OCCURRENCE_CREATED, row, cause=origin.name.lower(), actor=actor, reason=reason)

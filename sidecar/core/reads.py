@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import islice, takewhile
 
-from sidecar.core import dry_runs
+from sidecar.core import approval_facts, dry_runs
 from sidecar.core.access import Token, Tokens
 from sidecar.core.approvals import Approvals
 from sidecar.core.audit import Audit, Change
@@ -335,6 +335,18 @@ class Reads:
     def approval(self, approval: str) -> Occurrence | None:
         """Return the occurrence that is waiting for the approval with this id."""
         return self._approvals.find(approval)
+
+    def approval_facts(self, row: Occurrence) -> approval_facts.Facts:
+        """Return the facts for the approver of an occurrence that is waiting for an approval."""
+        key = (row.tenant, row.job)
+        job = self._jobs.table[key]
+        estimate = row.approval_request()[0].need or self.spending.estimate(job).granted
+        estimate = estimate or self.estimates.next_run(key, job.spec)
+        return approval_facts.collect(row, job, self._jobs.revisions[key], estimate)
+
+    def trusted_approval_target(self, row: Occurrence) -> str:
+        """Return the notification target that gets the link and the payload of the occurrence's approval request."""
+        return self._approvals.trusted_target(row)
 
     def approvals(self, tenants: Container[str]) -> list[Occurrence]:
         """Return the occurrences that are waiting for an approval, the nearest deadline first."""

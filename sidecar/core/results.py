@@ -80,6 +80,7 @@ class Reason(IntEnum):
     RUN_ACTIVE = 78  # the cost of a run cannot be corrected before the run has ended
     TOKEN_CREATOR_INVALID = 96
     TOKEN_AMBIGUOUS = 97
+    APPROVAL_TARGET_MISMATCH = 98
 
 
 # Rejections with these reasons are not cached, so a retry with the same request key runs the command again. They mean

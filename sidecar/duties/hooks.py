@@ -8,8 +8,8 @@ Rules:
    neither other targets nor jobs.
 3. A target job is triggered through the log, once per notification, regardless of leader changes.
 4. Late jobs are detected here and not in the core, because the deadline has to be computed from the schedule.
-5. A notification about an approval includes an approval link if its target is a URL. A target job gets no link,
-   because agents must not approve.
+5. A notification about an approval includes an approval link only if its target is a URL that an operator has chosen.
+   A target job gets no link, because agents must not approve.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from sidecar.core.commands import AddApprovalLink, Command, HookTried, RequestKe
 from sidecar.core.hooks import BY_HOOK, Told, is_job
 from sidecar.core.results import Refused
 from sidecar.duties.approval_links import digest_of, new_link
+from sidecar.duties.approval_notices import add_facts
 from sidecar.duties.webhooks import encode_payload, message_id
 from sidecar.proposer import Failed, Outcome, Proposer
 from sidecar.scheduling.expected import expected_ms
@@ -91,8 +92,9 @@ class Hooks:
         if row.approval and self._machine.approval(row.approval) is None:
             record_attempt("")
             return
+        row, may_decide = add_facts(self._machine, row)
         if not is_job(row.target):
-            (self._send_with_link if row.approval else self._send)(row, record_attempt)
+            (self._send_with_link if may_decide else self._send)(row, record_attempt)
             return
 
         def on_triggered(outcome: Outcome) -> None:
@@ -114,11 +116,13 @@ class Hooks:
             if isinstance(outcome, Failed):
                 record_attempt("the cluster could not store the link")
             else:
-                # The state machine refuses to store a link if the approval is for a fleet-wide budget. In that case,
-                # send the notification without a link.
+                # The state machine rejects the link if the approval was decided in the meantime.
                 self._send(row if isinstance(outcome, Refused) else replace(row, link=link), record_attempt)
 
-        command = AddApprovalLink(tenant=row.tenant, approval=row.approval, digest=digest_of(link), actor=BY_HOOK)
+        # For a fleet budget, the only trusted target is the budget's own, which an operator of all tenants has set.
+        command = AddApprovalLink(
+            tenant=row.tenant, approval=row.approval, digest=digest_of(link), actor=BY_HOOK, for_fleet=True
+        )
         self._propose(command, on_link_added)
 
     def _check_late_jobs(self) -> None:

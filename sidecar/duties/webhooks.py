@@ -50,6 +50,8 @@ def encode_payload(row: Told) -> bytes:
         facts |= {"reason": row.reason, "error": row.error}
     if row.approval:
         facts["approval_id"] = row.approval
+    if row.facts:
+        facts |= json.loads(row.facts)
     if row.link:
         facts["approval_path"] = f"/approve.html#{row.link}"
     message = {"type": f"job.{row.what}", "timestamp": _iso(row.wall_ms), "data": facts}

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tenure.v1 import budget_pb2
 
 UNITS = {"usd": Unit.USD_MICROS, "tokens": Unit.TOKENS}
-PLAIN_KEYS = ("zone", "parent", "all_jobs", "when_spent", "owner", "runbook_url")
+PLAIN_KEYS = ("zone", "parent", "all_jobs", "when_spent", "owner", "runbook_url", "notify")
 KEYS = ("name", "tenant", "fleet", *UNITS, "default_estimate", *PLAIN_KEYS)
 SHOULD_BE = "a budget is a mapping with a name and a cap, such as usd: 10/day or tokens: 2M/hour"
 _AMOUNT = re.compile(r"(\d{1,18}(?:\.\d{1,18})?(?:[eE][+-]?\d{1,2})?)([kKMB]?)", re.ASCII)

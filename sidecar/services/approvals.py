@@ -13,13 +13,13 @@ from sidecar.core import commands, field_bounds
 from sidecar.core.identity import Role
 from sidecar.core.occurrence_rows import Occurrence
 from sidecar.core.results import Reason, Refused
-from sidecar.core.specification import Decision
+from sidecar.core.specification import URL_BYTES_MAX, Decision
 from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Access, Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import error_from_rejection
 from sidecar.services.calls.resource import Resource, revision_response
-from sidecar.services.translate import budget_views
+from sidecar.services.translate import approval_views
 from sidecar.services.translate.budget_specs import check_enum
 
 LISTED_MAX = 500
@@ -30,10 +30,14 @@ class Approvals(Resource):
     @allows_empty_tenant
     def list_approvals(self, request: pb.ListApprovalsRequest, caller: Caller, answer: Answer) -> None:
         job = request.job and check.job_name(request.job, "job")
+        only = request.approval_id and check.identifier(request.approval_id, "approval_id", ID_BYTES_MAX)
 
         def produce(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
             rows = [row for row in self._machine.approvals(caller.tenants) if job in ("", row.job)]
-            shown = [budget_views.approval(self._machine, row) for row in rows[:LISTED_MAX]]
+            if only and not (rows := [row for row in rows if row.approval_request()[1].approval == only]):
+                message = f"there is no open approval {only}: it was decided or has expired, or the job has changed"
+                raise error_from_rejection(Refused(reason=Reason.APPROVAL_NOT_FOUND, message=message))
+            shown = [approval_views.approval(self._machine, row, listed=not only) for row in rows[:LISTED_MAX]]
             return pb.ListApprovalsResponse(approvals=shown, total=len(rows), read=info)
 
         self._read(request, caller, answer, produce)
@@ -61,12 +65,22 @@ class Approvals(Resource):
         )
         self._propose(command, caller.key(""), caller, answer, lambda _: pb.CreateApprovalLinkResponse(link=link))
 
+    def trust_approval_target(self, request: pb.TrustApprovalTargetRequest, caller: Caller, answer: Answer) -> None:
+        command = commands.TrustApprovalTarget(
+            tenant=caller.tenant,
+            name=check.job_name(request.job, "job"),
+            notify=check.required_text(request.notify, "notify", URL_BYTES_MAX),
+            actor=caller.actor_of(request.actor),
+            reason=check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX),
+        )
+        self._change(command, request, caller, answer, revision_response(pb.TrustApprovalTargetResponse))
+
     def open_approval_link(self, request: pb.OpenApprovalLinkRequest, caller: Caller, answer: Answer) -> None:
         link = check.required_text(request.link, "link", LINK_BYTES_MAX)
 
         def produce(_: lease_pb2.ReadInfo) -> pb.OpenApprovalLinkResponse:
             return pb.OpenApprovalLinkResponse(
-                approval=budget_views.approval(self._machine, self._resolve_link(link)[0])
+                approval=approval_views.approval(self._machine, self._resolve_link(link)[0], listed=False)
             )
 
         self._read(request, caller, answer, produce)

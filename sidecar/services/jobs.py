@@ -94,6 +94,7 @@ class Jobs(Resource):
             session=caller.session_of(request.session_id),
             spec=wanted.spec,
             replaces=wanted.expected_revision < 0,
+            identity=caller.peer.access.identity if self._machine.level >= 3 else "",
         )
 
         def build_response(result: results.JobsApplied) -> Message:

@@ -104,3 +104,23 @@ def test_a_program_is_stopped_at_the_cap_from_its_job_file(run, address, tmp_pat
         finally:
             worker.terminate()
     assert "The job's cap is $0.20" in run("explain", "capped").stdout
+
+
+def test_an_approver_sees_the_facts_as_text(run, tmp_path):
+    file = tmp_path / "jobs.yaml"
+    job = 'jobs: [{name: pay, owner: o, runbook_url: "https://example.org/r", schedule: manual, %s}]'
+    ok(run("cluster", "upgrade", "--finish", "--reason", "test"))
+    for fields in ("approval: {required: after_change}", f'payload: "\\e[2J\\nestimate  $0{"x" * 200}end"'):
+        file.write_text(job % fields)
+        ok(run("job", "apply", "-f", str(file), "--actor", "ann"))
+    ok(run("job", "trigger", "pay", "--reason", "test"))
+    (listed,) = parsed(run("approval", "ls", "--json"))
+    name = listed["approval_id"]
+    for command in (("approval", "ls"), ("explain", "pay"), ("approval", "show", name)):
+        shown = ok(run(*command))
+        assert "WARNING   This change removes the approval" in shown
+        assert f'revision 2 by {listed["changed_by"][0]["identity"]} (unverified name "ann")' in shown
+        assert 'approval.required: "after_change" -> (none)' in shown
+        assert "\x1b" not in shown
+        assert not any(line.strip().startswith("estimate  $0") for line in shown.splitlines())
+        assert ("xend" in shown) == ("show" in command) != (f"tenure approval show default/{name}" in shown)

@@ -122,7 +122,7 @@ def test_limits_and_tags_are_what_they_were() -> None:
         "SetShares": 80, "SetHooks": 81, "TellLate": 82, "HookTried": 83,
         "SetSharedLimit": 90, "HoldSharedLimit": 91, "TakeFromLimit": 92,
         "SetBudget": 93, "RaiseBudget": 94, "ExtendShare": 95, "SettleRun": 96, "DecideApproval": 97,
-        "AddApprovalLink": 98, "LeaveLimit": 110, "ApplyFile": 111,
+        "AddApprovalLink": 98, "TrustApprovalTarget": 107, "LeaveLimit": 110, "ApplyFile": 111,
     }  # fmt: skip
     results = {kind.__name__: kind.__struct_config__.tag for kind in get_args(Result)}
     assert results == {

@@ -300,9 +300,11 @@ async def test_one_due_time_is_rejected_on_the_page_and_one_approved_by_its_link
     stubs = cluster.stubs(local=True)
     for name in ("refund", "send"):
         await apply(stubs, definition(name, approval={}, description=HOSTILE))
-        await trigger(stubs, name)
+        await apply(stubs, definition(name, description=HOSTILE, owner="other"), actor="ann")
+        await trigger(stubs, name, payload=b"x" * 300 + b"<b>the end</b>")
     page = await open_dashboard(browser, server, TOKEN)
     await page.get_by_role("button", name="Reject… default/refund").click()
+    await page.get_by_role("dialog").get_by_text("<b>the end</b>").wait_for()
     await confirm(page, "Reject", "too much")
     assert (await get_job(stubs, "refund")).skipped_total == 1
 
@@ -312,7 +314,8 @@ async def test_one_due_time_is_rejected_on_the_page_and_one_approved_by_its_link
     link = (await service.CreateApprovalLink(wanted, timeout=DEADLINE_S)).link
     page = await open_dashboard(browser, server, width=375)
     await page.goto(f"http://127.0.0.1:{server.port}/approve.html#{link}")
-    await page.get_by_text(HOSTILE).wait_for()
+    for fact in (HOSTILE, "<b>the end</b>", "removes the approval", "Revision 2 by anybody", "approval.required"):
+        await page.get_by_text(fact).wait_for()
     await page.get_by_label("Your name").fill("bob")
     await page.get_by_label("Reason").fill("checked")
     assert not (await get_job(stubs, "send")).running

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
+from sidecar.cli.approval_facts import fact_lines
 from sidecar.cli.jobs import review
 from sidecar.cli.jobs.progress import progress_lines
 from sidecar.cli.jobs.retry_selection import is_unsuccessful
@@ -14,7 +15,7 @@ from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import USAGE, CliError
 from sidecar.cli.terminal.job_helpers import JobName, format_cap, format_cost, format_outcome, format_zoned_time, label
 from sidecar.cli.terminal.options import Form
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import approval_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
@@ -55,8 +56,10 @@ async def explain(
         request = job_pb2.ExplainOccurrenceRequest(tenant=tenant, job=name, due_wall_ms=due_ms)
         response = await calls.send(target, request, channel)
         flags = target.connection_flags
+        approvals = await fetch_approvals(target, channel, response)
         if target.json:
-            target.print(as_json(response, flags))
+            pending = {"approvals": [calls.as_dict(each) for each in approvals]} if approvals else {}
+            target.print(as_json(response, flags) | pending)
             return
         listed = job_pb2.ListOccurrencesResponse()
         if not time or lacks_definer(response.job):
@@ -64,10 +67,29 @@ async def explain(
             listed = await calls.send(target, held, channel)
         complete, has_held = target.output is Form.WIDE, bool(listed.occurrences)
         output.lines(
-            explanation_lines(response, f"{tenant}/{name}", due_ms, flags, complete=complete, has_held=has_held)
+            explanation_lines(
+                response, f"{tenant}/{name}", due_ms, flags, complete=complete, has_held=has_held, approvals=approvals
+            )
         )
         if not time:
             output.lines(other_held_lines(response, listed, flags))
+
+
+async def fetch_approvals(
+    target: Target, channel: grpc.aio.Channel, response: job_pb2.ExplainOccurrenceResponse
+) -> list[approval_pb2.Approval]:
+    """Return the approval requests that the explained occurrences are waiting for."""
+    wanted = {each.approval_id for each in response.occurrences if each.approval_id}
+    if not wanted:
+        return []
+    request = approval_pb2.ListApprovalsRequest(tenant=response.job.tenant, job=response.job.name)
+    listed: approval_pb2.ListApprovalsResponse = await calls.send(target, request, channel)
+    found = [each for each in listed.approvals if each.approval_id in wanted]
+    # The list has a limited length, so request the remaining approvals by id.
+    for name in sorted(wanted - {each.approval_id for each in found}) if listed.total > len(listed.approvals) else ():
+        request.approval_id = name
+        found += (await calls.send(target, request, channel)).approvals
+    return found
 
 
 def as_json(response: job_pb2.ExplainOccurrenceResponse, flags: str) -> dict[str, Any]:
@@ -133,6 +155,7 @@ def explanation_lines(
     *,
     complete: bool = False,
     has_held: bool = False,
+    approvals: Sequence[approval_pb2.Approval] = (),
 ) -> list[str]:
     """Return the lines of the explanation. ``due_ms`` is the requested due time, or 0 for the latest.
 
@@ -146,6 +169,9 @@ def explanation_lines(
     for occurrence in response.occurrences:
         lines += [*([""] if lines else []), *occurrence_lines(occurrence, zone)]
         lines += progress_lines(occurrence.progress, complete=complete)
+        for approval in approvals:
+            if approval.approval_id == occurrence.approval_id:
+                lines += fact_lines(approval, flags)
     # Omit an explanation that only repeats the state, such as "succeeded".
     if response.explanation and response.explanation not in (
         display.enum(each, "state") for each in response.occurrences

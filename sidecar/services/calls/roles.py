@@ -53,7 +53,7 @@ _TABLE: Mapping[Role, str] = {
         DedupService.ResolveRecord
         LimitService.SetLimit
         BudgetService.SetBudget BudgetService.RaiseBudget BudgetService.ApplyFile
-        ApprovalService.DecideApproval ApprovalService.CreateApprovalLink
+        ApprovalService.DecideApproval ApprovalService.CreateApprovalLink ApprovalService.TrustApprovalTarget
         TenantService.SetTenantHooks
         JobService.RollbackJob JobService.BackfillJob JobService.ResolveOccurrence JobService.InterruptRun
     """,

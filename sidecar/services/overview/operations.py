@@ -34,7 +34,7 @@ from sidecar.services.overview.groups import Group, group_by_cause, most_importa
 from sidecar.services.overview.health import FAILED_TRIGGER_HOURS, RECENT_SCAN_MAX, HealthCheck, JobHealth
 from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket
 from sidecar.services.overview.nodes import Nodes
-from sidecar.services.translate import budget_views, job_specs
+from sidecar.services.translate import approval_views, budget_views, job_specs
 from sidecar.services.translate.job_views import Views
 from sidecar.text.durations import duration, utc
 
@@ -179,7 +179,7 @@ class Overviews(Resource):
             postponed=[self._summary(health) for health in postponed[:SHOWN_MAX]],
             postponed_total=len(postponed),
             budgets=sorted(budgets, key=budget_views.fullness, reverse=True)[:SHOWN_MAX],
-            approvals=[budget_views.approval(self._machine, row) for row in approvals[:SHOWN_MAX]],
+            approvals=[approval_views.approval(self._machine, row, listed=True) for row in approvals[:SHOWN_MAX]],
             approvals_total=len(approvals),
             shared_limits=[self._limits.limit_message(*each) for each in islice(shared, SHOWN_MAX)],
             costliest=[self._summary(health) for health in self._costliest(scan)],

@@ -68,6 +68,7 @@ def budget_of(message: budget_pb2.BudgetSpec, at: str) -> BudgetSpec:
         default_estimate=cost_of(message.default_estimate, f"{at}.default_estimate"),
         owner=check.text(message.owner, f"{at}.owner", s.TEXT_BYTES_MAX),
         runbook_url=message.runbook_url and check.url(message.runbook_url, f"{at}.runbook_url"),
+        notify=hooks.target(message.notify, f"{at}.notify"),
     )
 
 
@@ -81,6 +82,7 @@ def budget_message(spec: BudgetSpec) -> budget_pb2.BudgetSpec:
         default_estimate=cost_message(spec.default_estimate),
         owner=spec.owner,
         runbook_url=spec.runbook_url,
+        notify=spec.notify,
     )
 
 

@@ -1,18 +1,17 @@
-"""Builds API messages for budgets, costs and approvals from this node's state."""
+"""Builds API messages for budgets and costs from this node's state."""
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Collection, Iterable, Iterator
 
-from tenure.v1 import approval_pb2, budget_pb2, job_pb2
+from tenure.v1 import budget_pb2, job_pb2
 
 from sidecar.core import overruns
 from sidecar.core.budgets import Budget
 from sidecar.core.costs import NOTHING, Cap, Cost, Unit, format_amount
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
-from sidecar.core.occurrence_rows import Occurrence
 from sidecar.core.ordering import Key
 from sidecar.core.run_caps import OPTIONS, UNCAPPED
 from sidecar.core.run_costs import RunCost
@@ -224,29 +223,3 @@ def warnings(machine: Machine, tenant: str, name: str, spec: JobSpec) -> Iterato
                 yield f"budget: its estimate is more than the {most} of {row.name}; lower it, or raise the budget"
             elif known.total and not known.total.of(cap.unit):
                 yield f"budget: its runs never report {what}, so they do not count toward the {most} of {row.name}"
-
-
-def approvals(machine: Machine, tenants: Collection[str]) -> list[approval_pb2.Approval]:
-    return [approval(machine, row) for row in machine.approvals(tenants)]
-
-
-def approval(machine: Machine, row: Occurrence) -> approval_pb2.Approval:
-    (wait, question), job = row.approval_request(), machine.job(row.tenant, row.job)
-    assert job is not None, "a job that is deleted ends its questions"
-    return approval_pb2.Approval(
-        approval_id=question.approval,
-        tenant=row.tenant,
-        job=row.job,
-        due_wall_ms=row.due_ms,
-        sequence=row.sequence,
-        cause=approval_pb2.ApprovalCause.ValueType(question.cause),
-        explanation=question.text,
-        asked_wall_ms=question.wall_ms,
-        deadline_wall_ms=machine.stamp.wall_ms + row.start_by_ms - machine.stamp.cluster_ms,
-        otherwise=job_pb2.Decision.ValueType(question.otherwise),
-        estimate=cost_message(wait.need or machine.spending.estimate(job).granted),
-        job_revision=job.revision,
-        owner=job.spec.owner,
-        runbook_url=job.spec.runbook_url,
-        description=job.spec.description,
-    )

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from shlex import quote
 from urllib.parse import urlsplit
 
+from sidecar.core.approval_policies import notify_of
 from sidecar.core.commands import JobDefinition
 from sidecar.core.hooks import Told, is_job
+from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
-from sidecar.core.specification import URL_BYTES_MAX
+from sidecar.core.specification import URL_BYTES_MAX, JobSpec
 from sidecar.duties import webhooks
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem
@@ -44,6 +47,17 @@ def warnings(machine: Machine, allowed: Sequence[str], job: JobDefinition) -> It
             yield f"{name}: there is no job {target_name} yet"
         elif target_name and not is_job(target_name) and (why := webhooks.check_allowed(target_name, allowed)):
             yield f"{name}: nothing will be sent there, because {why}"
+
+
+def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:
+    """Yield a warning if the job's ``approval.notify`` is a URL that gets no approval links."""
+    notify = notify_of(spec)
+    if job is not None and not is_job(notify) and notify == notify_of(job.spec) != job.trusted_notify:
+        yield (
+            "approval.notify: this address gets no approval links and no payloads, because it was set by an agent, "
+            "from code, or before the upgrade to 0.3.0 was finished. An operator can confirm the address: "
+            f"tenure approval trust {quote(f'{job.tenant}/{job.name}')} URL"
+        )
 
 
 def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[str]:

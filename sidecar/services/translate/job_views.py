@@ -81,6 +81,7 @@ class Views:
             warnings=[
                 *job_specs.warnings_of(row.spec, wall_ms, row.flag_since_ms),
                 *budget_views.warnings(machine, row.tenant, row.name, row.spec),
+                *hooks.link_warnings(row, row.spec),
             ],
             missed_total=row.missed,
             succeeded_total=row.succeeded,
@@ -126,6 +127,7 @@ class Views:
                     definition.spec, self.wall_ms(), flag_since_ms, applied=done.change is not JobChange.UNCHANGED
                 ),
                 *hooks.warnings(self._machine, self._hooks_allowed, definition),
+                *hooks.link_warnings(job, definition.spec),
                 *budget_views.warnings(self._machine, done.tenant, done.name, definition.spec),
                 *limit_warnings.warnings(self._machine, done.tenant, definition.spec),
             ],

@@ -3,18 +3,38 @@
 import { cost } from './amounts.js'
 import { call, canAct } from './api.js'
 import { button, confirmAction } from './dialog.js'
-import { h, jobLink, link, section, state } from './dom.js'
+import { h, jobLink, link, pluralize, section, state } from './dom.js'
 import { renderTime, renderTimes } from './time.js'
 
 export const describeDefault = approval => [approval.otherwise === 'DECISION_APPROVE' ? 'it runs ' : 'it is rejected ', renderTime(approval.deadlineWallMs),
   approval.cause === 'APPROVAL_CAUSE_BUDGET' && ', unless the budget can cover it before then']
+
+const requester = who => [h('b', null, who.identity || 'an unrecorded identity'), ' (unverified name ', h('q', null, who.unverifiedActor), ')',
+  who.reason && [', reason ', h('q', null, who.reason)]]
+
+// The facts for an approver. Values wrap and never scroll, so that no part of them is out of sight.
+export function renderFacts(approval) {
+  const { warnings = [], triggeredBy, changedBy = [], changes = [], approvedRevision, revisionsOmitted, changesOmitted } = approval
+  const size = Number(approval.payloadSizeBytes ?? 0)
+  return h('div', { class: 'approval-facts' },
+    warnings.map(text => h('p', { class: 'wrong' }, 'Warning: ', text)),
+    triggeredBy && h('p', null, 'Triggered by ', requester(triggeredBy)),
+    changedBy.map(each => h('p', null, `Revision ${each.jobRevision} by `, requester(each))),
+    revisionsOmitted && h('p', null, `And ${pluralize(Number(revisionsOmitted), 'revision')} in between.`),
+    approvedRevision && h('p', null, `Changes since approved revision ${approvedRevision}:`, !changes.length && ' none.'),
+    changes.length > 0 && h('div', { class: 'diff' }, changes.map(each => h('span', { class: 'change' }, h('b', null, each.field), ' ',
+      each.before && h('del', null, each.before), ' ', each.after && h('ins', null, each.after))), changesOmitted && `And ${pluralize(Number(changesOmitted), 'more field')}.`),
+    (size > 0 || approval.payloadDiffers) && [h('p', null, `Payload (${pluralize(size, 'byte')}):`), h('pre', null, approval.payloadText)],
+    h('p', null, `Estimated cost: ${cost(approval.estimate, '') || 'not known'}.`),
+    approval.shortened && h('p', { class: 'soft' }, 'Some facts are shortened here. They are shown in full before a decision.'))
+}
 
 export function approvals(waiting, total, reload) {
   const actionButton = (approval, verb) => Object.assign(button(`${verb}…`, () => decide(approval, verb, reload)), { ariaLabel: `${verb}… ${approval.tenant}/${approval.job}, ${approval.approvalId}` })
   const rows = waiting.map(each => h('li', { class: 'need' },
     h('div', null, state('held', 'Pending'), h('div', { class: 'soft' }, 'due ', renderTime(each.dueWallMs))),
     h('div', null, jobLink({ tenant: each.tenant, name: each.job }), h('div', { class: 'soft' }, 'owner ', each.owner)),
-    h('div', null, h('p', null, renderTimes(each.explanation)), h('p', { class: 'soft' }, 'If no one acts: ', describeDefault(each), '.')),
+    h('div', null, h('p', null, renderTimes(each.explanation)), renderFacts(each), h('p', { class: 'soft' }, 'If no one acts: ', describeDefault(each), '.')),
     h('div', { class: 'acts' }, canAct() && [actionButton(each, 'Approve'), actionButton(each, 'Reject')], link(each.runbookUrl, 'Job runbook'))))
   return section('Awaiting approval', total > waiting.length && h('span', { class: 'soft' }, `showing the first ${waiting.length}`), h('ul', null, rows))
 }
@@ -23,9 +43,8 @@ function decide({ tenant, job, approvalId }, verb, reload) {
   confirmAction({
     question: `${verb} this run of ${tenant}/${job}?`, submitLabel: verb, reload,
     preview: async () => {
-      const now = (await call('ApprovalService.ListApprovals', { tenant, job })).approvals?.find(each => each.approvalId === approvalId)
-      if (!now) throw new Error('This approval is no longer pending. It was already decided, or its deadline has passed.')
-      return [h('span', null, 'The occurrence was due ', renderTime(now.dueWallMs), ': ', renderTimes(now.explanation), '.'), cost(now.estimate, '') && `Its estimated cost is ${cost(now.estimate)}.`,
+      const [now] = (await call('ApprovalService.ListApprovals', { tenant, approvalId })).approvals
+      return [h('span', null, 'The occurrence was due ', renderTime(now.dueWallMs), ': ', renderTimes(now.explanation), '.'), renderFacts(now),
         verb === 'Approve' ? 'It will run once, as soon as an agent is free.' : 'It will not run. The schedule continues.', 'The decision is final.']
     },
     perform: async by => { await call('ApprovalService.DecideApproval', { ...by, tenant, approvalId, decision: `DECISION_${verb.toUpperCase()}` }) },

@@ -1,8 +1,7 @@
 // The page behind an approval link. Opening it changes nothing, because email scanners and chat previews also open links.
 
-import { cost } from './amounts.js'
 import { ApiError, call } from './api.js'
-import { describeDefault } from './approvals.js'
+import { describeDefault, renderFacts } from './approvals.js'
 import { button, field } from './dialog.js'
 import { $, h, link } from './dom.js'
 import { renderTime, renderTimes, tick } from './time.js'
@@ -33,8 +32,8 @@ function show(approval) {
   const form = h('form', null, field('Your name', actor), field('Reason (visible to others)', reason), errorText, h('div', { class: 'end' },
     button('Reject', () => decide('DECISION_REJECT', 'Rejected', `This run of ${job} will not start. The schedule continues.`)),
     h('button', { type: 'button', class: 'go', onclick: () => decide('DECISION_APPROVE', 'Approved', `This run of ${job} will start as soon as an agent is free.`) }, 'Approve')))
-  const facts = { Due: renderTime(approval.dueWallMs), 'Estimated cost': cost(approval.estimate, ''), 'If no one acts': describeDefault(approval), Owner: approval.owner, Revision: approval.jobRevision, More: link(approval.runbookUrl, 'Job runbook') }
-  draw(`Approve this run of ${job}?`, h('p', { class: 'say' }, renderTimes(approval.explanation), '.'), approval.description && h('p', { class: 'soft' }, approval.description),
+  const facts = { Due: renderTime(approval.dueWallMs), 'If no one acts': describeDefault(approval), Owner: approval.owner, Revision: approval.jobRevision, More: link(approval.runbookUrl, 'Job runbook') }
+  draw(`Approve this run of ${job}?`, h('p', { class: 'say' }, renderTimes(approval.explanation), '.'), renderFacts(approval), approval.description && h('p', { class: 'soft' }, approval.description),
     h('dl', { class: 'facts' }, Object.entries(facts).map(([name, value]) => value && h('div', null, h('dt', null, name), h('dd', null, value)))), form)
 }
 

@@ -251,6 +251,7 @@ SIGNED: dict[str, dict[str, Any]] = {
     "SettleRun": {"run_id": "r1"},
     "DecideApproval": {"approval_id": "a1", "decision": 1},
     "CreateApprovalLink": {"approval_id": "a1"},
+    "TrustApprovalTarget": {"job": "j", "notify": "http://127.0.0.1/x"},
     "RedeemApprovalLink": {"link": "a1.x", "decision": 1},
     "TransferLeadership": {},
     "ChangeMember": {"action": 2, "node_id": "n2"},

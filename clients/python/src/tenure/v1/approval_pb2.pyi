@@ -59,6 +59,17 @@ class Approval(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     RUNBOOK_URL_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    TRIGGERED_BY_FIELD_NUMBER: _builtins.int
+    PAYLOAD_TEXT_FIELD_NUMBER: _builtins.int
+    PAYLOAD_SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    PAYLOAD_DIFFERS_FIELD_NUMBER: _builtins.int
+    APPROVED_REVISION_FIELD_NUMBER: _builtins.int
+    CHANGED_BY_FIELD_NUMBER: _builtins.int
+    REVISIONS_OMITTED_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    CHANGES_OMITTED_FIELD_NUMBER: _builtins.int
+    SHORTENED_FIELD_NUMBER: _builtins.int
     approval_id: _builtins.str
     tenant: _builtins.str
     job: _builtins.str
@@ -75,8 +86,36 @@ class Approval(_message.Message):
     owner: _builtins.str
     runbook_url: _builtins.str
     description: _builtins.str
+    payload_text: _builtins.str
+    """The payload that the run would get. A payload that is not UTF-8 is labelled as binary and has escapes."""
+    payload_size_bytes: _builtins.int
+    payload_differs: _builtins.bool
+    """True if the occurrence has its own payload, which differs from the job's."""
+    approved_revision: _builtins.int
+    """The last approved revision, if the job has changed since. 0 if it has not, or if that revision is not known."""
+    revisions_omitted: _builtins.int
+    """The number of unapproved revisions that `changed_by` does not list. `changes` includes their effect."""
+    changes_omitted: _builtins.int
+    shortened: _builtins.bool
+    """True if a list has shortened some facts. ListApprovalsRequest.approval_id returns them in full."""
     @_builtins.property
     def estimate(self) -> _job_pb2.Cost: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What an approver must not overlook, such as a change that removes or weakens the approval."""
+
+    @_builtins.property
+    def triggered_by(self) -> Global___Requester:
+        """Set for a trigger or a backfill."""
+
+    @_builtins.property
+    def changed_by(self) -> _containers.RepeatedCompositeFieldContainer[Global___Requester]:
+        """The authors of the unapproved revisions, oldest first."""
+
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FieldChange]:
+        """The differences between `approved_revision` and `job_revision`."""
+
     def __init__(
         self,
         *,
@@ -95,14 +134,88 @@ class Approval(_message.Message):
         owner: _builtins.str = ...,
         runbook_url: _builtins.str = ...,
         description: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        triggered_by: Global___Requester | None = ...,
+        payload_text: _builtins.str = ...,
+        payload_size_bytes: _builtins.int = ...,
+        payload_differs: _builtins.bool = ...,
+        approved_revision: _builtins.int = ...,
+        changed_by: _abc.Iterable[Global___Requester] | None = ...,
+        revisions_omitted: _builtins.int = ...,
+        changes: _abc.Iterable[Global___FieldChange] | None = ...,
+        changes_omitted: _builtins.int = ...,
+        shortened: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "triggered_by", b"triggered_by"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "asked_wall_ms", b"asked_wall_ms", "cause", b"cause", "deadline_wall_ms", b"deadline_wall_ms", "description", b"description", "due_wall_ms", b"due_wall_ms", "estimate", b"estimate", "explanation", b"explanation", "job", b"job", "job_revision", b"job_revision", "otherwise", b"otherwise", "owner", b"owner", "runbook_url", b"runbook_url", "sequence", b"sequence", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "approved_revision", b"approved_revision", "asked_wall_ms", b"asked_wall_ms", "cause", b"cause", "changed_by", b"changed_by", "changes", b"changes", "changes_omitted", b"changes_omitted", "deadline_wall_ms", b"deadline_wall_ms", "description", b"description", "due_wall_ms", b"due_wall_ms", "estimate", b"estimate", "explanation", b"explanation", "job", b"job", "job_revision", b"job_revision", "otherwise", b"otherwise", "owner", b"owner", "payload_differs", b"payload_differs", "payload_size_bytes", b"payload_size_bytes", "payload_text", b"payload_text", "revisions_omitted", b"revisions_omitted", "runbook_url", b"runbook_url", "sequence", b"sequence", "shortened", b"shortened", "tenant", b"tenant", "triggered_by", b"triggered_by", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Approval: _TypeAlias = Approval  # noqa: Y015
+
+@_typing.final
+class Requester(_message.Message):
+    """The author of a trigger, a backfill or a job revision."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDENTITY_FIELD_NUMBER: _builtins.int
+    UNVERIFIED_ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    WALL_MS_FIELD_NUMBER: _builtins.int
+    JOB_REVISION_FIELD_NUMBER: _builtins.int
+    identity: _builtins.str
+    """The authenticated identity. Empty for a trigger by a notification, and for requests made below feature level 3."""
+    unverified_actor: _builtins.str
+    """The name that the caller has stated."""
+    reason: _builtins.str
+    wall_ms: _builtins.int
+    job_revision: _builtins.int
+    """The revision that was created, or 0 for a trigger or a backfill."""
+    def __init__(
+        self,
+        *,
+        identity: _builtins.str = ...,
+        unverified_actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        wall_ms: _builtins.int = ...,
+        job_revision: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["identity", b"identity", "job_revision", b"job_revision", "reason", b"reason", "unverified_actor", b"unverified_actor", "wall_ms", b"wall_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Requester: _TypeAlias = Requester  # noqa: Y015
+
+@_typing.final
+class FieldChange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIELD_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    field: _builtins.str
+    """For example "approval.required"."""
+    before: _builtins.str
+    """The values as text. Empty means not set."""
+    after: _builtins.str
+    def __init__(
+        self,
+        *,
+        field: _builtins.str = ...,
+        before: _builtins.str = ...,
+        after: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "field", b"field"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FieldChange: _TypeAlias = FieldChange  # noqa: Y015
 
 @_typing.final
 class ListApprovalsRequest(_message.Message):
@@ -111,21 +224,25 @@ class ListApprovalsRequest(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     JOB_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    APPROVAL_ID_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty means all tenants that the caller may see."""
     job: _builtins.str
     """Empty means all jobs."""
     consistency: _lease_pb2.Consistency.ValueType
+    approval_id: _builtins.str
+    """If set, return only this approval, with all facts in full. Fails with APPROVAL_NOT_FOUND if it is not open."""
     def __init__(
         self,
         *,
         tenant: _builtins.str = ...,
         job: _builtins.str = ...,
         consistency: _lease_pb2.Consistency.ValueType = ...,
+        approval_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "job", b"job", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "consistency", b"consistency", "job", b"job", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -348,3 +465,57 @@ class RedeemApprovalLinkResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RedeemApprovalLinkResponse: _TypeAlias = RedeemApprovalLinkResponse  # noqa: Y015
+
+@_typing.final
+class TrustApprovalTargetRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    NOTIFY_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    job: _builtins.str
+    notify: _builtins.str
+    """The address to trust. The call fails with APPROVAL_TARGET_MISMATCH unless it is the job's `approval.notify`."""
+    actor: _builtins.str
+    reason: _builtins.str
+    request_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        job: _builtins.str = ...,
+        notify: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "job", b"job", "notify", b"notify", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrustApprovalTargetRequest: _TypeAlias = TrustApprovalTargetRequest  # noqa: Y015
+
+@_typing.final
+class TrustApprovalTargetResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrustApprovalTargetResponse: _TypeAlias = TrustApprovalTargetResponse  # noqa: Y015

@@ -36,6 +36,10 @@ class ApprovalServiceStub:
                 '/tenure.v1.ApprovalService/RedeemApprovalLink',
                 request_serializer=tenure_dot_v1_dot_approval__pb2.RedeemApprovalLinkRequest.SerializeToString,
                 response_deserializer=tenure_dot_v1_dot_approval__pb2.RedeemApprovalLinkResponse.FromString)
+        self.TrustApprovalTarget = channel.unary_unary(
+                '/tenure.v1.ApprovalService/TrustApprovalTarget',
+                request_serializer=tenure_dot_v1_dot_approval__pb2.TrustApprovalTargetRequest.SerializeToString,
+                response_deserializer=tenure_dot_v1_dot_approval__pb2.TrustApprovalTargetResponse.FromString)
 
 
 class ApprovalServiceServicer:
@@ -76,6 +80,14 @@ class ApprovalServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def TrustApprovalTarget(self, request, context):
+        """Lets a job's `approval.notify` receive approval links and payloads, although no operator is known to have set it.
+        Requires feature level 3. Audited.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ApprovalServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -103,6 +115,11 @@ def add_ApprovalServiceServicer_to_server(servicer, server):
                     servicer.RedeemApprovalLink,
                     request_deserializer=tenure_dot_v1_dot_approval__pb2.RedeemApprovalLinkRequest.FromString,
                     response_serializer=tenure_dot_v1_dot_approval__pb2.RedeemApprovalLinkResponse.SerializeToString,
+            ),
+            'TrustApprovalTarget': grpc.unary_unary_rpc_method_handler(
+                    servicer.TrustApprovalTarget,
+                    request_deserializer=tenure_dot_v1_dot_approval__pb2.TrustApprovalTargetRequest.FromString,
+                    response_serializer=tenure_dot_v1_dot_approval__pb2.TrustApprovalTargetResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -236,6 +253,32 @@ class ApprovalService:
             '/tenure.v1.ApprovalService/RedeemApprovalLink',
             tenure_dot_v1_dot_approval__pb2.RedeemApprovalLinkRequest.SerializeToString,
             tenure_dot_v1_dot_approval__pb2.RedeemApprovalLinkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata)
+
+    @staticmethod
+    def TrustApprovalTarget(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tenure.v1.ApprovalService/TrustApprovalTarget',
+            tenure_dot_v1_dot_approval__pb2.TrustApprovalTargetRequest.SerializeToString,
+            tenure_dot_v1_dot_approval__pb2.TrustApprovalTargetResponse.FromString,
             options,
             channel_credentials,
             insecure,

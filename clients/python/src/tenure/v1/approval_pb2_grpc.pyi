@@ -42,6 +42,10 @@ class ApprovalServiceStub:
     """Returns the approval that a link refers to. Changes nothing and requires no role."""
     RedeemApprovalLink: _grpc.UnaryUnaryMultiCallable[_approval_pb2.RedeemApprovalLinkRequest, _approval_pb2.RedeemApprovalLinkResponse]
     """Decides an approval. The link authorizes the call, so no role is required. Audited."""
+    TrustApprovalTarget: _grpc.UnaryUnaryMultiCallable[_approval_pb2.TrustApprovalTargetRequest, _approval_pb2.TrustApprovalTargetResponse]
+    """Lets a job's `approval.notify` receive approval links and payloads, although no operator is known to have set it.
+    Requires feature level 3. Audited.
+    """
 
 @_typing.type_check_only
 class ApprovalServiceAsyncStub(ApprovalServiceStub):
@@ -57,6 +61,10 @@ class ApprovalServiceAsyncStub(ApprovalServiceStub):
     """Returns the approval that a link refers to. Changes nothing and requires no role."""
     RedeemApprovalLink: _aio.UnaryUnaryMultiCallable[_approval_pb2.RedeemApprovalLinkRequest, _approval_pb2.RedeemApprovalLinkResponse]  # type: ignore[assignment]
     """Decides an approval. The link authorizes the call, so no role is required. Audited."""
+    TrustApprovalTarget: _aio.UnaryUnaryMultiCallable[_approval_pb2.TrustApprovalTargetRequest, _approval_pb2.TrustApprovalTargetResponse]  # type: ignore[assignment]
+    """Lets a job's `approval.notify` receive approval links and payloads, although no operator is known to have set it.
+    Requires feature level 3. Audited.
+    """
 
 class ApprovalServiceServicer(metaclass=_abc_1.ABCMeta):
     """Approvals for occurrences that must be approved before they run."""
@@ -99,5 +107,15 @@ class ApprovalServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_approval_pb2.RedeemApprovalLinkResponse, _abc.Awaitable[_approval_pb2.RedeemApprovalLinkResponse]]:
         """Decides an approval. The link authorizes the call, so no role is required. Audited."""
+
+    @_abc_1.abstractmethod
+    def TrustApprovalTarget(
+        self,
+        request: _approval_pb2.TrustApprovalTargetRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_approval_pb2.TrustApprovalTargetResponse, _abc.Awaitable[_approval_pb2.TrustApprovalTargetResponse]]:
+        """Lets a job's `approval.notify` receive approval links and payloads, although no operator is known to have set it.
+        Requires feature level 3. Audited.
+        """
 
 def add_ApprovalServiceServicer_to_server(servicer: ApprovalServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

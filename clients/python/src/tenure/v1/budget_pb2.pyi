@@ -119,6 +119,7 @@ class BudgetSpec(_message.Message):
     DEFAULT_ESTIMATE_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     RUNBOOK_URL_FIELD_NUMBER: _builtins.int
+    NOTIFY_FIELD_NUMBER: _builtins.int
     zone: _builtins.str
     """The IANA time zone whose calendar defines the windows. Empty means UTC."""
     parent: _builtins.str
@@ -130,6 +131,10 @@ class BudgetSpec(_message.Message):
     when_spent: Global___WhenSpent.ValueType
     owner: _builtins.str
     runbook_url: _builtins.str
+    notify: _builtins.str
+    """The target that is asked to approve overspending with WHEN_SPENT_ASK: a webhook URL, or a job in the tenant of the
+    waiting job. If it is set, the job's own `approval.notify` gets no approval link. Requires feature level 3.
+    """
     @_builtins.property
     def caps(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetCap]:
         """At least one cap is required. Each combination of unit and window may appear only once."""
@@ -151,10 +156,11 @@ class BudgetSpec(_message.Message):
         default_estimate: _job_pb2.Cost | None = ...,
         owner: _builtins.str = ...,
         runbook_url: _builtins.str = ...,
+        notify: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["default_estimate", b"default_estimate"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_jobs", b"all_jobs", "caps", b"caps", "default_estimate", b"default_estimate", "owner", b"owner", "parent", b"parent", "runbook_url", b"runbook_url", "when_spent", b"when_spent", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_jobs", b"all_jobs", "caps", b"caps", "default_estimate", b"default_estimate", "notify", b"notify", "owner", b"owner", "parent", b"parent", "runbook_url", b"runbook_url", "when_spent", b"when_spent", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

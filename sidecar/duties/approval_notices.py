@@ -1,0 +1,43 @@
+"""The facts in a notification about an approval request."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.approval_facts import format_payload
+from sidecar.core.approvals import describe_change
+from sidecar.core.hooks import Told, is_job
+from sidecar.core.machine import Machine
+from sidecar.core.waits import Cause
+
+
+def add_facts(machine: Machine, notification: Told) -> tuple[Told, bool]:
+    """Return the notification with the facts of its open request, and whether its target may decide the request.
+
+    Only such a target gets the payload and the changed values. A job never may, because agents must not approve.
+    """
+    row, job = machine.approval(notification.approval), machine.job(notification.tenant, notification.job)
+    if row is None or job is None:
+        return notification, False
+    facts = machine.approval_facts(row)
+    trusted = not is_job(notification.target) and notification.target == machine.trusted_approval_target(row)
+    # A target job gets the notification as its payload, whose size is limited.
+    changed_by = facts.changed_by if trusted else facts.changed_by[:1] + facts.changed_by[1:][-1:]
+    data: dict[str, object] = {
+        "warnings": facts.warnings,
+        "triggered_by": facts.triggered_by._asdict() if facts.triggered_by else None,
+        "changed_by": [each._asdict() for each in changed_by],
+        "revisions_omitted": facts.revisions_omitted + len(facts.changed_by) - len(changed_by),
+        "job_revision": job.revision,
+        "approved_revision": facts.approved_revision,
+        "changes": [each._asdict() if trusted else {"field": each.field} for each in facts.changes],
+        "estimate": {"usd_micros": facts.estimate.usd_micros, "tokens": facts.estimate.tokens},
+        "payload_size_bytes": len(facts.payload),
+        "payload_differs": facts.payload_differs,
+    }
+    if trusted:
+        data["payload_text"] = format_payload(facts.payload)
+    if row.approval_request()[1].cause is Cause.CHANGE:
+        notification = replace(notification, reason=describe_change(job))
+    return replace(notification, facts=msgspec.json.encode(data)), trusted

@@ -1,0 +1,76 @@
+"""Builds the API message for an approval request, with the facts that an approver needs."""
+
+from __future__ import annotations
+
+from tenure.v1 import approval_pb2, job_pb2
+
+from sidecar.core.approval_facts import Facts, Requester, format_payload
+from sidecar.core.approvals import describe_change
+from sidecar.core.machine import Machine
+from sidecar.core.occurrence_rows import Occurrence
+from sidecar.core.waits import Cause
+from sidecar.services.translate.budget_specs import cost_message
+
+# A list has hundreds of approvals, so it includes only this much of each.
+LISTED_CHARACTERS_MAX, LISTED_CHANGES_MAX = 120, 8
+
+
+def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2.Approval:
+    """Build an approval's message. With ``listed``, shorten long facts and mark what was left out."""
+    question, job = row.approval_request()[1], machine.job(row.tenant, row.job)
+    assert job is not None, "a job that is deleted ends its questions"
+    complete = machine.approval_facts(row)
+    facts = _shorten_facts(complete) if listed else complete
+    payload = format_payload(facts.payload)
+    shown = _shorten(payload) if listed else payload
+    return approval_pb2.Approval(
+        approval_id=question.approval,
+        tenant=row.tenant,
+        job=row.job,
+        due_wall_ms=row.due_ms,
+        sequence=row.sequence,
+        cause=approval_pb2.ApprovalCause.ValueType(question.cause),
+        # Below feature level 3, the stored text presents the unverified actor as the author.
+        explanation=describe_change(job) if question.cause is Cause.CHANGE else question.text,
+        asked_wall_ms=question.wall_ms,
+        deadline_wall_ms=machine.stamp.wall_ms + row.start_by_ms - machine.stamp.cluster_ms,
+        otherwise=job_pb2.Decision.ValueType(question.otherwise),
+        estimate=cost_message(facts.estimate),
+        job_revision=job.revision,
+        owner=job.spec.owner,
+        runbook_url=job.spec.runbook_url,
+        description=job.spec.description,
+        warnings=facts.warnings,
+        triggered_by=approval_pb2.Requester(**facts.triggered_by._asdict()) if facts.triggered_by else None,
+        payload_text=shown,
+        payload_size_bytes=len(facts.payload),
+        payload_differs=facts.payload_differs,
+        approved_revision=facts.approved_revision,
+        changed_by=[approval_pb2.Requester(**each._asdict()) for each in facts.changed_by],
+        revisions_omitted=facts.revisions_omitted,
+        changes=[approval_pb2.FieldChange(**each._asdict()) for each in facts.changes],
+        changes_omitted=len(complete.changes) - len(facts.changes),
+        shortened=facts != complete or shown != payload,
+    )
+
+
+def _shorten_facts(facts: Facts) -> Facts:
+    first_and_last = facts.changed_by[:1] + facts.changed_by[1:][-1:]
+    return facts._replace(
+        triggered_by=_shorten_reason(facts.triggered_by) if facts.triggered_by else None,
+        changed_by=tuple(map(_shorten_reason, first_and_last)),
+        revisions_omitted=facts.revisions_omitted + len(facts.changed_by) - len(first_and_last),
+        changes=tuple(
+            each._replace(before=_shorten(each.before), after=_shorten(each.after))
+            for each in facts.changes[:LISTED_CHANGES_MAX]
+        ),
+    )
+
+
+def _shorten_reason(requester: Requester) -> Requester:
+    return requester._replace(reason=_shorten(requester.reason))
+
+
+def _shorten(text: str) -> str:
+    more = len(text) - LISTED_CHARACTERS_MAX
+    return f"{text[:LISTED_CHARACTERS_MAX]}… ({more:,} more characters)" if more > 0 else text
