@@ -21,6 +21,7 @@ class Budgets(Resource):
         def produce(info: lease_pb2.ReadInfo) -> budget_pb2.ListBudgetsResponse:
             found = budget_views.budgets(self._machine, caller.tenants, self._runtime.clock.wall_ms(), details=True)
             budget_views.add_unconfirmed(self._machine, found, caller.tenants)
+            budget_views.hide_targets(each for each in found if caller.peer.access.tenant and not each.tenant)
             return budget_pb2.ListBudgetsResponse(budgets=found, read=info)
 
         self._read(request, caller, answer, produce)

@@ -3,9 +3,10 @@
 import json
 from contextlib import asynccontextmanager
 from functools import partial
+from hashlib import sha256
 
 import pytest
-from tenure.v1 import access_pb2, access_pb2_grpc, approval_pb2, approval_pb2_grpc, job_pb2
+from tenure.v1 import access_pb2, access_pb2_grpc, approval_pb2, approval_pb2_grpc, budget_pb2, budget_pb2_grpc, job_pb2
 
 from tests.services.api import DEADLINE_S, Code, agent, refused
 from tests.services.test_budgets import set_budget
@@ -27,9 +28,11 @@ class Fleet:
         self.as_agent = self.as_viewer = ()
 
     async def token(self, name, role):
-        request = access_pb2.CreateTokenRequest(tenant="default", name=name, role=role, ttl_ms=600_000, **BY)
-        made = await access_pb2_grpc.AccessServiceStub(self.stubs.channel).CreateToken(request, timeout=DEADLINE_S)
-        return (("authorization", f"Bearer {made.secret}"),)
+        secret = f"tenure_{name * 16}"
+        fields = {"role": f"ACCESS_{role}", "sha256": sha256(secret.encode()).digest(), "expires_after_ms": 600_000}
+        request = access_pb2.CreateTokenRequest(tenant="default", name=name, **fields, **BY)
+        await access_pb2_grpc.AccessServiceStub(self.stubs.channel).CreateToken(request, timeout=DEADLINE_S)
+        return (("authorization", f"Bearer {secret}"),)
 
     async def operator_applies(self, **spec):
         return (await apply(self.stubs, definition("j", **spec))).jobs[0]
@@ -184,6 +187,9 @@ async def test_an_agents_address_gets_no_link_until_an_operator_confirms_it(from
 async def test_the_budget_decides_who_approves_overspending(tenant):
     async with running_fleet() as fleet:
         await set_budget(fleet.stubs, tenant, all_jobs=True, when_spent="WHEN_SPENT_ASK", notify=fleet.ours)
+        list_budgets = budget_pb2_grpc.BudgetServiceStub(fleet.stubs.channel).ListBudgets
+        seen = await list_budgets(budget_pb2.ListBudgetsRequest(), timeout=DEADLINE_S, metadata=fleet.as_agent)
+        assert (fleet.ours in str(seen)) == bool(tenant), "a tenant does not read the fleet's webhook URLs"
         await fleet.operator_applies()
         policy = {**OVER_BUDGET, "notify": fleet.theirs, "within_ms": 1_000}
         await fleet.agent_applies(approval=policy, estimated_cost_micros=500_000_000)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
@@ -13,6 +14,7 @@ from sidecar.cli.terminal.failures import USAGE, CliError
 from sidecar.cli.terminal.stubs import budget_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
+from sidecar.text.redacted import HIDDEN, HIDDEN_CHANGED, hide_url
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -26,10 +28,19 @@ class Change(NamedTuple):
     before: budget_pb2.Budget | None
     after: budget_pb2.Budget
 
+    def without_secrets(self) -> Change:
+        """Return a copy with placeholders for webhook URLs, because diffs get shared."""
+        hidden = Change(copy.deepcopy(self.before), copy.deepcopy(self.after))
+        changed = self.before is not None and self.before.spec.notify not in ("", self.after.spec.notify)
+        for budget, placeholder in zip(hidden, (HIDDEN, HIDDEN_CHANGED if changed else HIDDEN), strict=True):
+            for spec in (budget.spec, *(each.spec for each in budget.revisions)) if budget else ():
+                spec.notify = hide_url(spec.notify, placeholder)
+        return hidden
+
     def diff(self) -> list[str]:
         from sidecar.files import budgets, job_yaml
 
-        old, new = (job_yaml.dump(budgets.fields_of(each)) if each else "" for each in self)
+        old, new = (job_yaml.dump(budgets.fields_of(each)) if each else "" for each in self.without_secrets())
         return job_yaml.diff(old, new, f"budget {self.after.name}", "before", "after")
 
     def lines(self, *, dry_run: bool) -> list[str]:

@@ -98,7 +98,7 @@ async def apply(
         target.print_notice(f"tenure: warning: {crowded}")
     if target.json:
         hide_secrets(done.jobs)
-        extra = {"budgets": [calls.as_dict(each.after) for each in changes]} if budgets else {}
+        extra = {"budgets": [calls.as_dict(each.without_secrets().after) for each in changes]} if budgets else {}
         target.print({key: value for key, value in calls.as_dict(done).items() if key != "growth"} | extra)
     elif output is Form.MARKDOWN:
         from sidecar.cli.jobs.markdown import markdown

@@ -96,6 +96,8 @@ GUARDED: Mapping[str, str] = {
         RetryPolicy: attempts_max initial_ms multiplier_percent max_ms jitter_percent on_failure on_timeout
         SelectorTerm: key values
         Canary: percent label value
+    """,
+    "The stricter policy judges a change, and only an operator's target gets links (core/approvals.py).": """
         ApprovalPolicy: required within_ms otherwise notify
     """,
 }
@@ -129,7 +131,7 @@ UNRESTRICTED: Mapping[str, str] = {
         GetStep: run_id key
         GetSwitch: switch_id
         ListSwitches: include_ended
-        ListApprovals: job
+        ListApprovals: job approval_id
         ApplyJobs: earlier_growth
         JobGrowth: job_count job_bytes
     """,
@@ -175,8 +177,9 @@ UNRESTRICTED: Mapping[str, str] = {
         CreateToken: name sha256 expires_after_ms
         RevokeToken: name cascade id
         DecideApproval: decision
+        TrustApprovalTarget: job notify
         SetBudget: name spec source
-        BudgetSpec: caps zone parent all_jobs when_spent default_estimate owner runbook_url
+        BudgetSpec: caps zone parent all_jobs when_spent default_estimate owner runbook_url notify
         BudgetCap: unit window amount
         RaiseBudget: name by for_ms
         ExactCost: usd_micros tokens

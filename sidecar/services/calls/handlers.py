@@ -89,7 +89,8 @@ async def serve_unary(
         result = await answered
         if isinstance(result, ApiError):
             raise result
-        result = for_caller(result, is_viewer=caller.is_viewer)
+        # The holder of an approval link is an approver, whatever role the connection has.
+        result = for_caller(result, is_viewer=caller.is_viewer and operation.name != "OpenApprovalLink")
         if send is not None:
             await send(result)
     except (asyncio.CancelledError, grpc.aio.BaseError):

@@ -26,6 +26,8 @@ class Visibility(Enum):
 # Each line has the name of a message, followed by names of its fields.
 _TABLE: Mapping[Visibility, str] = {
     Visibility.SECRET: """
+        Approval payload_text
+        FieldChange before after
         JobSpec payload
         Limit held_reason
         Occurrence error result
@@ -35,6 +37,7 @@ _TABLE: Mapping[Visibility, str] = {
     """,
     Visibility.WEBHOOK: """
         ApprovalPolicy notify
+        BudgetSpec notify
         Hooks on_failure on_missed on_recovery
         JobSpec on_failure on_missed on_recovery
     """,
@@ -51,7 +54,7 @@ _TABLE: Mapping[Visibility, str] = {
     """,
     Visibility.PUBLIC: """
         AgentInfo agent version host labels
-        Approval approval_id tenant job explanation owner runbook_url description
+        Approval approval_id tenant job explanation owner runbook_url description warnings
         Budget tenant name source raised_by raised_reason
         BudgetRevision actor reason
         BudgetRun tenant job run_id
@@ -67,6 +70,7 @@ _TABLE: Mapping[Visibility, str] = {
         Event tenant subject session_id actor run_id
         FeatureLevel release actor reason
         Fence lease_name
+        FieldChange field
         GetOverviewResponse next_page_token
         GetStatusResponse cluster_id node_id leader_id not_ready_reason version tzdata_version cluster_tzdata_version
         GetStatusResponse schedule_held_reason way_back open_access cluster_identity
@@ -99,6 +103,7 @@ _TABLE: Mapping[Visibility, str] = {
         PreviewJobResponse schedule_text tzdata_version
         ProgressEntry name key
         Record tenant key owner_session_id job name
+        Requester identity unverified_actor reason
         Run run_id tenant job session_id idempotency_key traceparent interrupt_cause interrupt_reason agent host
         Run due_local zone parent_traceparent limits
         Schedule cron zone exclude

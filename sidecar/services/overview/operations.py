@@ -154,6 +154,7 @@ class Overviews(Resource):
             row for row in self._machine.audit_entries(0, 0) if row.tenant in (FLEET, *tenants) and not row.refusal
         )
         budgets = budget_views.budgets(self._machine, tenants, self._views.wall_ms())
+        budget_views.hide_targets(budgets)
         shared = (each for each in self._machine.shared_limits(None) if each[0].tenant in (FLEET, *tenants))
         approvals = self._machine.approvals(tenants)
         return overview_pb2.GetOverviewResponse(

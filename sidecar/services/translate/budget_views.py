@@ -46,6 +46,13 @@ def budgets(
     return found
 
 
+def hide_targets(found: Iterable[budget_pb2.Budget]) -> None:
+    """Remove ``notify`` from the budgets, because a tenant must not read the fleet's webhook URLs."""
+    for budget in found:
+        for spec in (budget.spec, *(each.spec for each in budget.revisions)):
+            spec.ClearField("notify")
+
+
 def _by_budget(runs: Iterable[RunCost]) -> dict[Key, list[RunCost]]:
     found: dict[Key, list[RunCost]] = {}
     for run in runs:
