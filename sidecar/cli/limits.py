@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.options import Actor, Reason, duration
+from sidecar.cli.terminal.options import Actor, AllTenants, Reason, duration
 from sidecar.cli.terminal.stubs import limit_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text.durations import rounded_duration
@@ -21,9 +21,9 @@ Fleet = Annotated[bool, Option("--fleet", help="Select a limit that all tenants 
 
 
 @calling
-async def list_(target: Target) -> None:
+async def list_(target: Target, everywhere: AllTenants = False) -> None:
     """List the limits of the tenant and the fleet, with their usage and any holds."""
-    request = limit_pb2.ListLimitsRequest(tenant=target.tenant)
+    request = limit_pb2.ListLimitsRequest(tenant="" if everywhere else target.tenant)
     response: limit_pb2.ListLimitsResponse = await calls.send(target, request)
     if target.json:
         target.print([calls.as_dict(limit) for limit in response.limits])
@@ -42,7 +42,8 @@ async def list_(target: Target) -> None:
         )
         for limit in response.limits
     ]
-    empty = f"tenant {target.tenant} has no limits: 'tenure limit set --help' shows how to create one"
+    none = "there are no limits" if everywhere else f"tenant {target.tenant} has no limits"
+    empty = f"{none}: 'tenure limit set --help' shows how to create one"
     target.print_table(
         ("limit", "scope", "runs", "starts/min", "requests/min", "tokens/min", "held"),
         rows,

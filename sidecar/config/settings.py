@@ -238,7 +238,7 @@ class Settings:
     limits_request_retention_min_ms: int = _limit(
         "request_retention_min_ms", "minimum age at which such a result may be evicted for a newer one", 86_400_000
     )
-    limits_events_max: int = _limit("events_max", "number of past events kept for 'tenure watch --from'", 1_000_000)
+    limits_events_max: int = _limit("events_max", "past events kept per tenant for 'tenure watch --from'", 1_000_000)
     limits_jobs_max: int = _limit("jobs_max", "maximum jobs", 1_000_000)
     limits_job_bytes_max: int = _limit(
         "job_bytes_max", "maximum total size of job revisions, payloads, checkpoints, results and errors"

@@ -55,21 +55,22 @@ class EventHistory:
         # Returns a tenant's quota of events, or None. The part ``Tenants`` sets it.
         self.quota_of: Callable[[str], int | None] = lambda tenant: None
         self.clear(revision)
-        self._recent = rows[older.count :]
+        self._recent: list[Event] = rows[older.count :]
         for event in rows[: older.count]:
             self._older.setdefault(event.tenant, deque()).append(event)
-        self._older_count, self._since, self._evicted = older.count, older.since, dict(older.evicted)
+        self._older_count, self._since = older.count, older.since
+        self._evicted: dict[str, int] = dict(older.evicted)
         self.used.update(event.tenant for event in rows)
 
     def clear(self, revision: int) -> None:
         """Discard all events. The next event follows ``revision``."""
         self._revision = revision
         # The recent events are ``self._recent[self._start:]``.
-        self._recent: list[Event] = []
+        self._recent = []
         self._start = 0
         self._older: dict[str, deque[Event]] = {}
         self._older_count = self._since = 0
-        self._evicted: dict[str, int] = {}
+        self._evicted = {}
         # Derived: the number of recent and older events of each tenant.
         self.used: Counter[str] = Counter()
 

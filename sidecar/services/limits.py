@@ -30,9 +30,10 @@ ANSWER_MS = 250
 
 
 class Limits(Resource):
+    @allows_empty_tenant
     def list_limits(self, request: limit_pb2.ListLimitsRequest, caller: Caller, answer: Answer) -> None:
         def produce(info: lease_pb2.ReadInfo) -> limit_pb2.ListLimitsResponse:
-            found = [*self._machine.shared_limits(caller.tenant), *self._machine.shared_limits("")]
+            found = [each for tenant in (*sorted(caller.tenants), "") for each in self._machine.shared_limits(tenant)]
             return limit_pb2.ListLimitsResponse(limits=[self.limit_message(*each) for each in found], read=info)
 
         self._read(request, caller, answer, produce)

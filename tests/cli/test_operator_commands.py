@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import re
+import select
 import signal
 import subprocess
 import sys
@@ -389,6 +390,19 @@ def test_what_tenants_use_and_may_have(run: Run) -> None:
     assert "KIND=MAX" in run("tenant", "share", "default", "jobs", "--reason", "fair").stderr
     assert run("tenant", "share", "default", "--reason", "as before").returncode == 0
     assert "0/20000" in run("tenant", "ls").stdout
+
+
+def test_watch_reports_a_quota_while_it_waits(run: Run, address: str) -> None:
+    assert run("tenant", "share", "default", "watches=0", "--reason", "fair").returncode == 0
+    with subprocess.Popen(
+        command("watch", "--address", address), stderr=subprocess.PIPE, text=True, env=CLEAN
+    ) as watch:
+        try:
+            assert watch.stderr is not None and select.select([watch.stderr], [], [], 60)[0]
+            assert "tenant default uses 0 of its quota of 0 watches" in watch.stderr.readline()
+        finally:
+            watch.kill()
+            run("tenant", "share", "default", "--reason", "as before")
 
 
 def test_who_needs_somebody(run: Run, tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 import pytest
-from tenure.v1 import job_pb2, lease_pb2, session_pb2, tenant_pb2
+from tenure.v1 import job_pb2, lease_pb2, limit_pb2, session_pb2, tenant_pb2
 
 from sidecar.core.commands import Limits
 from sidecar.core.levels import LEVEL
@@ -110,3 +110,26 @@ async def test_a_list_over_hundreds_of_tenants(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, tenants=tenants) as cluster:
         request = job_pb2.ListJobsRequest(consistency=lease_pb2.CONSISTENCY_LOCAL)
         assert not (await cluster.stubs().job.ListJobs(request, timeout=DEADLINE_S)).jobs
+
+
+async def test_a_dry_run_is_rejected_by_the_job_quota(cluster: Cluster) -> None:
+    await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
+    stubs = cluster.stubs()
+    quota = tenant_pb2.SetTenantSharesRequest(tenant="other", shares={"jobs": 1}, actor="ann", reason="fair")
+    await stubs.tenant.SetTenantShares(quota, timeout=DEADLINE_S)
+    jobs = [definition(name, tenant="other") for name in ("one", "two")]
+    await apply(stubs, jobs[0], dry_run=True)
+    for dry_run in (True, False):
+        assert (await refused(apply(stubs, *jobs, dry_run=dry_run))).reason == "JOBS_FULL"
+
+
+async def test_limits_are_listed_over_all_tenants(cluster: Cluster) -> None:
+    await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
+    stub = cluster.stubs().limit
+    for tenant in ("", "default", "other"):
+        request = limit_pb2.SetLimitRequest(tenant=tenant, name="api", actor="ann", reason="fair")
+        request.bounds.runs_at_once = 1
+        await stub.SetLimit(request, timeout=DEADLINE_S)
+    for tenant, expected in (("", ["default", "other", ""]), ("other", ["other", ""])):
+        listed = await stub.ListLimits(limit_pb2.ListLimitsRequest(tenant=tenant), timeout=DEADLINE_S)
+        assert [limit.tenant for limit in listed.limits] == expected

@@ -90,10 +90,6 @@ def handler_spec(name: str, options: JobOptions) -> job_pb2.JobSpec:
     return job_spec(options)
 
 
-def _do_nothing(run: object) -> None:
-    """Do nothing. This is the handler of an `on_every_replica` job, whose replicas react to the run's start event."""
-
-
 class JobCalls:
     _connection: Connection
     _everywhere: EveryReplica
@@ -141,14 +137,16 @@ class JobCalls:
     def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
         """Decorate a function that every open client calls at each due time of a job, for example to reload a cache.
 
-        The function receives the due time as a datetime. `work` serves the job with an empty handler, and the start of
-        each run notifies all clients. The function is not part of that run, so it has no fencing token, no result and
-        no retry. A client that was briefly disconnected calls the function as soon as it reconnects.
+        The function receives the due time as a datetime. `work` serves the job, and the start of each run notifies all
+        clients. The client that gets the run calls the function even if its watch is down, so an occurrence that
+        succeeded has reached at least one replica. The function is not part of that run, so it has no fencing token, no
+        result and no retry. A client that was briefly disconnected calls the function as soon as it reconnects.
         """
 
         def register(function: Callable[[datetime], Any]) -> None:
-            self.job(name, replace=replace, **define)(_do_nothing)
+            decorator = self.job(name, replace=replace, **define)
             self._everywhere.add(job_name(name, self._connection.options.tenant), function)
+            decorator(self._everywhere.handle)
 
         return JobDecorator(register)
 

@@ -12,6 +12,7 @@ import grpc.aio
 
 from tenure import errors
 from tenure._connection.connection import Connection, is_task_cancelled
+from tenure._quota_log import log_if_exhausted
 from tenure._runtime import forks
 from tenure._runtime.loop import on_io_thread
 from tenure.v1 import lease_pb2, lease_pb2_grpc, watch_pb2, watch_pb2_grpc
@@ -34,6 +35,7 @@ class _Backoff:
         self.failures = 0
 
     async def after(self, error: errors.TenureError) -> None:
+        log_if_exhausted(error)
         self.failures += 1
         self._connection.next_channel()
         delay = min(BACKOFF_FIRST * 2 ** min(self.failures, 10), BACKOFF_MAX) * (0.5 + random.random() / 2)

@@ -37,6 +37,7 @@ from tenure._connection import addresses
 from tenure._connection.session import CLOSE, Feed, Hooks, Kind, Operation, Request, Response, Session, Timing
 from tenure._connection.stream import Stream
 from tenure._connection.switch_cache import Switches
+from tenure._quota_log import log_if_exhausted
 from tenure._runtime import forks
 from tenure._runtime import loop as io_loop
 from tenure.v1 import session_pb2, session_pb2_grpc
@@ -729,7 +730,9 @@ class Connection:
         try:
             return await call(channel)
         except grpc.aio.AioRpcError as failure:
-            raise errors.from_rpc_error(failure, failure.trailing_metadata(), read_only=read_only) from None
+            error = errors.from_rpc_error(failure, failure.trailing_metadata(), read_only=read_only)
+            log_if_exhausted(error)
+            raise error from None
         except asyncio.CancelledError:
             if is_task_cancelled():
                 raise

@@ -22,6 +22,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from tenure import errors
+from tenure._quota_log import log_if_exhausted
 from tenure.clock import Clock, ClusterClock, Validity
 from tenure.v1 import budget_pb2, dedup_pb2, error_pb2, job_pb2, lease_pb2, session_pb2, switch_pb2
 
@@ -408,6 +409,7 @@ class Session:
         error = errors.from_detail(
             rejection.code, rejection.message, rejection.detail, read_only=not operation.kind.mutating
         )
+        log_if_exhausted(error)
         if operation.sent > 1 and operation.kind.mutating and isinstance(error, errors.Unavailable | errors.Overloaded):
             # The sidecar rejected only the latest try of this operation. An earlier try may have taken effect, so
             # report the outcome as unknown.

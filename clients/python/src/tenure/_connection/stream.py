@@ -11,6 +11,7 @@ import grpc.aio
 from tenure import errors
 from tenure._connection import addresses
 from tenure._connection.session import Session
+from tenure._quota_log import log_if_exhausted
 from tenure._runtime import forks
 from tenure.clock import Clock
 from tenure.v1 import session_pb2, session_pb2_grpc
@@ -166,6 +167,7 @@ class Stream:
         )
         error = grpc.aio.AioRpcError(code, await self._call.initial_metadata(), metadata, details=details)
         found = errors.from_rpc_error(error, metadata, read_only=True)
+        log_if_exhausted(found)
         if isinstance(found, errors.Unavailable) and not found.reason:
             return errors.ConnectError(f"{self.address}: {details or 'the connection broke'}", reason="DISCONNECTED")
         return found

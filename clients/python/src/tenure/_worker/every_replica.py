@@ -3,6 +3,11 @@
 The cluster assigns each occurrence to one replica, as for any job. Every replica watches for that assignment event and
 then calls its own function. If the occurrence is not assigned, for example because the job is paused, then no replica
 calls its function.
+
+The replica that gets the run does not depend on its watch: the run's handler calls the function too, unless the event
+came first. An occurrence therefore cannot succeed without having reached a replica.
+
+A client uses one watch for all of its jobs, because watches count against the tenant's quota.
 """
 
 from __future__ import annotations
@@ -10,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
+import os.path
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
@@ -18,6 +24,7 @@ from tenure import errors
 from tenure._connection.connection import Connection
 from tenure._runtime.mailbox import CallbackThread, Dispatcher
 from tenure._worker.handlers import is_async
+from tenure.run import SyncRun
 from tenure.values import EventKind
 from tenure.watching import Watch
 
@@ -29,6 +36,8 @@ Function = Callable[[datetime], Any]
 
 # How long to wait before retrying a watch that failed, for example for lack of permission.
 RETRY_S = 60.0
+# The number of occurrences that are remembered, so that a run and its event cause only one call.
+CALLED_MAX = 10_000
 
 
 class EveryReplica:
@@ -37,6 +46,10 @@ class EveryReplica:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._calls: dict[str, Callable[[datetime], object]] = {}
+        # Only the I/O thread uses the following.
+        self._called: dict[tuple[str, int, int], None] = {}  # (job, due time, sequence), oldest first
+        self._prefix: str | None = None  # the common prefix of the jobs' names
+        self._events: Watch | None = None
 
     def add(self, job: str, function: Function) -> None:
         """Register a function. An async function runs in the caller's event loop, and a plain one in its own thread."""
@@ -48,26 +61,57 @@ class EveryReplica:
         def call(due: datetime) -> None:
             dispatcher.post(context.copy().run, _start_task if is_async(function) else _call, job, function, due)
 
-        first = job not in self._calls
         self._calls[job] = call
-        if first:
-            self._connection.io_thread.post(lambda: self._connection.spawn(self._watch(job)))
+        self._connection.io_thread.post(self._include, job)
 
-    async def _watch(self, job: str) -> None:
-        """Call the job's function on the first attempt of each run. Runs on the I/O thread until the client closes."""
+    def handle(self, run: SyncRun) -> None:
+        """Handle a run of one of the jobs, by calling the function on this replica."""
+        # An empty context keeps the function from counting as part of the run.
+        post = self._connection.io_thread.post
+        contextvars.Context().run(post, self._call_once, run.job, run.due_wall_ms, run.sequence)
+
+    def _call_once(self, job: str, due_wall_ms: int, sequence: int) -> None:
+        occurrence = (job, due_wall_ms, sequence)
+        if job not in self._calls or occurrence in self._called:
+            return
+        self._called[occurrence] = None
+        if len(self._called) > CALLED_MAX:
+            del self._called[next(iter(self._called))]
+        self._calls[job](datetime.fromtimestamp(due_wall_ms / 1000, UTC))
+
+    def _include(self, job: str) -> None:
+        """Start the watch, or widen it so that it covers ``job``."""
+        if self._prefix is None:
+            self._prefix = job
+            self._connection.spawn(self._watch())
+        elif not job.startswith(self._prefix):
+            self._prefix = os.path.commonprefix([self._prefix, job])  # noqa: RUF071 - names, not paths
+            if self._events is not None:
+                self._connection.spawn(self._events.aclose())  # `_watch` resumes with the new prefix
+
+    async def _watch(self) -> None:
+        """Call a job's function on the first attempt of each run. Runs on the I/O thread until the client closes."""
+        tenant, kinds, from_revision = self._connection.options.tenant, (EventKind.RUN_ASSIGNED.value,), 0
         while True:
-            events = Watch(self._connection, self._connection.options.tenant, 0, (EventKind.RUN_ASSIGNED.value,), job)
+            events = self._events = Watch(self._connection, tenant, from_revision, kinds, self._prefix or "")
+            from_revision = 0
             try:
                 async for event in events:
-                    if event.subject == job and event.attempt == 1:
-                        self._calls[job](datetime.fromtimestamp(event.due_wall_ms / 1000, UTC))
+                    if event.attempt == 1:
+                        self._call_once(event.subject, event.due_wall_ms, event.sequence)
+                from_revision = events.revision + 1 if events.revision else 0
+                await events.aclose()
             except errors.Compacted:
-                log.warning("%s: missed occurrences, because this client was disconnected for too long", job)
+                log.warning("%s: missed occurrences, because this client had no watch for too long", self._job_names())
             except errors.ClientClosed:
                 return
             except errors.TenureError as error:
-                log.error("%s is not called on this replica, and is tried again in %g s: %s", job, RETRY_S, error)
+                message = "%s is not called on this replica when another one gets the run; retrying in %g s: %s"
+                log.error(message, self._job_names(), RETRY_S, error)
                 await asyncio.sleep(RETRY_S)
+
+    def _job_names(self) -> str:
+        return ", ".join(sorted(self._calls))
 
 
 _tasks: set[asyncio.Task[None]] = set()

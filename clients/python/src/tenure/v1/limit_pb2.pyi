@@ -118,6 +118,7 @@ class ListLimitsRequest(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
+    """Empty for every tenant that the caller may see."""
     consistency: _lease_pb2.Consistency.ValueType
     def __init__(
         self,

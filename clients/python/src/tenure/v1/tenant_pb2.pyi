@@ -57,7 +57,8 @@ class Use(_message.Message):
     MOST_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """One of: sessions, leases, holders, waiters, records, record_bytes, step_bytes, jobs, job_bytes, occurrences,
-    switches, tokens.
+    switches, tokens, events, watches, observers.
+    Watches and observers (ObserveLease streams) are those of the node that responds.
     """
     used: _builtins.int
     most: _builtins.int

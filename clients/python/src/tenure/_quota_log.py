@@ -1,0 +1,27 @@
+"""Logs the rejections for a quota or a capacity limit. The client retries many of them, which would hide the cause."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from tenure import errors
+
+__all__ = ["log_if_exhausted"]
+
+log = logging.getLogger("tenure")
+
+# Each reason is logged at most once in this interval.
+INTERVAL_S = 60.0
+
+_logged_at: dict[str, float] = {}
+
+
+def log_if_exhausted(error: errors.TenureError) -> None:
+    """Log a rejection for lack of capacity. Waiting for a shared rate limit is ordinary, and is not logged."""
+    if not isinstance(error, errors.Overloaded | errors.LimitReached) or error.reason == "LIMIT_REACHED":
+        return
+    now = time.monotonic()
+    if error.reason not in _logged_at or now - _logged_at[error.reason] >= INTERVAL_S:
+        _logged_at[error.reason] = now
+        log.warning("the sidecar rejected a request at a quota or limit: %s", error)

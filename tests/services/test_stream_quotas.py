@@ -1,0 +1,67 @@
+"""One tenant's watches, lease observers and events leave those of other tenants working."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tenure.v1 import lease_pb2, session_pb2, tenant_pb2
+
+from sidecar.core.commands import Limits, SetShares
+from sidecar.core.levels import LEVEL
+from sidecar.proposer.proposer import level_of
+from tests.services.api import DEADLINE_S, refused_stream
+from tests.services.cluster import Cluster, running_cluster
+from tests.services.test_tenants import uses
+from tests.services.test_watch import take, watch
+from tests.support.waiting import eventually
+
+
+async def test_a_tenant_at_the_limits_leaves_another_its_watch_and_its_events(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path, limits=Limits(events_max=10), watchers_max=20) as cluster:
+        stubs, machine = cluster.stubs(), cluster[0].runtime.proposer.machine
+        await eventually(lambda: machine.level == LEVEL and machine.limits.events_max == 10)
+
+        async def open_session(tenant: str) -> str:
+            request = session_pb2.OpenSessionRequest(tenant=tenant, ttl_ms=60_000)
+            return str((await stubs.session.OpenSession(request, timeout=DEADLINE_S)).session.session_id)
+
+        early = await open_session("default")
+        for _ in range(30):
+            await open_session("other")
+        assert (await refused_stream(watch(stubs, 1, tenant="other"))).reason == "REVISION_COMPACTED"
+        held = [watch(stubs, tenant="other") for _ in range(20)]
+        for stream in held:
+            await stream.read()
+        assert (await refused_stream(watch(stubs, tenant="other"))).reason == "WATCHERS_FULL"
+
+        quiet = watch(stubs, 1)
+        assert [event.subject for event in await take(quiet, 1)] == [early]
+        for _ in range(15):
+            await open_session("other")
+        late = await open_session("default")
+        assert [event.subject for event in await take(quiet, 1)] == [late]
+        listed = await stubs.tenant.ListTenants(tenant_pb2.ListTenantsRequest(), timeout=DEADLINE_S)
+        shown = [(uses(each)["watches"], uses(each)["events"]) for each in listed.tenants]
+        assert shown == [((1, 20), (2, 10)), ((20, 20), (10, 10))]
+
+
+async def test_a_quota_of_observers_rejects_only_its_tenant_until_one_is_closed(cluster: Cluster) -> None:
+    stubs, runtime = cluster.stubs(), cluster[0].runtime
+    await eventually(lambda: runtime.proposer.machine.level == LEVEL)
+    quota = tenant_pb2.SetTenantSharesRequest(shares={"observers": 1}, actor="ann", reason="fair")
+    await stubs.tenant.SetTenantShares(quota, timeout=DEADLINE_S)
+    requests = [lease_pb2.ObserveLeaseRequest(tenant=tenant, name="leader") for tenant in ("other", "default")]
+    held = [stubs.lease.ObserveLease(request) for request in requests]
+    for stream in held:
+        await stream.read()
+    refusal = await refused_stream(stubs.lease.ObserveLease(requests[0]))
+    assert refusal.reason == "WATCHERS_FULL" and "tenant other uses 1 of its quota of 1 observers" in refusal.message
+    held[0].cancel()
+    await eventually(lambda: runtime.hub.observers.total == 1)
+    assert (await stubs.lease.ObserveLease(requests[0]).read()).lease.name == "leader"
+
+
+def test_the_new_kinds_of_quota_need_level_3() -> None:
+    kinds = ("jobs", "requests", "watches", "observers", "events")
+    commands = [SetShares(tenant="a", most=((kind, 1),), actor="ann", reason="fair") for kind in kinds]
+    assert [level_of(command) for command in commands] == [2, 2, 3, 3, 3]
