@@ -1,4 +1,4 @@
-"""An agent cannot avoid an approval by removing its job and creating it again."""
+"""An agent cannot avoid an approval, hide a change from its approver, or choose where its links go."""
 
 from __future__ import annotations
 
@@ -36,4 +36,40 @@ def test_an_unapproved_change_cannot_make_a_job_go_by_itself(approval):
     life.apply("j", by=AGENT, remove_when_over=True, schedule=Schedule(kind=ScheduleKind.ONCE, at_ms=1))
     life.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant="t", name="other", spec=SPEC),), actor="bot"), AGENT)
     assert (life.machine.job("t", "j") is None) == (approval is None)
+    check_derived(life.machine)
+
+
+def test_a_job_from_before_the_upgrade_has_no_trusted_target_and_no_known_approved_revision():
+    life, policy = Life(level=2), Approval(required=Required.AFTER_CHANGE, notify="http://127.0.0.1/hook")
+    life.apply("j", by=OPERATOR, approval=policy)
+    life.apply("j", by=AGENT, approval=policy, payload=b"first change")
+    life.do(c.SetLevel(level=3, release="3", actor="a"))
+    life.apply("j", by=OPERATOR, approval=policy, payload=b"first change", description="unrelated")
+    life.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="now"), AGENT)
+    (row,) = life.machine.approvals({"t"})
+    facts = life.machine.approval_facts(row)
+    assert ("payload", "", "first change") in facts.changes
+    assert "last approved revision is not known" in facts.warnings[0]
+    assert [each.identity for each in facts.changed_by] == ["", "", "operator"]
+    assert not life.machine.trusted_approval_target(row)
+    life.do(c.TrustApprovalTarget(tenant="t", name="j", notify=policy.notify, actor="ann"), OPERATOR)
+    assert life.machine.trusted_approval_target(row) == policy.notify
+    check_derived(life.machine)
+
+
+def test_an_operators_stale_export_does_not_make_an_agents_target_trusted():
+    life = Life()
+    for by, path in ((AGENT, "first"), (AGENT, "second"), (OPERATOR, "first")):
+        life.apply("j", by=by, approval=Approval(required=Required.OVER_BUDGET, notify=f"http://127.0.0.1/{path}"))
+    assert not life.machine.job("t", "j").trusted_notify
+
+
+def test_the_approved_revision_is_kept_even_if_only_one_revision_should_be():
+    life = Life()
+    life.do(c.SetLimits(limits=c.Limits(job_revisions_max=1)))
+    for number in range(5):
+        life.apply("j", by=AGENT, approval=Approval(), description=str(number))
+    life.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="now"), AGENT)
+    facts = life.machine.approval_facts(life.machine.approvals({"t"})[0])
+    assert (facts.changes, facts.revisions_omitted) == ((("description", "0", "4"),), 2)
     check_derived(life.machine)

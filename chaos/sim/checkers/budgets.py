@@ -17,6 +17,7 @@ from sidecar.core import commands as c
 from sidecar.core import results
 from sidecar.core.costs import NOTHING, BudgetSpec, Cost, Unit, Window
 from sidecar.core.events import Event, Kind
+from sidecar.core.identity import Role
 from sidecar.core.machine import Machine
 from sidecar.core.specification import Decision, Delivery, JobSpec, Required
 
@@ -99,6 +100,7 @@ class BudgetChecker:
         self._budgets: dict[Key, BudgetModel] = {}
         self._jobs: dict[Key, JobCosts] = {}
         self._due: dict[tuple[str, str, int, int], ApprovalState] = {}
+        self._payloads: dict[tuple[str, str, int, int], bytes] = {}  # of triggers that no operator has sent
         self._last: dict[tuple[str, str, int, int], LastAttempt] = {}
         self._held: dict[str, Reservation] = {}
         self._ended: dict[str, Reservation] = {}
@@ -133,6 +135,10 @@ class BudgetChecker:
             elif event.kind in (Kind.OCCURRENCE_ENDED, Kind.OCCURRENCE_RESOLVED):
                 self._last_attempt(event).succeeded = event.cause == "succeeded"
         self._on_command(host, wall_ms, command, result, events)
+        if isinstance(command, c.TriggerJob) and isinstance(result, results.OccurrenceCreated):
+            by_operator = request.by is not None and request.by.role >= Role.OPERATOR
+            if command.payload is not None and not by_operator:
+                self._payloads[command.tenant, command.name, result.due_ms, result.sequence] = command.payload
         for event in events:
             if event.kind is Kind.JOB_APPLIED:
                 self._on_job_applied(event, specs[event.tenant, event.subject])
@@ -346,7 +352,10 @@ class BudgetChecker:
     def _on_run_started(self, host: str, event: Event, *, claimed: bool) -> None:
         job, due = self._jobs[event.tenant, event.subject], self._approval_state(event)
         always = job.spec.approval is not None and job.spec.approval.required is Required.ALWAYS
-        if job.unapproved or (always and not due.approved):
+        payload = self._payloads.get((event.tenant, event.subject, event.due_ms, event.sequence), job.spec.payload)
+        after_change = job.spec.approval is not None and job.spec.approval.required is Required.AFTER_CHANGE
+        own_payload = self._level >= 3 and after_change and payload != job.spec.payload
+        if job.unapproved or ((always or own_payload) and not due.approved):
             self._violation("unapproved", host, f"{event.run} of {event.subject} starts without an approval")
         budgets = self._covering(event.tenant, job.spec.budget)
         need = due.asked_for if due.may_exceed else self._estimate_cost(event)
