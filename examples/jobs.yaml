@@ -3,6 +3,8 @@ jobs:
   - name: digest
     owner: docs-team
     runbook_url: https://example.org/runbooks/digest
+    # Agents run the job, but only an operator can change, delete or stop it.
+    protected: true
     description: writes the digest of one document, the one whose turn it is, to the ledger
     schedule: every 3s
     # If the previous occurrence is still running, the next one starts in another slot or on another agent.
@@ -20,6 +22,7 @@ jobs:
   - name: heartbeat
     owner: platform-team
     runbook_url: https://example.org/runbooks/heartbeat
+    protected: true
     description: the smallest job there is, by the clock on the wall
     schedule: {cron: "* * * * *", zone: Europe/Berlin}
     # A late heartbeat is useless, so skip it.

@@ -3,6 +3,8 @@ jobs:
   - name: report
     owner: docs-team
     runbook_url: https://example.org/runbooks/report
+    # Agents run the job, but only an operator can change, delete or stop it.
+    protected: true
     schedule: every 2s
     # If the previous occurrence is still running, the next one is queued instead of skipped.
     overlap_policy: buffer_all

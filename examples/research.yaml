@@ -8,6 +8,8 @@ jobs:
   - name: research
     owner: lab
     runbook_url: https://example.org/research
+    # Agents run the job, but only an operator can change, delete or stop it.
+    protected: true
     schedule: every 10s
     payload: Why is the sky blue?
     overlap_policy: buffer_all
@@ -17,6 +19,7 @@ jobs:
   - name: explore
     owner: lab
     runbook_url: https://example.org/explore
+    protected: true
     schedule: every 15m
     timeout: 10m
     limits: [model]

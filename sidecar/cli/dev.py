@@ -22,7 +22,8 @@ from sidecar.cli.terminal.options import Json
 HELP = """Run three sidecars and three example agents on this machine, with a live view.
 
 With --no-agents only the sidecars start, so that you can run your own agent. In a second terminal, run
-eval "$(tenure dev env)" to point commands and agents at the cluster.
+eval "$(tenure dev env)" to point commands at the cluster. In the terminal of your agent, run
+eval "$(tenure dev env --agent)", which gives it the agent role, as in production.
 
 Inject faults while agents work, with the view's keyboard shortcuts or from the second terminal:
 
@@ -94,12 +95,18 @@ def this_command(state_dir: Path) -> list[str]:
     return [program, "dev", *(() if state_dir == DEFAULT_STATE_DIR else ("--state-dir", str(state_dir)))]
 
 
-def env(context: click.Context) -> None:
+def env(
+    context: click.Context,
+    agent: Annotated[
+        bool, Option("--agent", help="Print the sockets with the agent role, instead of the operator sockets.")
+    ] = False,
+) -> None:
     """Print the environment variables that point a shell at this cluster: eval "$(tenure dev env)"."""
     from sidecar.dev.run import export
 
     status = send_order(context, {"order": "status"})["status"]
-    print(export("TENURE_ADDRESS", ",".join(node["address"] for node in status["nodes"])))
+    field = "agent_address" if agent else "address"
+    print(export("TENURE_ADDRESS", ",".join(node[field] for node in status["nodes"])))
     up = [node["name"] for node in status["nodes"] if node["running"]]
     print(export("TENURE_PAGE", status["pages"][up[0] if up else status["nodes"][0]["name"]]))
     here = Path(sys.argv[0]).absolute().parent

@@ -11,6 +11,8 @@ Rules
     after the cluster first saw that definition. So an operator's change or rollback survives while old and new replicas
     restart in any order. A field stops counting as edited when a new definition changes it.
   * After an operator deletes a job, the definitions known so far cannot create it again (tombstones.py).
+  * A definition never changes a protected job. It becomes active without an effect, so it does not take effect later
+    when the protection is removed.
   * A job that was not created by code stays unchanged until the code changes.
   * A definition stays pending while its job has past due times that the leader has not processed, or while there is no
     capacity for the definition.
@@ -27,7 +29,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core import bounds
+from sidecar.core import bounds, protection
 from sidecar.core.commands import ApplyJobs, DefineJob, DeleteJob, JobDefinition
 from sidecar.core.context import Context
 from sidecar.core.jobs import BY_CODE, Job, Jobs, size_of
@@ -109,6 +111,8 @@ class Definitions(Part):
         session = self._sessions.find(command.tenant, command.session)
         if isinstance(session, Refused):
             return session
+        if command.spec.protected:
+            return protection.reject_option(command.name, "protected")
         key = (command.tenant, command.name)
         if key not in self._jobs.table and (refusal := self._tombstones.reject_if_blocked(key, command.spec)):
             return refusal
@@ -165,7 +169,7 @@ class Definitions(Part):
         if job is not None and not newest.replaces:
             base = before.spec if before is not None else job.spec if self._is_from_code(key) else spec
             spec = _merge(base, job.spec, spec, definition.edited)
-        if job is not None and spec == job.spec:
+        if job is not None and (spec == job.spec or job.spec.protected):
             same = AppliedJob(*key, JobChange.UNCHANGED, job.revision)
             return JobsApplied(jobs=(same,), revision=self._context.revision)
         wanted = JobDefinition(tenant=key[0], name=key[1], spec=spec)

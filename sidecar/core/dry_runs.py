@@ -14,7 +14,7 @@ from sidecar.core import commands as c
 from sidecar.core.budgets import Budgets
 from sidecar.core.context import Context
 from sidecar.core.identity import Author
-from sidecar.core.jobs import Growth, Job, Jobs, job_not_found
+from sidecar.core.jobs import Growth, Job, Jobs
 from sidecar.core.occurrences import Occurrences
 from sidecar.core.results import Reason, Refused
 from sidecar.core.retries import Retries
@@ -43,11 +43,11 @@ def _check(context: Context, command: c.Command, by: Author, earlier: Growth) ->
 
     match command:
         case c.ApplyJobs():
-            return jobs.check_apply(command, earlier, is_idle)
+            return jobs.check_apply(command, by, earlier, is_idle)
         case c.RollbackJob():
             return jobs.find_rollback_target(command)
         case c.DeleteJob():
-            return jobs.check_delete(command, by.role)
+            return jobs.check_delete(command, by)
         case c.BackfillJob():
             return occurrences.check_backfill(command)
         case c.RetryOccurrence():
@@ -55,8 +55,7 @@ def _check(context: Context, command: c.Command, by: Author, earlier: Growth) ->
         case c.SetSwitch() if command.reason_for:
             return switches.find_changeable(command.tenant, command.reason_for, by)
         case c.SetSwitch():
-            is_unknown = command.job and (command.tenant, command.job) not in jobs.table
-            return job_not_found(command.job) if is_unknown else switches.check_set(command, by)
+            return jobs.check_switch(command, by) or switches.check_set(command, by)
         case c.ClearSwitch():
             return switches.find_changeable(command.tenant, command.switch, by)
         case c.SetSharedLimit():

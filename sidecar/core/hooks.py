@@ -235,7 +235,19 @@ class Hooks(Part):
         if row is not None:
             facts = {"sequence": row.sequence, "count": row.count, "attempt": row.attempt}
             notification = replace(notification, **facts, reason=row.reason[:TEXT_MAX], error=row.error[:TEXT_MAX])
+        if self._is_barred(job, target):
+            trouble = f"job {target} is protected, so only protected jobs and default webhooks can notify it"
+            notification = replace(notification, next_ms=-1, trouble=trouble)
         self.notifications[notification.number] = notification
+
+    def _is_barred(self, job: Job, target: str) -> bool:
+        """Return whether the target is a protected job that an agent may have chosen (protection.py)."""
+        receiver = self._jobs.table.get((job.tenant, target))
+        if receiver is None or not receiver.spec.protected or job.spec.protected:
+            return False
+        own = (*job.spec.hooks, *(policy.notify for policy in (job.spec.approval, job.unapproved) if policy))
+        scopes = (self.scopes.get(tenant) for tenant in (job.tenant, ""))
+        return target in own and not any(target in scope.hooks for scope in scopes if scope is not None)
 
     def job_gone(self, key: Key) -> None:
         self.troubles.pop(key, None)

@@ -18,7 +18,7 @@ Rules
   * ``ApplyJobs`` is atomic. A specification that equals the current one changes nothing, whatever revision was
     expected. A rollback creates a new revision with an old specification.
   * A job with ``remove_when_over`` is deleted once it will never be due again and its history has expired. It is
-    deleted before its history expires if a new job needs the capacity.
+    deleted before its history expires if a new job needs the capacity, unless it is protected (protection.py).
   * A job can be expected to succeed within some time after each due time. The success of that occurrence, or of a later
     one, meets the expectation. An occurrence that a switch stopped is not expected to succeed.
   * Deleting a job cancels its waiting occurrences and interrupts its runs. Its history stays until it expires.
@@ -45,11 +45,12 @@ from typing import Annotated, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from sidecar.core import protection
 from sidecar.core.approval_policies import notify_of, within_ms_of
-from sidecar.core.commands import ApplyJobs, DeleteJob, JobDefinition, RollbackJob, Settlement, SetTzdata
+from sidecar.core.commands import ApplyJobs, DeleteJob, JobDefinition, RollbackJob, SetSwitch, Settlement, SetTzdata
 from sidecar.core.context import Context
 from sidecar.core.events import Kind
-from sidecar.core.identity import Role
+from sidecar.core.identity import Author, Role
 from sidecar.core.levels import Since
 from sidecar.core.ordering import Key, Sorted, SortedKeys, round_robin
 from sidecar.core.part import Handlers, Part
@@ -240,10 +241,11 @@ class Jobs(Part):
 
         ``identity`` names the author of a definition from code, whose request has no audited author.
         """
-        definitions = [self._with_absolute_time(definition) for definition in command.jobs]
+        by = self._context.by
+        definitions = [self._resolve(definition, by) for definition in command.jobs]
         for definition in definitions:
             job = self.table.get((definition.tenant, definition.name))
-            refusal = self._check_revision(definition)
+            refusal = self._check_definition(definition, by)
             if refusal is None and job is not None:
                 refusal = self._reject_if_behind(job, definition.spec.schedule)
             if refusal is not None:
@@ -254,16 +256,19 @@ class Jobs(Part):
         applied = tuple(self._apply(definition, command, identity) for definition in definitions)
         for definition in definitions:
             key = (definition.tenant, definition.name)
-            if definition.source:
+            # The source decides which jobs an operator's prune deletes, so it is protected too.
+            if definition.source and not (definition.spec.protected and protection.is_agent(by)):
                 self.table[key] = replace(self.table[key], source=definition.source)
         return JobsApplied(jobs=applied, revision=self._context.revision)
 
-    def check_apply(self, command: ApplyJobs, earlier: Growth, is_idle: Callable[[Job], bool]) -> Refused | None:
+    def check_apply(
+        self, command: ApplyJobs, by: Author, earlier: Growth, is_idle: Callable[[Job], bool]
+    ) -> Refused | None:
         """Return the rejection that the command would get, or None. This changes nothing.
 
         ``earlier`` is the capacity that the preceding commands of the same dry run would take.
         """
-        definitions = [self._with_absolute_time(definition) for definition in command.jobs]
+        definitions = [self._resolve(definition, by) for definition in command.jobs]
         rows, sizes = self._rows.copy(), self._bytes.copy()
         for tenant, (count, size) in earlier.items():
             rows.add(tenant, count)
@@ -274,8 +279,8 @@ class Jobs(Part):
                 rows.add(job.tenant, -1)
                 sizes.add(job.tenant, -sum(size_of(each.spec) for each in self.revisions[(job.tenant, job.name)]))
 
-        mismatch = next(filter(None, map(self._check_revision, definitions)), None)
-        return mismatch or self._check_capacity(definitions, rows, sizes, evict)
+        refusal = next(filter(None, (self._check_definition(each, by) for each in definitions)), None)
+        return refusal or self._check_capacity(definitions, rows, sizes, evict)
 
     def growth_of(self, command: ApplyJobs, earlier: Growth) -> Growth:
         """Return ``earlier`` plus the jobs and bytes that the command would add.
@@ -291,6 +296,18 @@ class Jobs(Part):
                 size += size_of(definition.spec) - sum(size_of(each.spec) for each in evicted)
                 growth[definition.tenant] = (count + (not kept), size)
         return growth
+
+    def _spec_of(self, definition: JobDefinition) -> JobSpec | None:
+        job = self.table.get((definition.tenant, definition.name))
+        return None if job is None else job.spec
+
+    def _resolve(self, definition: JobDefinition, by: Author | None) -> JobDefinition:
+        spec = protection.effective_spec(self._spec_of(definition), definition.spec, by)
+        return self._with_absolute_time(replace(definition, spec=spec))
+
+    def _check_definition(self, definition: JobDefinition, by: Author | None) -> Refused | None:
+        mismatch = self._check_revision(definition)
+        return mismatch or protection.check_change(definition.name, self._spec_of(definition), definition.spec, by)
 
     def _with_absolute_time(self, definition: JobDefinition) -> JobDefinition:
         """Convert a relative one-shot time (``after_ms``) to an absolute time, counted from this log entry."""
@@ -452,19 +469,27 @@ class Jobs(Part):
         return JobRolledBack(from_revision=job.revision, job_revision=updated.revision, revision=revision)
 
     def find_deletable(self, command: DeleteJob) -> Job | Refused:
-        by = self._context.by
-        job = self.check_delete(command, Role.ADMIN if by is None else by.role)
+        job = self.check_delete(command, self._context.by)
         return job if isinstance(job, Refused) else self._reject_if_behind(job, None) or job
 
-    def check_delete(self, command: DeleteJob, role: Role) -> Job | Refused:
-        """Return the job if a caller with ``role`` may delete it, or else the rejection."""
+    def check_delete(self, command: DeleteJob, by: Author | None) -> Job | Refused:
+        """Return the job if the caller ``by`` may delete it, or else the rejection."""
         job = self.table.get((command.tenant, command.name))
         if job is None:
             return job_not_found(command.name)
-        if role < Role.OPERATOR and _mark_unapproved(job).unapproved is not None:
+        if protection.is_agent(by) and _mark_unapproved(job).unapproved is not None:
             message = f"changes of job {job.name} need an approval, so only an operator can delete it"
             return Refused(reason=Reason.APPROVAL_PROTECTED, message=message, facts=(("job", job.name),))
-        return job
+        return protection.check_action(job.name, job.spec, "delete it", by) or job
+
+    def check_switch(self, command: SetSwitch, by: Author | None) -> Refused | None:
+        """Return a rejection if the switch is for a job that does not exist, or that the caller may not stop."""
+        if not command.job:
+            return None
+        job = self.table.get((command.tenant, command.job))
+        if job is None:
+            return job_not_found(command.job)
+        return protection.check_action(job.name, job.spec, f"{command.mode.name.lower()} it", by)
 
     def delete(self, job: Job) -> None:
         """Remove the job and its revisions. The caller must have ended its occurrences, whose history stays."""
@@ -648,7 +673,8 @@ class Jobs(Part):
         ``rows`` is the number of new jobs per tenant. Return whether they all fit.
         """
         for _, tenant, name in list(self._over):
-            if (tenant, name) not in spared and (tenant in rows or tenant == used.largest_user()):
+            is_spared = (tenant, name) in spared or self.table[(tenant, name)].spec.protected
+            if not is_spared and (tenant in rows or tenant == used.largest_user()):
                 evict(self.table[(tenant, name)])
                 if used.refusal_of(rows) is None:
                     return True

@@ -71,7 +71,7 @@ from sidecar.core.events import Event, Kind
 from sidecar.core.gates import Gates
 from sidecar.core.holds import Holds
 from sidecar.core.hooks import Hooks
-from sidecar.core.jobs import Jobs, job_not_found
+from sidecar.core.jobs import Jobs
 from sidecar.core.leases import Leases
 from sidecar.core.levels import FeatureLevel
 from sidecar.core.limit_queues import LimitQueues
@@ -467,8 +467,8 @@ class Machine(Reads):
         if command.reason_for:
             return self._switches.explain(command)
         key = (command.tenant, command.job)
-        if command.job and key not in self._jobs.table:
-            return job_not_found(command.job)
+        if (refusal := self._jobs.check_switch(command, self._context.by)) is not None:
+            return refusal
         result = self._switches.set(command, runs_at_set=self._runs.count_in_scope(*key))
         if isinstance(result, Refused):
             return result

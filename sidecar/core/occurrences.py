@@ -52,7 +52,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from sidecar.core import deferrals
+from sidecar.core import deferrals, protection
 from sidecar.core.commands import BackfillJob, FailRun, NameCluster, SettleDue, SwitchMode, TriggerJob
 from sidecar.core.context import Context
 from sidecar.core.costs import NOTHING
@@ -201,7 +201,10 @@ class Occurrences(OccurrenceTable):
         job = self._find_startable(command.tenant, command.name, despite_pause=command.despite_pause)
         if isinstance(job, Refused):
             return job
-        refusal = self._reserve(command.tenant, 1, len(command.payload or b""))
+        refusal = None
+        if command.payload is not None:
+            refusal = protection.check_action(job.name, job.spec, "trigger it with a payload", self._context.by)
+        refusal = refusal or self._reserve(command.tenant, 1, len(command.payload or b""))
         if refusal is not None:
             return refusal
         due_ms, sequence = self._context.stamp.wall_ms, self._context.revision + 1

@@ -78,6 +78,7 @@ class Reason(IntEnum):
     OCCURRENCE_NOT_RETRYABLE = 74
     OCCURRENCE_PROTECTED = 75  # only an operator may retry the occurrence
     RUN_ACTIVE = 78  # the cost of a run cannot be corrected before the run has ended
+    JOB_PROTECTED = 93  # only an operator may do this to the job (protection.py)
     TOKEN_CREATOR_INVALID = 96
     TOKEN_AMBIGUOUS = 97
     APPROVAL_TARGET_MISMATCH = 98

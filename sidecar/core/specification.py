@@ -244,6 +244,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # The most that one occurrence may cost, or 0 for no cap (run_caps.py).
     max_cost_micros: Annotated[int, Since(3)] = 0
     max_tokens: Annotated[int, Since(3)] = 0
+    # Only an operator can change, delete or stop the job (protection.py).
+    protected: Annotated[bool, Since(3)] = False
 
     @property
     def hooks(self) -> HookTargets:

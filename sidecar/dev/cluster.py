@@ -129,6 +129,10 @@ class DevCluster:
         """Return the address of a node's operator socket."""
         return self.nodes[node].address
 
+    def agent_address(self, node: str) -> str:
+        """Return the address of a node's agent socket."""
+        return f"unix:{self.folder.agent_socket(node)}"
+
     @property
     def addresses(self) -> str:
         """The operator addresses of all nodes, separated by commas, so that a client can fail over."""
@@ -154,7 +158,7 @@ class DevCluster:
             # --step-ms makes each run last longer than the job's interval, so the user always has a run to kill.
             "--ttl-ms", "5000", "--step-ms", "800",
         ]  # fmt: skip
-        environment = {"TENURE_ADDRESS": f"unix:{self.folder.agent_socket(node)}"}
+        environment = {"TENURE_ADDRESS": self.agent_address(node)}
         return Process(name, command, environment, self.folder.log(name), self._on_exit, folder=examples.parent)
 
     def _on_exit(self, process: Process) -> None:

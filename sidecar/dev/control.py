@@ -174,6 +174,7 @@ def describe_node(cluster: DevCluster, seen: Observed, name: str) -> dict[str, A
         "pid": process.pid if process.running else 0,
         "cut_off": cluster.mesh.cut_off(name),
         "address": cluster.address(name),
+        "agent_address": cluster.agent_address(name),
     }
     if status is None:
         reason = "starting or not answering" if process.running else f"down, status {process.exit_status}"

@@ -49,7 +49,7 @@ class Files:
             command = replace(command, jobs=jobs, tenant=inner.tenant, actor=jobs.actor, reason=jobs.reason)
         if request.dry_run:
             earlier = growth_in(request.apply)
-            self._jobs.dry_run(command, caller, answer, lambda: self._preview(command, earlier), earlier)
+            self._jobs.dry_run(command, caller, answer, lambda: self._preview(command, caller, earlier), earlier)
             return None
 
         def build_response(result: results.Result) -> Message:
@@ -62,9 +62,9 @@ class Files:
         key = replace(caller, tenant=caller.tenant or command.tenant).key(request.request_id)
         return RetryWhileBehind(proposer, command, key, caller.timeout_ms, done, by)
 
-    def _preview(self, command: commands.ApplyFile, earlier: Growth) -> Message:
+    def _preview(self, command: commands.ApplyFile, caller: Caller, earlier: Growth) -> Message:
         if isinstance(command.jobs, commands.ApplyJobs):
-            return budget_pb2.ApplyFileResponse(apply=self._jobs.preview_apply(command.jobs, earlier))
+            return budget_pb2.ApplyFileResponse(apply=self._jobs.preview_apply(command.jobs, caller, earlier))
         if isinstance(command.jobs, commands.RollbackJob):
             return budget_pb2.ApplyFileResponse(rollback=self._jobs.preview_rollback(command.jobs))
         return budget_pb2.ApplyFileResponse()

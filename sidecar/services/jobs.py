@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 from tenure.v1 import job_pb2, lease_pb2
 
-from sidecar.core import commands, field_bounds, results
+from sidecar.core import commands, field_bounds, protection, results
 from sidecar.core.commands import RequestKey
 from sidecar.core.identity import Author, Role
 from sidecar.core.jobs import BY_CODE, Growth, Job
@@ -56,7 +56,7 @@ class Jobs(Resource):
         command, build_response = self.prepare_apply(request, caller)
         if request.dry_run:
             earlier = growth_in(request)
-            self.dry_run(command, caller, answer, lambda: self.preview_apply(command, earlier), earlier)
+            self.dry_run(command, caller, answer, lambda: self.preview_apply(command, caller, earlier), earlier)
             return None
         if request.from_code and self._machine.level >= 2:
             return self._define(command.jobs, request, caller, answer)
@@ -77,7 +77,19 @@ class Jobs(Resource):
             actor=caller.actor_of(request.actor.strip(), UNKNOWN_ACTOR),
             reason=BY_CODE if request.from_code else reason,
         )
-        return command, lambda result: self._build_apply_response(command, result.jobs, result.revision)
+
+        def build_response(result: results.JobsApplied) -> Message:
+            return self._build_apply_response(self._as_applied(command, caller), result.jobs, result.revision)
+
+        return command, build_response
+
+    def _as_applied(self, command: commands.ApplyJobs, caller: Caller) -> commands.ApplyJobs:
+        """Return the command as the core reads it: an agent's apply keeps the protection of a job."""
+        by, jobs = caller.author(""), []
+        for each in command.jobs:
+            row = self._machine.job(each.tenant, each.name)
+            jobs.append(replace(each, spec=protection.effective_spec(row.spec if row else None, each.spec, by)))
+        return replace(command, jobs=tuple(jobs))
 
     def _define(
         self,
@@ -88,11 +100,13 @@ class Jobs(Resource):
     ) -> Running:
         check.number(len(jobs), "jobs", 1, 1)
         (wanted,) = jobs
+        # A rejection would leave the agent without its job. So drop the option, and report it as a difference.
+        drops_free = wanted.spec.free and caller.peer.access.role < Role.OPERATOR
         command = commands.DefineJob(
             tenant=wanted.tenant,
             name=wanted.name,
             session=caller.session_of(request.session_id),
-            spec=wanted.spec,
+            spec=replace(wanted.spec, free=False) if drops_free else wanted.spec,
             replaces=wanted.expected_revision < 0,
             identity=caller.peer.access.identity if self._machine.level >= 3 else "",
         )
@@ -102,7 +116,7 @@ class Jobs(Resource):
             job = self._machine.job(wanted.tenant, wanted.name)
             if job is not None:
                 shown.after.CopyFrom(job_specs.spec_message(job.spec))
-                shown.differences.extend(job_specs.differences(wanted.spec, job.spec))
+                shown.differences.extend(_explain_differences(wanted.spec, job.spec, drops_free=drops_free))
             return job_pb2.ApplyJobsResponse(jobs=[shown], revision=result.revision)
 
         return self._change_with_retry(command, request, caller, answer, build_response)
@@ -120,9 +134,9 @@ class Jobs(Resource):
         done = with_audit_log(by, command, respond_to_outcome(answer, build_response))
         return RetryWhileBehind(self._proposer, command, key, caller.timeout_ms, done, by)
 
-    def preview_apply(self, command: commands.ApplyJobs, earlier: Growth) -> job_pb2.ApplyJobsResponse:
+    def preview_apply(self, command: commands.ApplyJobs, caller: Caller, earlier: Growth) -> job_pb2.ApplyJobsResponse:
         """Build the response to an ApplyJobs dry run. The command must have passed its checks."""
-        changes = []
+        command, changes = self._as_applied(command, caller), []
         for definition in command.jobs:
             row = self._machine.job(definition.tenant, definition.name)
             if row is None:
@@ -273,6 +287,16 @@ class Jobs(Resource):
             return _build_preview(schedule_in(row.spec), job_specs.text_of(row.spec), start_ms, count)
 
         self._read(request, caller, answer, produce)
+
+
+def _explain_differences(wanted: JobSpec, stored: JobSpec, *, drops_free: bool) -> list[str]:
+    """List how a job differs from its definition in code. Clients log each line, also released ones."""
+    found = job_specs.differences(replace(wanted, protected=stored.protected), stored)
+    if found and stored.protected:
+        return ["the job is protected, so code cannot change it. Ask an operator to apply these differences", *found]
+    if drops_free and not stored.free:
+        return ["only an operator can set the option free. Ask an operator to apply it from a job file", *found]
+    return found
 
 
 def growth_in(request: job_pb2.ApplyJobsRequest) -> Growth:

@@ -54,7 +54,7 @@ def test_every_field_of_a_specification_can_be_said() -> None:
         on_missed="x", on_recovery="x", budget="lab", estimated_tokens=5, free=True, max_tokens=6, max_cost_micros=7,
         approval={"required": "always", "within": 60, "otherwise": "reject", "notify": "x"},
         zone="Europe/Berlin", exclude=["12-25"], dst_policy="shift", start=datetime(2030, 1, 1, tzinfo=UTC),
-        end=datetime(2031, 1, 1, tzinfo=UTC),
+        end=datetime(2031, 1, 1, tzinfo=UTC), protected=True,
     )  # fmt: skip
     for message in (made, made.retry, made.canary, made.approval):
         said = {field.name for field, _ in message.ListFields()}

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import tenure
 
 from sidecar.dev import control
 from sidecar.dev.errors import DevError
@@ -133,6 +134,12 @@ async def test_a_shell_is_told_where_the_cluster_and_its_page_are(dev: Dev) -> N
     page = await asyncio.to_thread(urllib.request.urlopen, exported["TENURE_PAGE"], timeout=10)
     with page:
         assert b"Tenure" in page.read()
+    for_agents = await asyncio.to_thread(subprocess.check_output, [*command, "--agent"], text=True)
+    (addresses,) = re.findall(r"TENURE_ADDRESS=(\S+)", for_agents)
+    assert addresses == ",".join(f"unix:{dev.folder.agent_socket(node)}" for node in ("n1", "n2", "n3"))
+    async with tenure.connect(addresses) as client:
+        with pytest.raises(tenure.PermissionDenied, match="job digest is protected"):
+            await client.delete_job("digest")
 
 
 async def test_a_terminal_that_is_stopped_stops_nothing_else(tmp_path: Path) -> None:

@@ -25,8 +25,13 @@ DEFINER = str(Path(__file__).with_name("definer.py"))
 
 
 @asynccontextmanager
-async def agent(client: tenure.Client, address: str, release: str) -> AsyncIterator[asyncio.StreamReader]:
-    """Run definer.py, and yield its log once it serves the job "paused"."""
+async def agent(
+    client: tenure.Client, address: str, release: str, *, closing_at: str = ""
+) -> AsyncIterator[asyncio.StreamReader]:
+    """Run definer.py, and yield its log once it serves the job "paused".
+
+    ``closing_at`` is an address with the operator role, if ``address`` has only the agent role.
+    """
     environment = program_environment(NOW if release == "now" else releases.get(release))
     command = tie_to_parent([sys.executable, DEFINER, address])
     process = await asyncio.create_subprocess_exec(
@@ -47,7 +52,7 @@ async def agent(client: tenure.Client, address: str, release: str) -> AsyncItera
         process.kill()
         await process.communicate()
     if release != "now":
-        await close_sessions_of(process.pid, address)
+        await close_sessions_of(process.pid, closing_at or address)
     await eventually(lambda: has_workers(0), STOP_S, "the agent is gone")
 
 

@@ -324,6 +324,8 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     if job.HasField("cost"):
         total, last, estimate = map(format_cost, (job.cost.total, job.cost.last, job.cost.estimate))
         output.line(f"{line('cost')}{total} so far; last run {last}; estimate {estimate}")
+    if spec.protected:
+        output.line(f"{line('protected')}only an operator can change, delete or stop it")
     if spec.free:
         output.line(f"{line('free')}its runs reserve nothing, and start under an exhausted budget")
     if spec.max_cost_micros or spec.max_tokens:

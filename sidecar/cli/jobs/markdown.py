@@ -46,6 +46,7 @@ RISKS = {
     "free": "This changes whether its runs start under an exhausted budget.",
     "max_cost_micros": "The cap on the cost of one occurrence changes. An occurrence that reaches it fails.",
     "max_tokens": "The cap on the model tokens of one occurrence changes. An occurrence that reaches it fails.",
+    "protected": "This changes whether agents can change, delete and stop it.",
     "budget": "Its runs count in another budget, which may stop them.",
     "approval": "Different occurrences need approval.",
 }

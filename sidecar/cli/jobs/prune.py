@@ -46,7 +46,7 @@ async def prune(
 
     With -f, delete the jobs that were removed from that file instead. Start the new agents, or apply the new file,
     first. Agents that are only temporarily down define their jobs again when they reconnect. Deleting a job
-    cancels its waiting occurrences.
+    cancels its waiting occurrences. Protected jobs are deleted only with -f, by an operator.
     """
     from sidecar.files import job_files
 
@@ -73,7 +73,9 @@ async def prune(
             of_file = [each for each in budgets if each.source in sources and each.tenant in scopes]
             budgets_gone = [budget_changes.with_spec(b, None) for b in of_file if (b.tenant, b.name) not in kept]
         else:
-            gone = [job for job in jobs if job.defined_by_code and not job.definers and not job.workers]
+            # Any agent can send a definition for a protected job. That must not get the job pruned.
+            of_code = [job for job in jobs if job.defined_by_code and not job.spec.protected]
+            gone = [job for job in of_code if not job.definers and not job.workers]
             limits_gone, budgets_gone = [], []
         reason = f"it has left {', '.join(file)}" if file else "it has left the code of the agents"
         for job in gone:

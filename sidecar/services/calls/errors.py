@@ -164,6 +164,7 @@ REASONS: Mapping[Reason, Row] = {
     Reason.OCCURRENCE_PROTECTED: _row(Code.PERMISSION_DENIED, "Ask an operator. Agents may retry only failed and missed occurrences."),
     Reason.APPROVAL_TARGET_MISMATCH: _row(Code.FAILED_PRECONDITION, "The job has another `approval.notify`. `tenure job show JOB` prints it."),
     Reason.APPROVAL_PROTECTED: _row(Code.PERMISSION_DENIED, "Ask an operator to delete a job that needs approvals. Ask an operator of all tenants to exceed a budget of the fleet."),
+    Reason.JOB_PROTECTED: _row(Code.PERMISSION_DENIED, "Ask an operator. Agents cannot change, delete or stop a protected job, or trigger it with their own payload. They cannot set the options `protected` and `free`."),
     Reason.SHARED_LIMITS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The maximum number of shared limits is reached. Remove some.", retry_ms=5_000),
 }
 

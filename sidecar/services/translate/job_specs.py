@@ -100,6 +100,7 @@ def spec_of(message: job_pb2.JobSpec, at: str) -> JobSpec:
         free=message.free,
         max_cost_micros=check.number(message.max_cost_micros, f"{at}.max_cost_micros", 0, AMOUNT_MAX),
         max_tokens=check.number(message.max_tokens, f"{at}.max_tokens", 0, AMOUNT_MAX),
+        protected=message.protected,
     )
     _check_together(spec, at)
     _check_estimates(spec, at)
@@ -352,6 +353,7 @@ def spec_message(spec: JobSpec, *, with_payload: bool = True) -> job_pb2.JobSpec
         free=spec.free,
         max_cost_micros=spec.max_cost_micros,
         max_tokens=spec.max_tokens,
+        protected=spec.protected,
     )
 
 

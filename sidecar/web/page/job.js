@@ -37,6 +37,7 @@ export function show({ job, occurrences, revisions, runs, next, summary, waiting
     Owner: spec.owner, 'Last success': renderTime(summary.lastSuccessWallMs, 'never'), 'Next due': renderTime(job.nextDueWallMs, 'not scheduled'),
     Succeeded: wanted ? `${total('succeeded')} of ${wanted}` : 'none yet', Agents: `${job.workers ?? 0}, ${pluralize(job.freeSlots ?? 0, 'slot')} free`, Revision: `${job.revision} by ${job.changedBy || 'an unknown user'}`,
   }
+  if (spec.protected) facts.Protected = 'Only operators can change it'
   if (job.cost) Object.assign(facts, { 'Cost of last run': cost(job.cost.last), 'Total cost': cost(job.cost.total) })
   if (job.cost?.budgets) facts.Budget = h('a', { href: '#/budgets' }, job.cost.budgets.join(', '))
   const actions = jobActions(summary, reload).filter(each => each.textContent !== 'Backfill…')

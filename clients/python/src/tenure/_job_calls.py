@@ -87,6 +87,8 @@ def handler_spec(name: str, options: JobOptions) -> job_pb2.JobSpec:
         raise ValueError(f"{name!r} matches many jobs, so it cannot define one. Create each job with apply_job")
     if options.get("after") is not None:
         raise ValueError("after counts from when a job is applied, so only apply_job accepts it")
+    if options.get("protected"):
+        raise ValueError("code cannot protect its own job. An operator sets protected in a job file, or with apply_job")
     return job_spec(options)
 
 

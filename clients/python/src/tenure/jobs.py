@@ -144,7 +144,12 @@ class JobOptions(TypedDict, total=False):
     max_tokens: int
     """The most model tokens that one occurrence may use over all its attempts. See ``max_cost_micros``."""
     free: bool
-    """Declare that the job costs nothing, so that it runs under an exhausted budget. A reported cost still counts."""
+    """Declare that the job costs nothing, so that it runs under an exhausted budget. A reported cost still counts.
+
+    Setting it needs the operator role.
+    """
+    protected: bool
+    """Let only operators change, delete or stop the job. It needs `apply_job` and the operator role."""
     budget: str
     """The name of the budget that the job's runs count against."""
     approval: ApprovalOptions
@@ -205,6 +210,7 @@ _PLAIN = (
     "owner", "runbook_url", "description", "catch_up_max", "buffer_max", "concurrent_max", "priority",
     "estimated_cost_micros", "history_count", "pause_after_failures", "remove_when_over",
     "on_failure", "on_missed", "on_recovery", "budget", "estimated_tokens", "free", "max_cost_micros", "max_tokens",
+    "protected",
 )  # fmt: skip
 _CHOICES: dict[str, tuple[Any, str]] = {
     "misfire_policy": (job_pb2.MisfirePolicy, "MISFIRE_POLICY_"),

@@ -838,6 +838,7 @@ class JobSpec(_message.Message):
     FREE_FIELD_NUMBER: _builtins.int
     MAX_COST_MICROS_FIELD_NUMBER: _builtins.int
     MAX_TOKENS_FIELD_NUMBER: _builtins.int
+    PROTECTED_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     runbook_url: _builtins.str
     description: _builtins.str
@@ -897,13 +898,18 @@ class JobSpec(_message.Message):
     """
     free: _builtins.bool
     """If true, the job's runs are expected to cost nothing. They reserve nothing, and start even if a budget is exhausted.
-    A cost that they report still counts. A free job cannot have an estimate. Requires feature level 3.
+    A cost that they report still counts. A free job cannot have an estimate. Only an operator can set it.
+    Requires feature level 3.
     """
     max_cost_micros: _builtins.int
     """The most that one occurrence may cost, over all its attempts. 0 means no cap. The cap limits each run's allowance,
     with or without a budget, and an occurrence that reaches it fails. Requires feature level 3.
     """
     max_tokens: _builtins.int
+    protected: _builtins.bool
+    """If true, agents run and trigger the job, but only an operator can change, delete, pause, drain or kill it, or trigger
+    it with another payload. Only an operator can set it, and not with `from_code`. Requires feature level 3.
+    """
     @_builtins.property
     def schedule(self) -> Global___Schedule: ...
     @_builtins.property
@@ -963,10 +969,11 @@ class JobSpec(_message.Message):
         free: _builtins.bool = ...,
         max_cost_micros: _builtins.int = ...,
         max_tokens: _builtins.int = ...,
+        protected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "retry", b"retry", "schedule", b"schedule", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "budget", b"budget", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_max", b"catch_up_max", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "delivery", b"delivery", "description", b"description", "estimated_cost_micros", b"estimated_cost_micros", "estimated_tokens", b"estimated_tokens", "expected_by", b"expected_by", "expected_within_ms", b"expected_within_ms", "free", b"free", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "jitter_ms", b"jitter_ms", "labels", b"labels", "limits", b"limits", "max_cost_micros", b"max_cost_micros", "max_tokens", b"max_tokens", "misfire_policy", b"misfire_policy", "mode", b"mode", "on_failure", b"on_failure", "on_holder_loss", b"on_holder_loss", "on_missed", b"on_missed", "on_recovery", b"on_recovery", "overlap_policy", b"overlap_policy", "owner", b"owner", "pause_after_failures", b"pause_after_failures", "payload", b"payload", "priority", b"priority", "remove_when_over", b"remove_when_over", "retry", b"retry", "runbook_url", b"runbook_url", "schedule", b"schedule", "selector", b"selector", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max", "_catch_up_window_ms", b"_catch_up_window_ms", "_concurrent_max", b"_concurrent_max", "_history_age_ms", b"_history_age_ms", "_history_count", b"_history_count", "_interrupt_grace_ms", b"_interrupt_grace_ms", "_starting_deadline_ms", b"_starting_deadline_ms", "_timeout_ms", b"_timeout_ms", "approval", b"approval", "budget", b"budget", "buffer_max", b"buffer_max", "canary", b"canary", "catch_up_max", b"catch_up_max", "catch_up_window_ms", b"catch_up_window_ms", "concurrent_max", b"concurrent_max", "delivery", b"delivery", "description", b"description", "estimated_cost_micros", b"estimated_cost_micros", "estimated_tokens", b"estimated_tokens", "expected_by", b"expected_by", "expected_within_ms", b"expected_within_ms", "free", b"free", "history_age_ms", b"history_age_ms", "history_count", b"history_count", "interrupt_grace_ms", b"interrupt_grace_ms", "jitter_ms", b"jitter_ms", "labels", b"labels", "limits", b"limits", "max_cost_micros", b"max_cost_micros", "max_tokens", b"max_tokens", "misfire_policy", b"misfire_policy", "mode", b"mode", "on_failure", b"on_failure", "on_holder_loss", b"on_holder_loss", "on_missed", b"on_missed", "on_recovery", b"on_recovery", "overlap_policy", b"overlap_policy", "owner", b"owner", "pause_after_failures", b"pause_after_failures", "payload", b"payload", "priority", b"priority", "protected", b"protected", "remove_when_over", b"remove_when_over", "retry", b"retry", "runbook_url", b"runbook_url", "schedule", b"schedule", "selector", b"selector", "starting_deadline_ms", b"starting_deadline_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__buffer_max: _TypeAlias = _typing.Literal["buffer_max"]  # noqa: Y015
     _WhichOneofArgType__buffer_max: _TypeAlias = _typing.Literal["_buffer_max", b"_buffer_max"]  # noqa: Y015
