@@ -92,7 +92,7 @@ def test_an_agent_cannot_send_a_payload_through_a_notification(life, options, de
     life.do(c.SetHooks(tenant="t", hooks=HookTargets(on_missed=default), **WHO))
     life.apply("late", **options)
     life.do(c.TellLate(tenant="t", name="late", met_ms=0, by_ms=1))
-    (row,) = life.machine.notifications().values()
+    (row,) = life.machine.notifications.values()
     assert (row.next_ms >= 0, "is protected" in row.trouble) == (is_sent, not is_sent)
 
 

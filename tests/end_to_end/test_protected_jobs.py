@@ -67,7 +67,7 @@ async def assert_protected(bot: tenure.Client) -> None:
         lambda: bot.delete_job(JOB),
         lambda: bot.set_switch("kill", "test", job=JOB),
     ):
-        with pytest.raises(tenure.PermissionDenied, match="is protected.*Ask an operator"):
+        with pytest.raises(tenure.PermissionDenied, match=r"is protected.*Ask an operator"):
             await attempt()
 
 
