@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 import grpc
 import grpc.aio
+from tenure.errors import from_rpc_error
 from tenure.v1 import (
     cluster_pb2,
     cluster_pb2_grpc,
@@ -139,10 +140,11 @@ class Observer:
         return Jobs(self._channels[node])
 
     async def _apply_jobs(self) -> None:
-        """Apply the example job file as soon as there is a leader. Raise DevError if the jobs are rejected."""
+        """Apply the example job file as soon as the cluster can take it. Raise DevError if the jobs are rejected."""
         if self._cluster.examples is None:
             return
         definitions = definitions_of(self._cluster.examples / JOBS)
+        is_noted = False
         while True:
             if self.seen.leader:
                 try:
@@ -150,7 +152,12 @@ class Observer:
                     self.seen.note("applied " + ", ".join(f"{job.name} revision {job.revision}" for job in applied))
                     return
                 except grpc.aio.AioRpcError as error:
-                    if error.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION):
+                    # A new cluster reaches its feature level only once all nodes are connected.
+                    if from_rpc_error(error, error.trailing_metadata()).reason == "NOT_ENABLED_YET":
+                        if not is_noted:
+                            self.seen.note(f"{JOBS} is applied once the cluster has reached its feature level")
+                        is_noted = True
+                    elif error.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION):
                         raise DevError(f"{JOBS}: {error.details()}") from error
             await asyncio.sleep(POLL_S)
 

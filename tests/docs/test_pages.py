@@ -11,10 +11,15 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import grpc.aio
 import pytest
+from tenure.v1.cluster_pb2 import GetStatusRequest
+from tenure.v1.cluster_pb2_grpc import ClusterServiceStub
 
+from sidecar.core.levels import LEVEL
 from tests.docs.page import ABOUT_A_BLOCK, ASSIGNED, Part, filled_in, parts
 from tests.docs.terminal import Terminal
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
 
@@ -92,6 +97,14 @@ class Reader:
         await running.paste(f"{command} --plain", stays=True)
         await running.says("(?s)(: ready.*){3}")
         self.environment["TENURE_ADDRESS"] = re.findall(r"TENURE_ADDRESS=(\S+)", running.output)[0]
+        # A new cluster raises its feature level within a second, which is faster than a reader but not than this test.
+        async with grpc.aio.insecure_channel(self.environment["TENURE_ADDRESS"].split(",")[0]) as channel:
+
+            async def has_its_level() -> bool:
+                status = await ClusterServiceStub(channel).GetStatus(GetStatusRequest(), timeout=10)
+                return status.feature_level.level == LEVEL
+
+            await eventually(has_its_level)
 
 
 @asynccontextmanager

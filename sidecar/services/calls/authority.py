@@ -37,7 +37,7 @@ NEEDS_OPERATOR: Mapping[str, Rule] = {
 # Rules that depend on the state or on the caller's tenant. The named file enforces each.
 GUARDED: Mapping[str, str] = {
     "Needs the right to end every pause over the job (core/occurrences.py).": "TriggerJob: despite_pause",
-    "Ending, replacing or rewording a switch needs the role that set it (core/switches.py).": """
+    "Changing a switch needs the role that set it (core/switches.py). Only an operator stops a protected job.": """
         SetSwitch: job mode expires_after_ms reason_for_switch_id
         ClearSwitch: switch_id
     """,
@@ -82,7 +82,11 @@ GUARDED: Mapping[str, str] = {
         OpenApprovalLink: link
         RedeemApprovalLink: link decision
     """,
-    "An agent may define and delete its tenant's jobs, except where an operator restricts that (core/jobs.py).": """
+    "Only an operator sets these options, or gives a protected job another payload (core/protection.py).": """
+        JobSpec: protected free
+        TriggerJob: payload
+    """,
+    "An agent may define and delete its tenant's jobs, unless they are protected (core/protection.py, jobs.py).": """
         DeleteJob: name
         ApplyJobs: from_code
         JobDefinition: name spec expected_revision source
@@ -90,7 +94,7 @@ GUARDED: Mapping[str, str] = {
             starting_deadline_ms overlap_policy buffer_max concurrent_max timeout_ms interrupt_grace_ms delivery
             on_holder_loss retry priority labels selector payload estimated_cost_micros mode canary history_count
             history_age_ms pause_after_failures remove_when_over expected_by expected_within_ms limits on_failure
-            on_missed on_recovery budget estimated_tokens approval free max_cost_micros max_tokens
+            on_missed on_recovery budget estimated_tokens approval max_cost_micros max_tokens
         Schedule: cron interval once_wall_ms manual once_after_ms zone dst_policy start_wall_ms end_wall_ms exclude
         IntervalSchedule: every_ms anchor_wall_ms
         RetryPolicy: attempts_max initial_ms multiplier_percent max_ms jitter_percent on_failure on_timeout
@@ -149,7 +153,7 @@ UNRESTRICTED: Mapping[str, str] = {
         ClaimRun: jobs wait_ms
     """,
     "Queues work, which then passes switches, approvals, limits and budgets.": """
-        TriggerJob: name payload traceparent
+        TriggerJob: name traceparent
         RetryOccurrence: attempt
     """,
     "Changes only the session's running attempt. A record that an operator resolved has none.": """
