@@ -2,37 +2,77 @@
 
 Rules
   * A row is written in the same apply as its change, and is kept after the changed object is deleted.
-  * Each tenant has two partitions with separate capacity, one for agents and one for people. A tenant therefore cannot
-    evict another tenant's rows, and an agent cannot evict the record of what an operator did to it.
-  * A full partition evicts its oldest row. When the whole log is full, the largest partition evicts its oldest row.
+  * Each tenant has partitions with separate capacity: one for people, and one for each kind of call by agents
+    (``Section``). A tenant therefore cannot evict another tenant's rows, an agent cannot evict the record of what an
+    operator did to it, and a flood of one kind of call cannot evict the other kinds.
+  * A full partition evicts its oldest row. When the whole log is full, the largest partition evicts a row.
+  * Among agents' deletions of the last 30 days, that of the job with the shortest life is evicted first. So creating
+    and deleting many jobs does not hide the deletion of an established one.
   * Applying a job without changing it writes no row.
+
+Older feature levels
+  * Below level 3, all calls by a tenant's agents share one partition, and a rejected ApplyJobs has no tenant.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from enum import IntEnum, unique
+from itertools import islice
 from typing import Annotated, Any
 
 import msgspec
 
-from sidecar.core.commands import Command, NoteAct
+from sidecar.core.commands import ApplyFile, ApplyJobs, ClearSwitch, Command, NoteAct, SetSwitch
 from sidecar.core.context import Context
 from sidecar.core.costs import format_change
 from sidecar.core.identity import Author, Role
 from sidecar.core.levels import Since
 from sidecar.core.ordering import Sorted
 from sidecar.core.part import Handlers, Part
-from sidecar.core.results import Done, JobChange, JobsApplied, Reason, Refused, Result, RunCorrected, TokenRevoked
+from sidecar.core.results import (
+    Done,
+    JobChange,
+    JobDeleted,
+    JobsApplied,
+    PauseOverridden,
+    Reason,
+    Refused,
+    Result,
+    RunCorrected,
+    TokenRevoked,
+)
 from sidecar.core.snapshot import Saved, Table
 
-# The most rows that one tenant's partition for people, and its partition for agents, can hold. A row that names several
-# objects, such as three jobs, counts as that many rows.
+# The most rows that one tenant's partition for people, and each of its partitions for agents, can hold. A row that
+# names several objects, such as three jobs, counts as that many rows.
 PEOPLE_PARTITION_MAX, AGENT_PARTITION_MAX = 10_000, 1_000
+# The partition for agents' job definitions is larger, because one call can name 1,000 jobs.
+DEFINITIONS_PARTITION_MAX = 5_000
+# An agent's deletion that is older than this is evicted first, however long its job had existed.
+DELETION_AGE_MS = 30 * 86_400_000
 # The most rows in all partitions together. Without this limit, the log would grow with the number of tenants.
 ALL_PARTITIONS_MAX = 200_000
+# The most jobs that the row of a rejected call names.
+REJECTED_OBJECTS_MAX = 10
 # Rejections with these reasons are not written to the audit log, because the sidecar retries the command by itself.
 UNAUDITED_REASONS = (Reason.JOB_BEHIND.name,)
+
+
+@unique
+class Section(IntEnum):
+    """The partitions of a tenant. The numbers are stored in the state."""
+
+    PEOPLE = 0
+    AGENTS = 1  # calls by agents that belong to no other section, such as triggers
+    REJECTIONS = 2
+    DEFINITIONS = 3
+    DELETIONS = 4
+    SWITCHES = 5
+
+
+Partition = tuple[str, Section]
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -47,19 +87,32 @@ class Change(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     note: str  # the actor's name as the caller gave it, unverified
     reason: str
     refusal: str = ""  # the reason code of a rejection; empty if the change was applied
-    detail: Annotated[str, Since(3)] = ""  # the old and the new value, if the change records them
+    detail: Annotated[str, Since(3)] = ""  # the old and the new value, or the pauses that a trigger overrode
+    section: Annotated[Section, Since(3)] = Section.AGENTS  # used only for rows of agents
+    job_age_ms: Annotated[int, Since(3)] = 0  # for a deletion, how long the job had existed
 
     @property
-    def _partition(self) -> tuple[str, bool]:
-        return self.tenant, self.role <= Role.AGENT
+    def _partition(self) -> Partition:
+        return self.tenant, self.section if self.role <= Role.AGENT else Section.PEOPLE
 
 
 CHANGES = Table(15, list[Change], since=2)
 
 
+def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
+    """Return the names of the jobs that a command defines."""
+    inner = command.jobs if isinstance(command, ApplyFile) else command
+    names: dict[str, list[str]] = {}
+    for job in inner.jobs if isinstance(inner, ApplyJobs) else ():
+        names.setdefault(job.tenant, []).append(job.name)
+    return names
+
+
 def detail_of(result: object) -> str:
     if isinstance(result, TokenRevoked) and result.descendants:
         return f"descendants revoked: {len(result.descendants)}"
+    if isinstance(result, PauseOverridden):
+        return f"overrode pause {', '.join(result.switches)}"
     return f"{result.job}: {format_change(result.before, result.after)}" if isinstance(result, RunCorrected) else ""
 
 
@@ -69,9 +122,9 @@ class Audit(Part):
         self.table = {row.number: row for row in context.stored.rows(CHANGES)}
         # Derived from the table: each partition's row numbers (oldest first), each partition's size, and the partitions
         # sorted by size (largest first).
-        self._partitions: dict[tuple[str, bool], deque[int]] = {}
-        self._used: dict[tuple[str, bool], int] = {}
-        self._by_size: Sorted[tuple[int, str, bool]] = Sorted()
+        self._partitions: dict[Partition, deque[int]] = {}
+        self._used: dict[Partition, int] = {}
+        self._by_size: Sorted[tuple[int, str, Section]] = Sorted()
         self._total = 0
         for row in self.table.values():
             self._count(row)
@@ -83,18 +136,16 @@ class Audit(Part):
         return {NoteAct: lambda _: Done(revision=self._context.revision)}
 
     def note(self, by: Author, command: Command, result: Result) -> None:
-        if not isinstance(result, JobsApplied):
-            refusal = result.reason.name if isinstance(result, Refused) else ""
-            if refusal in UNAUDITED_REASONS:
-                return
-            self._add(by, command, getattr(command, "tenant", ""), (by.object,), refusal, detail_of(result))
-            return
-        changed: dict[str, list[str]] = {}
-        for job in result.jobs:
-            if job.change is not JobChange.UNCHANGED:
-                changed.setdefault(job.tenant, []).append(job.name)
-        for tenant, names in changed.items():
-            self._add(by, command, tenant, tuple(names))
+        objects: dict[str, list[str]] = {}
+        if isinstance(result, JobsApplied):
+            for job in result.jobs:
+                if job.change is not JobChange.UNCHANGED:
+                    objects.setdefault(job.tenant, []).append(job.name)
+        elif not (isinstance(result, Refused) and result.reason.name in UNAUDITED_REASONS):
+            defined = {} if self._legacy_partitions() else jobs_by_tenant(command)
+            objects = defined or {getattr(command, "tenant", ""): [by.object]}
+        for tenant, names in objects.items():
+            self._add(by, command, result, tenant, tuple(names))
 
     def since(self, wall_ms: int, before: int) -> Iterator[Change]:
         """Yield the changes since ``wall_ms``, newest first. If ``before`` is not 0, start below that row number."""
@@ -105,9 +156,9 @@ class Audit(Part):
             if not before or number < before:
                 yield row
 
-    def _add(
-        self, by: Author, command: Any, tenant: str, objects: tuple[str, ...], refusal: str = "", detail: str = ""
-    ) -> None:
+    def _add(self, by: Author, command: Any, result: Result, tenant: str, objects: tuple[str, ...]) -> None:
+        refusal = result.reason.name if isinstance(result, Refused) else ""
+        objects = objects[:REJECTED_OBJECTS_MAX] if refusal else objects
         row = Change(
             number=next(reversed(self.table), 0) + 1,
             wall_ms=self._context.stamp.wall_ms,
@@ -120,27 +171,38 @@ class Audit(Part):
             note=command.actor,
             reason=command.reason,
             refusal=refusal,
-            detail=detail,
+            detail=detail_of(result),
+            section=Section.AGENTS if self._legacy_partitions() else _section_of(command, result),
+            job_age_ms=result.age_ms if isinstance(result, JobDeleted) else 0,
         )
         while self._total + len(objects) > ALL_PARTITIONS_MAX:
-            _, largest, of_agents = next(iter(self._by_size))
-            self._evict_oldest((largest, of_agents))
+            _, largest, section = next(iter(self._by_size))
+            self._evict((largest, section))
         self.table[row.number] = row
         self._count(row)
-        partition, limit = row._partition, AGENT_PARTITION_MAX if row.role <= Role.AGENT else PEOPLE_PARTITION_MAX
+        partition = row._partition
+        larger = {Section.PEOPLE: PEOPLE_PARTITION_MAX, Section.DEFINITIONS: DEFINITIONS_PARTITION_MAX}
+        limit = larger.get(partition[1], AGENT_PARTITION_MAX)
         while self._used[partition] > limit and len(self._partitions[partition]) > 1:
-            self._evict_oldest(partition)
+            self._evict(partition)
 
     def _count(self, row: Change) -> None:
         self._partitions.setdefault(row._partition, deque()).append(row.number)
         self._resize(row._partition, len(row.objects))
 
-    def _evict_oldest(self, partition: tuple[str, bool]) -> None:
-        self._resize(partition, -len(self.table.pop(self._partitions[partition].popleft()).objects))
-        if not self._partitions[partition]:
+    def _evict(self, partition: Partition) -> None:
+        numbers = self._partitions[partition]
+        number = numbers[0]
+        is_recent = self.table[number].wall_ms > self._context.stamp.wall_ms - DELETION_AGE_MS
+        if partition[1] is Section.DELETIONS and is_recent:
+            earlier = islice(numbers, len(numbers) - 1)  # the newest row stays, because row numbers continue from it
+            number = min(earlier, key=lambda each: self.table[each].job_age_ms, default=number)
+        numbers.remove(number)
+        self._resize(partition, -len(self.table.pop(number).objects))
+        if not numbers:
             del self._partitions[partition], self._used[partition]
 
-    def _resize(self, partition: tuple[str, bool], change: int) -> None:
+    def _resize(self, partition: Partition, change: int) -> None:
         before = self._used.get(partition, 0)
         self._used[partition] = now = before + change
         self._total += change
@@ -148,3 +210,16 @@ class Audit(Part):
             self._by_size.remove((-before, *partition))
         if now:
             self._by_size.add((-now, *partition))
+
+    def _legacy_partitions(self) -> bool:
+        return self._context.level < 3
+
+
+def _section_of(command: Command, result: Result) -> Section:
+    if isinstance(result, Refused):
+        return Section.REJECTIONS
+    if isinstance(result, JobDeleted):
+        return Section.DELETIONS
+    if isinstance(result, JobsApplied):
+        return Section.DEFINITIONS
+    return Section.SWITCHES if isinstance(command, SetSwitch | ClearSwitch) else Section.AGENTS

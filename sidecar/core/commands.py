@@ -181,6 +181,8 @@ class OpenSession(_Command, frozen=True, tag=10):
     # The client's number for the stream that opens the session (see AttachSession). A retry arrives on a new stream
     # with a higher number, and still counts as the same request.
     generation: Annotated[int, Bound(0, COUNT_MAX)] = 1
+    # True if the caller has at least the operator role. Agents cannot use such a session.
+    of_operator: Annotated[bool, Since(3)] = False
 
 
 class RenewSessions(_Command, frozen=True, tag=11):
@@ -490,6 +492,8 @@ class TriggerJob(_Command, frozen=True, tag=45):
     despite_pause: Annotated[bool, Since(2)] = False
     # The caller's W3C trace context.
     traceparent: Annotated[str, Since(2), Bound(0, TRACEPARENT_BYTES)] = ""
+    # True if the caller's role applies to all tenants, which ``despite_pause`` needs during a pause of the fleet.
+    for_fleet: Annotated[bool, Since(3)] = False
 
 
 class BackfillJob(_Command, frozen=True, tag=46):

@@ -431,7 +431,10 @@ class Machine(Reads):
         # JobDeleted.
         if self._context.level < 3:
             return Done(revision=revision)
-        return JobDeleted(cancelled=cancelled, interrupted=interrupted, definitions_blocked=blocked, revision=revision)
+        age_ms = max(0, self._context.stamp.wall_ms - job.created_wall_ms)
+        return JobDeleted(
+            cancelled=cancelled, interrupted=interrupted, definitions_blocked=blocked, age_ms=age_ms, revision=revision
+        )
 
     def _remove_finished_jobs(self) -> None:
         """Delete the self-removing jobs that will never be due again, once their last history row has been removed."""

@@ -24,7 +24,8 @@ Rules
     a run. It must start again within the starting deadline, which does not include the time spent running.
   * An effect is in doubt if nobody knows whether it happened. An occurrence with such an effect does not finish. It is
     held as UNKNOWN until all such effects are resolved. A hold is not a failure, and later occurrences still run.
-  * A trigger with ``despite_pause`` runs although the job is paused, and gets one attempt.
+  * A trigger with ``despite_pause`` runs although the job is paused, and gets one attempt. Its caller needs the right
+    to end every pause over the job. If another switch is set before it starts, it waits like any other trigger.
 
 Accepted work
   * A recurring occurrence is followed by another one, so a switch, a budget or a deadline may skip it. A trigger, a
@@ -40,6 +41,7 @@ Accepted work
 Older feature levels
   * Below level 3, there is no accepted work. Only a trigger with a payload gets the longest starting deadline. After
     the upgrade to level 3, the rules for accepted work also apply to occurrences that were already queued.
+  * Below level 3, the services check the right to override a pause, and no audit row records the override.
   * At level 1 there are no deferrals, a trigger with a payload follows the overlap policy and the job's starting
     deadline, and an overlapping occurrence is skipped immediately.
 """
@@ -88,7 +90,7 @@ from sidecar.core.occurrence_table import (
 from sidecar.core.ordering import Key
 from sidecar.core.part import Handlers
 from sidecar.core.records import RecordState
-from sidecar.core.results import Backfilled, Done, OccurrenceCreated, Refused
+from sidecar.core.results import Backfilled, Done, OccurrenceCreated, PauseOverridden, Refused
 from sidecar.core.snapshot import Saved, Value
 from sidecar.core.specification import STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind
 from sidecar.core.switches import WORDS as SWITCHED
@@ -201,9 +203,12 @@ class Occurrences(OccurrenceTable):
         job = self._find_startable(command.tenant, command.name, despite_pause=command.despite_pause)
         if isinstance(job, Refused):
             return job
-        refusal = None
+        by, refusal = self._context.by, None
         if command.payload is not None:
-            refusal = protection.check_action(job.name, job.spec, "trigger it with a payload", self._context.by)
+            refusal = protection.check_action(job.name, job.spec, "trigger it with a payload", by)
+        overrides = command.despite_pause and not self._legacy_unchecked_override()
+        if overrides and by is not None:
+            refusal = refusal or self._switches.check_override(job.tenant, job.name, by, for_fleet=command.for_fleet)
         refusal = refusal or self._reserve(command.tenant, 1, len(command.payload or b""))
         if refusal is not None:
             return refusal
@@ -219,6 +224,8 @@ class Occurrences(OccurrenceTable):
             despite_pause=command.despite_pause,
             traceparent=command.traceparent,
         )
+        if overrides and (pauses := tuple(row.switch for row in self._switches.pauses_over(job.tenant, job.name))):
+            return PauseOverridden(due_ms=due_ms, sequence=sequence, revision=self._context.revision, switches=pauses)
         return OccurrenceCreated(due_ms=due_ms, sequence=sequence, revision=self._context.revision)
 
     def backfill(self, command: BackfillJob) -> Backfilled | Refused:
@@ -742,7 +749,7 @@ class Occurrences(OccurrenceTable):
         kill, skipped, cancelled = switch.mode is SwitchMode.KILL, 0, 0
         for row in self.unfinished(key):
             if row.state is OccurrenceState.PENDING and not kill and self.is_accepted(row):
-                self.put(replace(row, parked=self.is_switched_off(row)))
+                self.put(replace(row, parked=True, despite_pause=False))
             elif row.state is OccurrenceState.PENDING:
                 self.end(row, OccurrenceState.SKIPPED, switch.why)
                 skipped += 1
@@ -824,6 +831,9 @@ class Occurrences(OccurrenceTable):
 
         Triggers, backfills and one-shot jobs are then treated like recurring occurrences, and cannot be retried.
         """
+        return self._context.level < 3
+
+    def _legacy_unchecked_override(self) -> bool:
         return self._context.level < 3
 
     def _legacy_overlap(self) -> bool:

@@ -30,6 +30,7 @@ from sidecar.core.commands import (
     RequestKey,
     SetBudget,
     TakeFromLimit,
+    TriggerJob,
 )
 from sidecar.core.context import Context, reject_at_capacity
 from sidecar.core.levels import omit_added_defaults
@@ -57,7 +58,8 @@ StreamKey = tuple[str, int]  # session, the operation's id
 # The fields that may differ between a request and its retry. Before a command is hashed, these fields are set to the
 # values given here, so that the request and its retry get the same fingerprint.
 _VARYING_FIELDS: dict[type[Command], dict[str, object]] = {
-    OpenSession: {"suffix": "", "connection": "", "node": "", "generation": 1},
+    OpenSession: {"suffix": "", "connection": "", "node": "", "generation": 1, "of_operator": False},
+    TriggerJob: {"for_fleet": False},
     AcquireLease: {"wait_ms": 0, "waiter": ""},
     BeginRecord: {"keep_long": False},
     SetBudget: {"offsets": ()},

@@ -216,6 +216,7 @@ class JobDeleted(_Result, frozen=True, tag=44):
     interrupted: int
     definitions_blocked: bool
     revision: int
+    age_ms: int = 0  # how long the job had existed
 
 
 class OccurrenceCreated(_Result, frozen=True, tag=42):
@@ -224,6 +225,12 @@ class OccurrenceCreated(_Result, frozen=True, tag=42):
     due_ms: int
     sequence: int
     revision: int
+
+
+class PauseOverridden(OccurrenceCreated, frozen=True, tag=45):
+    """The occurrence of a trigger that overrode the pauses with the ids ``switches``. Used from level 3 on."""
+
+    switches: tuple[str, ...]
 
 
 class Backfilled(_Result, frozen=True, tag=43):
@@ -302,6 +309,7 @@ Result = (
     | JobRolledBack
     | JobDeleted
     | OccurrenceCreated
+    | PauseOverridden
     | Backfilled
     | RunClaimed
     | RunFailed

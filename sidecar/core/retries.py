@@ -8,7 +8,7 @@ Rules
     due time has succeeded or is unfinished.
   * An at-most-once occurrence that has started runs again only if the command explicitly asks for that.
   * An agent may retry only failed and missed occurrences. Any other outcome either resulted from an operator's decision
-    or requires one.
+    or requires one. An approval does not cover an agent's retry: if the job needs approvals, it asks again.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ class Retries(Part):
 
     def retry(self, command: RetryOccurrence) -> Done | Refused:
         by, now_ms = self._context.by, self._context.now_ms
-        row = self.check(command, Role.OPERATOR if by is None else by.role)
+        role = Role.OPERATOR if by is None else by.role
+        row = self.check(command, role)
         if isinstance(row, Refused):
             return row
         key = (row.tenant, row.job)
@@ -57,6 +58,7 @@ class Retries(Part):
             resumable=False,
             cancelled_for="",
             despite_pause=False,
+            approved_revision=row.approved_revision if role >= Role.OPERATOR else 0,
             awaits_report=False,
             shadow=False,
             canary=is_canary(self._jobs.table[key].spec, *key, row.due_ms),

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from itertools import islice
-from typing import Protocol
+from typing import Annotated, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from sidecar.core.agenda import Rank
 from sidecar.core.commands import AttachSession, DetachSession, OpenSession, RenewSessions
 from sidecar.core.context import Context, reject_at_capacity
 from sidecar.core.events import Kind
+from sidecar.core.levels import Since
 from sidecar.core.ordering import SortedKeys
 from sidecar.core.part import Handlers, Part
 from sidecar.core.results import Reason, Refused, SessionAttached, SessionOpened, SessionsRenewed
@@ -50,6 +51,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     node: str = ""
     # The number that the client gave to the session's latest stream, or 0 if the session never had a stream.
     generation: int = 0
+    of_operator: Annotated[bool, Since(3)] = False  # an operator opened the session, so agents cannot use it
 
 
 SESSIONS = Table(0, list[Session])
@@ -130,6 +132,7 @@ class Sessions(Part):
             connection=command.connection,
             node=command.node,
             generation=command.generation if command.connection else 0,
+            of_operator=command.of_operator,
         )
         self.table[session] = row
         self._order.add((row.tenant, session))

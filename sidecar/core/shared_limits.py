@@ -16,6 +16,10 @@ Rules
   * After a hold, the limit ramps up: it admits one start or request in the first second, then two, then four.
   * A limit with no maximums and no trusted tenants is stored only during a hold and the following ramp-up.
   * ``Assignment`` picks the next waiting run. Tenants take turns, and priority applies within a tenant.
+  * Limits that exist only for a hold do not count against the number of limits that an operator can set.
+
+Older feature levels
+  * Below level 3, they do count.
 """
 
 from __future__ import annotations
@@ -73,6 +77,10 @@ class SharedLimit(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     taken_by: tuple[tuple[str, Used], ...] = ()
     trusted: tuple[str, ...] = ()
 
+    @property
+    def is_configured(self) -> bool:
+        return bool(self.runs_max or self.starts_max or self.requests_max or self.tokens_max or self.trusted)
+
 
 SHARED_LIMITS = Table(19, list[SharedLimit], since=2)
 
@@ -111,9 +119,9 @@ class SharedLimits(Part):
     def set(self, command: SetSharedLimit) -> Done | Refused:
         """Create or change a limit. Remove it if it has no maximums, no trusted tenants and no hold."""
         key = (command.tenant, command.name)
-        row = self._row(key)
-        if isinstance(row, Refused):
-            return row
+        if (refusal := self.refusal_of([command])) is not None:
+            return refusal
+        row = self.table.get(key) or SharedLimit(tenant=command.tenant, name=command.name)
         self._put(
             replace(
                 row,
@@ -132,8 +140,12 @@ class SharedLimits(Part):
 
     def refusal_of(self, commands: Sequence[SetSharedLimit]) -> Refused | None:
         """Return a rejection if setting all of these limits would exceed a tenant's number of limits."""
-        tenants = [tenant for tenant, _ in dict.fromkeys([*self.table, *((c.tenant, c.name) for c in commands)])]
+        counted = (key for key, row in self.table.items() if row.is_configured or self._legacy_counts_holds())
+        tenants = [tenant for tenant, _ in dict.fromkeys([*counted, *((c.tenant, c.name) for c in commands)])]
         return _full() if any(tenants.count(each.tenant) > SHARED_LIMITS_MAX for each in commands) else None
+
+    def _legacy_counts_holds(self) -> bool:
+        return self._context.level < 3
 
     def hold(self, command: HoldSharedLimit) -> Done | Refused:
         """Block a limit for some time (a hold), or lift the block.
@@ -180,7 +192,7 @@ class SharedLimits(Part):
         self._opens.disarm(key)
         if row.held_until_ms:
             self._hold_ends.arm(key, row.held_until_ms + RAMP_UP_MS)
-        if row.runs_max or row.starts_max or row.requests_max or row.tokens_max or row.trusted or row.held_until_ms:
+        if row.is_configured or row.held_until_ms:
             self.table[key] = row
         else:
             self.table.pop(key, None)

@@ -16,6 +16,11 @@ Rules
   * During a kill, clients can still release leases, renew sessions, and fail or complete unfenced work.
   * To clear or replace a switch, a caller needs at least the role that set it. To end another caller's switch, a caller
     also needs at least the operator role. A switch that was set without a role counts as an operator's.
+  * To override pauses with a trigger, a caller needs the right to end each of them.
+  * Switches that agents set do not count against an operator's capacity, so agents cannot prevent a kill.
+
+Older feature levels
+  * Below level 3, all switches of a tenant count against its capacity.
 """
 
 from __future__ import annotations
@@ -191,7 +196,7 @@ class Switches(Part):
     def check_set(self, command: SetSwitch, by: Author | None) -> Refused | None:
         before = self.of_scope(command.tenant, command.job)
         if before is None:
-            return self._check_capacity(command)
+            return self._check_capacity(command, by)
         return _check_strength(before, command) or self._check_role(before, by)
 
     def explain(self, command: SetSwitch) -> SwitchIsSet | Refused:
@@ -290,6 +295,26 @@ class Switches(Part):
                 strongest = row
         return strongest
 
+    def pauses_over(self, tenant: str, job: str) -> list[Switch]:
+        """Return the active pauses that cover a job, the widest first."""
+        rows = (self.of_scope(*FLEET), self.of_scope(tenant, ""), self.of_scope(tenant, job))
+        return [row for row in rows if row is not None and row.mode is SwitchMode.PAUSE]
+
+    def check_override(self, tenant: str, job: str, by: Author, *, for_fleet: bool) -> Refused | None:
+        """Return a rejection unless ``by`` may end every pause over a job. ``for_fleet``: its role is fleet-wide."""
+        for row in self.pauses_over(tenant, job):
+            if row.may_be_ended_by(by.identity, by.role) and (row.tenant or for_fleet):
+                continue
+            needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
+            return Refused(
+                reason=Reason.SWITCH_PROTECTED,
+                message=f"job {job} is paused by switch {row.switch} of {row.actor}. Overriding that pause needs the "
+                f"role {needed}{'' if row.tenant else ' in all tenants'}, and {by.identity} has the role {role}"
+                f"{'' if for_fleet else f' in tenant {tenant}'}",
+                facts=(("switch_id", row.switch), ("needs", needed), ("role", role)),
+            )
+        return None
+
     def active_kill(self, tenant: str) -> Switch | None:
         """Return the active kill of the fleet or of the whole tenant, or None."""
         row = self.effective(tenant, "")
@@ -378,9 +403,17 @@ class Switches(Part):
 
     # ---- helpers -------------------------------------------------------------------------------------------------
 
-    def _check_capacity(self, command: SetSwitch) -> Refused | None:
+    def _check_capacity(self, command: SetSwitch, by: Author | None) -> Refused | None:
         """Return a rejection if the tenant has no capacity for another switch. A fleet switch is always allowed."""
-        return self._usage.refusal(command.tenant) if command.tenant else None
+        refusal = self._usage.refusal(command.tenant) if command.tenant else None
+        if refusal is None or by is None or by.role < Role.OPERATOR or self._legacy_shared_capacity():
+            return refusal
+        active = self._active.get(command.tenant, {}).values()
+        of_agents = sum(self.table[switch].role is Role.AGENT for switch in active)
+        return None if self._usage.fits(command.tenant, 1 - of_agents) else refusal
+
+    def _legacy_shared_capacity(self) -> bool:
+        return self._context.level < 3
 
     def _raise_epoch(self, command: SetSwitch) -> None:
         self.kill_epoch += 1

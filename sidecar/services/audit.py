@@ -30,6 +30,8 @@ class Audit(Resource):
         def fits(row: Change) -> bool:
             return (
                 row.tenant in seen
+                # Below feature level 3, a rejected ApplyJobs is recorded without a tenant, but names a tenant's jobs.
+                and not (row.tenant == FLEET and row.call == "ApplyJobs" and caller.peer.access.tenant)
                 and wanted["object"] in ("", *row.objects)
                 and wanted["call"] in ("", row.call)
                 and wanted["person"] in ("", row.identity, row.note)

@@ -15,8 +15,9 @@ from sidecar.core.specification import PAYLOAD_BYTES_MAX
 from sidecar.scheduling import schedules
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
+from sidecar.services.calls.audit_log import write_audit_line
 from sidecar.services.calls.caller import Answer, Caller
-from sidecar.services.calls.errors import ApiError, Problem, problem
+from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
 from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.pages import SCAN_MAX, SCAN_STEP, Page
 from sidecar.services.calls.reads import Reads
@@ -46,6 +47,7 @@ class Occurrences(Resource):
 
     def trigger_job(self, request: job_pb2.TriggerJobRequest, caller: Caller, answer: Answer) -> None:
         payload = check.payload(request.payload, "payload", PAYLOAD_BYTES_MAX) if request.HasField("payload") else None
+        for_fleet = request.despite_pause and not caller.peer.access.tenant
         command = commands.TriggerJob(
             tenant=caller.tenant,
             name=check.job_name(request.name),
@@ -54,13 +56,24 @@ class Occurrences(Resource):
             payload=payload,
             despite_pause=bool(request.despite_pause),
             traceparent=traces.check_traceparent(request.traceparent) if self._machine.level >= 2 else "",
+            for_fleet=for_fleet and self._machine.level >= 3,
         )
 
         def build_response(result: results.OccurrenceCreated) -> Message:
             shown = self._occurrence_message(caller.tenant, command.name, result.due_ms, result.sequence)
             return job_pb2.TriggerJobResponse(occurrence=shown, revision=result.revision)
 
-        self._change(command, request, caller, answer, build_response)
+        def check_and_propose(left: Caller) -> None:
+            by = caller.author(command.name)
+            if refusal := self._machine.check_override(caller.tenant, command.name, by, for_fleet=for_fleet):
+                write_audit_line(by, caller.tenant, refusal.reason.name, command.actor, command.reason)
+                raise error_from_rejection(refusal)
+            self._change(command, request, left, answer, build_response)
+
+        if command.despite_pause and self._machine.level < 3:  # from level 3 on, the state machine checks this
+            self._read_then(caller, answer, check_and_propose)
+        else:
+            self._change(command, request, caller, answer, build_response)
 
     def backfill_job(self, request: job_pb2.BackfillJobRequest, caller: Caller, answer: Answer) -> None:
         name = check.job_name(request.name)

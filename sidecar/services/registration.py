@@ -87,6 +87,7 @@ class Api:
             lambda digest: machine.token(digest, runtime.clock.wall_ms()),
             partial(check_available, runtime),
             CatchUp(reads).wait,
+            machine.session,
         )
         resources: list[Any] = [kind(runtime, self.notices, reads) for kind in RESOURCES]
         resources.append(Files(runtime, resources[RESOURCES.index(Jobs)], self._admit_part))

@@ -139,7 +139,7 @@ def test_what_the_sidecar_asks_again_by_itself_is_recorded_once() -> None:
 
 def test_nobody_pushes_out_what_others_did(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit, "PEOPLE_PARTITION_MAX", 20)
-    monkeypatch.setattr(audit, "AGENT_PARTITION_MAX", 5)
+    monkeypatch.setattr(audit, "DEFINITIONS_PARTITION_MAX", 5)
     life = Life()
     life.apply("x", by=OPERATOR)
     life.apply("x", tenant="u", by=AGENT)

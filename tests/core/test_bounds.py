@@ -129,6 +129,7 @@ def test_limits_and_tags_are_what_they_were() -> None:
         "Done": 1, "Refused": 2, "SessionOpened": 10, "SessionsRenewed": 11, "SessionAttached": 12,
         "LeaseGranted": 20, "LeaseQueued": 21, "LeaseTransferred": 22, "RecordBegun": 30, "RecordCompleted": 31,
         "JobsApplied": 40, "JobRolledBack": 41, "OccurrenceCreated": 42, "Backfilled": 43, "JobDeleted": 44,
+        "PauseOverridden": 45,
         "RunClaimed": 50, "RunFailed": 51, "SwitchIsSet": 60, "LimitQueued": 61, "ShareExtended": 62,
         "RunCorrected": 64, "TokenRevoked": 105,
     }  # fmt: skip

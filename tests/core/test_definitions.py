@@ -105,4 +105,5 @@ def test_a_delete_counts_the_work_that_it_ends():
     for _ in range(3):
         world.trigger(payload=b"x")
     done = world.delete("j")
-    assert done == JobDeleted(cancelled=2, interrupted=1, definitions_blocked=False, revision=done.revision)
+    assert isinstance(done, JobDeleted)
+    assert (done.cancelled, done.interrupted, done.definitions_blocked) == (2, 1, False)

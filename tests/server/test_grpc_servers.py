@@ -52,6 +52,7 @@ class Ways(NamedTuple):
 
     to: Callable[[str], Stubs]
     sidecar: Any
+    certs: Path
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -80,7 +81,7 @@ async def ways() -> AsyncIterator[Ways]:
                     channels.push_async_callback(known[way].channel.close)
                 return known[way]
 
-            yield Ways(to, sidecar)
+            yield Ways(to, sidecar, certs)
 
 
 async def apply(stubs: Stubs, tenant: str, name: str, actor: str = "somebody", **spec: Any) -> Any:

@@ -35,8 +35,8 @@ class Noting:
         """Nothing happens here."""
 
 
-def api_with(proposer: Noting) -> Api:
-    settings = Settings(tenants=("default", "other"), node_id="n1")
+def api_with(proposer: Noting, tenants: tuple[str, ...] = ("default", "other")) -> Api:
+    settings = Settings(tenants=tenants, node_id="n1")
     runtime: Any = SimpleNamespace(
         settings=settings, proposer=proposer, clock=SystemClock(), draining=False, levels=SimpleNamespace()
     )

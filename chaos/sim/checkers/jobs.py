@@ -651,6 +651,12 @@ class JobChecker:
             row = self._tables.switch(event.tenant, event.subject)
             assert row is not None and row.actor == "tenure"
             self.in_force[event.subject] = ActiveSwitch(row.tenant, row.job, SwitchMode.PAUSE)
+        # A trigger overrides only the pauses that were active when it was made.
+        switch = self.in_force.get(event.subject)
+        if switch is not None and self._level > 2 and not getattr(command, "reason_for", ""):
+            for key in self._open:
+                if self.occurrences[key].state == "pending" and switch.covers(key[:2]):
+                    self.occurrences[key].despite_pause = False
 
     def effective(self, key: JobKey) -> SwitchMode | None:
         return max((each.mode for each in self.in_force.values() if each.covers(key)), default=None)

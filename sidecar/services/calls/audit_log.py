@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from sidecar.core.audit import detail_of
+from sidecar.core.audit import detail_of, jobs_by_tenant
 from sidecar.core.commands import AddApprovalLink, ApplyJobs, ClearSwitch, Command, DecideApproval, InterruptRun
 from sidecar.core.identity import Author
 from sidecar.core.machine import Machine
@@ -34,6 +34,7 @@ def with_audit_log(by: Author | None, command: Command, done: Callable[[Outcome]
         if isinstance(outcome, Failed):
             result = outcome.failure.name if outcome.definite else "not known"
         tenant, actor, why = (getattr(command, name, "") for name in ("tenant", "actor", "reason"))
+        tenant = ",".join(jobs_by_tenant(command)) or tenant
         write_audit_line(by, tenant, result, actor, why, detail_of(outcome))
         done(outcome)
 
@@ -57,7 +58,7 @@ def object_of(machine: Machine, command: Any) -> str:
         return switch.job if switch is not None else command.switch
     if isinstance(command, InterruptRun):
         run = machine.run(command.run)
-        return run.job if run is not None else command.run
+        return run.job if run is not None and run.tenant == command.tenant else command.run
     if isinstance(command, DecideApproval | AddApprovalLink):
         row = machine.approval(command.approval)
         return row.job if row is not None and row.tenant == command.tenant else command.approval

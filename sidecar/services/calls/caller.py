@@ -27,10 +27,12 @@ from sidecar.core import field_bounds
 from sidecar.core.access import Token
 from sidecar.core.commands import RequestKey
 from sidecar.core.identity import Author, Role
+from sidecar.core.results import Reason, Refused
+from sidecar.core.sessions import Session
 from sidecar.link_tokens import is_link_name
 from sidecar.services.calls import authority, roles
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.errors import ApiError, Problem, problem
+from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
 from sidecar.services.calls.unicode import NameNormalizer, names_in
 from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fields
 
@@ -196,6 +198,7 @@ class Operation:
         self.strict = self.ours and request is None
         fields = (request or method.input_type).fields
         self.changes = any(field.name == "request_id" for field in fields)
+        self.acts_as_session = self.needs is Role.AGENT and any(field.name == "session_id" for field in fields)
         self.names_tenant = any(field.name == "tenant" for field in fields)
         self.names = tuple(names_in(method.containing_service.name, method.input_type)) if self.strict else ()
         self.names_by_item = next((field.name for field in fields if _has_tenant(field.message_type)), "")
@@ -215,6 +218,7 @@ class Admission:
         token_of: Callable[[bytes], Token | None] = lambda _: None,
         check_available: Callable[[Operation, Peer], None] = lambda operation, peer: None,
         catch_up: Callable[[], Awaitable[None]] | None = None,
+        find_session: Callable[[str], Session | None] = lambda _: None,
     ) -> None:
         """Set up admission. ``token_of`` returns the valid access token with a given hash, or None.
 
@@ -222,6 +226,7 @@ class Admission:
         returns once this node knows all access tokens that were created before it was called.
         """
         self._check_available, self._catch_up = check_available, catch_up
+        self._find_session = find_session
         self._tenants, self._normalizer, self._token_of = tuple(tenants), normalizer, token_of
 
     def check(self, caller: Caller) -> None:
@@ -310,7 +315,21 @@ class Admission:
         for rule in operation.rules:
             if rule.applies(request, session):
                 caller.need(Role.OPERATOR, rule.action)
+        if operation.acts_as_session and peer.access.role < Role.OPERATOR:
+            self._check_session(operation, caller, request.session_id)
         return caller
+
+    def _check_session(self, operation: Operation, caller: Caller, session: str) -> None:
+        """Reject an agent that names an operator's session."""
+        row = self._find_session(session)
+        if row is None or not row.of_operator or row.tenant != caller.tenant:
+            return
+        if operation.method.client_streaming:
+            # The client may have opened the session before its role was lowered. This reason makes it open a new one.
+            message = f"session {session} was opened by an operator, so an agent cannot resume it: open a new session"
+            facts = (("session_id", session),)
+            raise error_from_rejection(Refused(reason=Reason.SESSION_NOT_FOUND, message=message, facts=facts))
+        caller.need(Role.OPERATOR, "to use a session that an operator opened")
 
     def recheck(self, peer: Peer) -> None:
         """Raise ApiError if the peer's access token has expired or been revoked since the call was admitted."""

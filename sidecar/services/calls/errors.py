@@ -148,7 +148,7 @@ REASONS: Mapping[Reason, Row] = {
     Reason.SWITCH_NOT_FOUND: _row(Code.NOT_FOUND, "There is no such switch, or it ended long ago and is no longer kept."),
     Reason.SWITCH_STALE: _row(Code.FAILED_PRECONDITION, "The switch has ended; the fact `current_switch_id` names the active switch that replaced it, if any."),
     Reason.SWITCH_STRONGER: _row(Code.FAILED_PRECONDITION, "A stronger switch is active for this scope. Clear that switch first."),
-    Reason.SWITCH_PROTECTED: _row(Code.PERMISSION_DENIED, "The switch was set by a higher role, or the caller is an agent and did not set it. The fact `needs` names the role that can clear or replace it."),
+    Reason.SWITCH_PROTECTED: _row(Code.PERMISSION_DENIED, "The switch was set by a higher role, or the caller is an agent and did not set it. The fact `needs` names the role that can clear, replace or override it."),
     Reason.TOKEN_CREATOR_INVALID: _row(Code.UNAUTHENTICATED, "The caller's access token expired or was revoked before the new token was created."),
     Reason.TOKEN_AMBIGUOUS: _row(Code.FAILED_PRECONDITION, "Several expired or revoked access tokens had this name. Select one by its id."),
     Reason.TOKEN_EXISTS: _row(Code.ALREADY_EXISTS, "A valid access token has this name. Revoke it first, or choose another name."),

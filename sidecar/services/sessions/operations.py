@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from tenure.v1 import lease_pb2, session_pb2
 
 from sidecar.core import commands, field_bounds, results
+from sidecar.core.identity import Role
 from sidecar.core.results import Reason, Refused
 from sidecar.core.sessions import Session
 from sidecar.proposer import Outcome
@@ -43,7 +44,7 @@ class Sessions(Resource):
     def open_session(self, request: session_pb2.OpenSessionRequest, caller: Caller, answer: Answer) -> None:
         if self._runtime.draining:
             raise draining_error()
-        command = build_open_command(request, caller.tenant, node=self._runtime.settings.node_id)
+        command = build_open_command(request, caller, self._machine.level, node=self._runtime.settings.node_id)
 
         def build_response(session: str) -> Message:
             row = self._machine.session(session)
@@ -120,7 +121,12 @@ class Sessions(Resource):
 
 
 def build_open_command(
-    request: session_pb2.OpenSessionRequest, tenant: str, connection: str = "", node: str = "", generation: int = 1
+    request: session_pb2.OpenSessionRequest,
+    caller: Caller,
+    level: int,
+    connection: str = "",
+    node: str = "",
+    generation: int = 1,
 ) -> commands.OpenSession:
     """Validate the request and build the command that opens a session."""
     info = request.info
@@ -132,7 +138,7 @@ def build_open_command(
     if request.HasField("disconnect_grace_ms"):
         grace_ms = check.number(request.disconnect_grace_ms, "disconnect_grace_ms", 0, ttl_ms)
     return commands.OpenSession(
-        tenant=tenant,
+        tenant=caller.tenant,
         suffix=secrets.token_hex(8),
         agent=check.text(info.agent, "info.agent", bytes_max),
         version=check.text(info.version, "info.version", bytes_max),
@@ -143,6 +149,7 @@ def build_open_command(
         connection=connection,
         node=node,
         generation=generation,
+        of_operator=level >= 3 and caller.peer.access.role >= Role.OPERATOR,
     )
 
 

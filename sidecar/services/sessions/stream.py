@@ -260,7 +260,7 @@ class AgentStream:
             raise draining_error()
         node_id = self._runtime.settings.node_id
         generation = self._generation or 1
-        command = build_open_command(attach.open, self._tenant, self._connection, node_id, generation)
+        command = build_open_command(attach.open, caller, self._machine.level, self._connection, node_id, generation)
         key = caller.key(attach.open.request_id)
         outcome = await self._proposer.propose(command, timeout_ms=ATTACH_TIMEOUT_MS, key=key)
         opened = _result(outcome, results.SessionOpened)
