@@ -67,7 +67,7 @@ async def trigger(
         Path | None, Option("--payload-file", metavar="FILE", help="Read the payload from a file.")
     ] = None,
     despite_pause: Annotated[
-        bool, Option("--despite-pause", help="Make one attempt even if the job is paused.")
+        bool, Option("--despite-pause", help="Make one attempt even if the job is paused, if you may end the pause.")
     ] = False,
     wait: Annotated[
         bool,

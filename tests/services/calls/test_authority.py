@@ -207,7 +207,8 @@ async def test_an_agent_cannot_use_an_operators_session(agents, operator):
     session = await open_session(operator, "a")
     for method, found in METHODS.items():
         if "session_id" in found.input_type.fields_by_name and method != "GetSession":
-            await check_rejected(agents, "NOT_ALLOWED", method, session_id=session)
+            jobs = {"jobs": [definition("mine", "a")], "from_code": True} if method == "ApplyJobs" else {}
+            await check_rejected(agents, "NOT_ALLOWED", method, session_id=session, **jobs)
     for stubs in agents:
         with pytest.raises(AttachRefused, match="opened by an operator"):
             async with agent(stubs, session, "a"):
@@ -234,7 +235,7 @@ def test_the_audit_does_not_name_the_job_of_another_tenants_run():
 async def test_below_level_3_the_services_protect_pauses_and_job_names():
     world = World(level=2)
     world.do(c.SetSwitch(mode=c.SwitchMode.PAUSE, tenant="t", job="j", **WHO))
-    stale = c.JobDefinition(tenant="t", name="j", spec=world.machine.job("t", "j").spec, expected_revision=7)
+    stale = c.JobDefinition(tenant="t", name="new", spec=world.machine.job("t", "j").spec, expected_revision=7)
     world.do(c.ApplyJobs(jobs=(stale,), **WHO), Author("bot", Role.AGENT, "", "ApplyJobs", "j"))
     proposer = Noting()
     proposer.machine = world.machine

@@ -53,7 +53,9 @@ class Change(_message.Message):
     refusal: _builtins.str
     """The reason why the change was rejected. Empty if the change was applied."""
     detail: _builtins.str
-    """For a corrected cost: the job, and the old and new amounts, such as "digest: $5,000 -> $0.50"."""
+    """For a corrected cost: the job, and the old and new amounts, such as "digest: $5,000 -> $0.50".
+    For a trigger with `despite_pause`: the pauses that it overrode, such as "overrode pause k12".
+    """
     @_builtins.property
     def objects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The jobs, lease or key that the change affected."""

@@ -2217,7 +2217,10 @@ class TriggerJobRequest(_message.Message):
     payload: _builtins.bytes
     """Overrides the job's payload. A trigger with a payload is always queued, regardless of the overlap policy."""
     despite_pause: _builtins.bool
-    """If true, the occurrence gets one attempt even if the job is paused. A drain or kill switch still blocks it."""
+    """If true, the occurrence gets one attempt even if the job is paused. A drain or kill switch still blocks it.
+    The caller needs the right to end every pause over the job, or the call fails with SWITCH_PROTECTED. A pause that
+    is set before the attempt starts blocks it, too.
+    """
     traceparent: _builtins.str
     """The caller's W3C trace context, if any. The spans of the runs become its descendants."""
     def __init__(
