@@ -82,6 +82,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.runtime",
             "sidecar.services",
             "sidecar.text.durations",
+            "sidecar.text.redacted",
             "sidecar.observability",
             "sidecar.version",
         ),

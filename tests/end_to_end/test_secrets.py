@@ -222,7 +222,8 @@ def test_every_text_that_an_agent_or_operator_can_write_is_planted(world: World)
     # The operations of a session stream are the requests of unary methods.
     fields = {field for method in writes if not method.client_streaming for field in text_fields(method.input_type)}
     wanted = {field.full_name for field in fields if field.name not in markers.NOT_FREE_TEXT}
-    assert not wanted - world.planter.planted, "make a call with these fields in markers.py"
+    missing = sorted(wanted - world.planter.planted)
+    assert not missing, f"make a call in markers.py with {missing}"
 
 
 def test_an_operator_can_read_the_secret_of_every_field(world: World) -> None:
@@ -274,7 +275,7 @@ def test_differences_from_code_have_no_secrets(world: World) -> None:
     """Agents write them to their logs."""
     p = world.planter
     spec = {"schedule": {"manual": {}}, "approval": {}}
-    jobs = [{"name": p.known["undelivered"][0], "spec": spec}]
+    jobs = [{"name": p.known["undelivered"][0], "spec": spec, "expected_revision": 0}]
     differences = json.dumps(
         [*p.call("ApplyJobs", jobs=jobs, from_code=True, session_id=p.session()).jobs[0].differences]
     )

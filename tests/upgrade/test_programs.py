@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 import os
 import re
@@ -18,6 +19,7 @@ from tenure.v1 import cluster_pb2
 from chaos.sim import releases
 from chaos.sim.releases import Release
 from sidecar.dev.processes import tie_to_parent
+from sidecar.text.redacted import HIDDEN
 from tests.client.worker.frozen import assert_lost_run_is_not_started
 from tests.upgrade.cluster import NOW, Cluster, cluster, program_environment
 
@@ -35,6 +37,8 @@ COUNTED = re.compile(r"(_ms|time|_local|revision|token|sequence|index|term|remai
 WORDS = {"text", "explanation", "schedule_text", "warnings", "version"}
 # What depends on the release of the sidecar, or on the directories and ports of the test.
 SETUP = re.compile(r"(release|feature_level(\.level)?|way_back|open_access|members\.address|job\.source)$")
+# Since 0.3.0, the output of an apply has a placeholder for each payload.
+APPLIED_PAYLOAD = re.compile(r"\.job apply .*\.(before|after)\.payload$")
 # What goes on while one looks.
 PASSING = re.compile(r"(remaining_ms|deadline_ms|staleness_ms|flag_age_ms|applied_index|connected|read\.revision)$")
 
@@ -125,6 +129,8 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
             if (type(old) is type(new) and bool(old) == bool(new)) or PASSING.search(path)
             else [f"{path}: {old!r}, now {new!r}"]
         )
+    if APPLIED_PAYLOAD.search(path) and old and new == base64.b64encode(HIDDEN.encode()).decode():
+        return []
     if isinstance(old, str) and isinstance(new, str) and not objects:
         old, new = NAMED.sub("ID", old), NAMED.sub("ID", new)
     return [] if old == new else [f"{path}: {old!r}, now {new!r}"]
