@@ -88,6 +88,9 @@ class Planter:
         self.fields[marker := f"{kind}{len(self.fields)}z"] = field
         return marker
 
+    def webhook(self, field: str) -> str:
+        return f"{self._receiver}/{self.marker(SECRET, field)}"
+
     def name(self, what: str) -> str:
         self.known[what].append(self.marker(PUBLIC, what))
         return self.known[what][-1]
@@ -190,9 +193,9 @@ def plant(p: Planter) -> None:
 def _plant_settings(p: Planter) -> None:
     # All tenants may read the fleet's limits and budgets, so only the fleet's webhooks get markers.
     p.plain("SetLimit", name="model", bounds={"runs_at_once": 50}, trusted_tenants=["*"], actor="ann")
-    p.plain("SetBudget", name="all", spec={"caps": CAPS, "all_jobs": True}, actor="ann")
-    p.plain("SetTenantHooks", hooks=p.fill(METHODS["SetTenantHooks"].input_type, {"hooks": {}})["hooks"], actor="ann",
-            reason="test")  # fmt: skip
+    spec = {"caps": CAPS, "all_jobs": True, "notify": p.webhook("BudgetSpec.notify")}
+    p.plain("SetBudget", name="all", spec=spec, actor="ann")
+    p.plain("SetTenantHooks", hooks={"on_missed": p.webhook("Hooks.on_missed")}, actor="ann", reason="test")
     p.call("SetTenantHooks", hooks={})
     p.call("SetBudget", name=(parent := p.name("budget")), spec={"caps": CAPS, "parent": "all"})
     p.call("ApplyFile", budgets=[{"name": p.name("budget"), "spec": {"caps": CAPS, "parent": parent}}])
@@ -287,11 +290,11 @@ def _plant_runs(p: Planter) -> None:
 
 def _plant_decisions(p: Planter) -> None:
     job = p.job(approval={}, overlap_policy="OVERLAP_POLICY_ALLOW", concurrent_max=9)
+    p.call("TrustApprovalTarget", job=job, notify=p.plain("GetJob", tenant=OWN, name=job).job.spec.approval.notify)
     asked = [p.call("TriggerJob", name=job).occurrence.approval_id for _ in range(3)]
-    links = [p.call("CreateApprovalLink", approval_id=each).link for each in asked]
+    link = p.call("CreateApprovalLink", approval_id=asked[1]).link
     p.call("DecideApproval", approval_id=asked[0], decision="DECISION_REJECT")
-    p.call("RedeemApprovalLink", link=links[1], decision="DECISION_REJECT")
-    p.known["link"].append(links[2])
+    p.call("RedeemApprovalLink", link=link, decision="DECISION_REJECT")
     changed = p.job(approval={"required": "APPROVAL_REQUIRED_AFTER_CHANGE"})
     spec = {"schedule": {"manual": {}}, "limits": [], "budget": None}
     p.call("ApplyJobs", jobs=[{"name": changed, "spec": spec}])

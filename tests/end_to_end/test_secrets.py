@@ -263,6 +263,8 @@ def test_only_an_export_with_the_real_values_can_be_applied(world: World) -> Non
         _, diff = world.tenure("operator", f"job apply -f {file} --dry-run {form}")
         assert "/(another value)" in diff and not find(SECRET, diff)
 
+    status, exported = world.tenure("operator", "job export --json")
+    assert not status and find(SECRET, exported) and "(a value)" not in exported
     assert "would be incomplete" in world.tenure("viewer", "job export")[1]
     redacted = world.tenure("viewer", f"job show {job} -o yaml")[1]
     for left_out in ("payload", "on_"):

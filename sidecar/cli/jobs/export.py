@@ -16,6 +16,7 @@ from sidecar.cli.terminal.options import AllTenants, Form
 from sidecar.cli.terminal.stubs import job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
+from sidecar.text.redacted import is_placeholder
 
 CONCURRENT_CALLS_MAX = 20
 
@@ -48,10 +49,11 @@ async def export(
         fetching = limits.fetch_limits(target, channel, sorted({job.tenant for job in listed}))
         shared = await left_out.unless_unsupported(fetching, {})
         notes = await left_out.find(target, channel, request.tenant, listed) if listed else []
-    if any(job_yaml.has_placeholders(job.spec) for job in jobs):
+    covering = budget_changes.select_covering(budgets, listed)
+    redacted = any(is_placeholder(budget.spec.notify) for budget in covering)
+    if redacted or any(job_yaml.has_placeholders(job.spec) for job in jobs):
         message = "the viewer role cannot read payloads and webhook URLs, so the exported file would be incomplete"
         raise CliError(message, reason="NOT_ALLOWED", todo="run the command as an agent or operator")
-    covering = budget_changes.select_covering(budgets, listed)
     named = {(tenant, name) for job in jobs for name in job.spec.limits for tenant in (job.tenant, "")}
     bounded = {key: limit for key, limit in shared.items() if limit.bounds.ListFields() or limit.trusted_tenants}
     needed = [limit for key, limit in bounded.items() if key in named]
