@@ -160,7 +160,7 @@ class Settings:
         "",
         "URL for traces of occurrences and runs (needs the otel extra): http://localhost:4318/v1/traces",
     )
-    metrics_jobs_max: int = _number(1_000, 0, 100_000, "maximum jobs with their own metric series, oldest first")
+    metrics_jobs_max: int = _number(1_000, 0, 100_000, "maximum jobs with their own metric series; tenants take turns")
     tenants: tuple[str, ...] = _setting(parse_tenants, ("default",), "tenants that agents may use")
     require_deadline: bool = _setting(parse_bool, True, "reject requests without a deadline")
     # Timing.

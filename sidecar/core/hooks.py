@@ -9,9 +9,12 @@ Rules
     outcome of each attempt. Delivery is at-least-once: a leader change loses nothing, but may repeat a notification
     with the same id.
   * Delivery is retried for a day. Undelivered notifications stay visible for a week.
-  * When the outbox is full, the tenant with the most notifications loses its oldest one.
+  * Each tenant has its own quota in the outbox. A tenant at its quota loses its oldest notification to a new one.
   * A run that a notification started never triggers another job, and a job never notifies itself. Notifications
     therefore cannot form a loop.
+
+Older feature levels
+  * Below level 3, all tenants share one outbox. When it is full, the tenant with the most loses its oldest one.
 """
 
 from __future__ import annotations
@@ -32,9 +35,12 @@ from sidecar.core.part import Handlers, Part
 from sidecar.core.results import Done
 from sidecar.core.snapshot import Saved, Table, Value
 from sidecar.core.specification import HookTargets
+from sidecar.core.tenants import Tenants
 from sidecar.core.waits import Question
 
-NOTIFICATIONS_MAX = 1_000
+NOTIFICATIONS_MAX = 1_000  # per tenant
+# The name of the quota that can lower this maximum.
+NOTIFICATIONS_KIND = "notifications"
 RETRY_FOR_MS, KEPT_MS = 86_400_000, 7 * 86_400_000
 BACKOFF_MIN_MS, BACKOFF_MAX_MS = 5_000, 3_600_000
 TEXT_MAX = 1_024
@@ -109,11 +115,15 @@ LAST = Value(13, int, 0, since=2)
 class Hooks(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs = context.part(Jobs)
+        self._jobs, self._tenants = context.part(Jobs), context.part(Tenants)
         self.scopes = {row.tenant: row for row in context.stored.rows(SCOPES)}
         self.troubles = {(row.tenant, row.job): row for row in context.stored.rows(TROUBLES)}
         self.notifications = {row.number: row for row in context.stored.rows(NOTIFICATIONS)}
         self._last = context.stored.value(LAST)
+        # Derived: the same rows by tenant, oldest first.
+        self.outboxes: dict[str, dict[int, Told]] = {}
+        for row in self.notifications.values():
+            self.outboxes.setdefault(row.tenant, {})[row.number] = row
 
     def handlers(self) -> Handlers:
         return {SetHooks: self.set, TellLate: self.notify_late, HookTried: self.record_attempt}
@@ -138,6 +148,15 @@ class Hooks(Part):
     def notified_late_ms(self, job: Job) -> int | None:
         trouble = self.troubles.get((job.tenant, job.name))
         return (trouble.late_ms if trouble is not None else 0) if any(self.of(job)) else None
+
+    @property
+    def _has_tenant_quotas(self) -> bool:
+        return self._context.level >= 3
+
+    def quota(self, tenant: str) -> int:
+        """Return the most notifications that a tenant can have. The newest one is always kept."""
+        share = self._tenants.share(tenant, NOTIFICATIONS_KIND) if self._has_tenant_quotas else None
+        return NOTIFICATIONS_MAX if share is None else max(1, min(share, NOTIFICATIONS_MAX))
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
@@ -169,14 +188,12 @@ class Hooks(Part):
         if row is None or row.tries != command.tries:
             return self._done_result()
         if not command.trouble:
-            del self.notifications[row.number]
+            self._remove(row)
             return self._done_result()
         now_ms = self._context.now_ms
         next_ms = now_ms + min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20))
         over = next_ms > row.created_ms + RETRY_FOR_MS
-        self.notifications[row.number] = replace(
-            row, tries=row.tries + 1, trouble=command.trouble, next_ms=-1 if over else next_ms
-        )
+        self._put(replace(row, tries=row.tries + 1, trouble=command.trouble, next_ms=-1 if over else next_ms))
         return self._done_result()
 
     def _done_result(self) -> Done:
@@ -214,7 +231,7 @@ class Hooks(Part):
     ) -> None:
         if not target or (is_job(target) and (target == job.name or (row is not None and _is_by_hook(row)))):
             return
-        self._evict_if_full()
+        self._evict_if_full(job.tenant)
         self._last += 1
         now_ms = self._context.now_ms
         notification = Told(
@@ -238,7 +255,7 @@ class Hooks(Part):
         if self._is_barred(job, target):
             trouble = f"job {target} is protected, so only protected jobs and default webhooks can notify it"
             notification = replace(notification, next_ms=-1, trouble=trouble)
-        self.notifications[notification.number] = notification
+        self._put(notification)
 
     def _is_barred(self, job: Job, target: str) -> bool:
         """Return whether the target is a protected job that an agent may have chosen (protection.py)."""
@@ -254,10 +271,22 @@ class Hooks(Part):
 
     # ---- eviction and cleanup ------------------------------------------------------------------------------------
 
-    def _evict_if_full(self) -> None:
-        if len(self.notifications) >= NOTIFICATIONS_MAX:
+    def _put(self, row: Told) -> None:
+        self.notifications[row.number] = self.outboxes.setdefault(row.tenant, {})[row.number] = row
+
+    def _remove(self, row: Told) -> None:
+        del self.notifications[row.number], self.outboxes[row.tenant][row.number]
+        if not self.outboxes[row.tenant]:
+            del self.outboxes[row.tenant]
+
+    def _evict_if_full(self, tenant: str) -> None:
+        if self._has_tenant_quotas:
+            # One for one, so that a lowered quota deletes no backlog.
+            if len(self.outboxes.get(tenant, ())) >= self.quota(tenant):
+                self._remove(next(iter(self.outboxes[tenant].values())))
+        elif len(self.notifications) >= NOTIFICATIONS_MAX:
             ((largest, _),) = Counter(row.tenant for row in self.notifications.values()).most_common(1)
-            del self.notifications[next(number for number, row in self.notifications.items() if row.tenant == largest)]
+            self._remove(next(iter(self.outboxes[largest].values())))
 
     def remove_expired(self, *, is_tick: bool) -> None:
         """Remove the notifications whose retention has passed. The table is ordered by creation time."""
@@ -265,7 +294,7 @@ class Hooks(Part):
             first = next(iter(self.notifications.values()))
             if first.created_ms + KEPT_MS > self._context.now_ms:
                 return
-            del self.notifications[first.number]
+            self._remove(first)
 
 
 def is_job(target: str) -> bool:

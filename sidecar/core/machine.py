@@ -115,8 +115,8 @@ __all__ = ["Captured", "Machine", "SnapshotError"]
 # parts after it go through wiring.py.
 PARTS: tuple[PartFactory, ...] = (
     Tenants,
-    Requests,
     with_callbacks(Sessions),
+    Requests,
     with_callbacks(Switches),
     Leases,
     Records,

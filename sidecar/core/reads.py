@@ -400,6 +400,14 @@ class Reads:
         return self._hooks.notifications
 
     @property
+    def outboxes(self) -> Mapping[str, Mapping[int, Told]]:
+        """The notifications of each tenant that has any, oldest first."""
+        return self._hooks.outboxes
+
+    def notifications_quota(self, tenant: str) -> int:
+        return self._hooks.quota(tenant)
+
+    @property
     def hooks(self) -> Mapping[str, Scope]:
         """The default webhooks of each tenant. The key "" holds those of the fleet."""
         return self._hooks.scopes

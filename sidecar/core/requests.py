@@ -4,17 +4,20 @@ Rules
   * The result of a unary request is kept for the request retention. The result of a stream operation is kept until the
     client acknowledges it or the session ends.
   * When the cache is full, the oldest unary result is evicted if it has reached a minimum age. Otherwise the new
-    request is rejected before it runs.
+    request is rejected before it runs, unless its tenant is small enough for the reserve (tenants.py).
   * Rejections are cached like any other result, so a caller needs a new request key to try again. The exceptions are
     listed in ``UNCACHED_REASONS``.
   * When a wait ends, the waiter's cached result is replaced by the grant or the rejection. The result of a cancelled
     request is dropped. A retry of a waiting request takes over its queue position, with a new waiter name and deadline.
   * A retried ``BeginRecord`` reads the outcome from the record again, so that a payload is stored only once.
+
+Older feature levels
+  * Below level 3, a full cache has no reserve.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from hashlib import blake2b
 
 import msgspec
@@ -33,9 +36,11 @@ from sidecar.core.commands import (
     TriggerJob,
 )
 from sidecar.core.context import Context, reject_at_capacity
+from sidecar.core.tenants import fits_reserve
 from sidecar.core.levels import omit_added_defaults
 from sidecar.core.part import EndedSession, Part
 from sidecar.core.results import Reason, Refused, Result
+from sidecar.core.sessions import Sessions
 from sidecar.core.snapshot import Items, Saved, Table
 
 _FINGERPRINT_BYTES = 16
@@ -98,6 +103,12 @@ class Requests(Part):
         self._operations: dict[str, dict[int, None]] = {}
         for session, sequence in self.stream:
             self._operations.setdefault(session, {})[sequence] = None
+        # Derived: the tenant of each session in ``_operations``, and the number of results of each tenant.
+        sessions = context.part(Sessions).table
+        self._tenant_of = {session: sessions[session].tenant for session in self._operations if session in sessions}
+        self.used = Counter(tenant for tenant, _ in self.unary)
+        for session, tenant in self._tenant_of.items():
+            self.used[tenant] += len(self._operations[session])
 
     def collect_state(self) -> Saved:
         return {UNARY: Items(self.unary), STREAM: Items(self.stream), ACKNOWLEDGED: Items(self.acknowledged)}
@@ -141,14 +152,22 @@ class Requests(Part):
             return reject_at_capacity(Reason.REQUESTS_FULL, "unacknowledged operations", "stream_requests_max", limit)
         while len(self.unary) + len(self.stream) >= limits.requests_max:
             if not self._drop_oldest(limits.request_retention_min_ms):
+                if self._has_reserve and fits_reserve(limits.requests_max, len(self) + 1, self.used[key.tenant] + 1):
+                    return None
                 return reject_at_capacity(
                     Reason.REQUESTS_FULL, "no room for a request", "requests_max", limits.requests_max
                 )
         return None
 
+    @property
+    def _has_reserve(self) -> bool:
+        return self._context.level >= 3
+
     def remember(self, key: RequestKey, fingerprint: bytes, result: Result) -> None:
         answer = Answer(fingerprint, self._context.now_ms, result)
+        self.used[key.tenant] += 1
         if key.origin:
+            self._tenant_of[key.origin] = key.tenant
             self.stream[(key.origin, key.sequence)] = answer
             self._operations.setdefault(key.origin, {})[key.sequence] = None
         else:
@@ -174,6 +193,7 @@ class Requests(Part):
         if not key.origin:
             if self.unary.pop((key.tenant, key.name), None) is not None:
                 del self._queue[(key.tenant, key.name)]
+                self.used[key.tenant] -= 1
         elif self.stream.pop((key.origin, key.sequence), None) is not None:
             self._drop_operation(key.origin, key.sequence)
 
@@ -183,8 +203,9 @@ class Requests(Part):
 
     def end_session(self, ended: EndedSession) -> None:
         session = ended.session
-        for sequence in self._operations.pop(session, {}):
+        for sequence in list(self._operations.get(session, ())):
             del self.stream[(session, sequence)]
+            self._drop_operation(session, sequence)
         self.acknowledged.pop(session, None)
 
     def _acknowledge(self, session: str, acknowledged: int) -> None:
@@ -204,8 +225,9 @@ class Requests(Part):
     def _drop_operation(self, session: str, sequence: int) -> None:
         operations = self._operations[session]
         del operations[sequence]
+        self.used[self._tenant_of[session]] -= 1
         if not operations:
-            del self._operations[session]
+            del self._operations[session], self._tenant_of[session]
 
     def _drop_oldest(self, age_min_ms: int) -> bool:
         if not self._queue:
@@ -214,4 +236,5 @@ class Requests(Part):
         if self._context.now_ms - self.unary[oldest].answered_ms < age_min_ms:
             return False
         del self.unary[oldest], self._queue[oldest]
+        self.used[oldest[0]] -= 1
         return True

@@ -18,15 +18,18 @@ Rules
     also needs at least the operator role. A switch that was set without a role counts as an operator's.
   * To override pauses with a trigger, a caller needs the right to end each of them.
   * Switches that agents set do not count against an operator's capacity, so agents cannot prevent a kill.
+  * The latest ended switches are kept. The tenant that has the most loses its oldest one first.
 
 Older feature levels
   * Below level 3, all switches of a tenant count against its capacity.
+  * Below level 3, the oldest ended switch of all tenants is forgotten first.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterator
 from typing import Annotated, Protocol
 
@@ -462,9 +465,19 @@ class Switches(Part):
         self.table[row.switch] = ended
         self._ended[row.switch] = None
         if len(self._ended) > ENDED_MAX:
-            self._forget(next(iter(self._ended)))
+            self._forget(self._ended_to_forget())
         context.emit(Kind.SWITCH_CLEARED, row.tenant, row.switch, cause=cause, actor=actor, reason=reason)
         return ended
+
+    @property
+    def _evicts_from_largest(self) -> bool:
+        return self._context.level >= 3
+
+    def _ended_to_forget(self) -> str:
+        if not self._evicts_from_largest:
+            return next(iter(self._ended))
+        ((largest, _),) = Counter(self.table[switch].tenant for switch in self._ended).most_common(1)
+        return next(switch for switch in self._ended if self.table[switch].tenant == largest)
 
     def _forget(self, switch: str) -> None:
         row = self.table.pop(switch)

@@ -4,23 +4,26 @@ Rules:
 
 1. Pending notifications and the result of each attempt are replicated, so a new leader continues where the old one
    stopped. Delivery is at-least-once, and a notification keeps the same id across attempts.
-2. Each target receives one notification at a time, in order as long as deliveries succeed. A slow target delays
-   neither other targets nor jobs.
+2. Each target receives one notification of a tenant at a time, in order as long as deliveries succeed. Each tenant has
+   its own delivery slots, so slow targets and backlogs delay neither other tenants nor jobs.
 3. A target job is triggered through the log, once per notification, regardless of leader changes.
-4. Late jobs are detected here and not in the core, because the deadline has to be computed from the schedule.
+4. Late jobs are detected here and not in the core, because the deadline has to be computed from the schedule. Tenants
+   share each batch of checks equally.
 5. A notification about an approval includes an approval link only if its target is a URL that an operator has chosen.
    A target job gets no link, because agents must not approve.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
 
 from sidecar.consensus.ports import Clock
 from sidecar.core.commands import AddApprovalLink, Command, HookTried, RequestKey, TellLate, TriggerJob
+from sidecar.core.events import Event, Kind
 from sidecar.core.hooks import BY_HOOK, Told, is_job
 from sidecar.core.results import Refused
 from sidecar.duties.approval_links import digest_of, new_link
@@ -32,9 +35,11 @@ from sidecar.scheduling.expected import expected_ms
 POLL_S = 0.25
 # Pause between two notifications to the same target.
 PAUSE_S = 0.01
-IN_FLIGHT_MAX = 16
-# Number of jobs that one poll checks for lateness.
+IN_FLIGHT_MAX = 16  # per tenant
+# Number of jobs that one full poll checks for lateness.
 LATE_CHECK_BATCH = 200
+# How often the jobs to check are listed again.
+LATE_LIST_S = 1.0
 PROPOSE_TIMEOUT_MS = 5_000
 ERROR_BYTES_MAX = 300
 
@@ -52,29 +57,66 @@ class Hooks:
     def __init__(self, proposer: Proposer, node: HooksNode, clock: Clock, send: Send) -> None:
         self._proposer, self._node, self._clock, self._send = proposer, node, clock, send
         self._machine = proposer.machine
-        self._in_flight: set[str] = set()
-        self._unchecked: list[tuple[str, str]] = []
+        self._in_flight: dict[str, set[str]] = {}  # the busy targets of each tenant
+        # Between two full polls, only these tenants' outboxes are read: a run has ended or a slot was freed.
+        self._changed: dict[str, None] = {}
+        self._full_poll_s = self._list_s = -math.inf
+        self._wake_s = math.inf
+        # By tenant: the jobs that can be late, and those that the current round has not checked yet.
+        self._expected: dict[str, list[str]] = {}
+        self._unchecked: dict[str, list[str]] = {}
         self._schedule: Callable[[float], None] = lambda when_s: None
 
     def attach(self, schedule: Callable[[float], None]) -> None:
         self._schedule = schedule
+        self._proposer.subscribe(self._on_events, kinds=(Kind.OCCURRENCE_ENDED,))
         self._schedule(self._clock.monotonic_s())
 
+    def _on_events(self, events: Sequence[Event]) -> None:
+        """Deliver the notification about an occurrence at once, instead of at the next full poll."""
+        outboxes = self._machine.outboxes
+        if outboxes and self._node.is_leader():
+            for event in events:
+                if event.kind is Kind.OCCURRENCE_ENDED and event.tenant in outboxes and self._has_slot(event.tenant):
+                    self._wake(event.tenant, 0.0)
+
+    def _wake(self, tenant: str, after_s: float) -> None:
+        """Read a tenant's outbox soon. This never postpones a poll that another tenant is waiting for."""
+        self._changed[tenant] = None
+        when_s = self._clock.monotonic_s() + after_s
+        if when_s < self._wake_s:
+            self._wake_s = when_s
+            self._schedule(when_s)
+
+    def _has_slot(self, tenant: str) -> bool:
+        return len(self._in_flight.get(tenant, ())) < IN_FLIGHT_MAX
+
     def poll(self) -> None:
-        self._schedule(self._clock.monotonic_s() + POLL_S)
+        now_s = self._clock.monotonic_s()
+        self._wake_s = math.inf
+        self._schedule(now_s + POLL_S)
+        changed, self._changed = self._changed, {}
         if not self._node.is_leader() or self._machine.level < TellLate.LEVEL:
             return
-        self._check_late_jobs()
-        now_ms = self._proposer.cluster_now_ms()
-        for row in self._machine.notifications.values():
-            if len(self._in_flight) >= IN_FLIGHT_MAX:
-                return
-            if 0 <= row.next_ms <= now_ms and _queue_key(row) not in self._in_flight:
+        # The timer rounds a regular poll to its beat, so that poll can come up to half a period early.
+        is_full = now_s >= self._full_poll_s + POLL_S / 2
+        if is_full:
+            self._full_poll_s = now_s
+            self._check_late_jobs(now_s)
+        for tenant in list(self._machine.outboxes if is_full else changed):
+            self._deliver(tenant)
+
+    def _deliver(self, tenant: str) -> None:
+        """Start a tenant's due notifications, oldest first, until its slots are full."""
+        now_ms, busy = self._proposer.cluster_now_ms(), self._in_flight.setdefault(tenant, set())
+        for row in list(self._machine.outboxes.get(tenant, {}).values()):
+            if 0 <= row.next_ms <= now_ms and row.target not in busy:
+                if not self._has_slot(tenant):
+                    return
                 self._notify(row)
 
     def _notify(self, row: Told) -> None:
-        queue = _queue_key(row)
-        self._in_flight.add(queue)
+        self._in_flight[row.tenant].add(row.target)
 
         def record_attempt(error: str) -> None:
             truncated = error.encode()[:ERROR_BYTES_MAX].decode(errors="ignore")
@@ -85,8 +127,8 @@ class Hooks:
 
             If the proposal failed, this notification is still pending, and the next poll retries it.
             """
-            self._in_flight.discard(queue)
-            self._schedule(self._clock.monotonic_s() + PAUSE_S)
+            self._in_flight[row.tenant].discard(row.target)
+            self._wake(row.tenant, PAUSE_S)
 
         # the approval is already decided, so send nothing
         if row.approval and self._machine.approval(row.approval) is None:
@@ -125,23 +167,29 @@ class Hooks:
         )
         self._propose(command, on_link_added)
 
-    def _check_late_jobs(self) -> None:
-        self._unchecked = self._unchecked or self._machine.expected_jobs()
-        batch, self._unchecked = self._unchecked[:LATE_CHECK_BATCH], self._unchecked[LATE_CHECK_BATCH:]
-        for key in batch:
-            job = self._machine.job(*key)
-            by_ms = expected_ms(job) if job is not None else 0
-            if job is None or not 0 < by_ms < self._clock.wall_ms() or self._machine.effective_switch(*key) is not None:
-                continue
-            notified_ms = self._machine.late_notified_ms(job)
-            if notified_ms is not None and notified_ms < by_ms:
-                late = TellLate(tenant=job.tenant, name=job.name, met_ms=job.met_ms, by_ms=by_ms)
-                self._propose(late, lambda outcome: None)
+    def _check_late_jobs(self, now_s: float) -> None:
+        if now_s >= self._list_s:
+            self._list_s, self._expected = now_s + LATE_LIST_S, {}
+            for tenant, name in self._machine.expected_jobs():
+                self._expected.setdefault(tenant, []).append(name)
+            self._unchecked = {tenant: self._unchecked.get(tenant, []) for tenant in self._expected}
+        left = LATE_CHECK_BATCH
+        # The smallest tenant goes first, so that larger ones get the part of the batch that it does not need.
+        for done, tenant in enumerate(sorted(self._expected, key=lambda each: len(self._expected[each]))):
+            names = self._unchecked[tenant] or self._expected[tenant]
+            count = min(len(names), max(1, left // (len(self._expected) - done)))
+            self._unchecked[tenant], left = names[count:], left - count
+            for name in names[:count]:
+                self._check_late(tenant, name)
+
+    def _check_late(self, tenant: str, name: str) -> None:
+        job = self._machine.job(tenant, name)
+        by_ms = expected_ms(job) if job is not None else 0
+        if job is None or not 0 < by_ms < self._clock.wall_ms() or self._machine.effective_switch(tenant, name):
+            return
+        notified_ms = self._machine.late_notified_ms(job)
+        if notified_ms is not None and notified_ms < by_ms:
+            self._propose(TellLate(tenant=tenant, name=name, met_ms=job.met_ms, by_ms=by_ms), lambda outcome: None)
 
     def _propose(self, command: Command, done: Callable[[Outcome], None], key: RequestKey | None = None) -> None:
         self._proposer.submit(command, done, timeout_ms=PROPOSE_TIMEOUT_MS, key=key)
-
-
-def _queue_key(row: Told) -> str:
-    """Return the key of the queue that the notification belongs to. A queue sends one notification at a time."""
-    return f"{row.tenant}/{row.target}" if is_job(row.target) else row.target

@@ -20,6 +20,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from sidecar.consensus.ports import Clock
 from sidecar.core.hooks import LATE, Told
+from sidecar.duties.host_lookups import HostLookups
 
 # Timeout for a whole request, from the DNS lookup to the status line of the response.
 RESPONSE_TIMEOUT_S = 10.0
@@ -130,6 +131,7 @@ class Webhooks:
     def __init__(self, allowed: Sequence[str], secret: Path | None, clock: Clock) -> None:
         self._allowed, self._secret, self._clock = allowed, secret, clock
         self._tasks: set[asyncio.Task[str]] = set()
+        self._lookups = HostLookups()
 
     def send(self, row: Told, done: Callable[[str], None]) -> None:
         task = asyncio.create_task(self._attempt(row))
@@ -186,14 +188,29 @@ class Webhooks:
             f"Webhook-Timestamp: {at_s}",
             f"Webhook-Signature: {signature(secret, name, at_s, content)}",
         ]
-        tls = await asyncio.to_thread(_tls) if parts.scheme == "https" else None
-        reader, writer = await asyncio.open_connection(parts.hostname, _port(parts), ssl=tls, limit=STATUS_LINE_MAX)
+        reader, writer = await self._connect(parts)
         try:
             writer.write("\r\n".join([*lines, "", ""]).encode() + content)
             await writer.drain()
             return _check_status_line(await reader.readline())
         finally:
             writer.close()
+
+    async def _connect(self, url: SplitResult) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect to the first address of the URL's host that accepts the connection."""
+        tls = await asyncio.to_thread(_tls) if url.scheme == "https" else None
+        name = url.hostname if tls else None
+        failure = OSError(f"{url.hostname} has no address")
+        for address in await self._lookups.addresses(url.hostname or ""):
+            try:
+                return await asyncio.open_connection(
+                    address, _port(url), ssl=tls, server_hostname=name, limit=STATUS_LINE_MAX
+                )
+            except ssl.SSLError:
+                raise
+            except OSError as error:
+                failure = error
+        raise failure
 
 
 @cache

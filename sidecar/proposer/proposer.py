@@ -76,6 +76,9 @@ from sidecar.proposer.waiters import Deadlines, Pending, Renewal, RenewalPart, R
 # Commands that stop running work (STOPS) may exceed the in-flight limit by STOPS_HEADROOM, because they are needed most
 # under overload.
 STOPS, STOPS_HEADROOM = (SetSwitch, InterruptRun), 64
+# The proposal limits divided by this number give the reserve beyond them, and the most that a tenant may have in flight
+# to use that reserve.
+SMALL_TENANT_PART = 64
 NEVER = float("inf")
 # A deadline that is always in the past, used to look up a result without running the request. The request gets the
 # stored result of an earlier attempt, or is rejected as expired.
@@ -416,14 +419,16 @@ class Proposer:
         if (failure := self._check_enabled(command)) is not None:
             return failure
         stops = type(command) in STOPS
-        headroom = STOPS_HEADROOM if stops else 0
-        if len(self._pending) >= self.settings.inflight_max + headroom:
+        tenant, limit = _tenant_of(command), self.settings.inflight_max
+        # A tenant with few proposals is admitted even if another tenant has filled the node.
+        is_small = self._pending_of.get(tenant, 0) < min(limit, self.settings.queue_max) // SMALL_TENANT_PART
+        reserve = limit // SMALL_TENANT_PART
+        if len(self._pending) >= limit + (reserve + STOPS_HEADROOM if stops else reserve if is_small else 0):
             return self._shed("in_flight")
-        if self._queue.full() and not stops:
+        if self._queue.full() and not stops and not is_small:
             return self._shed("queue")
         if stops or command.IS_DUTY:
             return None
-        tenant = _tenant_of(command)
         # Never reject AttachSession because of load: when a voter is lost, all of its sessions must move at once.
         if self.shedding(tenant) and type(command) is not AttachSession:
             return self._shed("latency")

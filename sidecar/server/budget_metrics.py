@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from itertools import islice
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
@@ -13,8 +12,10 @@ from prometheus_client.registry import Collector
 from tenure.v1 import budget_pb2
 
 from sidecar.core.costs import Unit
+from sidecar.server.turns import take_in_turns
 from sidecar.core.machine import Machine
 from sidecar.server.job_metrics import LABELS as JOB_LABELS
+from sidecar.server.job_metrics import jobs_with_series
 from sidecar.services.translate import budget_views
 
 BUDGETS_MAX = 200
@@ -52,7 +53,8 @@ class BudgetMetrics(Collector):
         waiting = GaugeMetricFamily("tenure_budget_waiting", "occurrences waiting for the budget", labels=LABELS)
         skipped = CounterMetricFamily("tenure_budget_skipped", "occurrences skipped by the budget", labels=LABELS)
         tenants = {tenant for tenant, _ in machine.budgets.table}
-        for budget in budget_views.budgets(machine, tenants, self._wall_ms())[:BUDGETS_MAX]:
+        budgets = budget_views.budgets(machine, tenants, self._wall_ms())
+        for budget in take_in_turns(budgets, lambda budget: budget.tenant, BUDGETS_MAX):
             labels = (budget.tenant, budget.name, budget.spec.owner)
             waiting.add_metric(labels, budget.waiting)
             skipped.add_metric(labels, budget.skipped_total)
@@ -74,7 +76,7 @@ class BudgetMetrics(Collector):
             "tenure_job_unreported_runs", "consecutive runs under a budget that reported no cost", labels=JOB_LABELS
         )
         approvals = GaugeMetricFamily("tenure_job_approvals", "occurrences waiting for approval", labels=JOB_LABELS)
-        jobs = list(islice(machine.all_jobs(), self._jobs_max))
+        jobs = jobs_with_series(machine, self._jobs_max)
         pending_approvals = Counter((each.tenant, each.job) for each in machine.approvals({job.tenant for job in jobs}))
         for job in jobs:
             labels = (job.tenant, job.name, job.spec.owner)

@@ -6,10 +6,9 @@ jobs have their own series. A separate metric counts the remaining jobs.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
-from itertools import islice
 from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, Histogram
@@ -18,6 +17,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from sidecar.core.events import Event, Kind
+from sidecar.server.turns import take_in_turns
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.scheduling.expected import expected_ms
@@ -25,8 +25,8 @@ from sidecar.scheduling.expected import expected_ms
 LABELS = ("tenant", "job_name", "owner")
 OUTCOMES = ("succeeded", "failed", "skipped", "missed", "cancelled")
 SECONDS = (0.1, 0.5, 1, 5, 15, 60, 300, 900, 3_600, 14_400, 86_400)
-# Maximum number of (tenant, owner) label pairs in the histograms.
-OWNERS_MAX = 200
+# Maximum number of (tenant, owner) label pairs in the histograms. Beyond it, each tenant still gets its first few.
+OWNERS_MAX, OWNERS_PER_TENANT_MIN = 200, 5
 RUNS_MAX = 100_000
 
 # The help text of each gauge. ``JobSample`` has a field of the same name for its value.
@@ -64,6 +64,7 @@ class JobMetrics(Collector):
         self._without = 0
         self._started: OrderedDict[str, int] = OrderedDict()  # Start time of each run, in cluster milliseconds.
         self._owners: set[tuple[str, str]] = set()
+        self._owner_counts = Counter[str]()  # by tenant
         self._labelled = cache(Histogram.labels)
         self._lateness = Histogram(
             "tenure_job_start_lateness_seconds",
@@ -80,7 +81,7 @@ class JobMetrics(Collector):
     def refresh(self) -> None:
         """Read the current values. Call this on the event loop, because ``collect`` may run in another thread."""
         machine = self._machine()
-        self._rows = [_sample_job(machine, job) for job in islice(machine.all_jobs(), self._jobs_max)]
+        self._rows = [_sample_job(machine, job) for job in jobs_with_series(machine, self._jobs_max)]
         self._without = machine.counts()["jobs"] - len(self._rows)
 
     def count(self, events: Iterable[Event]) -> None:
@@ -99,9 +100,12 @@ class JobMetrics(Collector):
     def _observe(self, histogram: Histogram, event: Event, took_ms: int) -> None:
         job = self._machine().job(event.tenant, event.subject)
         owner_labels = (event.tenant, job.spec.owner if job is not None else "")
-        if owner_labels not in self._owners and len(self._owners) >= OWNERS_MAX:
-            owner_labels = ("", "")
-        self._owners.add(owner_labels)
+        if owner_labels not in self._owners:
+            if len(self._owners) < OWNERS_MAX or self._owner_counts[event.tenant] < OWNERS_PER_TENANT_MIN:
+                self._owners.add(owner_labels)
+                self._owner_counts[event.tenant] += 1
+            else:
+                owner_labels = ("", "")
         self._labelled(histogram, *owner_labels).observe(max(0, took_ms) / 1_000)
 
     def describe(self) -> Iterator[Metric]:
@@ -128,6 +132,11 @@ class JobMetrics(Collector):
         yield GaugeMetricFamily(
             "tenure_jobs_without_series", "jobs beyond metrics_jobs_max, which have no series", value=self._without
         )
+
+
+def jobs_with_series(machine: Machine, jobs_max: int) -> list[Job]:
+    """Return the jobs that get series of their own: the oldest ones of each tenant."""
+    return take_in_turns(machine.all_jobs(), lambda job: job.tenant, jobs_max)
 
 
 def _sample_job(machine: Machine, job: Job) -> JobSample:

@@ -14,6 +14,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from sidecar.server.turns import take_in_turns
 from sidecar.core.machine import Machine
 from sidecar.core.shared_limits import used_in_minute
 
@@ -47,7 +48,7 @@ class LimitMetrics(Collector):
             ratios = {kind: count / most for kind, (count, most) in used.items() if most}
             if ratios:
                 rows.append(LimitSample((row.tenant, row.name), ratios, row.held_until_ms > now_ms))
-        self._rows = rows[:LIMITS_MAX]
+        self._rows = take_in_turns(rows, lambda row: row.labels[0], LIMITS_MAX)
 
     def describe(self) -> Iterator[Metric]:
         """Return no metrics. Prometheus calls this at registration, before any state exists."""

@@ -25,6 +25,8 @@ def derived(machine: Machine) -> dict[str, object]:
     return {
         "session order": list(sessions._order),
         "used by tenants": {kind: dict(sorted(usage.used.items())) for kind, usage in machine.usage.items()},
+        "results by tenant": dict(sorted((+requests.used).items())),
+        "outboxes": {tenant: list(rows.values()) for tenant, rows in sorted(machine.outboxes.items())},
         "totals": {kind: usage.total for kind, usage in machine.usage.items()},
         "lines": dict(sorted(leases._queues.items())),
         "held": {session: sorted(held.items()) for session, held in sorted(leases.held.items())},

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 EVERY_MS, BUCKETS = 5 * 60_000, 36
 SCAN_STEP, SCAN_MAX = 40, 1_000
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
-LOST_MAX = 200
+LOST_MAX = 200  # per tenant
 
 _KINDS = {
     OccurrenceState.SUCCEEDED: "succeeded",
@@ -120,7 +120,7 @@ class AgentHistory:
     def __init__(self, runtime: Runtime) -> None:
         self._clock, self._machine = runtime.clock, runtime.proposer.machine
         self._tenants = runtime.settings.tenants
-        self.lost: deque[Lost] = deque(maxlen=LOST_MAX)
+        self._lost: dict[str, deque[Lost]] = {}
         self._reset()
         runtime.proposer.subscribe(self._on_events, self._reset, _SESSION_EVENTS)
 
@@ -153,7 +153,8 @@ class AgentHistory:
                 agent, host, node = self._known.pop(event.subject, ("", "", ""))
                 if event.kind is Kind.SESSION_EXPIRED:
                     silent = event.subject not in self._detached
-                    self.lost.append(Lost(event.wall_ms, event.tenant, agent, host, node, silent))
+                    lost = self._lost.setdefault(event.tenant, deque(maxlen=LOST_MAX))
+                    lost.append(Lost(event.wall_ms, event.tenant, agent, host, node, silent))
                 self._detached.discard(event.subject)
 
     def _was_shortened(self, event: Event) -> bool:
@@ -179,11 +180,11 @@ class AgentHistory:
         for minute in sorted((at for at in changes if at >= since_ms // MINUTE_MS), reverse=True):
             connected.append(connected[-1] - changes[minute])
         team.agents_most, team.since_wall_ms = max(connected), since_ms
-        team.agents_lost = sum(each.tenant == team.tenant and each.wall_ms >= since_ms for each in self.lost)
+        team.agents_lost = sum(each.wall_ms >= since_ms for each in self._lost.get(team.tenant, ()))
 
     def last_lost(self, tenants: Iterable[str], limit: int) -> list[overview_pb2.LostAgent]:
-        seen = set(tenants)
-        rows = [row for row in reversed(self.lost) if row.tenant in seen][:limit]
+        lost = (row for tenant in sorted(tenants) for row in reversed(self._lost.get(tenant, ())))
+        rows = sorted(lost, key=lambda row: -row.wall_ms)[:limit]
         return [
             overview_pb2.LostAgent(
                 wall_ms=row.wall_ms,
