@@ -36,12 +36,12 @@ from sidecar.core.commands import (
     TriggerJob,
 )
 from sidecar.core.context import Context, reject_at_capacity
-from sidecar.core.tenants import fits_reserve
 from sidecar.core.levels import omit_added_defaults
 from sidecar.core.part import EndedSession, Part
 from sidecar.core.results import Reason, Refused, Result
 from sidecar.core.sessions import Sessions
 from sidecar.core.snapshot import Items, Saved, Table
+from sidecar.core.tenants import fits_reserve
 
 _FINGERPRINT_BYTES = 16
 

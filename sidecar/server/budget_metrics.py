@@ -12,10 +12,10 @@ from prometheus_client.registry import Collector
 from tenure.v1 import budget_pb2
 
 from sidecar.core.costs import Unit
-from sidecar.server.turns import take_in_turns
 from sidecar.core.machine import Machine
 from sidecar.server.job_metrics import LABELS as JOB_LABELS
 from sidecar.server.job_metrics import jobs_with_series
+from sidecar.server.turns import take_in_turns
 from sidecar.services.translate import budget_views
 
 BUDGETS_MAX = 200

@@ -17,10 +17,10 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from sidecar.core.events import Event, Kind
-from sidecar.server.turns import take_in_turns
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.scheduling.expected import expected_ms
+from sidecar.server.turns import take_in_turns
 
 LABELS = ("tenant", "job_name", "owner")
 OUTCOMES = ("succeeded", "failed", "skipped", "missed", "cancelled")

@@ -88,6 +88,7 @@ class Api:
             partial(check_available, runtime),
             CatchUp(reads).wait,
             machine.session,
+            rpcs_max=runtime.settings.rpcs_max,
         )
         resources: list[Any] = [kind(runtime, self.notices, reads) for kind in RESOURCES]
         resources.append(Files(runtime, resources[RESOURCES.index(Jobs)], self._admit_part))

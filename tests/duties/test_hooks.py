@@ -6,10 +6,12 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from sidecar.core.commands import ApplyJobs, JobDefinition, SetLevel, TriggerJob
 from sidecar.core.hooks import Told
 from sidecar.core.specification import JobSpec, Schedule, ScheduleKind
-from sidecar.duties.hooks import Hooks
+from sidecar.duties.hooks import IN_FLIGHT_MAX, Hooks
 from sidecar.duties.webhooks import message_id
 from tests.support.proposing import ProposingCluster
 
@@ -45,14 +47,14 @@ class Telling:
                     self.duties[host.node].poll()
         raise AssertionError("it did not come about")
 
-    def apply(self, name: str, schedule: Schedule = MANUAL, **hooks: Any) -> None:
+    def apply(self, name: str, schedule: Schedule = MANUAL, tenant: str = "default", **hooks: Any) -> None:
         spec = JobSpec(owner="team", runbook_url="https://r", schedule=schedule, starting_deadline_ms=1_000, **hooks)
-        job = JobDefinition(tenant="default", name=name, spec=spec)
+        job = JobDefinition(tenant=tenant, name=name, spec=spec)
         self.cluster.await_call(self.cluster.lead().submit(ApplyJobs(jobs=(job,), actor="ann")))
 
-    def miss(self, name: str) -> None:
+    def miss(self, name: str, tenant: str = "default") -> None:
         """Nobody works for it."""
-        command = TriggerJob(tenant="default", name=name, actor="ann", reason="now")
+        command = TriggerJob(tenant=tenant, name=name, actor="ann", reason="now")
         self.cluster.await_call(self.cluster.lead().submit(command, f"miss {name}"))
 
     def told(self) -> dict[int, Told]:
@@ -110,3 +112,28 @@ def test_a_job_that_has_not_succeeded_when_it_was_expected_is_told_of_once() -> 
     telling.miss("k")
     telling.until(lambda: len(telling.sent) > 1)
     assert [(row.job, row.what) for row in telling.sent] == [("j", "late"), ("k", "missed")]
+
+
+def test_a_tenant_whose_receivers_all_hang_holds_up_no_other_tenant_even_at_the_same_url() -> None:
+    telling = Telling()
+    for number in range(IN_FLIGHT_MAX + 2):
+        telling.answers[f"https://h/{number}"] = None
+        telling.apply(f"j{number}", tenant="noisy", on_missed=f"https://h/{number}")
+        telling.miss(f"j{number}", "noisy")
+    telling.until(lambda: len(telling.told()) == IN_FLIGHT_MAX + 2 and len(telling.sent) >= IN_FLIGHT_MAX)
+    telling.apply("quiet", on_missed=telling.sent[0].target)
+    telling.miss("quiet")
+    telling.until(lambda: len(telling.sent) > IN_FLIGHT_MAX)
+    assert [row.tenant for row in telling.sent] == ["noisy"] * IN_FLIGHT_MAX + ["default"]
+
+
+def test_each_late_check_covers_every_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sidecar.duties.hooks.LATE_CHECK_BATCH", 4)
+    checked: list[tuple[str, str]] = []
+    monkeypatch.setattr(Hooks, "_check_late", lambda _, *key: checked.append(key))
+    telling = Telling()
+    noisy, quiet = [("noisy", f"j{number}") for number in range(6)], ("quiet", "j")
+    for tenant, name in (*noisy, quiet):
+        telling.apply(name, Schedule(kind=ScheduleKind.INTERVAL, interval_ms=60_000), tenant, expected_within_ms=1_000)
+    telling.until(lambda: len(checked) >= 12)
+    assert checked[:12] == [quiet, *noisy[:3], quiet, *noisy[3:], quiet, *noisy[:3]]

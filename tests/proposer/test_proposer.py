@@ -367,6 +367,15 @@ def test_bounds_are_answered_at_once() -> None:
     assert sum(isinstance(call.result, SessionOpened) for call in calls) == 2
 
 
+@pytest.mark.parametrize("settings", [ProposerSettings(inflight_max=128), ProposerSettings(queue_max=128)])
+def test_a_tenant_that_fills_the_node_leaves_a_reserve_for_others(settings: ProposerSettings) -> None:
+    host = ProposingCluster(1, proposer=settings).lead()
+    for tenant, admitted in (("noisy", 128), ("quiet", 2)):
+        calls = [host.submit(OpenSession(tenant=tenant, suffix=f"s{n}"), f"{tenant}-{n}") for n in range(admitted + 1)]
+        assert [call.done for call in calls] == [False] * admitted + [True]
+        assert calls[-1].failed.failure is Failure.OVERLOADED
+
+
 def test_a_kill_is_let_in_when_nothing_else_is() -> None:
     """By every bound, and so many at once that they are bounded, too."""
     kill = SetSwitch(mode=SwitchMode.KILL, actor="ann", reason="it is the load", tenant="t")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ from tenure.v1 import job_pb2, lease_pb2, limit_pb2, session_pb2, tenant_pb2
 
 from sidecar.core.commands import Limits
 from sidecar.core.levels import LEVEL
-from tests.services.api import DEADLINE_S, Code, refused
+from tests.services.api import DEADLINE_S, Code, agent, refused
 from tests.services.cluster import Cluster, running_cluster
 from tests.services.work import apply, definition
 from tests.support.waiting import eventually
@@ -39,6 +40,33 @@ async def test_a_noisy_tenant_fills_the_limit_and_not_the_room_of_others(tmp_pat
         assert uses(listed.tenants[0])["sessions"] == (1, 20)
         assert uses(listed.tenants[1])["sessions"] == (20, 20)
         assert uses(listed.cluster)["sessions"] == (21, 20)
+
+
+async def test_a_tenant_that_holds_all_open_calls_leaves_a_reserve_for_others(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path, rpcs_max=20) as cluster:
+        async with AsyncExitStack() as streams:
+            for _ in range(20):
+                await streams.enter_async_context(agent(cluster.stubs(), tenant="other"))
+            with pytest.raises(grpc.aio.AioRpcError, match="limit of 20 open calls"):
+                await open_session(cluster, "other")
+            for _ in range(3):  # A call that has ended no longer counts.
+                await open_session(cluster, "default")
+        await eventually(lambda: not cluster[0].runtime.streams)
+        await open_session(cluster, "other")
+
+
+async def test_notifications_cached_results_and_audit_rows_are_listed(cluster: Cluster) -> None:
+    await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
+    stub = cluster.stubs().tenant
+    request = tenant_pb2.SetTenantSharesRequest(
+        tenant="other", shares={"notifications": 7}, actor="ann", reason="fair", request_id="once"
+    )
+    await stub.SetTenantShares(request, timeout=DEADLINE_S)
+    listed = await stub.ListTenants(tenant_pb2.ListTenantsRequest(), timeout=DEADLINE_S)
+    kinds = ("notifications", "request_results", "audit_rows", "agent_audit_rows")
+    assert [uses(listed.tenants[1])[kind] for kind in kinds] == [(0, 7), (1, 200_000), (1, 10_000), (0, 1_000)]
+    assert [uses(listed.tenants[0])[kind][0] for kind in kinds] == [0, 0, 0, 0]
+    assert uses(listed.cluster)["notifications"] == (0, 1_007)
 
 
 async def test_a_share_bounds_one_tenant(cluster: Cluster) -> None:

@@ -33,6 +33,7 @@ from sidecar.link_tokens import is_link_name
 from sidecar.services.calls import authority, roles
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
+from sidecar.services.calls.open_calls import OpenCalls
 from sidecar.services.calls.unicode import NameNormalizer, names_in
 from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fields
 
@@ -219,6 +220,8 @@ class Admission:
         check_available: Callable[[Operation, Peer], None] = lambda operation, peer: None,
         catch_up: Callable[[], Awaitable[None]] | None = None,
         find_session: Callable[[str], Session | None] = lambda _: None,
+        *,
+        rpcs_max: int,
     ) -> None:
         """Set up admission. ``token_of`` returns the valid access token with a given hash, or None.
 
@@ -227,6 +230,7 @@ class Admission:
         """
         self._check_available, self._catch_up = check_available, catch_up
         self._find_session = find_session
+        self.open_calls = OpenCalls(rpcs_max)
         self._tenants, self._normalizer, self._token_of = tuple(tenants), normalizer, token_of
 
     def check(self, caller: Caller) -> None:

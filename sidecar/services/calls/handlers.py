@@ -161,7 +161,11 @@ class Handlers:
 
         async def run(message: Any, context: Context) -> None:
             caller = await self._admit(operation, require_parsed(message), context)
-            await operation.serve(message, caller, Writer(context, caller, self._admission))
+            release = self._admission.open_calls.acquire(caller)
+            try:
+                await operation.serve(message, caller, Writer(context, caller, self._admission))
+            finally:
+                release()
 
         async def handle(message: Any, context: Context) -> None:
             await self._run_with_metrics(operation, context, run(message, context))
@@ -207,7 +211,11 @@ class Handlers:
         if operation.changes:
             await self._batcher.join()
         caller = await self._admit(operation, require_parsed(message), context, timed=True)
-        return await serve_unary(operation, message, caller, send)
+        release = self._admission.open_calls.acquire(caller)
+        try:
+            return await serve_unary(operation, message, caller, send)
+        finally:
+            release()
 
     async def _admit(self, operation: Operation, message: Any, context: Context, *, timed: bool = False) -> Caller:
         peer = self._authenticator.peer(context)

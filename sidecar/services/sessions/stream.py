@@ -188,6 +188,7 @@ class AgentStream:
 
     async def _attach(self, attach: session_pb2.Attach) -> None:
         caller = self._streams.admission.admit(self._streams.operation, attach, self._peer, ATTACH_TIMEOUT_MS)
+        self._cleanups.append(self._streams.admission.open_calls.acquire(caller))
         self._tenant = caller.tenant
         self._generation = check.number(attach.generation, "attach.generation", 0, GENERATION_MAX)
         self._agreed = disconnects.agreed_to_grace(attach, self._peer.socket_id)
@@ -222,7 +223,7 @@ class AgentStream:
         notices = self._streams.notices
         notices.streams[self._session] = self
         self._runtime.streams[self._connection] = self.draining
-        self._cleanups = [notices.switches.add(tenant, self._on_switch_event) for tenant in (FLEET, self._tenant)]
+        self._cleanups += [notices.switches.add(tenant, self._on_switch_event) for tenant in (FLEET, self._tenant)]
         self._cleanups.append(self._keepalives.stop)
         outbox, views = self._outbox, self._streams.views
         self._feed = RunFeed(

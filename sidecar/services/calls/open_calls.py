@@ -1,0 +1,40 @@
+"""Counts the open calls and agent streams of each listener by tenant.
+
+gRPC enforces its own maximum before it knows the caller, so one tenant's waiting calls could lock out all others.
+``rpcs_max`` is therefore enforced here, with the reserve for small tenants, and gRPC's maximum includes that reserve.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from sidecar.core.tenants import RESERVE_PART
+from sidecar.proposer import Failed, Failure
+from sidecar.services.calls.errors import error_from_failure
+from sidecar.stream_quotas import StreamQuota, StreamsFullError
+
+if TYPE_CHECKING:
+    from sidecar.services.calls.caller import Caller
+
+
+def with_reserve(rpcs_max: int) -> int:
+    return rpcs_max + rpcs_max // RESERVE_PART
+
+
+class OpenCalls:
+    def __init__(self, rpcs_max: int) -> None:
+        self._limit = rpcs_max
+        self._listeners: dict[str, StreamQuota] = {}
+
+    def acquire(self, caller: Caller) -> Callable[[], None]:
+        """Count a call, and return the function to call when it ends. Raise ApiError if the listener is full."""
+        listener = caller.peer.socket_id  # empty for TCP
+        quota = self._listeners.get(listener)
+        if quota is None:
+            quota = self._listeners[listener] = StreamQuota("open calls (rpcs_max)", self._limit, lambda *_: None)
+        try:
+            quota.acquire(caller.tenants)
+        except StreamsFullError as error:
+            raise error_from_failure(Failed(failure=Failure.OVERLOADED, definite=True, message=str(error))) from None
+        return lambda: quota.release(caller.tenants)
