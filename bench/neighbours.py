@@ -1,50 +1,88 @@
-"""Measure how much a noisy tenant delays the jobs of another tenant, and whether any occurrence is lost.
+"""Measure how much a tenant at every quota delays another tenant's jobs, watch events and notifications.
 
-Two tenants share one cluster. ``quiet`` has a job that is due every second. It is measured alone, and then while
-``noisy`` creates all of this load at once:
+Two tenants share one cluster, whose limits are lowered so that they fill within seconds. ``quiet`` has a job that is
+due every second and fails. It is measured on the idle cluster, and then while ``noisy`` does all of this at once:
 
-* 30 high-priority jobs that are due every second, against a limit of 10 starts per second;
-* jobs without a worker, whose occurrences accumulate until the occurrence table is full;
-* the maximum number of jobs;
-* the maximum number of sessions, and 600 locks per second.
+* 30 high-priority jobs are due every second, against a limit of 10 starts per second, and 30 more have no worker;
+* their notifications go to 60 webhooks that never respond;
+* it takes 600 locks per second;
+* it has filled the limits in ``FILLED``, and its other quotas are set to what it uses.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import base64
 import contextlib
+import itertools
+import json
+import logging
+import math
+import os
+import re
 import statistics
 import sys
 import tempfile
 import time
 import uuid
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from datetime import datetime
 from pathlib import Path
-from typing import TypeAlias
+from typing import NamedTuple
 
 import grpc
 import grpc.aio
 import tenure
-from tenure.v1 import job_pb2, job_pb2_grpc
+from tenure.v1 import (
+    access_pb2,
+    access_pb2_grpc,
+    dedup_pb2,
+    dedup_pb2_grpc,
+    job_pb2,
+    job_pb2_grpc,
+    tenant_pb2,
+    tenant_pb2_grpc,
+)
 
 from bench.clusters import Tenure
 from bench.command import EXIT_FAILED, EXIT_SIGNALLED, at_least, check_cpu_load, parse_options, run_until_signal
 from bench.jobs import until
+from bench.schedulers import NotMeasured
+from sidecar.core.tenants import QUOTA_KINDS
 from sidecar.dev.processes import Process
 from sidecar.dev.state_dir import StateDir
 
-Jobs: TypeAlias = "job_pb2_grpc.JobServiceAsyncStub"
 QUIET, NOISY = "quiet", "noisy"
-LIMITS = {"starts_per_second": 10, "occurrences": 150, "jobs": 2_000, "sessions": 200}
-SETTINGS = {f"TENURE_LIMITS_{name.upper()}_MAX": str(most) for name, most in LIMITS.items()}
+IDLE, BESIDE = "idle", "beside a noisy tenant"
+START, EVENT, NOTIFICATION = MEASURES = ("job start", "watch event", "notification")
+LIMITS = {
+    "starts_per_second": 10,
+    "occurrences": 150,
+    "jobs": 2_000,
+    "sessions": 200,
+    "leases": 400,
+    "waiters": 50,
+    "records": 100,
+    "switches": 50,
+    "events": 1_000,
+}
+WATCHES, OBSERVERS, TOKENS, NOTIFICATIONS = 50, 20, 20, 100
+SETTINGS = {
+    **{f"TENURE_LIMITS_{name.upper()}_MAX": str(most) for name, most in LIMITS.items()},
+    "TENURE_WATCHERS_MAX": str(WATCHES),
+    "TENURE_TENANTS": f"default,{QUIET},{NOISY}",
+}
+# The measurement starts when the noisy tenant uses at least the fraction FULL of each of these.
+FILLED = {*LIMITS, "holders", "watches", "notifications", "audit_rows"} - {"starts_per_second"}
+FULL, FILL_S = 0.9, 90.0
 URGENT, LOCKERS, LOCKS_PER_S = 30, 16, 600
 CALL_S = 10.0
-# How long to wait for late starts after the measurement window ends.
+# How long to wait for late arrivals after the measurement window ends.
 LATE_S = 5.0
 
 
-def every_second(priority: int = 0, *, piling_up: bool = False) -> job_pb2.JobSpec:
+def every_second(webhook: str, priority: int = 0, *, piling_up: bool = False) -> job_pb2.JobSpec:
     overlap = job_pb2.OVERLAP_POLICY_BUFFER_ALL if piling_up else job_pb2.OVERLAP_POLICY_SKIP
     return job_pb2.JobSpec(
         owner="bench",
@@ -52,44 +90,102 @@ def every_second(priority: int = 0, *, piling_up: bool = False) -> job_pb2.JobSp
         schedule=job_pb2.Schedule(interval=job_pb2.IntervalSchedule(every_ms=1_000)),
         priority=priority,
         overlap_policy=overlap,
+        retry=job_pb2.RetryPolicy(attempts_max=1),
+        on_failure=webhook,
+        on_missed=webhook,
     )
 
 
-async def apply(
-    stub: job_pb2_grpc.JobServiceAsyncStub, tenant: str, names: Sequence[str], spec: job_pb2.JobSpec
-) -> None:
+async def apply(channel: grpc.aio.Channel, tenant: str, names: Sequence[str], spec: job_pb2.JobSpec) -> None:
     jobs = [job_pb2.JobDefinition(tenant=tenant, name=name, spec=spec) for name in names]
     request = job_pb2.ApplyJobsRequest(jobs=jobs, actor="bench", request_id=str(uuid.uuid4()))
-    await stub.ApplyJobs(request, timeout=CALL_S)
+    await job_pb2_grpc.JobServiceStub(channel).ApplyJobs(request, timeout=CALL_S)
 
 
-class Quiet:
-    """The tenant that is measured."""
+async def list_uses(channel: grpc.aio.Channel) -> Sequence[tenant_pb2.Use]:
+    """Return the noisy tenant's usage and quotas."""
+    stub = tenant_pb2_grpc.TenantServiceStub(channel)
+    response: tenant_pb2.ListTenantsResponse = await stub.ListTenants(tenant_pb2.ListTenantsRequest(), timeout=CALL_S)
+    return next(each.uses for each in response.tenants if each.tenant == NOISY)
 
-    def __init__(self) -> None:
-        self.late_ms: dict[int, float] = {}  # keyed by due time
 
-    async def serve(self, client: tenure.Client) -> None:
-        @client.job("invoice")
-        async def invoice(run: tenure.Run) -> None:
-            self.late_ms.setdefault(run.due_wall_ms, time.time() * 1_000 - run.due_wall_ms)
-
-        await client.work(slots=2)
-
-    async def measure(self, seconds: int) -> tuple[float, int]:
-        """Watch the next ``seconds`` occurrences. Return their median lateness and the number that never started."""
-        first = int(time.time()) + 1
-        due = {1_000 * (first + number) for number in range(seconds)}
-        await until(lambda: due <= self.late_ms.keys(), first + seconds + LATE_S - time.time())
-        started = [self.late_ms[each] for each in due if each in self.late_ms]
-        return (statistics.median(started) if started else float("inf")), len(due) - len(started)
+async def set_quotas(channel: grpc.aio.Channel, quotas: dict[str, int]) -> None:
+    request = tenant_pb2.SetTenantSharesRequest(tenant=NOISY, shares=quotas, actor="bench", reason="bench")
+    await tenant_pb2_grpc.TenantServiceStub(channel).SetTenantShares(request, timeout=CALL_S)
 
 
 @contextlib.asynccontextmanager
-async def noise(address: str, stub: Jobs) -> AsyncIterator[None]:
-    """Generate the noisy tenant's load during the ``with`` block."""
+async def background() -> AsyncIterator[Callable[[Awaitable[object]], None]]:
+    """Yield a function that starts a task. The tasks are cancelled when the ``with`` block ends."""
+    tasks: list[asyncio.Future[object]] = []
+    try:
+        yield lambda work: tasks.append(asyncio.ensure_future(work))
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+class Figure(NamedTuple):
+    median_ms: float
+    lost: int
+
+
+class Quiet:
+    """The tenant that is measured. A start is late from its due time, the other two from the failure of the run."""
+
+    def __init__(self) -> None:
+        # Wall times in milliseconds, by measure and due time.
+        self._seen: dict[str, dict[int, float]] = {measure: {} for measure in MEASURES}
+
+    def _note(self, measure: str, due_ms: int) -> None:
+        self._seen[measure].setdefault(due_ms, time.time() * 1_000)
+
+    async def receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve one webhook request. The noisy tenant's requests get no response."""
+        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.IncompleteReadError):
+            length = re.search(rb"Content-Length: (\d+)", await reader.readuntil(b"\r\n\r\n"))
+            assert length is not None
+            data = json.loads(await reader.readexactly(int(length[1])))["data"]
+            if data["tenant"] == NOISY:
+                await reader.read()
+                return
+            if "due" in data:
+                self._note(NOTIFICATION, round(datetime.fromisoformat(data["due"]).timestamp() * 1_000))
+            writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+    async def measure(self, address: str, seconds: int) -> dict[str, Figure]:
+        """Open a new session and a new watch, and follow ``seconds`` occurrences."""
+        async with tenure.connect(address, tenant=QUIET, agent=QUIET) as client, background() as start:
+
+            @client.job("invoice")
+            async def invoice(run: tenure.Run) -> None:
+                self._note(START, run.due_wall_ms)
+                raise RuntimeError("this job fails, so that it has something to notify")
+
+            async def watch() -> None:
+                async for event in client.watch(kinds=[tenure.EventKind.OCCURRENCE_ENDED]):
+                    self._note(EVENT, event.due_wall_ms)
+
+            start(client.work(slots=2))
+            start(watch())
+            first = int(time.time()) + 2  # The occurrence before it warms up.
+            due = {1_000 * (first + number) for number in range(seconds)}
+            within_s = first + seconds + LATE_S - time.time()
+            await until(lambda: all(due <= seen.keys() for seen in self._seen.values()), within_s)
+        started, figures = self._seen[START], {}
+        for measure, seen in self._seen.items():
+            late = [seen[at] - (at if measure == START else started[at]) for at in due & seen.keys() & started.keys()]
+            figures[measure] = Figure(statistics.median(late) if late else math.inf, seconds - len(late))
+        return figures
+
+
+async def make_noise(address: str, webhooks: str) -> None:
+    """Generate the noisy tenant's load until the process is killed."""
     async with contextlib.AsyncExitStack() as stack:
+        channel = await stack.enter_async_context(grpc.aio.insecure_channel(address))
         client = await stack.enter_async_context(tenure.connect(address, tenant=NOISY, agent=NOISY))
+        start = await stack.enter_async_context(background())
 
         @client.job("urgent-*")
         async def urgent(run: tenure.Run) -> None:
@@ -101,95 +197,145 @@ async def noise(address: str, stub: Jobs) -> AsyncIterator[None]:
                     async with client.lease(f"lock-{number}"):
                         await asyncio.sleep(LOCKERS / LOCKS_PER_S)
 
-        async def crowd() -> None:
-            """Create jobs and sessions until the limits are reached."""
-            with contextlib.suppress(grpc.RpcError):
-                for number in range(0, LIMITS["jobs"], 100):
-                    await apply(stub, NOISY, [f"crowd-{number + each}" for each in range(100)], MANUAL)
-            with contextlib.suppress(tenure.TenureError):
-                while True:
-                    await stack.enter_async_context(tenure.connect(address, tenant=NOISY, agent="crowd"))
-
-        await apply(stub, NOISY, [f"urgent-{number}" for number in range(URGENT)], every_second(100, piling_up=True))
-        await apply(stub, NOISY, [f"nobody-{number}" for number in range(URGENT)], every_second(100, piling_up=True))
-        work = [client.work(slots=URGENT), crowd(), *(lock(number) for number in range(LOCKERS))]
-        tasks = [asyncio.ensure_future(each) for each in work]
-        try:
-            yield
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        await set_quotas(channel, {"notifications": NOTIFICATIONS})
+        for name in (f"{kind}-{number}" for kind in ("urgent", "nobody") for number in range(URGENT)):
+            await apply(channel, NOISY, [name], every_second(f"{webhooks}/{name}", 100, piling_up=True))
+        await fill_tables(channel, client)
+        for _ in range(LIMITS["sessions"] - 1):
+            other = await stack.enter_async_context(tenure.connect(address, tenant=NOISY, agent="crowd"))
+        for number in range(LIMITS["waiters"]):
+            start(other.acquire(f"held-{number}", wait=None))
+        for number in range(OBSERVERS):
+            start(drain(client.observe(f"held-{number}")))
+        for number in range(WATCHES):
+            start(drain(client.watch(subject_prefix=f"urgent-{number}")))
+        start(client.work(slots=URGENT))
+        for number in range(LOCKERS):
+            start(lock(number))
+        await asyncio.Event().wait()
 
 
-MANUAL = job_pb2.JobSpec(
-    owner="bench", runbook_url="https://example.org/bench", schedule=job_pb2.Schedule(manual=job_pb2.ManualSchedule())
-)
+async def drain(stream: AsyncIterator[object]) -> None:
+    async for _ in stream:
+        pass
+
+
+async def fill_tables(channel: grpc.aio.Channel, client: tenure.Client) -> None:
+    """Fill the noisy tenant's jobs, audit rows, switches, leases, records and access tokens."""
+    names = [f"crowd-{number}" for number in range(LIMITS["jobs"] - 2 * URGENT - 1)]
+    manual = job_pb2.Schedule(manual=job_pb2.ManualSchedule())
+    for revision in itertools.count():  # Each changed job is one audit row.
+        if any(use.kind == "audit_rows" and use.used >= FULL * use.most for use in await list_uses(channel)):
+            break
+        spec = job_pb2.JobSpec(owner=f"team-{revision}", runbook_url="https://example.org/bench", schedule=manual)
+        for first in range(0, len(names), 200):
+            await apply(channel, NOISY, names[first : first + 200], spec)
+    await asyncio.gather(*(client.set_switch("pause", "bench", job=name) for name in names[: LIMITS["switches"]]))
+    for first in range(0, LIMITS["leases"] - LOCKERS, LOCKERS):
+        await asyncio.gather(*(client.acquire(f"held-{first + number}") for number in range(LOCKERS)))
+    for number in range(LIMITS["records"]):
+        record = dedup_pb2.BeginRecordRequest(tenant=NOISY, key=f"record-{number}", session_id=client.session_id)
+        await dedup_pb2_grpc.DedupServiceStub(channel).BeginRecord(record, timeout=CALL_S)
+    for number in range(TOKENS):
+        token = access_pb2.CreateTokenRequest(
+            tenant=NOISY,
+            name=f"token-{number}",
+            role=access_pb2.ACCESS_ROLE_VIEWER,
+            sha256=os.urandom(32),
+            expires_after_ms=3_600_000,
+            actor="bench",
+            reason="bench",
+        )
+        await access_pb2_grpc.AccessServiceStub(channel).CreateToken(token, timeout=CALL_S)
 
 
 class Measurement:
     def __init__(self) -> None:
-        self.figures: dict[str, tuple[float, int]] = {}
+        self.figures: dict[str, dict[str, Figure]] = {}
         self.notes: list[str] = []
 
-    async def run(self, seconds: int) -> None:
-        self.notes = await check_cpu_load()
+    async def run(self, seconds: int, nodes: int = 3) -> None:
+        quiet = Quiet()
         with tempfile.TemporaryDirectory(prefix="bench-") as place:
+            key = Path(place) / "webhook.key"
+            key.write_bytes(base64.b64encode(os.urandom(32)))
             folder = StateDir(Path(place) / "cluster")
             folder.open(keep=False)
-            cluster = Tenure(folder, settings={**SETTINGS, "TENURE_TENANTS": f"default,{QUIET},{NOISY}"})
-            try:
-                await cluster.start()
-                await cluster.wait_until_healthy()
-                await self._measure(cluster, seconds, folder.log(NOISY))
-            finally:
-                await cluster.stop()
-                folder.close(keep=False)
+            async with await asyncio.start_server(quiet.receive, "127.0.0.1", 0) as receiver:
+                webhooks = f"http://127.0.0.1:{receiver.sockets[0].getsockname()[1]}"
+                settings = {**SETTINGS, "TENURE_HOOKS_ALLOWED": webhooks, "TENURE_HOOKS_KEY": str(key)}
+                cluster = Tenure(folder, nodes, settings=settings)
+                try:
+                    await cluster.start()
+                    await cluster.wait_until_healthy()
+                    await self._measure(cluster, quiet, webhooks, seconds)
+                finally:
+                    await cluster.stop()
+                    folder.close(keep=False)
 
-    async def _measure(self, cluster: Tenure, seconds: int, log: Path) -> None:
-        quiet, address = Quiet(), cluster.addresses["n1"]
-        async with (
-            grpc.aio.insecure_channel(address) as channel,
-            tenure.connect(address, tenant=QUIET, agent=QUIET) as client,
-        ):
-            stub: Jobs = job_pb2_grpc.JobServiceStub(channel)
-            serving = asyncio.create_task(quiet.serve(client))
-            await apply(stub, QUIET, ["invoice"], every_second())
-            await quiet.measure(3)  # warm up
-            self.figures["alone"] = await quiet.measure(seconds)
+    async def _measure(self, cluster: Tenure, quiet: Quiet, webhooks: str, seconds: int) -> None:
+        address = cluster.addresses["n1"]
+        async with grpc.aio.insecure_channel(address) as channel:
+            await apply(channel, QUIET, ["invoice"], every_second(f"{webhooks}/invoice"))
+            self.figures[IDLE] = await quiet.measure(address, seconds)
             # Run the noisy tenant in a separate process, as another team's agents would.
-            noisy = Process(NOISY, [sys.executable, "-m", "bench.neighbours", address], {}, log, lambda _: None)
+            command = [sys.executable, "-m", "bench.neighbours", address, webhooks]
+            noisy = Process(NOISY, command, {}, cluster.folder.log(NOISY), lambda _: None)
             await noisy.start()
             try:
-                await quiet.measure(seconds)  # wait for the noisy tenant to reach its limits
-                self.figures["beside a noisy tenant"] = await quiet.measure(seconds)
+                await self._wait_until_full(cluster, noisy, channel)
+                self.figures[BESIDE] = await quiet.measure(address, seconds)
+                uses = ", ".join(f"{use.kind} {use.used}/{use.most}" for use in await list_uses(channel))
+                self.notes.append(f"the noisy tenant at the end: {uses}")
                 cluster.require_running(noisy)
             finally:
                 await noisy.kill()
-            serving.cancel()
-            await asyncio.gather(serving, return_exceptions=True)
+
+    @staticmethod
+    async def _wait_until_full(cluster: Tenure, noisy: Process, channel: grpc.aio.Channel) -> None:
+        """Wait until the noisy tenant has filled its limits. Then set its other quotas to what it uses."""
+        deadline_s = time.monotonic() + FILL_S
+        while True:
+            cluster.require_running(noisy)
+            uses = await list_uses(channel)
+            if not (missing := FILLED - {use.kind for use in uses if use.used >= FULL * use.most}):
+                break
+            if time.monotonic() > deadline_s:
+                raise NotMeasured(f"the noisy tenant did not fill {', '.join(sorted(missing))} in {FILL_S:.0f} s")
+            await asyncio.sleep(0.2)
+        others = {use.kind: use.used for use in uses if use.kind in QUOTA_KINDS and use.kind not in FILLED}
+        await set_quotas(channel, {**others, "notifications": NOTIFICATIONS})
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the benchmark. Return 1 if the quiet tenant lost an occurrence or its lateness more than doubled."""
+    """Run the benchmark. Return 1 if the quiet tenant lost anything, or if a lateness more than doubled."""
     parser = argparse.ArgumentParser(prog="python -m bench neighbours", description=__doc__.partition("\n")[0])
-    parser.add_argument("--seconds", type=at_least(5), default=30, help="duration of each of the three phases [30]")
+    parser.add_argument("--seconds", type=at_least(5), default=15, help="duration of each of the two phases [15]")
     options = parse_options(parser, arguments)
+    logging.getLogger("tenure").setLevel(logging.CRITICAL)  # The quiet tenant's job fails on purpose.
     measurement = Measurement()
-    if run_until_signal(measurement.run(options.seconds)):
-        return EXIT_SIGNALLED
-    for case, (late_ms, never) in measurement.figures.items():
-        print(f"{case:<24} median {late_ms:6.1f} ms late, {never} of {options.seconds} occurrences never started")
-    (alone_ms, _), (beside_ms, lost) = measurement.figures.values()
-    print(f"ratio {beside_ms / alone_ms:.2f}", *measurement.notes, sep="\n")
-    return EXIT_FAILED if lost or beside_ms > 2 * alone_ms else 0
 
+    async def measure() -> None:
+        measurement.notes += await check_cpu_load()
+        await measurement.run(options.seconds)
 
-async def make_noise(address: str) -> None:
-    """Generate the noisy tenant's load until the process is killed."""
-    async with grpc.aio.insecure_channel(address) as channel, noise(address, job_pb2_grpc.JobServiceStub(channel)):
-        await asyncio.Event().wait()
+    try:
+        if run_until_signal(measure()):
+            return EXIT_SIGNALLED
+    except NotMeasured as why:
+        print(f"not measured: {why}", file=sys.stderr)
+        return EXIT_FAILED
+    print(f"| median lateness | {IDLE} | {BESIDE} | ratio | lost |\n| --- | --- | --- | --- | --- |")
+    status = 0
+    for name in MEASURES:
+        idle, beside = measurement.figures[IDLE][name], measurement.figures[BESIDE][name]
+        ratio, lost = beside.median_ms / idle.median_ms, idle.lost + beside.lost
+        print(f"| {name} | {idle.median_ms:.1f} ms | {beside.median_ms:.1f} ms | {ratio:.2f} | {lost} |")
+        if lost or ratio > 2:
+            status = EXIT_FAILED
+    print("", *measurement.notes, sep="\n")
+    return status
 
 
 if __name__ == "__main__":
-    asyncio.run(make_noise(sys.argv[1]))
+    asyncio.run(make_noise(*sys.argv[1:]))

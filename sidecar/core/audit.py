@@ -147,6 +147,9 @@ class Audit(Part):
         for tenant, names in objects.items():
             self._add(by, command, result, tenant, tuple(names))
 
+    def used(self, tenant: str, *, of_agents: bool) -> int:
+        return self._used.get((tenant, of_agents), 0)
+
     def since(self, wall_ms: int, before: int) -> Iterator[Change]:
         """Yield the changes since ``wall_ms``, newest first. If ``before`` is not 0, start below that row number."""
         for number in reversed(self.table):

@@ -35,12 +35,10 @@ from sidecar.core.part import Handlers, Part
 from sidecar.core.results import Done
 from sidecar.core.snapshot import Saved, Table, Value
 from sidecar.core.specification import HookTargets
-from sidecar.core.tenants import Tenants
+from sidecar.core.tenants import NOTIFICATIONS_KIND, Tenants
 from sidecar.core.waits import Question
 
 NOTIFICATIONS_MAX = 1_000  # per tenant
-# The name of the quota that can lower this maximum.
-NOTIFICATIONS_KIND = "notifications"
 RETRY_FOR_MS, KEPT_MS = 86_400_000, 7 * 86_400_000
 BACKOFF_MIN_MS, BACKOFF_MAX_MS = 5_000, 3_600_000
 TEXT_MAX = 1_024

@@ -441,6 +441,10 @@ class Reads:
         table, running = self._shared_limits.table, self._shared_limits.running
         return [(table[key], running(key)) for key in sorted(table) if tenant in (None, key[0])]
 
+    def request_results(self, tenant: str) -> int:
+        """Return the number of results that are cached for a tenant's retries. Tenant "" means all tenants."""
+        return self._requests.used[tenant] if tenant else len(self._requests)
+
     def counts(self) -> dict[str, int]:
         """Return the table sizes for metrics."""
         return {
@@ -463,6 +467,10 @@ class Reads:
 
     def tokens(self) -> list[Token]:
         return list(self._tokens.table.values())
+
+    def audit_rows(self, tenant: str, *, of_agents: bool) -> int:
+        """Return the size of one of a tenant's two partitions of the audit log."""
+        return self._audit.used(tenant, of_agents=of_agents)
 
     def audit_entries(self, since_wall_ms: int, before: int) -> Iterator[Change]:
         """Iterate over the audit log, newest first. If ``before`` is not 0, start below that entry number."""

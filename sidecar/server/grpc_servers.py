@@ -17,6 +17,7 @@ from sidecar.runtime import Runtime
 from sidecar.server.listeners import TcpCertificates, UnixSocket, add_tcp_port
 from sidecar.services.calls.authentication import ANYBODY, Authenticator, CertificateAuthenticator, RelayAuthenticator
 from sidecar.services.calls.caller import Access
+from sidecar.services.calls.open_calls import with_reserve
 from sidecar.services.registration import SERVER_OPTIONS, Api
 
 OWNER_ONLY, GROUP_TOO = 0o600, 0o660
@@ -61,7 +62,7 @@ class GrpcServers:
         self._sockets.close()
 
     def _server(self, authenticator: Authenticator) -> grpc.aio.Server:
-        server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=self._settings.rpcs_max)
+        server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=with_reserve(self._settings.rpcs_max))
         # Record the server now, so that ``stop`` stops it even if binding fails. gRPC warns about a server that is
         # never stopped.
         self._servers.append(server)

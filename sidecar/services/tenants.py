@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from tenure.v1 import lease_pb2, tenant_pb2
 
 from sidecar.core import commands
+from sidecar.core.audit import AGENT_PARTITION_MAX, ALL_PARTITIONS_MAX, PEOPLE_PARTITION_MAX
 from sidecar.core.specification import HookTargets
-from sidecar.core.tenants import EVENTS, QUOTA_KINDS
+from sidecar.core.tenants import EVENTS, NOTIFICATIONS_KIND, QUOTA_KINDS
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
@@ -93,3 +94,20 @@ class Tenants(Resource):
         for streams in (self._runtime.hub.watches, self._runtime.hub.observers):
             used, most = (streams.used(tenant), streams.most(tenant)) if tenant else (streams.total, streams.limit)
             yield tenant_pb2.Use(kind=streams.kind, used=used, most=most)
+        yield from self._retained(tenant)
+
+    def _retained(self, tenant: str) -> Iterator[tenant_pb2.Use]:
+        """Yield the usage of the outbox, the request cache and the audit log."""
+        machine = self._machine
+        tenants = (tenant,) if tenant else self._runtime.settings.tenants
+        waiting = len(machine.outboxes.get(tenant, ()) if tenant else machine.notifications)
+        yield tenant_pb2.Use(kind=NOTIFICATIONS_KIND, used=waiting, most=sum(map(machine.notifications_quota, tenants)))
+        results = machine.request_results(tenant)
+        yield tenant_pb2.Use(kind="request_results", used=results, most=machine.limits.requests_max)
+        partitions = tenants if tenant else (*tenants, "")  # The fleet has partitions of its own.
+        for kind, of_agents, most in (
+            ("audit_rows", False, PEOPLE_PARTITION_MAX),
+            ("agent_audit_rows", True, AGENT_PARTITION_MAX),
+        ):
+            used = sum(machine.audit_rows(each, of_agents=of_agents) for each in partitions)
+            yield tenant_pb2.Use(kind=kind, used=used, most=min(most * len(partitions), ALL_PARTITIONS_MAX))

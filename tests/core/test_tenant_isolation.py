@@ -23,40 +23,39 @@ class Cluster:
         check_derived(self.machine)
         return result
 
-    def miss(self, tenant: str, times: int) -> None:
+    def notify(self, tenant: str, times: int) -> None:
         manual = Schedule(kind=ScheduleKind.MANUAL)
-        spec = JobSpec(
-            owner="o", runbook_url="https://r", schedule=manual, starting_deadline_ms=1_000, on_missed="https://h"
-        )
+        spec = JobSpec(owner="o", runbook_url="https://r", schedule=manual, on_missed="https://h")
         self.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant=tenant, name="j", spec=spec),), actor="ann"))
         for _ in range(times):
-            self.do(c.TriggerJob(tenant=tenant, name="j", actor="ann", reason="test"))
-            self.now_ms += 2_000
-            self.do(c.Tick())
+            self.now_ms += 1
+            job = self.machine.job(tenant, "j")
+            assert job is not None
+            self.do(c.TellLate(tenant=tenant, name="j", met_ms=job.met_ms, by_ms=self.now_ms))
 
     def outboxes(self) -> dict[str, list[int]]:
         return {tenant: list(rows) for tenant, rows in self.machine.outboxes.items()}
 
 
 @pytest.mark.parametrize(
-    ("level", "kept"), [(2, {"a": [3, 4], "b": [8, 9]}), (3, {"a": [1, 2, 3, 4], "b": [6, 7, 8, 9]})]
+    ("level", "kept"), [(2, {"a": [4], "b": [7, 8, 9]}), (3, {"a": [1, 2, 3, 4], "b": [6, 7, 8, 9]})]
 )
 def test_a_tenant_evicts_only_its_own_notifications(
     monkeypatch: pytest.MonkeyPatch, level: int, kept: dict[str, list[int]]
 ) -> None:
     monkeypatch.setattr("sidecar.core.hooks.NOTIFICATIONS_MAX", 4)
     cluster = Cluster(level)
-    cluster.miss("a", 4)
-    cluster.miss("b", 5)
+    cluster.notify("a", 4)
+    cluster.notify("b", 5)
     assert cluster.outboxes() == kept
 
 
 def test_a_lower_quota_stops_the_growth_of_an_outbox_and_keeps_its_backlog() -> None:
     cluster = Cluster(3)
-    cluster.miss("a", 3)
+    cluster.notify("a", 3)
     cluster.do(c.SetShares(tenant="", most=(("notifications", 0),), actor="ann", reason="test"))
-    cluster.miss("a", 1)
-    cluster.miss("b", 2)
+    cluster.notify("a", 1)
+    cluster.notify("b", 2)
     assert cluster.outboxes() == {"a": [2, 3, 4], "b": [6]}
 
 
