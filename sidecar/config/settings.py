@@ -179,7 +179,7 @@ class Settings:
     # Overload.
     inflight_max: int = _number(10_000, 1, 1_000_000, "maximum requests in progress")
     queue_max: int = _number(10_000, 1, 1_000_000, "maximum requests queued for the leader's log")
-    rpcs_max: int = _number(20_000, 1, 1_000_000, "maximum open gRPC calls and streams")
+    rpcs_max: int = _number(20_000, 1, 1_000_000, "maximum open gRPC calls and streams per listener")
     watchers_max: int = _number(1_000, 1, 100_000, "maximum open watches")
     shed_latency_ms: int = _number(1_000, 10, 60_000, "average commit latency at which new work is rejected")
     shed_lag_ms: int = _number(200, 10, 10_000, "event loop lag at which new work is rejected")

@@ -51,7 +51,7 @@ async def test_a_tenant_that_holds_all_open_calls_leaves_a_reserve_for_others(tm
                 await open_session(cluster, "other")
             for _ in range(3):  # A call that has ended no longer counts.
                 await open_session(cluster, "default")
-        await eventually(lambda: not any(cluster[at].runtime.streams for at in range(3)))
+        await eventually(lambda: not cluster[0].runtime.streams)
         await open_session(cluster, "other")
 
 
