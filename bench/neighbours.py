@@ -197,12 +197,17 @@ async def make_noise(address: str, webhooks: str) -> None:
                     async with client.lease(f"lock-{number}"):
                         await asyncio.sleep(LOCKERS / LOCKS_PER_S)
 
+        async def open_sessions() -> None:
+            while True:
+                with contextlib.suppress(tenure.TenureError):
+                    await stack.enter_async_context(tenure.connect(address, tenant=NOISY, agent="crowd"))
+
         await set_quotas(channel, {"notifications": NOTIFICATIONS})
         for name in (f"{kind}-{number}" for kind in ("urgent", "nobody") for number in range(URGENT)):
             await apply(channel, NOISY, [name], every_second(f"{webhooks}/{name}", 100, piling_up=True))
         await fill_tables(channel, client)
-        for _ in range(LIMITS["sessions"] - 1):
-            other = await stack.enter_async_context(tenure.connect(address, tenant=NOISY, agent="crowd"))
+        other = await stack.enter_async_context(tenure.connect(address, tenant=NOISY, agent="waiter"))
+        start(open_sessions())
         for number in range(LIMITS["waiters"]):
             start(other.acquire(f"held-{number}", wait=None))
         for number in range(OBSERVERS):
@@ -233,9 +238,10 @@ async def fill_tables(channel: grpc.aio.Channel, client: tenure.Client) -> None:
     await asyncio.gather(*(client.set_switch("pause", "bench", job=name) for name in names[: LIMITS["switches"]]))
     for first in range(0, LIMITS["leases"] - LOCKERS, LOCKERS):
         await asyncio.gather(*(client.acquire(f"held-{first + number}") for number in range(LOCKERS)))
-    for number in range(LIMITS["records"]):
-        record = dedup_pb2.BeginRecordRequest(tenant=NOISY, key=f"record-{number}", session_id=client.session_id)
-        await dedup_pb2_grpc.DedupServiceStub(channel).BeginRecord(record, timeout=CALL_S)
+    with contextlib.suppress(grpc.RpcError):  # The last ones are rejected.
+        for number in range(LIMITS["records"]):
+            record = dedup_pb2.BeginRecordRequest(tenant=NOISY, key=f"record-{number}", session_id=client.session_id)
+            await dedup_pb2_grpc.DedupServiceStub(channel).BeginRecord(record, timeout=CALL_S)
     for number in range(TOKENS):
         token = access_pb2.CreateTokenRequest(
             tenant=NOISY,

@@ -76,8 +76,7 @@ from sidecar.proposer.waiters import Deadlines, Pending, Renewal, RenewalPart, R
 # Commands that stop running work (STOPS) may exceed the in-flight limit by STOPS_HEADROOM, because they are needed most
 # under overload.
 STOPS, STOPS_HEADROOM = (SetSwitch, InterruptRun), 64
-# The proposal limits divided by this number give the reserve beyond them, and the most that a tenant may have in flight
-# to use that reserve.
+# A tenant is small, and may exceed a full proposal limit, while it holds less than one part in this many.
 SMALL_TENANT_PART = 64
 NEVER = float("inf")
 # A deadline that is always in the past, used to look up a result without running the request. The request gets the
@@ -421,11 +420,10 @@ class Proposer:
         stops = type(command) in STOPS
         tenant, limit = _tenant_of(command), self.settings.inflight_max
         # A tenant with few proposals is admitted even if another tenant has filled the node.
-        is_small = self._pending_of.get(tenant, 0) < min(limit, self.settings.queue_max) // SMALL_TENANT_PART
-        reserve = limit // SMALL_TENANT_PART
-        if len(self._pending) >= limit + (reserve + STOPS_HEADROOM if stops else reserve if is_small else 0):
+        own, reserve = self._pending_of.get(tenant, 0), limit // SMALL_TENANT_PART
+        if len(self._pending) >= limit + (reserve + STOPS_HEADROOM if stops else reserve if own < reserve else 0):
             return self._shed("in_flight")
-        if self._queue.full() and not stops and not is_small:
+        if self._queue.full() and not stops and own >= self.queued // SMALL_TENANT_PART:
             return self._shed("queue")
         if stops or command.IS_DUTY:
             return None
