@@ -99,6 +99,11 @@ class Change(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 CHANGES = Table(15, list[Change], since=2)
 
 
+def capacity_of(section: Section) -> int:
+    larger = {Section.PEOPLE: PEOPLE_PARTITION_MAX, Section.DEFINITIONS: DEFINITIONS_PARTITION_MAX}
+    return larger.get(section, AGENT_PARTITION_MAX)
+
+
 def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
     """Return the names of the jobs that a command defines."""
     inner = command.jobs if isinstance(command, ApplyFile) else command
@@ -147,8 +152,8 @@ class Audit(Part):
         for tenant, names in objects.items():
             self._add(by, command, result, tenant, tuple(names))
 
-    def used(self, tenant: str, *, of_agents: bool) -> int:
-        return self._used.get((tenant, of_agents), 0)
+    def used(self, partition: Partition) -> int:
+        return self._used.get(partition, 0)
 
     def since(self, wall_ms: int, before: int) -> Iterator[Change]:
         """Yield the changes since ``wall_ms``, newest first. If ``before`` is not 0, start below that row number."""
@@ -184,8 +189,7 @@ class Audit(Part):
         self.table[row.number] = row
         self._count(row)
         partition = row._partition
-        larger = {Section.PEOPLE: PEOPLE_PARTITION_MAX, Section.DEFINITIONS: DEFINITIONS_PARTITION_MAX}
-        limit = larger.get(partition[1], AGENT_PARTITION_MAX)
+        limit = capacity_of(partition[1])
         while self._used[partition] > limit and len(self._partitions[partition]) > 1:
             self._evict(partition)
 

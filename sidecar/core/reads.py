@@ -8,7 +8,7 @@ from itertools import islice, takewhile
 from sidecar.core import approval_facts, dry_runs
 from sidecar.core.access import Token, Tokens
 from sidecar.core.approvals import Approvals
-from sidecar.core.audit import Audit, Change
+from sidecar.core.audit import Audit, Change, Partition
 from sidecar.core.budgets import Budgets
 from sidecar.core.commands import (
     ApplyJobs,
@@ -468,9 +468,9 @@ class Reads:
     def tokens(self) -> list[Token]:
         return list(self._tokens.table.values())
 
-    def audit_rows(self, tenant: str, *, of_agents: bool) -> int:
-        """Return the size of one of a tenant's two partitions of the audit log."""
-        return self._audit.used(tenant, of_agents=of_agents)
+    def audit_rows(self, partition: Partition) -> int:
+        """Return the size of a partition of the audit log."""
+        return self._audit.used(partition)
 
     def audit_entries(self, since_wall_ms: int, before: int) -> Iterator[Change]:
         """Iterate over the audit log, newest first. If ``before`` is not 0, start below that entry number."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from tenure.v1 import lease_pb2, tenant_pb2
 
 from sidecar.core import commands
-from sidecar.core.audit import AGENT_PARTITION_MAX, ALL_PARTITIONS_MAX, PEOPLE_PARTITION_MAX
+from sidecar.core.audit import ALL_PARTITIONS_MAX, Section, capacity_of
 from sidecar.core.specification import HookTargets
 from sidecar.core.tenants import EVENTS, NOTIFICATIONS_KIND, QUOTA_KINDS
 from sidecar.services.calls import fields as check
@@ -104,10 +104,9 @@ class Tenants(Resource):
         yield tenant_pb2.Use(kind=NOTIFICATIONS_KIND, used=waiting, most=sum(map(machine.notifications_quota, tenants)))
         results = machine.request_results(tenant)
         yield tenant_pb2.Use(kind="request_results", used=results, most=machine.limits.requests_max)
-        partitions = tenants if tenant else (*tenants, "")  # The fleet has partitions of its own.
-        for kind, of_agents, most in (
-            ("audit_rows", False, PEOPLE_PARTITION_MAX),
-            ("agent_audit_rows", True, AGENT_PARTITION_MAX),
-        ):
-            used = sum(machine.audit_rows(each, of_agents=of_agents) for each in partitions)
-            yield tenant_pb2.Use(kind=kind, used=used, most=min(most * len(partitions), ALL_PARTITIONS_MAX))
+        owners = tenants if tenant else (*tenants, "")  # The fleet has partitions of its own.
+        of_agents = [section for section in Section if section is not Section.PEOPLE]
+        for kind, sections in (("audit_rows", [Section.PEOPLE]), ("agent_audit_rows", of_agents)):
+            used = sum(machine.audit_rows((owner, section)) for owner in owners for section in sections)
+            most = len(owners) * sum(map(capacity_of, sections))
+            yield tenant_pb2.Use(kind=kind, used=used, most=min(most, ALL_PARTITIONS_MAX))
