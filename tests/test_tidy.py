@@ -50,6 +50,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.runtime",
             "sidecar.services.calls",
             "sidecar.link_tokens",
+            "sidecar.text.redacted",
             "sidecar.version",
         ),
     ),
