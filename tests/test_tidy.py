@@ -27,7 +27,8 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
     ("sidecar.tls", ("sidecar.tls",)),
     ("sidecar.observability", ("sidecar.observability", "tenure._escaping")),
     ("sidecar.proposer", ("sidecar.core", "sidecar.consensus", "sidecar.proposer")),
-    ("sidecar.watch", ("sidecar.core", "sidecar.proposer")),
+    ("sidecar.stream_quotas", ("sidecar.core",)),
+    ("sidecar.watch", ("sidecar.core", "sidecar.proposer", "sidecar.stream_quotas")),
     (
         "sidecar.runtime",
         (
@@ -50,6 +51,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.runtime",
             "sidecar.services.calls",
             "sidecar.link_tokens",
+            "sidecar.stream_quotas",
             "sidecar.text.redacted",
             "sidecar.version",
         ),
@@ -83,6 +85,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.runtime",
             "sidecar.services",
             "sidecar.text.durations",
+            "sidecar.stream_quotas",
             "sidecar.text.redacted",
             "sidecar.observability",
             "sidecar.version",

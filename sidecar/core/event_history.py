@@ -19,7 +19,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from itertools import chain, islice
 from operator import attrgetter
 
@@ -52,8 +52,8 @@ OLDER = Value(16, Older, Older(), since=3)
 class EventHistory:
     def __init__(self, stored: Stored, revision: int) -> None:
         rows, older = stored.rows(EVENTS), stored.value(OLDER)
-        # Returns a tenant's quota of events, or None. The part ``Tenants`` sets it.
-        self.quota_of: Callable[[str], int | None] = lambda tenant: None
+        # Derived by ``Tenants``: the quota of events of each tenant that has quotas. Tenant "" holds the default.
+        self.quotas: dict[str, int | None] = {}
         self.clear(revision)
         self._recent: list[Event] = rows[older.count :]
         for event in rows[: older.count]:
@@ -86,7 +86,7 @@ class EventHistory:
 
     def most(self, tenant: str, events_max: int) -> int:
         """Return the number of events above which a tenant's older events are evicted."""
-        quota = self.quota_of(tenant) if tenant else None
+        quota = self.quotas.get(tenant, self.quotas.get("")) if tenant else None
         return events_max if quota is None else min(quota, events_max)
 
     # ---- reading -------------------------------------------------------------------------------------------------

@@ -195,7 +195,7 @@ class Tenants(Part):
         self._last_turn = len(self._turns)
         # Derived: each part reports its own usage to these counters.
         self.usage = {kind: Usage(self, kind) for kind in KINDS}
-        context.history.quota_of = lambda tenant: self.share(tenant, EVENTS)
+        self._update_event_quotas()
 
     def handlers(self) -> Handlers:
         return {SetShares: self.set_shares}
@@ -226,7 +226,11 @@ class Tenants(Part):
                 reason=command.reason,
                 wall_ms=self._context.stamp.wall_ms,
             )
+        self._update_event_quotas()
         return Done(revision=self._context.revision)
+
+    def _update_event_quotas(self) -> None:
+        self._context.history.quotas = {tenant: self.share(tenant, EVENTS) for tenant in self.shares}
 
     def share(self, tenant: str, kind: str) -> int | None:
         """Return a tenant's quota for a kind of resource, or None if it has none."""

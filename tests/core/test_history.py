@@ -48,6 +48,8 @@ UNRECORDED = {
     Reason.BUDGET_IN_USE,
     Reason.BUDGET_NOT_FOUND,
     Reason.SWITCH_PROTECTED,
+    Reason.TOKEN_AMBIGUOUS,
+    Reason.TOKEN_CREATOR_INVALID,
     Reason.TOKEN_EXISTS,
     Reason.TOKEN_NOT_FOUND,
 }

@@ -161,7 +161,7 @@ class Handlers:
 
         async def run(message: Any, context: Context) -> None:
             caller = await self._admit(operation, require_parsed(message), context)
-            release = self._admission.open_calls.acquire(caller)
+            release = self._admission.open_calls.acquire(caller.peer.socket_id, caller.tenants)
             try:
                 await operation.serve(message, caller, Writer(context, caller, self._admission))
             finally:
@@ -211,7 +211,7 @@ class Handlers:
         if operation.changes:
             await self._batcher.join()
         caller = await self._admit(operation, require_parsed(message), context, timed=True)
-        release = self._admission.open_calls.acquire(caller)
+        release = self._admission.open_calls.acquire(caller.peer.socket_id, caller.tenants)
         try:
             return await serve_unary(operation, message, caller, send)
         finally:

@@ -6,16 +6,12 @@ gRPC enforces its own maximum before it knows the caller, so one tenant's waitin
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection
 
 from sidecar.core.tenants import RESERVE_PART
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls.errors import error_from_failure
 from sidecar.stream_quotas import StreamQuota, StreamsFullError
-
-if TYPE_CHECKING:
-    from sidecar.services.calls.caller import Caller
 
 
 def with_reserve(rpcs_max: int) -> int:
@@ -27,14 +23,16 @@ class OpenCalls:
         self._limit = rpcs_max
         self._listeners: dict[str, StreamQuota] = {}
 
-    def acquire(self, caller: Caller) -> Callable[[], None]:
-        """Count a call, and return the function to call when it ends. Raise ApiError if the listener is full."""
-        listener = caller.peer.socket_id  # empty for TCP
+    def acquire(self, listener: str, tenants: Collection[str]) -> Callable[[], None]:
+        """Count a call, and return the function to call when it ends. Raise ApiError if the listener is full.
+
+        ``listener`` is the id of a socket, or empty for TCP.
+        """
         quota = self._listeners.get(listener)
         if quota is None:
             quota = self._listeners[listener] = StreamQuota("open calls (rpcs_max)", self._limit, lambda *_: None)
         try:
-            quota.acquire(caller.tenants)
+            quota.acquire(tenants)
         except StreamsFullError as error:
             raise error_from_failure(Failed(failure=Failure.OVERLOADED, definite=True, message=str(error))) from None
-        return lambda: quota.release(caller.tenants)
+        return lambda: quota.release(tenants)

@@ -188,7 +188,7 @@ class AgentStream:
 
     async def _attach(self, attach: session_pb2.Attach) -> None:
         caller = self._streams.admission.admit(self._streams.operation, attach, self._peer, ATTACH_TIMEOUT_MS)
-        self._cleanups.append(self._streams.admission.open_calls.acquire(caller))
+        self._cleanups.append(self._streams.admission.open_calls.acquire(caller.peer.socket_id, caller.tenants))
         self._tenant = caller.tenant
         self._generation = check.number(attach.generation, "attach.generation", 0, GENERATION_MAX)
         self._agreed = disconnects.agreed_to_grace(attach, self._peer.socket_id)
