@@ -73,9 +73,9 @@ SETTINGS = {
     "TENURE_WATCHERS_MAX": str(WATCHES),
     "TENURE_TENANTS": f"default,{QUIET},{NOISY}",
 }
-# The measurement starts when the noisy tenant uses at least the fraction FULL of each of these.
+# The measurement starts when each of these is filled to at least the fraction FULL.
 FILLED = {*LIMITS, "holders", "watches", "notifications", "audit_rows"} - {"starts_per_second"}
-FULL, FILL_S = 0.9, 90.0
+FULL, FILL_S = 0.9, 45.0
 URGENT, LOCKERS, LOCKS_PER_S = 30, 16, 600
 CALL_S = 10.0
 # How long to wait for late arrivals after the measurement window ends.
@@ -102,11 +102,11 @@ async def apply(channel: grpc.aio.Channel, tenant: str, names: Sequence[str], sp
     await job_pb2_grpc.JobServiceStub(channel).ApplyJobs(request, timeout=CALL_S)
 
 
-async def list_uses(channel: grpc.aio.Channel) -> Sequence[tenant_pb2.Use]:
-    """Return the noisy tenant's usage and quotas."""
+async def list_uses(channel: grpc.aio.Channel, tenant: str = NOISY) -> Sequence[tenant_pb2.Use]:
+    """Return a tenant's usage and quotas. Tenant "" means the cluster."""
     stub = tenant_pb2_grpc.TenantServiceStub(channel)
     response: tenant_pb2.ListTenantsResponse = await stub.ListTenants(tenant_pb2.ListTenantsRequest(), timeout=CALL_S)
-    return next(each.uses for each in response.tenants if each.tenant == NOISY)
+    return next(each.uses for each in (*response.tenants, response.cluster) if each.tenant == tenant)
 
 
 async def set_quotas(channel: grpc.aio.Channel, quotas: dict[str, int]) -> None:
@@ -304,7 +304,9 @@ class Measurement:
         while True:
             cluster.require_running(noisy)
             uses = await list_uses(channel)
-            if not (missing := FILLED - {use.kind for use in uses if use.used >= FULL * use.most}):
+            # The quiet tenant's history occupies a part of the cluster's limits.
+            full = {use.kind for use in (*uses, *await list_uses(channel, "")) if use.used >= FULL * use.most}
+            if not (missing := FILLED - full):
                 break
             if time.monotonic() > deadline_s:
                 raise NotMeasured(f"the noisy tenant did not fill {', '.join(sorted(missing))} in {FILL_S:.0f} s")
