@@ -33,7 +33,7 @@ from sidecar.core.occurrences import Occurrences
 from sidecar.core.records import Record, Records, RecordState
 from sidecar.core.requests import Requests
 from sidecar.core.restored import Restoration
-from sidecar.core.results import Refused
+from sidecar.core.results import Refused, Result
 from sidecar.core.retries import Retries
 from sidecar.core.run_costs import RunCosts
 from sidecar.core.runs import Run, Runs, Worker
@@ -440,6 +440,11 @@ class Reads:
         """Return the sorted shared limits, each with the number of runs that use it. Tenant None means all tenants."""
         table, running = self._shared_limits.table, self._shared_limits.running
         return [(table[key], running(key)) for key in sorted(table) if tenant in (None, key[0])]
+
+    def cached_result(self, tenant: str, request_id: str) -> Result | None:
+        """Return the cached result of a unary request, or None."""
+        answer = self._requests.unary.get((tenant, request_id))
+        return None if answer is None else answer.result
 
     def request_results(self, tenant: str) -> int:
         """Return the number of results that are cached for a tenant's retries. Tenant "" means all tenants."""

@@ -25,7 +25,7 @@ from sidecar.consensus.ports import Clock
 from sidecar.core.commands import AddApprovalLink, Command, HookTried, RequestKey, TellLate, TriggerJob
 from sidecar.core.events import Event, Kind
 from sidecar.core.hooks import BY_HOOK, Told, is_job
-from sidecar.core.results import Refused
+from sidecar.core.results import Reason, Refused
 from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.duties.approval_notices import add_facts
 from sidecar.duties.webhooks import encode_payload, message_id
@@ -139,7 +139,12 @@ class Hooks:
             (self._send_with_link if may_decide else self._send)(row, record_attempt)
             return
 
+        key = RequestKey(row.tenant, "", f"{message_id(row)}-{row.tries}")
+
         def on_triggered(outcome: Outcome) -> None:
+            if isinstance(outcome, Refused) and outcome.reason is Reason.REQUEST_ID_REUSED:
+                # This attempt was already made, and the facts in its payload have changed since. Its result counts.
+                outcome = self._machine.cached_result(key.tenant, key.name) or outcome
             # The trigger may have been applied, so record no attempt. The next poll then retries with the same request
             # key, which cannot trigger the job twice.
             if isinstance(outcome, Failed):
@@ -149,7 +154,7 @@ class Hooks:
 
         why = f"{row.job} {row.what}"
         command = TriggerJob(tenant=row.tenant, name=row.target, actor=BY_HOOK, reason=why, payload=encode_payload(row))
-        self._propose(command, on_triggered, RequestKey(row.tenant, "", f"{message_id(row)}-{row.tries}"))
+        self._propose(command, on_triggered, key)
 
     def _send_with_link(self, row: Told, record_attempt: Callable[[str], None]) -> None:
         link = new_link(row.approval)

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from sidecar.core.commands import ApplyJobs, JobDefinition, SetLevel, TriggerJob
-from sidecar.core.hooks import Told
-from sidecar.core.specification import JobSpec, Schedule, ScheduleKind
+from sidecar.core.hooks import BY_HOOK, Told
+from sidecar.core.specification import Approval, JobSpec, Schedule, ScheduleKind
 from sidecar.duties.hooks import IN_FLIGHT_MAX, Hooks
-from sidecar.duties.webhooks import message_id
+from sidecar.duties.webhooks import encode_payload, message_id
 from tests.support.proposing import ProposingCluster
 
 MANUAL = Schedule(kind=ScheduleKind.MANUAL)
@@ -100,6 +100,22 @@ def test_a_job_is_triggered_once_with_the_event_and_a_missing_one_is_a_trouble()
     assert row.payload is not None
     event = json.loads(row.payload)
     assert (event["type"], event["data"]["job"], event["data"]["owner"]) == ("job.missed", "j", "team")
+
+
+@pytest.mark.parametrize("first_attempt_rejected", [False, True])
+def test_a_job_is_triggered_once_although_the_previous_leader_sent_other_facts(first_attempt_rejected: bool) -> None:
+    telling = Telling()
+    telling.apply("j", approval=Approval(notify="pager"))
+    if not first_attempt_rejected:
+        telling.apply("pager")
+    telling.miss("j")
+    (row,) = telling.told().values()
+    earlier = TriggerJob(tenant="default", name="pager", actor=BY_HOOK, reason="j", payload=encode_payload(row))
+    leader = telling.cluster.lead()
+    telling.cluster.await_call(leader.submit(earlier, f"{message_id(row)}-0"))
+    telling.apply("pager")
+    telling.until(lambda: not telling.told())
+    assert len(leader.machine.occurrences("default", "pager", None, 10)) == 1
 
 
 def test_a_job_that_has_not_succeeded_when_it_was_expected_is_told_of_once() -> None:
