@@ -15,8 +15,18 @@ from sidecar.core.approval_policies import weakenings
 from sidecar.core.costs import Cost
 from sidecar.core.jobs import Job, JobRevision
 from sidecar.core.occurrence_rows import Occurrence, Origin
-from sidecar.core.specification import JobSpec
+from sidecar.core.specification import JobSpec, ScheduleKind
+from sidecar.core.windows import format_utc
 
+# The keys that job files use, where they are not simply the field's name without "_ms".
+_FILE_KEYS = {
+    "misfire": "misfire_policy",
+    "overlap": "overlap_policy",
+    "schedule.dst": "schedule.dst_policy",
+    "schedule.interval_ms": "schedule.every",
+    "schedule.at_ms": "schedule.once",
+    "schedule.kind": "schedule.manual",
+}
 _TIMES = ("at_ms", "anchor_ms", "start_ms", "end_ms")
 _UNITS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1))
 
@@ -84,7 +94,7 @@ def _compare(before: JobSpec | None, after: JobSpec) -> Iterator[FieldChange]:
     old, new = dict(_flatten(before)) if before else {}, dict(_flatten(after))
     for name in sorted(old | new, key=lambda name: (not name.startswith(("approval", "payload")), name)):
         if old.get(name) != new.get(name) and (before or new[name]):
-            label = name if name.endswith(_TIMES) else name.removesuffix("_ms")
+            label = _FILE_KEYS.get(name, name.removesuffix("_ms"))
             yield FieldChange(label, _format(name, old.get(name)), _format(name, new.get(name)))
 
 
@@ -93,6 +103,11 @@ def _flatten(struct: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, ob
         value = getattr(struct, name)
         if isinstance(value, msgspec.Struct):
             yield from _flatten(value, f"{prefix}{name}.")
+        elif isinstance(value, ScheduleKind):  # The other kinds show in their own fields.
+            if value is ScheduleKind.MANUAL:
+                yield prefix + name, True
+        elif name in (*_TIMES, "interval_ms", "after_ms") and value <= 0:
+            continue  # not set
         elif value not in (None, "", (), b""):
             yield prefix + name, value
 
@@ -104,7 +119,9 @@ def _format(name: str, value: object) -> str:
         return format_payload(value)
     if isinstance(value, IntEnum):
         return value.name.lower()
-    if isinstance(value, int) and value > 0 and name.endswith("_ms") and not name.endswith(_TIMES):
+    if isinstance(value, int) and name.endswith(_TIMES):
+        return format_utc(value)
+    if isinstance(value, int) and value > 0 and name.endswith("_ms"):
         return next(f"{value // size}{unit}" for unit, size in _UNITS if value % size == 0)
     return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 

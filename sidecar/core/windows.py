@@ -51,6 +51,16 @@ def _first_ms(offsets: Offsets, day: int) -> int:
     return found
 
 
+def format_utc(wall_ms: int) -> str:
+    """Format a time as RFC 3339. Milliseconds appear only if they are not zero."""
+    day, ms = divmod(wall_ms, DAY_MS)
+    first = _month(day)[0]
+    year, month = divmod(1970 * 12 + (first + 15) * 4_800 // 146_097, 12)
+    clock = f"{ms // 3_600_000:02}:{ms // 60_000 % 60:02}:{ms // 1_000 % 60:02}"
+    fraction = f".{ms % 1_000:03}" if ms % 1_000 else ""
+    return f"{year}-{month + 1:02}-{day - first + 1:02}T{clock}{fraction}Z"
+
+
 def _month(day: int) -> tuple[int, int]:
     """Return the first day of the month that contains ``day``, and of the next month. Days count from 1970-01-01."""
     near = 1970 * 12 + day * 4_800 // 146_097  # 400 years have 4,800 months and 146,097 days

@@ -6,9 +6,19 @@ from functools import partial
 from hashlib import sha256
 
 import pytest
-from tenure.v1 import access_pb2, access_pb2_grpc, approval_pb2, approval_pb2_grpc, budget_pb2, budget_pb2_grpc, job_pb2
+from tenure.v1 import (
+    access_pb2,
+    access_pb2_grpc,
+    approval_pb2,
+    approval_pb2_grpc,
+    budget_pb2,
+    budget_pb2_grpc,
+    job_pb2,
+    session_pb2,
+)
 
-from tests.services.api import DEADLINE_S, Code, agent, refused
+from sidecar.files.job_yaml import spec_fields
+from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.test_budgets import set_budget
 from tests.services.translate.test_hooks import hooked
 from tests.services.work import BY, apply, definition, get_job, trigger, worker
@@ -42,10 +52,11 @@ class Fleet:
         return (await self.stubs.job.ApplyJobs(request, timeout=DEADLINE_S, metadata=self.as_agent)).jobs[0]
 
     async def code_defines(self, metadata, **spec):
-        async with agent(self.stubs) as replica:
-            job = definition("j", **spec)
-            request = job_pb2.ApplyJobsRequest(jobs=[job], from_code=True, session_id=replica.session)
-            await self.stubs.job.ApplyJobs(request, timeout=DEADLINE_S, metadata=metadata)
+        opening = session_pb2.OpenSessionRequest(tenant="default", ttl_ms=60_000)
+        session = (await self.stubs.session.OpenSession(opening, timeout=DEADLINE_S, metadata=metadata)).session
+        job = definition("j", **spec)
+        request = job_pb2.ApplyJobsRequest(jobs=[job], from_code=True, session_id=session.session_id)
+        await self.stubs.job.ApplyJobs(request, timeout=DEADLINE_S, metadata=metadata)
 
     async def agent_triggers(self, **fields):
         request = job_pb2.TriggerJobRequest(tenant="default", name="j", actor="ann", reason="refund", **fields)
@@ -143,6 +154,28 @@ async def test_a_change_from_code_names_its_author_and_is_judged_by_the_old_poli
         ]
         assert (len(shown.warnings), shown.otherwise) == (2, job_pb2.DECISION_REJECT)
         assert shown.deadline_wall_ms - shown.asked_wall_ms > 86_000_000
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        {"once_wall_ms": 4_102_444_800_000},
+        {"interval": {"every_ms": 86_400_000, "anchor_wall_ms": 1_500}, "end_wall_ms": 4_102_444_800_000},
+        {"cron": "0 0 1 1 *", "dst_policy": "DST_POLICY_SKIP", "start_wall_ms": 4_102_444_800_000},
+    ],
+)
+async def test_the_diff_has_the_keys_and_values_of_a_job_file(schedule):
+    async with running_fleet() as fleet:
+        await fleet.operator_applies(approval=AFTER_CHANGE)
+        policies = {"overlap_policy": "OVERLAP_POLICY_BUFFER_ONE", "misfire_policy": "MISFIRE_POLICY_SKIP"}
+        applied = await fleet.agent_applies(approval=AFTER_CHANGE, schedule=schedule, **policies)
+        (shown,) = await fleet.listed(approval_id=await fleet.agent_triggers())
+        fields = spec_fields(applied.after)
+        fields |= {f"schedule.{key}": value for key, value in fields["schedule"].items()}
+        changes = {each.field: each.after for each in shown.changes}
+        assert changes.pop("schedule.manual") == ""
+        assert {"overlap_policy", "misfire_policy"} < changes.keys() <= fields.keys()
+        assert changes == {key: fields[key] for key in changes}
 
 
 async def test_an_edit_cannot_get_a_default_approval_or_a_short_deadline():
