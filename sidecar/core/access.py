@@ -41,7 +41,7 @@ ENDED_MAX = 8
 class Ancestor(NamedTuple):
     tenant: str
     name: str
-    id: str
+    token_id: str
 
 
 class Token(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -94,7 +94,7 @@ class Tokens(Part):
         """Return the valid tokens that a token has created, directly or through others. It may have been removed."""
         children: dict[str, list[Token]] = defaultdict(list)
         for row in self.table.values():
-            removed = any(each.id == token_id for each in row.ended)
+            removed = any(each.token_id == token_id for each in row.ended)
             children[token_id if removed else row.parent].append(row)
         found = children.pop(token_id, [])
         for row in found:  # The list grows during the loop.
@@ -137,10 +137,10 @@ class Tokens(Part):
 
     def revoke(self, command: RevokeToken) -> Done | TokenRevoked | Refused:
         row = self.table.get((command.tenant, command.name))
-        rows = [row] if row is not None and command.id in ("", row.id) else []
+        rows = [row] if row is not None and command.token_id in ("", row.id) else []
         ids = [each.id for each in rows] or (self._find_ended(command) if command.cascade else [])
         if not ids:
-            which = f"{command.name} with the id {command.id}" if command.id else command.name
+            which = f"{command.name} with the id {command.token_id}" if command.token_id else command.name
             message = f"there is no token {which}: it never was, has expired, or was revoked"
             return Refused(reason=Reason.TOKEN_NOT_FOUND, message=message)
         if len(ids) > 1:
@@ -152,13 +152,13 @@ class Tokens(Part):
         self._remove(rows + descendants)
         if not self.tracks_creators:
             return Done(revision=self._context.revision)
-        return TokenRevoked(id=ids[0], descendants=tuple((each.tenant, each.name) for each in descendants))
+        return TokenRevoked(token_id=ids[0], descendants=tuple((each.tenant, each.name) for each in descendants))
 
     def _find_ended(self, command: RevokeToken) -> list[str]:
         """Return the ids of the removed tokens that match the command and still have descendants."""
-        ended = {each for row in self.table.values() for each in row.ended}
-        named = (each.id for each in ended if (each.tenant, each.name) == (command.tenant, command.name))
-        return sorted(each for each in named if command.id in ("", each))
+        ended = dict.fromkeys(each for row in self.table.values() for each in row.ended)
+        named = (each.token_id for each in ended if (each.tenant, each.name) == (command.tenant, command.name))
+        return sorted(each for each in named if command.token_id in ("", each))
 
     def _add(self, row: Token) -> None:
         self.table[(row.tenant, row.name)] = self._by_digest[row.digest] = row
@@ -169,7 +169,7 @@ class Tokens(Part):
         """Remove tokens, and pass their children to the nearest ancestor that remains."""
         if not rows:
             return
-        keys, removed = {(row.tenant, row.name) for row in rows}, dict[str, Token]()
+        keys, removed = dict.fromkeys((row.tenant, row.name) for row in rows), dict[str, Token]()
         # The table is in order of creation, so each parent is updated before its children.
         for key, row in list(self.table.items()):
             if (parent := removed.get(row.parent)) is not None:

@@ -1020,7 +1020,7 @@ class MakeToken(_Command, frozen=True, tag=70):
 
 
 class RevokeToken(_Command, frozen=True, tag=71):
-    """Revoke an access token. ``cascade`` includes its descendants, and ``id`` selects among tokens of one name."""
+    """Revoke an access token. ``cascade`` includes its descendants. ``token_id`` selects among namesakes."""
 
     LEVEL = 2
     REQUIRED = ("name", "actor", "reason")
@@ -1030,7 +1030,7 @@ class RevokeToken(_Command, frozen=True, tag=71):
     actor: Actor
     reason: Why
     cascade: Annotated[bool, Since(3)] = False
-    id: Annotated[Name, Since(3)] = ""
+    token_id: Annotated[Name, Since(3)] = ""
 
 
 class NoteAct(_Command, frozen=True, tag=72):

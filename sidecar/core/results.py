@@ -282,9 +282,9 @@ class RunCorrected(_Result, frozen=True, tag=64):
 
 
 class TokenRevoked(_Result, frozen=True, tag=105):
-    """The access token with this ``id`` is revoked, with the (tenant, name) ``descendants``. Used from level 3 on."""
+    """The access token ``token_id`` is revoked, with the (tenant, name) ``descendants``. Used from level 3 on."""
 
-    id: str
+    token_id: str
     descendants: tuple[tuple[str, str], ...] = ()
 
 

@@ -105,15 +105,15 @@ class AccessControl(Resource):
             actor=caller.actor_of(request.actor),
             reason=check.reason(request.reason),
             cascade=request.cascade,
-            id=check.text(request.id, "id", TOKEN_ID_BYTES_MAX),
+            token_id=check.text(request.id, "id", TOKEN_ID_BYTES_MAX),
         )
 
         def build_response(result: results.Done | results.TokenRevoked) -> Message:
             if isinstance(result, results.Done):
                 return access_pb2.RevokeTokenResponse()
-            surviving = self._machine.token_descendants(result.id, self._runtime.clock.wall_ms())
+            surviving = self._machine.token_descendants(result.token_id, self._runtime.clock.wall_ms())
             return access_pb2.RevokeTokenResponse(
-                id=result.id,
+                id=result.token_id,
                 revoked=[access_pb2.Token(tenant=tenant, name=name) for tenant, name in result.descendants],
                 surviving=map(_token_message, surviving),
             )

@@ -185,7 +185,7 @@ def test_a_token_is_valid_until_it_expires_or_is_revoked() -> None:
         refused = life.do(again)
         assert isinstance(refused, results.Refused) and refused.reason is Reason.TOKEN_EXISTS
     revoke = c.RevokeToken(tenant="t", name="a", actor="ann", reason="lost")
-    assert life.do(revoke, OPERATOR) == results.TokenRevoked(id=row.id)
+    assert life.do(revoke, OPERATOR) == results.TokenRevoked(token_id=row.id)
     assert life.machine.token(b"a", TODAY_MS) is None
     assert isinstance(life.do(revoke), results.Refused)
     assert [row.call for row in life.changes()] == ["RevokeToken", "MakeToken"]
@@ -235,10 +235,10 @@ def test_a_cascade_tells_the_holders_of_a_name_apart() -> None:
     life, ids = Life(), []
     for child in ("first", "second", "third"):
         create_chain(life, "ci", child)
-        ids.append(revoke(life, "ci").id)
+        ids.append(revoke(life, "ci").token_id)
     assert revoke(life, "ci", cascade=True).reason is Reason.TOKEN_AMBIGUOUS
     create_chain(life, "ci", "fourth")
-    assert revoke(life, "ci", cascade=True, id=ids[1]).descendants == (("t", "second"),)
+    assert revoke(life, "ci", cascade=True, token_id=ids[1]).descendants == (("t", "second"),)
     assert revoke(life, "ci", cascade=True).descendants == (("t", "fourth"),)
     assert token_names(life) == ["first", "third"]
 
