@@ -122,10 +122,10 @@ async def list_tokens(target: Target) -> None:
     rows = (
         (each.name, each.id, _format_role(each.role), _format_scope(each.tenant),
          f"{each.made_by} ({each.creator_id})" if each.creator_id else each.made_by,
-         display.wall(each.made_wall_ms)[:10], display.wall(each.expires_wall_ms)[:10])
+         display.wall(each.made_wall_ms)[:19], display.wall(each.expires_wall_ms)[:19])
         for each in found
     )  # fmt: skip
-    headings = ("token", "id", "role", "in", "created by", "created", "expires")
+    headings = ("token", "id", "role", "in", "created by", "created (UTC)", "expires (UTC)")
     calls.print_list(target, found, headings, rows, empty="no valid access tokens")
 
 

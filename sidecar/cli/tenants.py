@@ -57,13 +57,13 @@ async def share(
         list[str] | None,
         Argument(
             "KIND=MAX ...",
-            help="Kinds as in 'tenure tenant ls'; 'requests' is changes per second and node. Omit for the defaults.",
+            help="Most kinds in 'tenure tenant ls', or 'requests' (changes per second and node). Omit for defaults.",
         ),
     ] = None,
 ) -> None:
     """Set a tenant's quotas. This replaces all of its previous quotas.
 
-    If the tenant already exceeds a new quota, nothing is deleted.
+    A quota can only lower the cluster's maximum. If the tenant already exceeds a new quota, nothing is deleted.
     """
     request = tenant_pb2.SetTenantSharesRequest(
         tenant="" if name == "*" else name, actor=actor, reason=reason, request_id=calls.new_request_id()
@@ -75,8 +75,10 @@ async def share(
         except ValueError as error:
             message = f"{each!r} is not a valid quota: write KIND=MAX, such as jobs=500"
             raise CliError(message, reason="USAGE", status=USAGE) from error
-    response = await calls.send(target, request)
+    response: tenant_pb2.SetTenantSharesResponse = await calls.send(target, request)
     calls.print_result(target, response, f"set: {', '.join(shares or ['the default quotas'])}")
+    for warning in response.warnings:
+        target.print_notice(f"warning: {warning}")
 
 
 @calling

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from sidecar.core.approval_policies import weakenings
+from sidecar.core.approval_policies import notify_of, weakenings
 from sidecar.core.costs import Cost
 from sidecar.core.jobs import Job, JobRevision
 from sidecar.core.occurrence_rows import Occurrence, Origin
@@ -71,6 +71,11 @@ def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimat
         changes = list(_compare(approved.spec if approved else None, job.spec))
         if approved is None:
             warnings.append("The last approved revision is not known, so the whole definition is shown as changed.")
+    notify = notify_of(job.spec)
+    is_in_diff = job.unapproved is not None and job.unapproved.notify == job.trusted_notify
+    if job.trusted_notify not in ("", notify) and not is_in_diff:
+        what = "replaced" if notify else "removed"
+        warnings.append(f"An agent or code has {what} the approval.notify that an operator had set.")
     if payload != job.spec.payload:
         warnings.append("This occurrence has its own payload, which differs from the job's.")
     triggered_by = None

@@ -18,6 +18,7 @@ Rules
   * With ``after_change``, a payload that differs from the job's needs an approval too, unless an operator triggered it.
   * Only a target that an operator has chosen gets approval links and payloads: the budget's ``notify``, or else the
     job's trusted ``approval.notify`` (jobs.py). Any other target is notified without them.
+  * The trusted target is notified even if an agent has since replaced or removed it.
   * The state stores only the hash of each approval link.
 
 Older feature levels
@@ -123,7 +124,7 @@ class Approvals(Part):
         )
         row = self._occurrences.with_timeline_entry(row, "approval_asked", cause=name, reason=text)
         self._occurrences.set_aside(row, replace(wait, question=question), context.now_ms + policy.within_ms)
-        for target in dict.fromkeys((self._budget_target(wait), policy.notify)):
+        for target in dict.fromkeys((self._budget_target(wait), job.trusted_notify, policy.notify)):
             self._callbacks.on_approval_requested(job, row, question, target)
 
     # ---- links -------------------------------------------------------------------------------------------------------

@@ -261,6 +261,7 @@ class Hooks(Part):
         if receiver is None or not receiver.spec.protected or job.spec.protected:
             return False
         own = (*job.spec.hooks, *(policy.notify for policy in (job.spec.approval, job.unapproved) if policy))
+        own += (job.trusted_notify,)
         scopes = (self.scopes.get(tenant) for tenant in (job.tenant, ""))
         return target in own and not any(target in scope.hooks for scope in scopes if scope is not None)
 

@@ -27,7 +27,8 @@ Rules
   * While a change awaits approval, the last approved revision and the first change after it are kept, so that further
     changes cannot hide them. A rollback to a revision that still awaits approval does not approve it.
   * ``approval.notify`` is trusted if an operator has introduced the target, or has confirmed it (approvals.py). An
-    operator's edit or rollback that merely carries an agent's target along does not make it trusted.
+    operator's edit or rollback that merely carries an agent's target along does not make it trusted. The trusted
+    target outlasts an agent's change of it, unless a person approves that change.
 
 Older feature levels
   * Below level 3, neither identities, the last approved revision nor trusted targets are recorded.
@@ -359,8 +360,6 @@ class Jobs(Part):
             ]
             if not notify or not earlier or earlier[-1].notify_trusted:
                 trusted = notify
-        if job.unapproved is None and trusted != notify:
-            trusted = ""
         if before is not None and within_ms_of(job.spec) != within_ms_of(before.spec):
             floor_ms = 0 if by_operator else floor_ms or within_ms_of(before.spec)
         job = replace(job, trusted_notify=trusted, within_floor_ms=floor_ms)
@@ -376,7 +375,10 @@ class Jobs(Part):
 
     def mark_approved(self, job: Job) -> Job:
         """Record that the job's current revision is approved. That does not make a new ``approval.notify`` trusted."""
-        trusted = job.trusted_notify if job.trusted_notify == notify_of(job.spec) else ""
+        trusted = job.trusted_notify
+        # A timeout never approves a change that replaces the target, so a person has agreed to that.
+        if job.unapproved is not None and job.unapproved.notify == trusted != notify_of(job.spec):
+            trusted = ""
         job = replace(job, unapproved=None, approved_revision=0, trusted_notify=trusted)
         self.put(job)
         return job

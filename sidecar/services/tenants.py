@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from tenure.v1 import lease_pb2, tenant_pb2
 
 from sidecar.core import commands
 from sidecar.core.audit import ALL_PARTITIONS_MAX, Section, capacity_of
+from sidecar.core.hooks import NOTIFICATIONS_MAX
 from sidecar.core.specification import HookTargets
 from sidecar.core.tenants import EVENTS, NOTIFICATIONS_KIND, QUOTA_KINDS
 from sidecar.services.calls import fields as check
@@ -17,7 +19,7 @@ from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.translate import hooks
 from sidecar.text.redacted import hide_url
 
-SHARE_MAX = 2**53
+QUOTA_MAX = 2**53
 
 
 class Tenants(Resource):
@@ -38,14 +40,31 @@ class Tenants(Resource):
         for kind, most in request.shares.items():
             if kind not in QUOTA_KINDS:
                 raise check.invalid(Problem.FIELD_INVALID, "shares", kind, ", ".join(QUOTA_KINDS))
-            check.number(most, f"shares[{kind}]", 0, SHARE_MAX)
+            check.number(most, f"shares[{kind}]", 0, QUOTA_MAX)
         command = commands.SetShares(
             tenant=caller.tenant,
             most=tuple(sorted(request.shares.items())),
             actor=caller.actor_of(request.actor),
             reason=check.reason(request.reason),
         )
-        self._change(command, request, caller, answer, revision_response(tenant_pb2.SetTenantSharesResponse))
+        maximums = self._maximums()
+        warnings = [
+            f"{kind}={most} is above the maximum of {maximums[kind]}, which still applies. A quota can only lower it"
+            for kind, most in command.most
+            if most > maximums.get(kind, most)
+        ]
+        respond = partial(tenant_pb2.SetTenantSharesResponse, warnings=warnings)
+        self._change(command, request, caller, answer, revision_response(respond))
+
+    def _maximums(self) -> dict[str, int]:
+        """Return the most that a tenant can have of each kind, whatever its quota. Requests have no maximum."""
+        hub = self._runtime.hub
+        return {
+            **{kind: usage.limit for kind, usage in self._machine.usage.items()},
+            **{streams.kind: streams.limit for streams in (hub.watches, hub.observers)},
+            EVENTS: self._machine.limits.events_max,
+            NOTIFICATIONS_KIND: NOTIFICATIONS_MAX,
+        }
 
     @allows_empty_tenant
     def set_tenant_hooks(self, request: tenant_pb2.SetTenantHooksRequest, caller: Caller, answer: Answer) -> None:

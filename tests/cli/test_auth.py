@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 
 import pytest
@@ -36,7 +37,12 @@ def test_revoke_names_the_survivors_and_the_command_that_revokes_them(tmp_path, 
         assert "dashboard link" in tenure("auth token create x --role viewer --reason test", link, status=1).err
         assert "dashboard link" in tenure("auth can-i CreateToken default/job", link, status=1).err
         ids = {each["name"]: each["id"] for each in json.loads(tenure("auth token ls --json").out)}
-        assert f"token ci ({ids['ci']})" in tenure("auth token ls").out
+        listed = tenure("auth token ls").out
+        assert f"token ci ({ids['ci']})" in listed
+        assert re.search(r"\d\d:\d\d:\d\d$", listed.rstrip()), "a short-lived token needs the time of its expiry"
+        too_long = tenure("auth token create x --role viewer --for 900d --reason test", status=2).err
+        assert "--for is 900d; allowed: 1s to 366d" in too_long
+        assert "000" not in too_long
 
         notice = tenure("auth token revoke ci --reason 'it has leaked'").err
         assert "still valid: child (tenant default), page-" in notice

@@ -6,7 +6,7 @@ import pytest
 
 from sidecar.core import commands as c
 from sidecar.core import results
-from sidecar.core.specification import Approval, Required, Schedule, ScheduleKind
+from sidecar.core.specification import Approval, Decision, Required, Schedule, ScheduleKind
 from tests.core.derived import check_derived
 from tests.core.test_access import AGENT, OPERATOR, SPEC, Life
 
@@ -73,3 +73,16 @@ def test_the_approved_revision_is_kept_even_if_only_one_revision_should_be():
     facts = life.machine.approval_facts(life.machine.approvals({"t"})[0])
     assert (facts.changes, facts.revisions_omitted) == ((("description", "0", "4"),), 2)
     check_derived(life.machine)
+
+
+@pytest.mark.parametrize(("required", "kept"), [(Required.OVER_BUDGET, True), (Required.AFTER_CHANGE, False)])
+def test_an_approval_ends_the_operators_target_only_if_the_approved_change_replaced_it(required, kept):
+    life, ours = Life(), "http://127.0.0.1/ours"
+    life.apply("j", by=OPERATOR, approval=Approval(required=required, notify=ours))
+    for description in ("first", "second"):
+        life.apply("j", by=AGENT, approval=Approval(notify="http://127.0.0.1/theirs"), description=description)
+    life.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="now"), AGENT)
+    (row,) = life.machine.approvals({"t"})
+    approve = {"approval": row.question.approval, "decision": Decision.APPROVE}
+    life.do(c.DecideApproval(tenant="t", **approve, actor="ann", reason="fine"), OPERATOR)
+    assert life.machine.job("t", "j").trusted_notify == (ours if kept else "")

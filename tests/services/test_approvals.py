@@ -18,6 +18,7 @@ from tenure.v1 import (
 )
 
 from sidecar.files.job_yaml import spec_fields
+from sidecar.text.redacted import HIDDEN
 from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.test_budgets import set_budget
 from tests.services.translate.test_hooks import hooked
@@ -236,3 +237,35 @@ async def test_the_budget_decides_who_approves_overspending(tenant):
             request = approval_pb2.RedeemApprovalLinkRequest(link=told["approval_path"].partition("#")[2], decision=1)
             await fleet.approvals.RedeemApprovalLink(request, timeout=DEADLINE_S)
             assert (await get_job(fleet.stubs, "j")).running == 1
+
+
+@pytest.mark.parametrize("what", ["replaced", "removed"])
+async def test_an_agent_cannot_divert_a_request_from_the_operators_address(what):
+    async with running_fleet() as fleet:
+        await set_budget(fleet.stubs, "default", all_jobs=True, when_spent="WHEN_SPENT_ASK")
+        await fleet.operator_applies(approval={**OVER_BUDGET, "notify": fleet.ours})
+        policy = {"approval": {**OVER_BUDGET, "notify": fleet.theirs}} if what == "replaced" else {}
+        applied = await fleet.agent_applies(**policy, estimated_cost_micros=500_000_000)
+        assert "is still notified" in str(applied.warnings)
+        async with worker(fleet.stubs, ["j"]):
+            name = await fleet.agent_triggers()
+            told = await fleet.notification(fleet.ours, name)
+            assert told["approval_path"]
+            assert f"has {what} the approval.notify" in told["warnings"][0]
+            assert (await fleet.listed())[0].warnings == told["warnings"]
+            if policy:
+                assert "approval_path" not in await fleet.notification(fleet.theirs, name)
+
+
+async def test_a_viewers_diff_hides_only_payloads_and_notification_targets():
+    async with running_fleet() as fleet:
+        await fleet.operator_applies(approval=AFTER_CHANGE)
+        policy = {**AFTER_CHANGE, "otherwise": "DECISION_APPROVE", "within_ms": 1_000, "notify": fleet.theirs}
+        await fleet.agent_applies(approval=policy, payload=b"hush", on_failure=fleet.theirs, description="new")
+        (shown,) = await fleet.listed(fleet.as_viewer, approval_id=await fleet.agent_triggers())
+        assert {each.field: each.after for each in shown.changes} == {
+            "approval.otherwise": "approve",
+            "approval.within": "1s",
+            "description": "new",
+            **dict.fromkeys(("approval.notify", "on_failure", "payload"), HIDDEN),
+        }

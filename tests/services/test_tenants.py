@@ -12,6 +12,7 @@ from tenure.v1 import job_pb2, lease_pb2, limit_pb2, session_pb2, tenant_pb2
 
 from sidecar.core.commands import Limits
 from sidecar.core.levels import LEVEL
+from sidecar.core.tenants import QUOTA_KINDS, REQUESTS
 from tests.services.api import DEADLINE_S, Code, agent, refused
 from tests.services.cluster import Cluster, running_cluster
 from tests.services.work import apply, definition
@@ -161,3 +162,21 @@ async def test_limits_are_listed_over_all_tenants(cluster: Cluster) -> None:
     for tenant, expected in (("", ["default", "other", ""]), ("other", ["other", ""])):
         listed = await stub.ListLimits(limit_pb2.ListLimitsRequest(tenant=tenant), timeout=DEADLINE_S)
         assert [limit.tenant for limit in listed.limits] == expected
+
+
+@pytest.mark.parametrize("tenant", ["other", ""])
+async def test_every_quota_above_its_maximum_gets_a_warning(cluster: Cluster, tenant: str) -> None:
+    await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
+    stub = cluster.stubs().tenant
+
+    async def warnings(quotas: dict[str, int]) -> list[str]:
+        request = tenant_pb2.SetTenantSharesRequest(tenant=tenant, shares=quotas, actor="ann", reason="fair")
+        return list((await stub.SetTenantShares(request, timeout=DEADLINE_S)).warnings)
+
+    found = await warnings(dict.fromkeys(QUOTA_KINDS, 2**50))
+    listed = await stub.ListTenants(tenant_pb2.ListTenantsRequest(), timeout=DEADLINE_S)
+    (other,) = (each for each in listed.tenants if each.tenant == "other")
+    in_force = {kind: uses(other)[kind][1] for kind in sorted(QUOTA_KINDS) if kind != REQUESTS}
+    for warning, (kind, most) in zip(found, in_force.items(), strict=True):
+        assert warning.startswith(f"{kind}={2**50} is above the maximum of {most},")
+    assert not await warnings(in_force)

@@ -48,7 +48,7 @@ async def _switch_lines(
         scope = f"{switch.tenant}/{switch.job}" if switch.job else f"tenant {tenant}" if switch.tenant else "the fleet"
         mode = display.enum(switch, "mode")
         lines.append(f"Retried work stays queued until the {mode} of {scope} ends. Its reason: {switch.reason}")
-        lines.append("To end it:")
+        lines.append("An operator, or whoever set the switch, can end it:")
         lines.append(f"  tenure switch clear {switch.switch_id} --reason '...'{target.connection_flags}")
     if len(blocking) > SWITCHES_SHOWN_MAX:
         lines.append(f"Other switches keep retried work queued too. To list all {len(blocking)}:")

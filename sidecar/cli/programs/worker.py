@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 from typing import TYPE_CHECKING, Annotated
 
 from sidecar.cli.programs.child import NotStarted
@@ -58,8 +59,9 @@ run, not found). 75 and all other failures are retried according to the job's po
 error become the error message.
 
 Exit status 79 defers the run: it starts again later without using up an attempt. The first line of the file \
-TENURE_NOT_NOW_FILE may give the delay in seconds, and the rest the reason. A first line such as "30 limit=openai" \
-also holds that shared limit. An at_most_once job starts again only if the command has also \
+TENURE_NOT_NOW_FILE may give the delay (30, 2m), and the other lines the reason. A first line such as 30 limit=openai \
+also holds that shared limit. The name ends at the first space, unless it is in double quotes: limit="search api". \
+Text after the name is part of the reason. An at_most_once job starts again only if the command has also \
 created the file TENURE_NOTHING_DONE_FILE.
 
 The command can append its cost to the file TENURE_COST_FILE, in lines such as "usd=0.012 tokens=4000". When a budget \
@@ -259,12 +261,17 @@ def failure(ended: Outcome) -> Exception:
 
     if ended.later is None:
         return (tenure.Retry if ended.retryable else tenure.Permanent)(ended.error)
-    after, named, limit = (part.strip() for part in ended.later.partition("limit="))
+    after, named, rest = ended.later.partition("limit=")
+    # The name needs a clear end, because viewers can read names, but not the command's other text.
+    name = re.match(r'(?:"([^"]+)"|([^\s"]\S*))(?!\S)', rest)
+    limit = (name[1] or name[2]) if name else None
+    reason = "; ".join(filter(None, (rest[name.end() if name else 0 :].strip(), ended.error)))
+    if named and not name:
+        reason += ' (TENURE_NOT_NOW_FILE: no limit is held; write limit=NAME or limit="NAME WITH SPACES")'
     try:
-        held = limit if named else None
-        return tenure.NotNow(ended.error, after=after or None, nothing_done=ended.nothing_done, limit=held)
+        return tenure.NotNow(reason, after=after.strip() or None, nothing_done=ended.nothing_done, limit=limit)
     except tenure.InvalidArgument as error:
-        return tenure.NotNow(f"{ended.error} (TENURE_NOT_NOW_FILE: {error.message})", nothing_done=ended.nothing_done)
+        return tenure.NotNow(f"{reason} (TENURE_NOT_NOW_FILE: {error.message})", nothing_done=ended.nothing_done)
 
 
 def receipt_of(run: tenure.Run) -> Receipt:

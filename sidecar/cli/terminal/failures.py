@@ -54,7 +54,8 @@ CLI_NAMES = {
     "from_wall_ms": "FROM", "to_wall_ms": "TO", "due_wall_ms": "TIME", "expires_after_ms": "--for", "run_id": "RUN",
     "to_revision": "--to", "to_session_id": "--to", "to_node_id": "NODE", "switch_id": "SWITCH", "job": "JOB",
     "name": "NAME", "from_revision": "--from", "subject_prefix": "--prefix", "schedule.cron": "--cron",
-    "schedule.zone": "--zone", "node_id": "NODE",
+    "schedule.zone": "--zone", "node_id": "NODE", "for_ms": "--for", "ttl_ms": "--ttl",
+    "shares": "the kind of quota",
 }  # fmt: skip
 OPTIONS = ("tenant", "reason", "actor", "payload", "attempt", "sequence", "result", "error", "token")
 CLI_NAMES |= {name: f"--{name}" for name in OPTIONS}
@@ -111,7 +112,10 @@ def format_facts(message: str, facts: Mapping[str, str]) -> list[str]:
     """Format the error's details (``facts``), one per line and sorted by name. Omit those already in the message."""
     lines = []
     for name, value in sorted(facts.items()):
-        value = CLI_NAMES.get(value, value) if name == "field" else value
+        if name == "field":
+            value = cli_name(value)
+        elif name in ("value", "allowed"):
+            value = add_units(facts.get("field", ""), value)
         if not value or (
             value.removesuffix("…") in message and (len(value) >= MATCH_CHARS_MIN or name in MESSAGE_FACTS)
         ):
@@ -122,6 +126,20 @@ def format_facts(message: str, facts: Mapping[str, str]) -> list[str]:
             name, value = name.removesuffix("_ms"), rounded_duration(int(value))
         lines.append(f"  {name.replace('_', ' ')}: {value}")
     return lines
+
+
+def cli_name(field: str) -> str:
+    """Return the name by which the command line knows an API field."""
+    return CLI_NAMES.get(field) or re.sub(r"^shares\[(\w+)]$", r"the quota \1", field)
+
+
+def add_units(field: str, text: str) -> str:
+    """If the field is a duration, write the milliseconds in its value or allowed range as options take them: 90s."""
+    if not field.endswith("_ms") or field.endswith("_wall_ms"):
+        return text
+    from sidecar.files.times import write_duration
+
+    return re.sub(r"(?<!\S)\d+(?=$|[;,]| to \d)", lambda number: write_duration(int(number[0])), text)
 
 
 def render(error: Exception, argv: Sequence[str]) -> int | None:
@@ -185,7 +203,7 @@ def explain_call(error: Exception) -> Failure | None:
     if "Deadline Exceeded" in message:
         message = "the request timed out; --timeout allows more time"
     if message.startswith(f"{field} is "):
-        message = CLI_NAMES.get(field, field) + message.removeprefix(field)
+        message = cli_name(field) + add_units(field, message.removeprefix(field))
     return Failure(
         message.replace(" or connect(address)", " or --address"), choose_exit_status(error), reason=error.reason,
         todo=suggest_next_step(error), retry_delay_ms=round(error.retry_delay * 1000), facts=error.facts,
@@ -219,5 +237,6 @@ def suggest_next_step(error: TenureError) -> str:
         return "a get or list command shows the current state; a retry with the same request id returns the outcome"
     step, switch = NEXT_STEPS.get(error.reason, ""), error.facts.get("switch_id", "")
     if switch and error.reason in ("SWITCHED_OFF", "SWITCH_STRONGER"):
-        return f"{step}. To clear the switch:\ntenure switch clear {display.quote(switch)} --reason '...'"
+        clear = f"tenure switch clear {display.quote(switch)} --reason '...'"
+        return f"{step}.\nUnless you set the switch yourself, only an operator can clear it:\n{clear}"
     return step

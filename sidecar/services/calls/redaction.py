@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
-from tenure.v1 import job_pb2, overview_pb2, watch_pb2
+from tenure.v1 import approval_pb2, job_pb2, overview_pb2, watch_pb2
 
 from sidecar.services.calls.secret_text import conceal, mark_stored, reveal
 from sidecar.services.calls.visibility import Visibility, text_fields, visibility_of
@@ -70,6 +70,8 @@ def _show(_: Message, field: FieldDescriptor, value: Any) -> Any:
 
 
 def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
+    if isinstance(message, approval_pb2.FieldChange) and _is_public_job_key(message.field):
+        return value
     visibility = visibility_of(field)
     if visibility is Visibility.SENTENCE:
         return conceal(value)
@@ -78,6 +80,15 @@ def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
     if visibility is Visibility.STORED_REASON and not (field.name == "reason" and _is_agent_report(message)):
         return conceal(mark_stored(value))
     return HIDDEN.encode() if isinstance(value, bytes) else HIDDEN
+
+
+def _is_public_job_key(key: str) -> bool:
+    """Return whether a viewer may read the value of a job file's key, such as ``approval.within``.
+
+    A diff does not even show a webhook's host, because a shortened URL may end within its credentials.
+    """
+    hidden = (each for each in text_fields(job_pb2.JobSpec.DESCRIPTOR) if visibility_of(each) is not Visibility.PUBLIC)
+    return not any(each.name in key for each in hidden)
 
 
 def _is_agent_report(message: Message) -> bool:

@@ -4,7 +4,7 @@ Payloads, results, checkpoints, agents' error texts and the paths of webhook URL
 the reasons that users give for their changes are public within a tenant.
 
 Every string, bytes or map field that a viewer can receive must be listed here; a test checks that. A field that is not
-listed is treated as secret.
+listed is treated as secret. The values of a ``FieldChange`` are shown if the job's field that changed is public.
 """
 
 from __future__ import annotations

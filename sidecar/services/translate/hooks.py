@@ -50,14 +50,16 @@ def warnings(machine: Machine, allowed: Sequence[str], job: JobDefinition) -> It
 
 
 def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:
-    """Yield a warning if the job's ``approval.notify`` is a URL that gets no approval links."""
+    """Yield a warning if the job's ``approval.notify`` gets no approval links, or is not the operator's."""
     notify = notify_of(spec)
-    if job is not None and not is_job(notify) and notify == notify_of(job.spec) != job.trusted_notify:
+    if job is not None and notify and not is_job(notify) and notify == notify_of(job.spec) != job.trusted_notify:
         yield (
             "approval.notify: this address gets no approval links and no payloads, because it was set by an agent, "
             "from code, or before the upgrade to 0.3.0 was finished. An operator can confirm the address: "
             f"tenure approval trust {quote(f'{job.tenant}/{job.name}')} URL"
         )
+    if job is not None and job.trusted_notify and notify == notify_of(job.spec) != job.trusted_notify:
+        yield "approval.notify: an agent or code has changed it. The target that an operator had set is still notified"
 
 
 def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[str]:

@@ -95,3 +95,8 @@ def test_now_is_the_time_of_the_sidecar(terminal: Terminal, monkeypatch: pytest.
         started_ms = real_now()
         shown = terminal.ok(f"job backfill clock {started_ms - 600_000} {to} --dry-run --json").out
         assert started_ms - 60_000 <= json.loads(shown)["due"][-1]["due_wall_ms"] <= real_now()
+
+
+def test_a_quota_that_has_no_effect_is_reported(terminal: Terminal) -> None:
+    assert "above the maximum of 1000" in terminal.ok("tenant share acme notifications=5000 --reason test").err
+    assert "the kind of quota is 'audit_rows'" in terminal.run("tenant share acme audit_rows=5 --reason test").err

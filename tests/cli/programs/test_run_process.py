@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -109,6 +110,22 @@ async def test_a_deferral_holds_only_the_limit_that_the_command_names(written: s
     deferral = failure(await ended(f'echo "{written}" > "$TENURE_NOT_NOW_FILE"; exit 79'))
     assert isinstance(deferral, tenure.NotNow)
     assert (deferral.after, deferral.limit) == (30, limit)
+
+
+@pytest.mark.parametrize(
+    ("line", "limit", "reason"),
+    [
+        ("40 limit=api some reason", "api", "some reason; busy"),
+        ('40 limit="search api" it\'s "full"', "search api", 'it\'s "full"; busy'),
+        ("40 limit= some reason", None, "some reason; busy (TENURE_NOT_NOW_FILE: no limit is held"),
+        ('40 limit="api some reason', None, '"api some reason; busy (TENURE_NOT_NOW_FILE: no limit is held'),
+    ],
+)
+async def test_a_reason_never_becomes_the_name_of_a_limit(line: str, limit: str | None, reason: str) -> None:
+    deferral = failure(await ended(f'printf "%s\\nbusy" {shlex.quote(line)} > "$TENURE_NOT_NOW_FILE"; exit 79'))
+    assert isinstance(deferral, tenure.NotNow)
+    assert (deferral.after, deferral.limit) == (40, limit)
+    assert str(deferral).startswith(reason)
 
 
 async def test_a_failure_hands_its_state_on() -> None:

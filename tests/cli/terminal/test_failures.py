@@ -93,3 +93,25 @@ def test_for_a_program(capsys: pytest.CaptureFixture[str]) -> None:
 def test_json_given_to_a_command_that_is_run_for_somebody_is_not_for_us() -> None:
     assert json_wanted(["tenure", "lock", "x", "--json", "--", "true"])
     assert not json_wanted(["tenure", "lock", "x", "--", "kubectl", "--json"])
+
+
+@pytest.mark.parametrize(
+    ("field", "expected"),
+    [
+        ("for_ms", "--for is 2h; allowed: 1s to 1h"),
+        ("due_wall_ms", "TIME is 7200000; allowed: 1000 to 3600000"),
+        ("shares[jobs]", "the quota jobs is 7200000; allowed: 1000 to 3600000"),
+    ],
+)
+def test_only_durations_get_units(field: str, expected: str) -> None:
+    facts = {"field": field, "value": "7200000", "allowed": "1000 to 3600000"}
+    failure = explain(errors.InvalidArgument(f"{field} is 7200000; allowed: 1000 to 3600000", facts=facts))
+    assert failure is not None
+    assert failure.as_text().splitlines()[:-1] == [f"tenure: {expected}"]
+    assert failure.facts == facts
+
+
+def test_the_advice_for_a_switch_names_who_can_clear_it() -> None:
+    failure = explain(errors.TenureError("paused", reason="SWITCHED_OFF", facts={"switch_id": "w7"}))
+    assert failure is not None
+    assert "only an operator can clear it:\ntenure switch clear w7" in failure.todo
