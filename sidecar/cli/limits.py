@@ -11,6 +11,7 @@ from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.options import Actor, AllTenants, Reason, duration
 from sidecar.cli.terminal.stubs import limit_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.text import display
 from sidecar.text.durations import rounded_duration
 
 if TYPE_CHECKING:
@@ -36,9 +37,7 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
             _format_usage(limit.used.starts_per_minute, limit.bounds.starts_per_minute),
             _format_usage(limit.used.requests_per_minute, limit.bounds.requests_per_minute),
             _format_usage(limit.used.tokens_per_minute, limit.bounds.tokens_per_minute),
-            f"for {rounded_duration(limit.held_for_ms)} by {limit.held_by}: {limit.held_reason}"
-            if limit.held_for_ms
-            else "-",
+            _format_holds(limit),
         )
         for limit in response.limits
     ]
@@ -50,6 +49,20 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
         empty=empty,
         extra=("held",),
     )
+
+
+def _format_holds(limit: limit_pb2.Limit) -> str:
+    """Describe an operator's hold, and then the longest hold if that is another one."""
+    first = limit.operator_hold
+    holds = [(first.remaining_ms, first.identity, first.actor, first.reason)] if first.remaining_ms else []
+    if limit.held_for_ms > first.remaining_ms:
+        holds.append((limit.held_for_ms, limit.held_identity, limit.held_by, limit.held_reason))
+    # A reason is quoted, so that it cannot pass for a further hold.
+    described = (
+        f"for {rounded_duration(ms)} by {display.author(identity, actor)}: {display.as_json(reason)}"
+        for ms, identity, actor, reason in holds
+    )
+    return "; ".join(described) or "-"
 
 
 def _format_trust(limit: limit_pb2.Limit) -> list[str]:
@@ -123,8 +136,11 @@ async def hold(
     response = await calls.send(target, request)
     if target.json:
         target.print(calls.as_dict(response))
+    elif time and response.held_for_ms > request.for_ms:
+        output.line(f"limit {name} is held for {rounded_duration(response.held_for_ms)}: a longer hold was in place")
     elif time:
-        output.line(f"limit {name} is held for {rounded_duration(request.for_ms)}")
+        at_least = "" if response.held_for_ms else "at least "  # older sidecars do not report the remaining time
+        output.line(f"limit {name} is held for {at_least}{rounded_duration(request.for_ms)}")
     else:
         output.line(f"limit {name} is open again")
 

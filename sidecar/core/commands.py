@@ -829,6 +829,8 @@ class HoldSharedLimit(_Command, frozen=True, tag=91):
     # are too frequent for the audit log.
     actor: Actor = ""
     reason: Why = ""
+    # The caller's authenticated identity. A request without an actor has no audited author to take it from.
+    identity: Annotated[Why, Since(3)] = ""
 
 
 # ---- budgets and approvals

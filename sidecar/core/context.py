@@ -73,6 +73,11 @@ class Context:
         """The cluster's feature level, which selects the rules that apply."""
         return self.feature.level
 
+    @property
+    def caller_identity(self) -> str:
+        """The authenticated identity to store beside the current command's actor. Empty below level 3."""
+        return self.by.identity if self.by is not None and self.level >= 3 else ""
+
     def move_to(self, stamp: Stamp) -> None:
         """Advance the time to ``stamp``. Cluster time never moves back, even for an older stamp."""
         self.stamp = stamp if stamp.cluster_ms >= self.now_ms else Stamp(self.now_ms, stamp.wall_ms)
@@ -95,13 +100,14 @@ class Context:
         sequence: int = 0,
         run: str = "",
         count: int = 0,
+        identity: str = "",
     ) -> int:
         """Add an event to the change stream and return its revision."""
         self.revision += 1
         # The arguments are positional for speed: Python passes more than 15 keyword arguments through a dict.
         event = Event(
             self.revision, kind, tenant, subject, self.now_ms, self.stamp.wall_ms, session, token, attempt, waiter,
-            cause, actor, reason, due_ms, sequence, run, count,
+            cause, actor, reason, due_ms, sequence, run, count, (identity or self.caller_identity) if actor else "",
         )  # fmt: skip
         self.history.append(event, self.limits.events_max, self._keeps_older_events)
         self._new_events.append(event)

@@ -6,8 +6,11 @@ The numbers of event kinds are part of the log format and are never reused. They
 from __future__ import annotations
 
 from enum import IntEnum, unique
+from typing import Annotated
 
 import msgspec
+
+from sidecar.core.levels import Since
 
 
 @unique
@@ -66,3 +69,4 @@ class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sequence: int = 0  # the occurrence's sequence number; for JOB_APPLIED, the job's revision
     run: str = ""
     count: int = 0
+    identity: Annotated[str, Since(3)] = ""  # authenticated, unlike ``actor``

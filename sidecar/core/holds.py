@@ -113,7 +113,9 @@ class Holds(Part):
         if (row.tenant, row.job) not in self._jobs.table:
             return job_not_found(row.job)
         switch = self._switches.effective(row.tenant, row.job)
-        return switched_off(switch) if switch is not None and switch.mode is SwitchMode.KILL else None
+        return (
+            switched_off(switch, self._context.level) if switch is not None and switch.mode is SwitchMode.KILL else None
+        )
 
 
 def occurrence_not_found(job: str) -> Refused:

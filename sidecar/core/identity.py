@@ -18,6 +18,14 @@ class Role(IntEnum):
     ADMIN = 4
 
 
+def describe_author(identity: str, actor: str) -> str:
+    """Name an author in a message. The unverified ``actor`` is quoted, so that it cannot pass for an identity."""
+    if actor in ("", identity):
+        return identity
+    quoted = msgspec.json.encode(actor).decode()
+    return f"{identity} as {quoted}" if identity else quoted
+
+
 class Author(msgspec.Struct, frozen=True, array_like=True):
     """The author of an audited request. ``object`` names what the request acts on, such as a job, lease or run."""
 

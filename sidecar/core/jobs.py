@@ -640,7 +640,13 @@ class Jobs(Part):
         self._bytes.add(job.tenant, size_of(job.spec) - sum(size_of(each.spec) for each in evicted.values()))
         self.revisions[key] = tuple(each for each in kept if each.revision not in evicted)
         event = self._context.emit(
-            Kind.JOB_APPLIED, *key, sequence=job.revision, cause=cause, actor=actor, reason=reason
+            Kind.JOB_APPLIED,
+            *key,
+            sequence=job.revision,
+            cause=cause,
+            actor=actor,
+            reason=reason,
+            identity=revision.identity,
         )
         self._callbacks.on_job_changed(job)
         return event

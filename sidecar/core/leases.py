@@ -173,7 +173,7 @@ class Leases(Part):
             return session
         killed = self._switches.active_kill(command.tenant)
         if killed is not None:
-            return switched_off(killed)
+            return switched_off(killed, self._context.level)
         key = (command.tenant, command.name)
         lease = self.table.get(key)
         if lease is None:
@@ -296,7 +296,7 @@ class Leases(Part):
         # if a past kill has made the holder's fencing token stale.
         killed = self._switches.active_kill(command.tenant)
         if killed is not None:
-            return switched_off(killed)
+            return switched_off(killed, self._context.level)
         if self._killed_by(self.table[key], holder):
             return self._token_stale(key, command.token)
         target = self._sessions.find(command.tenant, command.to_session)
@@ -361,7 +361,7 @@ class Leases(Part):
         self._remove_waiter(key, waiter)
         self._emit_wait_ended(key, waiter, "timeout")
         killed = self._switches.active_kill(key[0])
-        refusal = self._held_refusal(self.table[key]) if killed is None else switched_off(killed)
+        refusal = self._held_refusal(self.table[key]) if killed is None else switched_off(killed, self._context.level)
         self._requests.amend(waiter.request, refusal)
         self._drop_if_unused(key)
 

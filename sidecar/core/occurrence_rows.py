@@ -84,6 +84,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     cause: str = ""
     actor: str = ""
     reason: str = ""
+    identity: Annotated[str, Since(3)] = ""  # authenticated, unlike ``actor``
 
 
 class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):

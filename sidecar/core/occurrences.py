@@ -262,7 +262,7 @@ class Occurrences(OccurrenceTable):
         switch = self._switches.effective(tenant, name)
         if switch is None or (despite_pause and switch.mode is SwitchMode.PAUSE):
             return job
-        return switched_off(switch)
+        return switched_off(switch, self._context.level)
 
     def why_no_backfill(self, job: Job, due_ms: int) -> str:
         """Return why a backfill must skip this due time ("succeeded", "running" or "pending"), or "" if it may run."""
@@ -793,6 +793,8 @@ class Occurrences(OccurrenceTable):
 
     def new_timeline_entry(self, what: str, attempt: int, **facts: str) -> Step:
         context = self._context
+        if facts.get("actor"):
+            facts["identity"] = context.caller_identity
         return Step(what=what, wall_ms=context.stamp.wall_ms, cluster_ms=context.now_ms, attempt=attempt, **facts)
 
     def emit(self, kind: Kind, row: Occurrence, *, attempt: int = 0, count: int = 0, **facts: str) -> int:

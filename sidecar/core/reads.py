@@ -470,6 +470,11 @@ class Reads:
         """Return the valid access tokens that a token has created, directly or through others."""
         return self._tokens.descendants(token_id, wall_ms)
 
+    def changed_identity(self, job: Job) -> str:
+        """Return the authenticated author of a job's current revision, or "" if none was recorded."""
+        revisions = self._jobs.revisions.get((job.tenant, job.name))
+        return revisions[-1].identity if revisions else ""
+
     def tokens(self) -> list[Token]:
         return list(self._tokens.table.values())
 

@@ -176,7 +176,7 @@ class Records(Part):
         # result.
         killed = self._switches.active_kill(command.tenant)
         if killed is not None:
-            return switched_off(killed)
+            return switched_off(killed, self._context.level)
         # Check the fencing token before returning a stored result. A caller that has lost its lease must be rejected,
         # even if another caller has completed the work.
         stale = self._stale_fence(command.tenant, command.fence_lease, command.fence_token)

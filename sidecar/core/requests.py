@@ -69,7 +69,7 @@ _VARYING_FIELDS: dict[type[Command], dict[str, object]] = {
     BeginRecord: {"keep_long": False},
     SetBudget: {"offsets": ()},
     TakeFromLimit: {"wait_max_ms": 0},
-    HoldSharedLimit: {"held_by": ""},
+    HoldSharedLimit: {"held_by": "", "identity": ""},
 }
 
 

@@ -125,7 +125,9 @@ class Retries(Part):
             message = f"the occurrence has effects in doubt ({doubts}): settle them first"
             return _not_retryable(row, "effect_in_doubt", message)
         switch = self._switches.effective(row.tenant, row.job)
-        return switched_off(switch) if switch is not None and switch.mode is SwitchMode.KILL else None
+        return (
+            switched_off(switch, self._context.level) if switch is not None and switch.mode is SwitchMode.KILL else None
+        )
 
 
 def _has_inputs(row: Occurrence) -> bool:

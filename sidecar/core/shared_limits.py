@@ -11,7 +11,8 @@ Rules
   * A caller that receives "too many requests" (HTTP 429) puts a *hold* on the limit, which blocks everything that needs
     the limit for the given time. A run that is deferred for a given time also puts a hold on its limit, if its job
     needs exactly one limit. A later report can extend a hold, but only an operator can lift it early.
-  * Such a hold applies to the caller's tenant. It also applies to the fleet limit of the same name, if that limit
+  * An operator's hold is also recorded separately, so that an agent's longer hold cannot hide it.
+  * An agent's hold applies to the caller's tenant. It also applies to the fleet limit of the same name, if that limit
     trusts the tenant.
   * After a hold, the limit ramps up: it admits one start or request in the first second, then two, then four.
   * A limit with no maximums and no trusted tenants is stored only during a hold and the following ramp-up.
@@ -19,14 +20,14 @@ Rules
   * Limits that exist only for a hold do not count against the number of limits that an operator can set.
 
 Older feature levels
-  * Below level 3, they do count.
+  * Below level 3, they do count. A hold records neither an identity nor that an operator has set it.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Protocol
+from typing import Annotated, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -34,6 +35,8 @@ from msgspec.structs import replace
 from sidecar.core.agenda import Rank
 from sidecar.core.commands import HoldSharedLimit, SetSharedLimit, TakeFromLimit
 from sidecar.core.context import Context, reject_at_capacity
+from sidecar.core.identity import Role, describe_author
+from sidecar.core.levels import Since
 from sidecar.core.ordering import Key
 from sidecar.core.part import Handlers, Part
 from sidecar.core.results import Done, Reason, Refused
@@ -52,6 +55,13 @@ EVERY_TENANT = "*"
 WHOLE = 10**9
 
 Used = tuple[tuple[int, int], ...]  # (step number, amount used) pairs; the step number is cluster time // STEP_MS
+
+
+class OperatorHold(msgspec.Struct, frozen=True, array_like=True):
+    until_ms: int  # cluster time
+    identity: str
+    actor: str
+    reason: str
 
 
 class SharedLimit(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -76,6 +86,8 @@ class SharedLimit(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # whose HTTP 429 responses block the limit for all tenants.
     taken_by: tuple[tuple[str, Used], ...] = ()
     trusted: tuple[str, ...] = ()
+    held_identity: Annotated[str, Since(3)] = ""  # authenticated, unlike ``held_by``
+    operator_hold: Annotated[OperatorHold | None, Since(3)] = None  # the one that ends last; it may have ended
 
     @property
     def is_configured(self) -> bool:
@@ -154,28 +166,36 @@ class SharedLimits(Part):
         name.
         """
         hold = self._hold if command.actor or not command.for_ms else self.hold_for
-        refusal = hold((command.tenant, command.name), command.for_ms, command.held_by, command.reason)
+        key, by = (command.tenant, command.name), self._context.by
+        refusal = hold(key, command.for_ms, command.held_by, command.reason, command.identity)
+        if refusal is None and command.for_ms and self._context.caller_identity and by and by.role >= Role.OPERATOR:
+            row, until_ms = self.table[key], self._context.now_ms + command.for_ms
+            if row.operator_hold is None or until_ms > row.operator_hold.until_ms:
+                placed = OperatorHold(until_ms, by.identity, command.held_by, command.reason)
+                self.table[key] = replace(row, operator_hold=placed)
         return refusal or Done(revision=self._context.revision)
 
-    def hold_for(self, key: Key, for_ms: int, by: str, reason: str) -> Refused | None:
+    def hold_for(self, key: Key, for_ms: int, by: str, reason: str, identity: str = "") -> Refused | None:
         """Block a tenant's limit for ``for_ms`` on behalf of an agent.
 
         If the fleet's limit of the same name trusts the tenant, block that limit too. All tenants can read a fleet
         limit, so the agent's name and reason are not copied to it.
         """
         tenant, name = key
-        refusal, fleet = self._hold(key, for_ms, by, reason), self.table.get(("", name))
+        refusal, fleet = self._hold(key, for_ms, by, reason, identity), self.table.get(("", name))
         if fleet is not None and (tenant in fleet.trusted or EVERY_TENANT in fleet.trusted):
-            return self._hold(("", name), for_ms, f"tenant {tenant}", "too many requests")
+            by = f"tenant {tenant}"
+            return self._hold(("", name), for_ms, by, "too many requests", by if self._context.level >= 3 else "")
         return refusal
 
-    def _hold(self, key: Key, for_ms: int, by: str, reason: str) -> Refused | None:
+    def _hold(self, key: Key, for_ms: int, by: str, reason: str, identity: str) -> Refused | None:
         row = self._row(key)
         if isinstance(row, Refused):
             return row
         until_ms = self._context.now_ms + for_ms if for_ms else 0
         if not for_ms or until_ms > row.held_until_ms:
-            self._put(replace(row, held_until_ms=until_ms, held_by=by, held_reason=reason, returned=0))
+            row = replace(row, held_until_ms=until_ms, held_by=by, held_identity=identity, held_reason=reason)
+            self._put(replace(row, returned=0, operator_hold=row.operator_hold if for_ms else None))
         return None
 
     def _row(self, key: Key) -> SharedLimit | Refused:
@@ -283,7 +303,8 @@ class SharedLimits(Part):
         """Describe why a limit blocks runs."""
         running = self.running((row.tenant, row.name))
         if row.held_until_ms > self._context.now_ms:
-            return f"held by {row.held_by}: {row.held_reason}" if row.held_reason else f"held by {row.held_by}"
+            by = describe_author(row.held_identity, row.held_by) if self._context.level >= 3 else row.held_by
+            return f"held by {by}: {row.held_reason}" if row.held_reason else f"held by {by}"
         if row.runs_max and running >= row.runs_max:
             return f"{running} of {row.runs_max} at once"
         if _ramp_admits_ms(row) > self._context.now_ms:
@@ -317,7 +338,7 @@ class SharedLimits(Part):
 
     def _clear_hold(self, key: Key) -> None:
         """Clear a limit's hold after the ramp-up has finished."""
-        self._put(replace(self.table[key], held_until_ms=0, held_by="", held_reason="", returned=0))
+        self._hold(key, 0, "", "", "")
 
 
 def used_in_minute(used: Used, now_ms: int) -> int:

@@ -40,7 +40,7 @@ from sidecar.core.agenda import Rank
 from sidecar.core.commands import ClearSwitch, SetSwitch, SwitchMode
 from sidecar.core.context import Context
 from sidecar.core.events import Kind
-from sidecar.core.identity import Author, Role
+from sidecar.core.identity import Author, Role, describe_author
 from sidecar.core.levels import Since
 from sidecar.core.part import Part
 from sidecar.core.results import Reason, Refused, SwitchIsSet
@@ -87,6 +87,11 @@ class Switch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     role: Annotated[Role, Since(2)] = Role.NOBODY
     # The number of waiting occurrences that a kill ended when it was set.
     cancelled: Annotated[int, Since(3)] = 0
+    end_identity: Annotated[str, Since(3)] = ""  # authenticated, unlike ``end_actor``
+
+    def describe_setter(self, level: int) -> str:
+        """Name the switch's author in a rejection. Below level 3, rejections name only the actor."""
+        return describe_author(self.identity, self.actor) if self.identity and level >= 3 else self.actor
 
     def may_be_ended_by(self, identity: str, role: Role) -> bool:
         """Return whether a caller may clear or replace this switch."""
@@ -258,7 +263,8 @@ class Switches(Part):
         needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
         return Refused(
             reason=Reason.SWITCH_PROTECTED,
-            message=f"switch {row.switch} of {row.actor} is in force ({row.reason}). To end or replace it needs the "
+            message=f"switch {row.switch} of {row.describe_setter(self._context.level)} is in force "
+            f"({row.reason}). To end or replace it needs the "
             f"role {needed}, and {by.identity} has {role}",
             facts=(("switch_id", row.switch), ("needs", needed), ("role", role)),
         )
@@ -311,7 +317,8 @@ class Switches(Part):
             needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
             return Refused(
                 reason=Reason.SWITCH_PROTECTED,
-                message=f"job {job} is paused by switch {row.switch} of {row.actor}. Overriding that pause needs the "
+                message=f"job {job} is paused by switch {row.switch} of {row.describe_setter(self._context.level)}. "
+                "Overriding that pause needs the "
                 f"role {needed}{'' if row.tenant else ' in all tenants'}, and {by.identity} has the role {role}"
                 f"{'' if for_fleet else f' in tenant {tenant}'}",
                 facts=(("switch_id", row.switch), ("needs", needed), ("role", role)),
@@ -325,7 +332,7 @@ class Switches(Part):
 
     def refusal(self, tenant: str, job: str) -> Refused | None:
         row = self.effective(tenant, job)
-        return None if row is None else switched_off(row)
+        return None if row is None else switched_off(row, self._context.level)
 
     def floor(self, tenant: str) -> int:
         """Return the kill epoch (the kill counter's value) at the last kill of the tenant or the fleet.
@@ -454,6 +461,7 @@ class Switches(Part):
             ended_wall_ms=context.stamp.wall_ms,
             end_cause=cause,
             end_actor=actor,
+            end_identity=context.caller_identity if actor else "",
             end_reason=reason,
         )
         self._deadlines.disarm(row.switch)
@@ -486,12 +494,12 @@ class Switches(Part):
         del self._numbers[bisect_left(self._numbers, _number(switch))]
 
 
-def switched_off(row: Switch) -> Refused:
+def switched_off(row: Switch, level: int) -> Refused:
     """Build the rejection for a command that an active switch forbids."""
     whole = {"fleet": "the whole fleet", "tenant": f"tenant {row.tenant}", "job": f"job {row.job}"}[row.scope]
     return Refused(
         reason=Reason.SWITCHED_OFF,
-        message=f"{whole} is {WORDS[row.mode]} by switch {row.switch} of {row.actor}: {row.reason}",
+        message=f"{whole} is {WORDS[row.mode]} by switch {row.switch} of {row.describe_setter(level)}: {row.reason}",
         facts=(
             ("switch_id", row.switch),
             ("scope", row.scope),

@@ -213,6 +213,7 @@ def describe_switch(switch: switch_pb2.Switch) -> dict[str, Any]:
     return {
         "id": switch.switch_id, "scope": scope, "mode": mode, "actor": switch.actor, "reason": switch.reason,
         "runs_left": switch.runs_left, "suppressed": switch.suppressed, "effect_ms": switch.effect_ms,
+        "identity": switch.identity,
     }  # fmt: skip
 
 

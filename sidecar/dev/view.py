@@ -152,7 +152,7 @@ def last_cell(last: list[dict[str, Any]]) -> Text:
 
 def switch_line(switches: list[dict[str, Any]]) -> str:
     return "; ".join(
-        f"{each['mode']} of {each['scope']} ({each['id']}, by {display.one_line(each['actor'])}: "
+        f"{each['mode']} of {each['scope']} ({each['id']}, by {display.author(each['identity'], each['actor'])}: "
         f"{display.one_line(each['reason'])}), {each['suppressed']} suppressed, {each['runs_left']} runs left"
         for each in switches
     )

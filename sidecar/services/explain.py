@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from sidecar.core.commands import SwitchMode
+from sidecar.core.identity import describe_author
 from sidecar.core.jobs import Job
 from sidecar.core.occurrence_rows import ENDED, IN_DOUBT, KEY_FORMAT, Occurrence, OccurrenceState
 from sidecar.core.records import RecordState
@@ -80,7 +81,8 @@ class Explainer:
         return f"there is no record of {at} any more: {kept}{changed}"
 
     def _describe_last_change(self, job: Job) -> str:
-        return f" (last changed by {job.changed_by})" if job.changed_by else ""
+        by = describe_author(self._machine.changed_identity(job), job.changed_by)
+        return f" (last changed by {by})" if by else ""
 
     def _not_due(self, job: Job, compiled: Compiled, due_ms: int) -> str:
         before, after = compiled.previous_at_or_before(due_ms - 1), compiled.next_after(due_ms)
@@ -328,9 +330,10 @@ def explain_ineligible(spec: JobSpec, session: Session, worker: Worker) -> str:
 
 
 def switch_text(row: Switch) -> str:
-    """Describe a switch, as in "paused by alice since 2026-03-01 10:00:00Z (tenant switch k12): too expensive"."""
+    """Describe a switch, as in "paused by token ops since 2026-03-01 10:00:00Z (tenant switch k12): too expensive"."""
     mode, since = _MODES[row.mode.name], utc(row.set_wall_ms)
-    return f"{mode} by {row.actor} since {since} ({row.scope} switch {row.switch}): {mark_stored(row.reason)}"
+    by = describe_author(row.identity, row.actor)
+    return f"{mode} by {by} since {since} ({row.scope} switch {row.switch}): {mark_stored(row.reason)}"
 
 
 _MODES = {"PAUSE": "paused", "DRAIN": "drained", "KILL": "killed"}

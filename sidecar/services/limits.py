@@ -18,7 +18,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, error_from_outcome, problem
 from sidecar.services.calls.notices import Notices
-from sidecar.services.calls.resource import Resource, revision_response
+from sidecar.services.calls.resource import Resource
 from sidecar.services.calls.waiting import RETRY_TIMEOUT_MS, Once, Running, derive_key
 
 if TYPE_CHECKING:
@@ -55,8 +55,15 @@ class Limits(Resource):
             held_by=actor or agent or caller.peer.access.identity,
             actor=actor,
             reason=check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX),
+            identity=caller.peer.access.identity if self._machine.level >= 3 else "",
         )
-        self._change(command, request, caller, answer, revision_response(limit_pb2.HoldLimitResponse))
+
+        def build_response(done: results.Done) -> limit_pb2.HoldLimitResponse:
+            row = self._machine.shared_limit(command.tenant, command.name)
+            left_ms = row.held_until_ms - self._proposer.cluster_now_ms() if row else 0
+            return limit_pb2.HoldLimitResponse(revision=done.revision, held_for_ms=max(0, left_ms))
+
+        self._change(command, request, caller, answer, build_response)
 
     def take_from_limit(self, request: limit_pb2.TakeFromLimitRequest, caller: Caller, answer: Answer) -> Running:
         command = commands.TakeFromLimit(
@@ -90,13 +97,24 @@ class Limits(Resource):
             ),
             held_for_ms=max(0, row.held_until_ms - now_ms),
             held_by=row.held_by,
+            held_identity=row.held_identity,
             held_reason=row.held_reason,
+            operator_hold=_operator_hold_message(row, now_ms),
             actor=row.actor,
             reason=row.reason,
             set_wall_ms=row.wall_ms,
             source=row.source,
             trusted_tenants=row.trusted,
         )
+
+
+def _operator_hold_message(row: SharedLimit, now_ms: int) -> limit_pb2.OperatorHold | None:
+    hold = row.operator_hold
+    if hold is None or hold.until_ms <= now_ms:
+        return None
+    return limit_pb2.OperatorHold(
+        remaining_ms=hold.until_ms - now_ms, identity=hold.identity, actor=hold.actor, reason=hold.reason
+    )
 
 
 def limit_command(

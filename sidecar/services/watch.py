@@ -57,6 +57,7 @@ def _event_message(row: Event) -> watch_pb2.Event:
         attempt=row.attempt,
         cause=row.cause,
         actor=row.actor,
+        identity=row.identity,
         reason=row.reason,
         cluster_ms=row.cluster_ms,
         wall_ms=row.wall_ms,

@@ -18,6 +18,13 @@ def as_json(value: Any, *, ascii_only: bool = False) -> str:
     return text if text.isprintable() else "".join(c if one_line(c) == c else _escape_for_json(c) for c in text)
 
 
+def author(identity: str, actor: str) -> str:
+    """Name who did something. The unverified ``actor`` is quoted, so that it cannot pass for an identity."""
+    if actor in ("", identity):
+        return one_line(identity)
+    return f"{one_line(identity)} as {as_json(actor)}" if identity else as_json(actor)
+
+
 def _escape_for_json(character: str) -> str:
     units = character.encode("utf-16-be", "surrogatepass")
     return "".join(f"\\u{units[at : at + 2].hex()}" for at in range(0, len(units), 2))

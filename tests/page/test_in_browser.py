@@ -280,10 +280,13 @@ async def test_a_spent_budget_is_raised_and_a_held_limit_is_open_dashboard(brows
     await trigger(stubs, "dear")
     hold = limit_pb2.HoldLimitRequest(tenant="default", name="model", for_ms=600_000, reason=HOSTILE)
     await stubs.limit.HoldLimit(hold, timeout=DEADLINE_S)
+    shorter = limit_pb2.HoldLimitRequest(tenant="default", name="model", for_ms=500_000, actor="ann", reason="outage")
+    await stubs.limit.HoldLimit(shorter, timeout=DEADLINE_S)
     page = await open_dashboard(browser, server, TOKEN, 375)
     await page.get_by_role("link", name="1 budget exhausted").click()
     await page.get_by_role("heading", name="Budget lab is exhausted").wait_for()
     await page.locator("li.limit", has_text=HOSTILE).wait_for()
+    await expect(page.locator("li.limit p", has_text="outage")).to_contain_text(' as "ann"')
     assert await page.evaluate("document.documentElement.scrollWidth") <= 375
     await page.get_by_role("button", name="Raise…").click()
     await page.get_by_label("Additional dollars").fill("2.5")

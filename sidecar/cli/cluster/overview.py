@@ -49,7 +49,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
         print("\nactive switches")
         rows = (
             (each.switch_id, display.enum(each, "mode"), "/".join(filter(None, (each.tenant, each.job))) or "the fleet",
-             each.actor, each.reason, display.wall(each.set_wall_ms), each.suppressed)
+             display.author(each.identity, each.actor), each.reason, display.wall(each.set_wall_ms), each.suppressed)
             for each in now.switches[:ROWS_MAX]
         )  # fmt: skip
         target.print_table(("switch", "mode", "scope", "by", "why", "since", "skipped"), rows)
@@ -95,7 +95,8 @@ def _recent_rows(now: overview_pb2.GetOverviewResponse) -> list[tuple[str, ...]]
     rows = []
     for change in now.changes:
         of = "/".join(filter(None, (change.tenant, ", ".join(change.objects[:3]))))
-        rows.append((change.wall_ms, change.actor or change.identity, f"{change.call} {of}", change.reason or "-"))
+        author = display.author(change.identity, change.actor)
+        rows.append((change.wall_ms, author, f"{change.call} {of}", change.reason or "-"))
     rows += [(note.wall_ms, "-", note.text, "-") for note in now.notes]
     return [(display.wall(at)[:19], *row) for at, *row in sorted(rows, reverse=True)[:RECENT_MAX]]
 

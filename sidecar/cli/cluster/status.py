@@ -165,10 +165,11 @@ def print_event(target: Target, event: Event) -> None:
         when = {"cluster_ms": event.cluster_ms, "wall_ms": event.wall_ms, "time": times.rfc3339(event.wall_ms)}
         if target.output is Form.YAML:
             print("---")
-        target.print(known | facts | when)
+        target.print(known | facts | {"identity": event.identity} | when)
         # Flush after each event. Otherwise the reader of a pipe would get events only when the buffer fills.
         print(end="", flush=True)
     else:
+        facts["actor"] = display.author(event.identity, event.actor)
         details = " ".join(f"{name}={value}" for name, value in facts.items() if value and value != event.subject)
         line = f"{event.revision:>6}  {display.wall(event.wall_ms)}  {kind:<18} {event.subject}  {details}"
         print(display.one_line(line.rstrip()), flush=True)

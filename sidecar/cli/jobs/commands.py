@@ -336,7 +336,8 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
         output.line(
             f"{line('' if number else 'recent')}{format_zoned_time(each.due_wall_ms, zone)}: {format_outcome(each)}"
         )
-    output.line(f"{line('changed')}{format_utc(job.changed_wall_ms)} by {job.changed_by or 'an unknown actor'}")
+    author = display.author(job.changed_identity, job.changed_by) or "an unknown actor"
+    output.line(f"{line('changed')}{format_utc(job.changed_wall_ms)} by {author}")
     if job.warnings:
         from sidecar.files.job_files import to_file_notation
 
@@ -459,7 +460,7 @@ async def history(
     job: JobName,
     diff: Annotated[bool, Option("--diff", help="Show what each revision changed.")] = False,
 ) -> None:
-    """List the revisions of a job, newest first, with their time, actor and reason."""
+    """List the revisions of a job, newest first, with their time, author and reason."""
     from sidecar.files import job_yaml
 
     tenant, name = job_helpers.split_name(target, job)
@@ -470,15 +471,15 @@ async def history(
         return
     if not diff:
         rows = (
-            (each.revision, format_utc(each.wall_ms), each.actor or "-",
+            (each.revision, format_utc(each.wall_ms), display.author(each.identity, each.actor) or "-",
              f"back to {each.rolled_back_to}" if each.rolled_back_to else "-", each.reason or "-")
             for each in revisions
         )  # fmt: skip
         target.print_table(("revision", "when (UTC)", "who", "rollback", "why"), rows)
         return
     for newer, older in zip(revisions, [*revisions[1:], None], strict=True):
-        when = format_utc(newer.wall_ms)
-        output.line(f"revision {newer.revision}, {when} by {newer.actor or '-'}: {newer.reason or '-'}")
+        when, author = format_utc(newer.wall_ms), display.author(newer.identity, newer.actor)
+        output.line(f"revision {newer.revision}, {when} by {author or '-'}: {newer.reason or '-'}")
         if older is not None:
             lines = job_yaml.spec_diff(
                 f"{tenant}/{name}", older.spec, newer.spec, f"revision {older.revision}", f"revision {newer.revision}"

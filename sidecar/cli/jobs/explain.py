@@ -249,7 +249,7 @@ def step_line(step: job_pb2.OccurrenceStep, zone: str, assigned: job_pb2.Occurre
     about = f" ({known})" if known else ""
     why = f": {step.cause}" if step.cause and step.what != "created" else ""
     why += "; its work may still be running" if step.cause.endswith("no acknowledgement") else ""
-    by = f", by {display.one_line(step.actor)}" if step.actor else ""
+    by = f", by {display.author(step.identity, step.actor)}" if step.actor else ""
     reason = f": {display.without_command(step.reason)}" if step.reason else ""
     return f"  {format_step_time(step.wall_ms, zone)}  {text}{about}{why}{by}{reason}"
 

@@ -285,7 +285,7 @@ async def show(target: Target, switch: SwitchId) -> None:
     line = job_helpers.label
     output.line(f"{line('switch')}{found.switch_id}: {display.enum(found, 'mode')} of {format_scope(found)}")
     output.line(f"{line('set')}{format_utc(found.set_wall_ms)} by {format_actor(found)}: {found.reason}")
-    by = f" by {found.end_actor}: {found.end_reason}" if found.end_actor else ""
+    by = f" by {display.author(found.end_identity, found.end_actor)}: {found.end_reason}" if found.end_actor else ""
     output.line(f"{line('lasts')}{format_lifetime(found)}{by}")
     output.line(f"{line('effect')}{display.pluralize(found.suppressed, 'occurrence')} did not run because of it")
     if found.cancelled:

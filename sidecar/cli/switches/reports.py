@@ -22,8 +22,7 @@ if TYPE_CHECKING:
 
 
 def format_actor(switch: switch_pb2.Switch) -> str:
-    """Return the actor who set the switch, followed by the authenticated identity if that differs."""
-    return switch.actor if switch.identity in ("", switch.actor) else f"{switch.actor} ({switch.identity})"
+    return display.author(switch.identity, switch.actor)
 
 
 def format_state(mode: int) -> str:

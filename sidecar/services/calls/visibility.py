@@ -31,6 +31,7 @@ _TABLE: Mapping[Visibility, str] = {
         JobSpec payload
         Limit held_reason
         Occurrence error result
+        OperatorHold reason
         ProgressEntry detail error
         Record fingerprint result error detail
         Run payload checkpoint
@@ -67,23 +68,23 @@ _TABLE: Mapping[Visibility, str] = {
         ClusterNote text
         Dashboard url problem
         DueTime utc local clock_change
-        Event tenant subject session_id actor run_id
+        Event tenant subject session_id actor identity run_id
         FeatureLevel release actor reason
         Fence lease_name
         FieldChange field
         GetOverviewResponse next_page_token
         GetStatusResponse cluster_id node_id leader_id not_ready_reason version tzdata_version cluster_tzdata_version
         GetStatusResponse schedule_held_reason way_back open_access cluster_identity
-        Job tenant name schedule_text changed_by switch_id warnings source
+        Job tenant name schedule_text changed_by changed_identity switch_id warnings source
         JobCost budgets
         JobGroup group_id summary names job_prefix budget
-        JobRevision actor reason
+        JobRevision actor identity reason
         JobSpec owner runbook_url description labels expected_by limits budget
         JobSummary tenant name owner runbook_url otherwise schedule_text switch_id
         Lease tenant name
         LeaseHolder session_id metadata agent host
         LeaseWaiter session_id
-        Limit tenant name held_by actor reason source trusted_tenants
+        Limit tenant name held_by held_identity actor reason source trusted_tenants
         LimitUse limit tenant
         ListChangesResponse next_page_token
         ListJobsResponse next_page_token
@@ -98,7 +99,8 @@ _TABLE: Mapping[Visibility, str] = {
         Member node_id address
         NodeSummary node_id release not_ready_reason warnings
         Occurrence tenant job run_id session_id idempotency_key approval_id why_no_retry
-        OccurrenceStep what run_id session_id agent host actor
+        OccurrenceStep what run_id session_id agent host actor identity
+        OperatorHold identity actor
         PeerStatus node_id address
         PreviewJobResponse schedule_text tzdata_version
         ProgressEntry name key
@@ -109,7 +111,7 @@ _TABLE: Mapping[Visibility, str] = {
         Schedule cron zone exclude
         SelectorTerm key values
         Session session_id tenant node_id
-        Switch switch_id tenant job actor end_cause end_actor end_reason identity
+        Switch switch_id tenant job actor end_cause end_actor end_reason identity end_identity
         Team tenant
         Tenant tenant actor reason
         TenantOverrun tenant

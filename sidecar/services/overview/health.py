@@ -10,6 +10,7 @@ from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.budgets import Shortage
 from sidecar.core.costs import WhenSpent
+from sidecar.core.identity import Role
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.core.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
@@ -85,7 +86,7 @@ class HealthCheck:
         switch = self._machine.effective_switch(job.tenant, job.name)
         if switch is None:
             return None
-        if waiting is None or not switch.job or switch.actor != CLUSTER_ACTOR:
+        if waiting is None or not switch.job or switch.actor != CLUSTER_ACTOR or switch.role is Role.AGENT:
             return JobHealth(job, JobCondition.JOB_CONDITION_STOPPED)
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_AUTOMATIC_PAUSE, waiting, switch.set_wall_ms)
 

@@ -69,6 +69,7 @@ class Views:
             created_wall_ms=row.created_wall_ms,
             changed_wall_ms=row.changed_wall_ms,
             changed_by=row.changed_by,
+            changed_identity=machine.changed_identity(row),
             switch_id=switch.switch if switch else "",
             switch_mode=switch_pb2.SwitchMode.ValueType(switch.mode if switch else 0),
             pending=pending,
@@ -106,6 +107,7 @@ class Views:
             spec=job_specs.spec_message(row.spec, with_payload=with_payload),
             wall_ms=row.wall_ms,
             actor=row.actor,
+            identity=row.identity,
             reason=row.reason,
             rolled_back_to=row.rolled_back_to,
         )
@@ -270,6 +272,7 @@ class Views:
             active=not row.ended_ms,
             end_cause=row.end_cause,
             end_actor=row.end_actor,
+            end_identity=row.end_identity,
             end_reason=row.end_reason,
             ended_wall_ms=row.ended_wall_ms,
             runs_at_set=row.runs_at_set,
@@ -313,6 +316,7 @@ def _step(row: Step) -> job_pb2.OccurrenceStep:
         host=row.host,
         cause=row.cause,
         actor=row.actor,
+        identity=row.identity,
         reason=row.reason,
         cluster_ms=row.cluster_ms,
     )

@@ -3,7 +3,7 @@
 import { call, canAct } from './api.js'
 import { button, choice, confirmAction, field, showNotice } from './dialog.js'
 import { differences } from './differences.js'
-import { h, pluralize } from './dom.js'
+import { author, h, pluralize } from './dom.js'
 import { doubtCount } from './progress.js'
 import { retry } from './retry.js'
 import { duration, renderTime } from './time.js'
@@ -72,7 +72,7 @@ export function resume(each, reload) {
     question: `Resume ${what}?`, submitLabel: 'Resume', reload,
     preview: async () => {
       const now = (await call('SwitchService.GetSwitch', { tenant: each.tenant, switchId: each.switchId })).switch
-      return [`${now.actor} stopped it ${now.reason ? `with the reason “${now.reason}”` : 'without giving a reason'}.`,
+      return [`It was stopped by ${author(now.identity, now.actor)} ${now.reason ? `with the reason “${now.reason}”` : 'without giving a reason'}.`,
         `${pluralize(Number(now.suppressed ?? 0), 'occurrence')} skipped so far. Resuming does not run skipped occurrences.`,
         Number(now.cancelled) > 0 && `The kill cancelled ${pluralize(Number(now.cancelled), 'queued occurrence')}. Resuming does not run cancelled work, but you can then retry it.`,
         now.mode !== 'SWITCH_MODE_KILL' && 'Work that is still queued will start.', each.job && await nextDue({ tenant: each.tenant, name: each.job })]
@@ -127,7 +127,7 @@ export async function rollBack(job, revision, reload) {
     question: `Roll ${fullName(job)} back to revision ${target.revision}?`, submitLabel: 'Roll back', reload,
     preview: async () => {
       const now = (await call('JobService.GetJob', { tenant: job.tenant, name: job.name })).job
-      return [h('span', null, `${target.actor} created that revision `, renderTime(target.wallMs), target.reason ? `: “${target.reason}”.` : '.'),
+      return [h('span', null, `That revision was created by ${author(target.identity, target.actor)} `, renderTime(target.wallMs), target.reason ? `: “${target.reason}”.` : '.'),
         ...differences(now.spec, target.spec), 'Active runs continue unchanged.']
     },
     perform: async by => {

@@ -5,7 +5,7 @@ import { cost, count, dollars, number, tokens } from './amounts.js'
 import { call, canAct } from './api.js'
 import { approvals } from './approvals.js'
 import { button, choice, confirmAction, field } from './dialog.js'
-import { h, jobLink, link, pluralize, section, state, table } from './dom.js'
+import { author, h, jobLink, link, pluralize, section, state, table } from './dom.js'
 import { duration, now, renderTime } from './time.js'
 
 const HOUR = 3_600_000
@@ -103,13 +103,17 @@ function budget(each, reload) {
 }
 
 function limit(each, reload) {
-  const held = number(each.heldForMs)
+  const held = number(each.heldForMs), { operatorHold } = each, operatorMs = number(operatorHold?.remainingMs)
   const uses = Object.entries(each.bounds ?? {}).map(([name, most]) => h('div', null, `${count(each.used?.[name])} of ${count(most)} ${BOUNDS[name]}`,
     bar(number(each.used?.[name]) >= 0.9 * most ? 'late' : 'soft', number(most), each.used?.[name])))
   return h('li', { class: 'limit' }, h('b', null, fullName(each)), h('div', { class: 'uses' }, uses),
     held > 0 && [h('div', { class: 'acts' }, state('late', `On hold for ${duration(held)}`), actionButton('Reopen…', fullName(each), () => reopen(each, reload))),
-      h('p', null, each.heldReason && h('q', null, each.heldReason), h('span', { class: 'soft' }, ` (${each.heldBy})`))])
+      operatorMs > 0 && describeHold(operatorMs, operatorHold.identity, operatorHold.actor, operatorHold.reason),
+      held > operatorMs && describeHold(held, each.heldIdentity, each.heldBy, each.heldReason)])
 }
+
+const describeHold = (ms, identity, actor, reason) =>
+  h('p', null, reason && h('q', null, reason), h('span', { class: 'soft' }, ` (for ${duration(ms)}, by ${author(identity, actor)})`))
 
 const input = (name, value, step) => h('input', { name, value, step, type: 'number', min: 0, required: true })
 const enteredCost = values => ({ usdMicros: String(Math.round(number(values.usd) * 1e6)), tokens: String(number(values.tokens)) })

@@ -88,3 +88,6 @@ export function recent(states = []) {
   const spoken = names.length ? `last ${names.length}: ${names.join(', ').toLowerCase()}` : 'none yet'
   return h('span', { class: 'recent' }, names.map(name => icon(OUTCOME_SHAPES[name])), h('span', { class: 'hidden' }, spoken))
 }
+
+// Names who did something. The unverified `actor` is quoted, so that it cannot pass for an authenticated identity.
+export const author = (identity, actor) => [identity, actor && actor !== identity && JSON.stringify(actor)].filter(Boolean).join(' as ') || 'an unknown user'

@@ -7,7 +7,7 @@ import { approvals } from './approvals.js'
 import { runbookLink } from './attention.js'
 import { button } from './dialog.js'
 import { differences } from './differences.js'
-import { condition, h, link, outcome, pluralize, recent, section, state } from './dom.js'
+import { author, condition, h, link, outcome, pluralize, recent, section, state } from './dom.js'
 import { doubts, explainOccurrence, loadDoubts } from './doubts.js'
 import { renderProgress, totals, withoutCommand } from './progress.js'
 import { retry } from './retry.js'
@@ -35,7 +35,7 @@ export function show({ job, occurrences, revisions, runs, next, summary, waiting
   const wanted = total('succeeded') + total('failed') + total('missed') + total('unknown')
   const facts = {
     Owner: spec.owner, 'Last success': renderTime(summary.lastSuccessWallMs, 'never'), 'Next due': renderTime(job.nextDueWallMs, 'not scheduled'),
-    Succeeded: wanted ? `${total('succeeded')} of ${wanted}` : 'none yet', Agents: `${job.workers ?? 0}, ${pluralize(job.freeSlots ?? 0, 'slot')} free`, Revision: `${job.revision} by ${job.changedBy || 'an unknown user'}`,
+    Succeeded: wanted ? `${total('succeeded')} of ${wanted}` : 'none yet', Agents: `${job.workers ?? 0}, ${pluralize(job.freeSlots ?? 0, 'slot')} free`, Revision: `${job.revision} by ${author(job.changedIdentity, job.changedBy)}`,
   }
   if (spec.protected) facts.Protected = 'Only operators can change it'
   if (job.cost) Object.assign(facts, { 'Cost of last run': cost(job.cost.last), 'Total cost': cost(job.cost.total) })
@@ -67,7 +67,7 @@ function occurrenceList(job, occurrences, held, revisions, next, reload) {
     ...next.map(each => [each.dueWallMs, h('li', null, renderTime(each.dueWallMs), h('span', { class: 'soft' }, 'Due'), '')]),
     [now(), h('li', { class: 'between' }, h('b', null, 'Now'))],
     ...occurrences.map(row => [row.dueWallMs, due(job, row, held, reload)]),
-    ...changed.map(each => [each.wallMs, h('li', { class: 'between' }, renderTime(each.wallMs), h('span', { class: 'across' }, `${each.actor || 'An unknown user'} applied revision ${each.revision}`, each.reason && [': ', h('q', null, each.reason)]))]),
+    ...changed.map(each => [each.wallMs, h('li', { class: 'between' }, renderTime(each.wallMs), h('span', { class: 'across' }, `${author(each.identity, each.actor)} applied revision ${each.revision}`, each.reason && [': ', h('q', null, each.reason)]))]),
   ]
   return rows.sort(([one], [other]) => Number(other) - Number(one)).map(([, row]) => row)
 }
@@ -95,7 +95,7 @@ async function loadDetails(row) {
   try {
     const { explanation, occurrence = {} } = await explainOccurrence(row), steps = occurrence.steps ?? []
     return h('div', null, h('p', null, renderTimes(explanation)), h('ol', null, steps.map(step =>
-      h('li', null, renderTime(step.wallMs), ' ', [step.what.replaceAll('_', ' '), step.cause, step.agent, step.host, step.actor, withoutCommand(step.reason)].filter(Boolean).join(', ')))), renderProgress(occurrence))
+      h('li', null, renderTime(step.wallMs), ' ', [step.what.replaceAll('_', ' '), step.cause, step.agent, step.host, step.actor && `by ${author(step.identity, step.actor)}`, withoutCommand(step.reason)].filter(Boolean).join(', ')))), renderProgress(occurrence))
   } catch (error) {
     return h('p', { class: 'wrong' }, error.message)
   }
@@ -108,7 +108,7 @@ function activeRuns(runs, reload) {
 }
 
 function revisionList(job, revisions, reload) {
-  const rows = revisions.map((revision, index) => h('li', null, h('b', null, revision.revision), ' ', renderTime(revision.wallMs), ` by ${revision.actor || 'an unknown user'} `,
+  const rows = revisions.map((revision, index) => h('li', null, h('b', null, revision.revision), ' ', renderTime(revision.wallMs), ` by ${author(revision.identity, revision.actor)} `,
     revision.reason && h('q', null, revision.reason), revisions[index + 1] && h('div', { class: 'diff' }, differences(revisions[index + 1].spec, revision.spec)),
     index === 0 ? state('fine', 'Current') : canAct() && button(`Roll back to ${revision.revision}…`, () => rollBack(job, revision.revision, reload))))
   return section('Revisions', null, h('ol', { class: 'revisions' }, rows))

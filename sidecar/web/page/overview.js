@@ -7,7 +7,7 @@ import { attentionList, describeCauses } from './attention.js'
 import { isSpent } from './budgets.js'
 import { cluster, teams } from './cluster.js'
 import { button } from './dialog.js'
-import { condition, h, jobLink, link, pluralize, recent, section, state, table } from './dom.js'
+import { author, condition, h, jobLink, link, pluralize, recent, section, state, table } from './dom.js'
 import { now as clock, renderTime, renderTimes } from './time.js'
 import { timeline } from './timeline.js'
 
@@ -95,7 +95,7 @@ function deferredList(jobs, total, reload) {
 function switchList(switches, total, reload) {
   const rows = switches.map(each => h('li', { class: 'need' },
     h('div', null, state('stopped', { KILL: 'Killed', PAUSE: 'Paused', DRAIN: 'Draining' }[each.mode.replace('SWITCH_MODE_', '')]), h('div', { class: 'soft' }, renderTime(each.setWallMs))),
-    h('div', null, each.job ? jobLink({ tenant: each.tenant, name: each.job }) : h('b', null, each.tenant ? `all jobs of ${each.tenant}` : 'the whole fleet'), h('div', { class: 'soft' }, 'by ', each.actor)),
+    h('div', null, each.job ? jobLink({ tenant: each.tenant, name: each.job }) : h('b', null, each.tenant ? `all jobs of ${each.tenant}` : 'the whole fleet'), h('div', { class: 'soft' }, 'by ', author(each.identity, each.actor))),
     h('div', null, h('p', null, each.reason ? h('q', null, each.reason) : 'No reason was given.'),
       h('p', { class: 'soft' }, `${pluralize(Number(each.suppressed ?? 0), 'occurrence')} skipped so far. `, Number(each.cancelled) > 0 && `${pluralize(Number(each.cancelled), 'queued occurrence')} cancelled. `, Number(each.remainingMs) ? ['The switch expires ', renderTime(clock() + Number(each.remainingMs)), '.'] : 'The switch stays active until someone resumes.')),
     h('div', { class: 'acts' }, canAct() && button('Resume…', () => resume(each, reload), `switch ${each.switchId}`))))
@@ -116,7 +116,7 @@ function changes(now) {
   const made = (now.changes ?? []).map(({ wallMs, actor, identity, call: method, tenant, objects = [], reason, detail }) => {
     const of = objects.slice(0, 3).join(', ') || tenant || 'everything', more = objects.length > 3 && ` and ${objects.length - 3} more`
     const linked = objects.length === 1 && /Job|Switch|InterruptRun|Occurrence/.test(method) ? jobLink({ tenant, name: objects[0] }) : of
-    return { wallMs, mark: TIMELINE_CALLS.includes(method), text: `${of} ${CHANGE_VERBS[method]}`, line: [h('b', null, actor || identity), ` ${CHANGE_VERBS[method] ?? method} `, linked, more, detail && ` (${detail})`, reason && [': ', h('q', null, reason)]] }
+    return { wallMs, mark: TIMELINE_CALLS.includes(method), text: `${of} ${CHANGE_VERBS[method]}`, line: [h('b', null, author(identity, actor)), ` ${CHANGE_VERBS[method] ?? method} `, linked, more, detail && ` (${detail})`, reason && [': ', h('q', null, reason)]] }
   })
   // Lost nodes are recognised by the wording of their event, which comes from sidecar/duties/vitals.py.
   const happened = (now.notes ?? []).map(({ wallMs, text }) => ({ wallMs, mark: /unreachable|cut off/.test(text), text, line: text }))

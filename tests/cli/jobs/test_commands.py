@@ -203,7 +203,7 @@ async def test_a_triggered_run_is_followed_to_its_outcome_and_explained(run: Run
     assert "result: 42 rows" in done.stdout
     told = ok(await asyncio.to_thread(run, "explain", "hand"))
     for text in (
-        "default/hand: succeeded", "triggered manually", "by on-call: try it",
+        "default/hand: succeeded", "triggered manually", 'by anybody as "on-call": try it',
         "attempt 1 assigned to crawler on host-7",
         f"run {first.run_id}): failed: no connection",
         "attempt 2 assigned to crawler", "result    42 rows", "attempts  2",

@@ -133,6 +133,8 @@ class Event:
     sequence: int = 0
     run_id: str = ""
     count: int = 0
+    # The authenticated identity behind the unverified `actor`. Empty if none was recorded.
+    identity: str = ""
 
 
 class RecordState(Enum):
@@ -219,6 +221,7 @@ def event(message: watch_pb2.Event) -> Event:
         attempt=message.attempt,
         cause=message.cause,
         actor=message.actor,
+        identity=message.identity,
         reason=message.reason,
         cluster_ms=message.cluster_ms,
         wall_ms=message.wall_ms,

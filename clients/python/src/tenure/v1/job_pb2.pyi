@@ -1082,6 +1082,7 @@ class Job(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     EXPECTED_WALL_MS_FIELD_NUMBER: _builtins.int
     COST_FIELD_NUMBER: _builtins.int
+    CHANGED_IDENTITY_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     revision: _builtins.int
@@ -1121,6 +1122,8 @@ class Job(_message.Message):
     """The job file that the job was last applied from."""
     expected_wall_ms: _builtins.int
     """The deadline for the job's next success. The job is late if this time is in the past. 0 if there is no deadline."""
+    changed_identity: _builtins.str
+    """The authenticated identity behind the unverified `changed_by`. Empty if none was recorded, as below feature level 3."""
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     @_builtins.property
@@ -1169,10 +1172,11 @@ class Job(_message.Message):
         source: _builtins.str = ...,
         expected_wall_ms: _builtins.int = ...,
         cost: Global___JobCost | None = ...,
+        changed_identity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_total", b"cancelled_total", "changed_by", b"changed_by", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_total", b"cancelled_total", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1195,6 +1199,7 @@ class OccurrenceStep(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     CLUSTER_MS_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     wall_ms: _builtins.int
     what: _builtins.str
     """The kind of event, such as created, assigned, checkpointed, interrupted, acknowledged, run_ended, ended or
@@ -1210,6 +1215,8 @@ class OccurrenceStep(_message.Message):
     actor: _builtins.str
     reason: _builtins.str
     cluster_ms: _builtins.int
+    identity: _builtins.str
+    """The authenticated identity behind the unverified `actor`. Empty if none was recorded, as below feature level 3."""
     def __init__(
         self,
         *,
@@ -1224,10 +1231,11 @@ class OccurrenceStep(_message.Message):
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
         cluster_ms: _builtins.int = ...,
+        identity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "attempt", b"attempt", "cause", b"cause", "cluster_ms", b"cluster_ms", "host", b"host", "reason", b"reason", "run_id", b"run_id", "session_id", b"session_id", "wall_ms", b"wall_ms", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "attempt", b"attempt", "cause", b"cause", "cluster_ms", b"cluster_ms", "host", b"host", "identity", b"identity", "reason", b"reason", "run_id", b"run_id", "session_id", b"session_id", "wall_ms", b"wall_ms", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2026,12 +2034,15 @@ class JobRevision(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     ROLLED_BACK_TO_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     wall_ms: _builtins.int
     actor: _builtins.str
     reason: _builtins.str
     rolled_back_to: _builtins.int
     """If a rollback created this revision, the revision that it restored. Otherwise 0."""
+    identity: _builtins.str
+    """The authenticated identity behind the unverified `actor`. Empty if none was recorded, as below feature level 3."""
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     def __init__(
@@ -2043,10 +2054,11 @@ class JobRevision(_message.Message):
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
         rolled_back_to: _builtins.int = ...,
+        identity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "reason", b"reason", "revision", b"revision", "rolled_back_to", b"rolled_back_to", "spec", b"spec", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "identity", b"identity", "reason", b"reason", "revision", b"revision", "rolled_back_to", b"rolled_back_to", "spec", b"spec", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

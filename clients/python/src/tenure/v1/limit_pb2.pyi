@@ -66,6 +66,8 @@ class Limit(_message.Message):
     SET_WALL_MS_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     TRUSTED_TENANTS_FIELD_NUMBER: _builtins.int
+    HELD_IDENTITY_FIELD_NUMBER: _builtins.int
+    OPERATOR_HOLD_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty for a fleet limit, which applies to all tenants together."""
     name: _builtins.str
@@ -79,6 +81,8 @@ class Limit(_message.Message):
     set_wall_ms: _builtins.int
     source: _builtins.str
     """The job file that defines the limit."""
+    held_identity: _builtins.str
+    """The authenticated identity behind the unverified `held_by`. Empty if none was recorded, as below feature level 3."""
     @_builtins.property
     def bounds(self) -> Global___Bounds: ...
     @_builtins.property
@@ -87,6 +91,10 @@ class Limit(_message.Message):
 
     @_builtins.property
     def trusted_tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def operator_hold(self) -> Global___OperatorHold:
+        """The longest hold by an operator, while it lasts. It is also set if an agent's hold lasts longer."""
+
     def __init__(
         self,
         *,
@@ -102,14 +110,45 @@ class Limit(_message.Message):
         set_wall_ms: _builtins.int = ...,
         source: _builtins.str = ...,
         trusted_tenants: _abc.Iterable[_builtins.str] | None = ...,
+        held_identity: _builtins.str = ...,
+        operator_hold: Global___OperatorHold | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "used", b"used"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "operator_hold", b"operator_hold", "used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bounds", b"bounds", "held_by", b"held_by", "held_for_ms", b"held_for_ms", "held_reason", b"held_reason", "name", b"name", "reason", b"reason", "set_wall_ms", b"set_wall_ms", "source", b"source", "tenant", b"tenant", "trusted_tenants", b"trusted_tenants", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bounds", b"bounds", "held_by", b"held_by", "held_for_ms", b"held_for_ms", "held_identity", b"held_identity", "held_reason", b"held_reason", "name", b"name", "operator_hold", b"operator_hold", "reason", b"reason", "set_wall_ms", b"set_wall_ms", "source", b"source", "tenant", b"tenant", "trusted_tenants", b"trusted_tenants", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Limit: _TypeAlias = Limit  # noqa: Y015
+
+@_typing.final
+class OperatorHold(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REMAINING_MS_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    remaining_ms: _builtins.int
+    identity: _builtins.str
+    """The operator's authenticated identity, and the unverified name that the operator gave."""
+    actor: _builtins.str
+    reason: _builtins.str
+    def __init__(
+        self,
+        *,
+        remaining_ms: _builtins.int = ...,
+        identity: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "identity", b"identity", "reason", b"reason", "remaining_ms", b"remaining_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OperatorHold: _TypeAlias = OperatorHold  # noqa: Y015
 
 @_typing.final
 class ListLimitsRequest(_message.Message):
@@ -280,15 +319,19 @@ class HoldLimitResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REVISION_FIELD_NUMBER: _builtins.int
+    HELD_FOR_MS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
+    held_for_ms: _builtins.int
+    """The remaining time of the hold. It exceeds `for_ms` if a longer hold was already in place."""
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
+        held_for_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_for_ms", b"held_for_ms", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -95,6 +95,7 @@ class Switch(_message.Message):
     RUNS_LEFT_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
     CANCELLED_FIELD_NUMBER: _builtins.int
+    END_IDENTITY_FIELD_NUMBER: _builtins.int
     switch_id: _builtins.str
     scope: Global___SwitchScope.ValueType
     tenant: _builtins.str
@@ -134,6 +135,8 @@ class Switch(_message.Message):
     """For a kill switch, the number of waiting occurrences that were ended when the switch was set. RetryOccurrence can
     continue them later.
     """
+    end_identity: _builtins.str
+    """The authenticated identity behind the unverified `end_actor`. Empty if none was recorded, as below feature level 3."""
     def __init__(
         self,
         *,
@@ -160,10 +163,11 @@ class Switch(_message.Message):
         runs_left: _builtins.int = ...,
         identity: _builtins.str = ...,
         cancelled: _builtins.int = ...,
+        end_identity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "actor", b"actor", "cancelled", b"cancelled", "effect_ms", b"effect_ms", "end_actor", b"end_actor", "end_cause", b"end_cause", "end_reason", b"end_reason", "ended_wall_ms", b"ended_wall_ms", "identity", b"identity", "job", b"job", "kill_epoch", b"kill_epoch", "mode", b"mode", "reason", b"reason", "remaining_ms", b"remaining_ms", "runs_at_set", b"runs_at_set", "runs_ended", b"runs_ended", "runs_left", b"runs_left", "runs_unacknowledged", b"runs_unacknowledged", "scope", b"scope", "set_wall_ms", b"set_wall_ms", "suppressed", b"suppressed", "switch_id", b"switch_id", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "actor", b"actor", "cancelled", b"cancelled", "effect_ms", b"effect_ms", "end_actor", b"end_actor", "end_cause", b"end_cause", "end_identity", b"end_identity", "end_reason", b"end_reason", "ended_wall_ms", b"ended_wall_ms", "identity", b"identity", "job", b"job", "kill_epoch", b"kill_epoch", "mode", b"mode", "reason", b"reason", "remaining_ms", b"remaining_ms", "runs_at_set", b"runs_at_set", "runs_ended", b"runs_ended", "runs_left", b"runs_left", "runs_unacknowledged", b"runs_unacknowledged", "scope", b"scope", "set_wall_ms", b"set_wall_ms", "suppressed", b"suppressed", "switch_id", b"switch_id", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -126,6 +126,7 @@ class Event(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     RUN_ID_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     kind: Global___EventKind.ValueType
     tenant: _builtins.str
@@ -148,6 +149,8 @@ class Event(_message.Message):
     sequence: _builtins.int
     run_id: _builtins.str
     count: _builtins.int
+    identity: _builtins.str
+    """The authenticated identity behind the unverified `actor`. Empty if none was recorded, as below feature level 3."""
     def __init__(
         self,
         *,
@@ -167,10 +170,11 @@ class Event(_message.Message):
         sequence: _builtins.int = ...,
         run_id: _builtins.str = ...,
         count: _builtins.int = ...,
+        identity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "cause", b"cause", "cluster_ms", b"cluster_ms", "count", b"count", "due_wall_ms", b"due_wall_ms", "kind", b"kind", "reason", b"reason", "revision", b"revision", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "subject", b"subject", "tenant", b"tenant", "token", b"token", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "cause", b"cause", "cluster_ms", b"cluster_ms", "count", b"count", "due_wall_ms", b"due_wall_ms", "identity", b"identity", "kind", b"kind", "reason", b"reason", "revision", b"revision", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "subject", b"subject", "tenant", b"tenant", "token", b"token", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
