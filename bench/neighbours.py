@@ -5,7 +5,7 @@ due every second and fails. It is measured on the idle cluster, and then while `
 
 * 30 high-priority jobs are due every second, against a limit of 10 starts per second, and 30 more have no worker;
 * their notifications go to 60 webhooks that never respond;
-* it takes 600 locks per second;
+* it tries to take 600 locks per second, which is more than its quota of write requests allows;
 * it has filled the limits in ``FILLED``, and its other quotas are set to what it uses.
 """
 
@@ -76,7 +76,7 @@ SETTINGS = {
 # The measurement starts when each of these is filled to at least the fraction FULL.
 FILLED = {*LIMITS, "holders", "watches", "notifications", "audit_rows"} - {"starts_per_second"}
 FULL, FILL_S = 0.9, 45.0
-URGENT, LOCKERS, LOCKS_PER_S = 30, 16, 600
+URGENT, LOCKERS, LOCKS_PER_S, REQUESTS_PER_S = 30, 16, 600, 200
 CALL_S = 10.0
 # How long to wait for late arrivals after the measurement window ends.
 LATE_S = 5.0
@@ -256,7 +256,9 @@ async def fill_tables(channel: grpc.aio.Channel, client: tenure.Client) -> None:
 
 
 class Measurement:
-    def __init__(self) -> None:
+    def __init__(self, requests: int = REQUESTS_PER_S) -> None:
+        """``requests`` is the noisy tenant's quota of write requests per second, or 0 for none."""
+        self._quotas = {"notifications": NOTIFICATIONS, **({"requests": requests} if requests else {})}
         self.figures: dict[str, dict[str, Figure]] = {}
         self.notes: list[str] = []
 
@@ -297,8 +299,7 @@ class Measurement:
             finally:
                 await noisy.kill()
 
-    @staticmethod
-    async def _wait_until_full(cluster: Tenure, noisy: Process, channel: grpc.aio.Channel) -> None:
+    async def _wait_until_full(self, cluster: Tenure, noisy: Process, channel: grpc.aio.Channel) -> None:
         """Wait until the noisy tenant has filled its limits. Then set its other quotas to what it uses."""
         deadline_s = time.monotonic() + FILL_S
         while True:
@@ -312,16 +313,18 @@ class Measurement:
                 raise NotMeasured(f"the noisy tenant did not fill {', '.join(sorted(missing))} in {FILL_S:.0f} s")
             await asyncio.sleep(0.2)
         others = {use.kind: use.used for use in uses if use.kind in QUOTA_KINDS and use.kind not in FILLED}
-        await set_quotas(channel, {**others, "notifications": NOTIFICATIONS})
+        await set_quotas(channel, others | self._quotas)
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run the benchmark. Return 1 if the quiet tenant lost anything, or if a lateness more than doubled."""
     parser = argparse.ArgumentParser(prog="python -m bench neighbours", description=__doc__.partition("\n")[0])
     parser.add_argument("--seconds", type=at_least(5), default=15, help="duration of each of the two phases [15]")
+    about = f"the noisy tenant's quota of write requests per second; 0 for none [{REQUESTS_PER_S}]"
+    parser.add_argument("--requests", type=at_least(0), default=REQUESTS_PER_S, help=about)
     options = parse_options(parser, arguments)
     logging.getLogger("tenure").setLevel(logging.CRITICAL)  # The quiet tenant's job fails on purpose.
-    measurement = Measurement()
+    measurement = Measurement(options.requests)
 
     async def measure() -> None:
         measurement.notes += await check_cpu_load()
