@@ -302,4 +302,5 @@ def is_job(target: str) -> bool:
 
 
 def _is_by_hook(row: Occurrence) -> bool:
-    return bool(row.steps) and row.steps[0].actor == BY_HOOK
+    """Return whether a notification triggered the occurrence. A caller that types that name also has an identity."""
+    return bool(row.steps) and row.steps[0].actor == BY_HOOK and not row.steps[0].identity

@@ -169,6 +169,9 @@ async def running(folder: Path) -> AsyncIterator[Process]:
         await node.listening()
         yield node
     finally:
+        if node.process is not None and node.process.poll() is not None:
+            # pytest shows this if the test fails. The log is deleted with its directory.
+            print(f"the sidecar exited with status {node.process.returncode}:", *node.lines()[-20:], sep="\n")
         node.kill()
 
 
