@@ -82,12 +82,12 @@ CALL_S = 10.0
 LATE_S = 5.0
 
 
-def every_second(webhook: str, priority: int = 0, *, piling_up: bool = False) -> job_pb2.JobSpec:
+def every_second(webhook: str, priority: int = 0, *, piling_up: bool = False, offset_ms: int = 0) -> job_pb2.JobSpec:
     overlap = job_pb2.OVERLAP_POLICY_BUFFER_ALL if piling_up else job_pb2.OVERLAP_POLICY_SKIP
     return job_pb2.JobSpec(
         owner="bench",
         runbook_url="https://example.org/bench",
-        schedule=job_pb2.Schedule(interval=job_pb2.IntervalSchedule(every_ms=1_000)),
+        schedule=job_pb2.Schedule(interval=job_pb2.IntervalSchedule(every_ms=1_000, anchor_wall_ms=offset_ms)),
         priority=priority,
         overlap_policy=overlap,
         retry=job_pb2.RetryPolicy(attempts_max=1),
@@ -134,7 +134,8 @@ class Figure(NamedTuple):
 class Quiet:
     """The tenant that is measured. A start is late from its due time, the other two from the failure of the run."""
 
-    def __init__(self) -> None:
+    def __init__(self, offset_ms: int) -> None:
+        self.offset_ms = offset_ms  # how long after the noisy tenant's jobs this tenant's job is due
         # Wall times in milliseconds, by measure and due time.
         self._seen: dict[str, dict[int, float]] = {measure: {} for measure in MEASURES}
 
@@ -170,7 +171,7 @@ class Quiet:
             start(client.work(slots=2))
             start(watch())
             first = int(time.time()) + 2  # The occurrence before it warms up.
-            due = {1_000 * (first + number) for number in range(seconds)}
+            due = {1_000 * (first + number) + self.offset_ms for number in range(seconds)}
             within_s = first + seconds + LATE_S - time.time()
             await until(lambda: all(due <= seen.keys() for seen in self._seen.values()), within_s)
         started, figures = self._seen[START], {}
@@ -262,8 +263,8 @@ class Measurement:
         self.figures: dict[str, dict[str, Figure]] = {}
         self.notes: list[str] = []
 
-    async def run(self, seconds: int, nodes: int = 3) -> None:
-        quiet = Quiet()
+    async def run(self, seconds: int, nodes: int = 3, offset_ms: int = 0) -> None:
+        quiet = Quiet(offset_ms)
         with tempfile.TemporaryDirectory(prefix="bench-") as place:
             key = Path(place) / "webhook.key"
             key.write_bytes(base64.b64encode(os.urandom(32)))
@@ -284,7 +285,7 @@ class Measurement:
     async def _measure(self, cluster: Tenure, quiet: Quiet, webhooks: str, seconds: int) -> None:
         address = cluster.addresses["n1"]
         async with grpc.aio.insecure_channel(address) as channel:
-            await apply(channel, QUIET, ["invoice"], every_second(f"{webhooks}/invoice"))
+            await apply(channel, QUIET, ["invoice"], every_second(f"{webhooks}/invoice", offset_ms=quiet.offset_ms))
             self.figures[IDLE] = await quiet.measure(address, seconds)
             # Run the noisy tenant in a separate process, as another team's agents would.
             command = [sys.executable, "-m", "bench.neighbours", address, webhooks]
@@ -322,13 +323,15 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--seconds", type=at_least(5), default=15, help="duration of each of the two phases [15]")
     about = f"the noisy tenant's quota of write requests per second; 0 for none [{REQUESTS_PER_S}]"
     parser.add_argument("--requests", type=at_least(0), default=REQUESTS_PER_S, help=about)
+    about = "how long after the noisy tenant's 60 jobs the quiet tenant's job is due [0]"
+    parser.add_argument("--offset-ms", type=int, choices=range(0, 1_000, 100), default=0, help=about)
     options = parse_options(parser, arguments)
     logging.getLogger("tenure").setLevel(logging.CRITICAL)  # The quiet tenant's job fails on purpose.
     measurement = Measurement(options.requests)
 
     async def measure() -> None:
         measurement.notes += await check_cpu_load()
-        await measurement.run(options.seconds)
+        await measurement.run(options.seconds, offset_ms=options.offset_ms)
 
     try:
         if run_until_signal(measure()):
