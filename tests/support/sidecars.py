@@ -74,8 +74,15 @@ class Process:
     def start(self) -> None:
         own = {f"TENURE_{name.upper()}": str(value) for name, value in self.settings.items() if value is not None}
         with self.log.open("ab") as log:
+            # Tests suspend sidecars, and the kernel sends SIGHUP to a process group that becomes orphaned while one of
+            # its members is suspended. In a session of its own, no other test's processes share the sidecar's group.
             self.process = subprocess.Popen(
-                tie_to_parent(SERVE), env=base_environment() | own, stdout=log, stderr=log, cwd=ROOT
+                tie_to_parent(SERVE),
+                env=base_environment() | own,
+                stdout=log,
+                stderr=log,
+                cwd=ROOT,
+                start_new_session=True,
             )
 
     async def listening(self) -> None:
