@@ -613,7 +613,7 @@ class CompleteRun(_Command, frozen=True, tag=53):
 
 
 class DelaySource(IntEnum):
-    """Who chose the delay of a deferral (deferrals.py). Clients before 0.3.0 do not report that."""
+    """The source of a deferral's delay (deferrals.py). Clients before 0.3.0 do not report it."""
 
     UNKNOWN = 0
     HANDLER = 1

@@ -1,4 +1,4 @@
-"""What a real sidecar shows of a run's cost while the run continues, and after each way in which it can end."""
+"""A run's cost as a real sidecar reports it, during the run and after each kind of ending."""
 
 from __future__ import annotations
 
