@@ -49,9 +49,17 @@ class HttpServer(ABC):
 
     async def stop(self) -> None:
         """Stop listening and close all open connections."""
-        if self._server is not None:
-            self._server.close()
-            self._server = None
+        server, self._server = self._server, None
+        if server is not None:
+            try:
+                # An accepted connection reaches ``_accept`` two loop iterations later, and asyncio leaks it if the
+                # server is closed in between.
+                for listener in server.sockets:
+                    asyncio.get_running_loop().remove_reader(listener.fileno())
+                for _ in range(2):
+                    await asyncio.sleep(0)
+            finally:
+                server.close()
         for task in self._serving:
             task.cancel()
         await asyncio.gather(*self._serving, return_exceptions=True)
@@ -63,6 +71,8 @@ class HttpServer(ABC):
         task = asyncio.create_task(self._serve(reader, writer))
         self._serving.add(task)
         task.add_done_callback(self._serving.discard)
+        # A task that is cancelled before its first step never runs a ``finally`` block.
+        task.add_done_callback(lambda _: writer.transport.abort())
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         connection = h11.Connection(h11.SERVER, HEAD_BYTES_MAX)
@@ -83,8 +93,6 @@ class HttpServer(ABC):
                 await writer.wait_closed()
         except (OSError, TimeoutError):
             pass  # The client has disconnected or is too slow.
-        finally:
-            writer.transport.abort()
 
     async def _read_request(
         self, connection: h11.Connection, reader: asyncio.StreamReader
