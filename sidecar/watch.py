@@ -99,9 +99,9 @@ class Changes(Protocol):
 class _Watcher:
     """A cursor. Every event before ``next_revision`` was either delivered or filtered out."""
 
-    def __init__(self, next_revision: int, tenants: frozenset[str], on_cut: Callable[[], None] | None) -> None:
-        self.tenants = tenants
-        self.owners = tenants - {""}  # fleet events count against no quota
+    def __init__(self, next_revision: int, wanted: WatchFilter, on_cut: Callable[[], None] | None) -> None:
+        self.wanted = wanted
+        self.owners = wanted.tenants - {""}  # fleet events count against no quota
         self.next_revision = next_revision
         self.on_cut = on_cut
         self.cut = False
@@ -170,8 +170,7 @@ class WatchHub:
         hub drops the watcher while the consumer is still processing a delivery. The consumer's next iteration then
         raises SlowWatcherError.
         """
-        wanted = wanted or WatchFilter()
-        watcher = _Watcher(from_revision or self._machine.revision + 1, wanted.tenants, on_cut)
+        watcher = _Watcher(from_revision or self._machine.revision + 1, wanted or WatchFilter(), on_cut)
         self.watches.acquire(watcher.owners)
         self._watchers.add(watcher)
         try:
@@ -180,7 +179,7 @@ class WatchHub:
             sent_s = -self._progress_s
             sent_revision = -1  # forces an immediate first delivery
             while not self._closed:
-                events = self._scan(watcher, wanted)
+                events = self._scan(watcher)
                 revision = watcher.next_revision - 1
                 progress_s = sent_s + self._progress_s if revision > sent_revision else None
                 if events or (progress_s is not None and self._now_s() >= progress_s):
@@ -212,11 +211,11 @@ class WatchHub:
         if from_revision > self._machine.revision + 1:
             raise FutureRevisionError(self._machine.revision)
 
-    def _scan(self, watcher: _Watcher, wanted: WatchFilter) -> list[Event]:
+    def _scan(self, watcher: _Watcher) -> list[Event]:
         """Advance the cursor by up to ``delivery_max`` events, and return those that match the filter."""
         if watcher.cut:
             raise SlowWatcherError(watcher.next_revision)
-        history = self._machine.event_history
+        history, wanted = self._machine.event_history, watcher.wanted
         if watcher.next_revision < history.first_revision():
             first_revision = history.first_revision_of(wanted.tenants)
             if watcher.next_revision < first_revision:
@@ -242,11 +241,11 @@ class WatchHub:
     def _on_events(self, events: Sequence[Event]) -> None:
         now_s = self._now_s()
         newest = events[-1].revision
-        oldest, tenants = events[0].revision, {event.tenant for event in events}
+        oldest = events[0].revision
         for watcher in list(self._watchers):
             is_idle = watcher.has_timer and watcher.next_revision == oldest
-            if is_idle and watcher.tenants and watcher.tenants.isdisjoint(tenants):
-                # Skip other tenants' events here. Waking every watcher would delay the watchers that they concern.
+            if is_idle and not any(map(watcher.wanted.matches, events)):
+                # Skip the events here. Waking every watcher would delay the watchers that they concern.
                 watcher.next_revision = newest + 1
                 continue
             watcher.wake()

@@ -14,7 +14,7 @@ Rules:
    measured its peers' clocks or has tried for some seconds. While a majority disagrees with its clock, the leader
    proposes nothing and transfers leadership to a node that agrees with the majority.
 3. Work is done in batches, so that ten thousand jobs due at once do not delay heartbeats. Tenants with few due jobs go
-   first, in an entry of their own, so that they do not wait for busier tenants.
+   first, in an entry of their own, so that they do not wait for busier tenants. The next entries are small.
 4. A job whose schedule cannot be computed (because this node's tzdata lacks its zone) does not block other jobs. It is
    settled with no next due time, until it is changed or a leader with different tzdata recomputes all jobs. A job whose
    settlement the core rejects is also set aside.
@@ -23,6 +23,7 @@ Rules:
 from __future__ import annotations
 
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -46,6 +47,11 @@ log = logging.getLogger("tenure.scheduling")
 JOBS_MAX, DUE_TIMES_MAX = 200, 1_000
 # A tenant with at most this many due jobs is scheduled before tenants with more.
 FEW_JOBS = 8
+# For TURNS_S after that, the other tenants' proposals are this small and follow one another. Applying a full proposal
+# takes tens of milliseconds, in which the runs that have just started could not report anything.
+TURN_JOBS, TURNS_S = 4, 0.1
+# The least time between two such periods, so that small tenants cannot slow down a large one for long.
+TURNS_PAUSE_S = 0.5
 PROPOSE_TIMEOUT_MS = 5_000
 # Poll at least this often even if nothing is due, because the wall clock can jump.
 POLL_S = 0.5
@@ -97,6 +103,7 @@ class Scheduler:
         # Wall time minus monotonic time at the last poll. A change in this value reveals a clock jump.
         self._drift_ms: int | None = None
         self._measure_until_s = 0.0  # the end of the scheduling pause that follows a clock jump
+        self._turns_until_s = -math.inf
         self._schedule: Callable[[float], None] = lambda when_s: None
 
     def attach(self, schedule: Callable[[float], None]) -> None:
@@ -154,7 +161,7 @@ class Scheduler:
             self._schedule(now_s + RETRY_S)
             return
         self._propose_tzdata()
-        more = self._settle(wall_ms)
+        more = self._settle(now_s, wall_ms)
         self._schedule(now_s + PAUSE_S if more else self._next_s(now_s, wall_ms))
 
     def _next_s(self, now_s: float, wall_ms: int) -> float:
@@ -230,7 +237,7 @@ class Scheduler:
 
         self._proposer.submit(SetTzdata(version=version), on_outcome, timeout_ms=PROPOSE_TIMEOUT_MS)
 
-    def _settle(self, wall_ms: int) -> bool:
+    def _settle(self, now_s: float, wall_ms: int) -> bool:
         """Propose the occurrences and missed times of one batch of due jobs.
 
         Return True if another batch should follow immediately.
@@ -240,9 +247,15 @@ class Scheduler:
         jobs = [job for job in behind if (job.tenant, job.name) not in skipped]
         jobs_of = Counter(job.tenant for job in jobs)
         few = [job for job in jobs if jobs_of[job.tenant] <= FEW_JOBS]
+        is_mixed = 0 < len(few) < len(jobs)
+        if is_mixed and now_s >= self._turns_until_s + TURNS_PAUSE_S:
+            self._turns_until_s = now_s + TURNS_S
+        in_turns = now_s < self._turns_until_s
+        if in_turns and not few and self._in_flight:
+            return False
         settlements: list[Settlement] = []
         capacity = DUE_TIMES_MAX
-        for job in (few or jobs)[:JOBS_MAX]:
+        for job in few[:JOBS_MAX] or jobs[: TURN_JOBS if in_turns else JOBS_MAX]:
             if capacity <= 0:
                 break
             settlement = _build_settlement(job, wall_ms, capacity)
@@ -251,8 +264,8 @@ class Scheduler:
         if not settlements:
             return False
         self._propose(settlements)
-        if few and len(few) < len(jobs):
-            return False  # tenants with many due jobs are scheduled once this proposal has finished
+        if is_mixed or in_turns:
+            return False  # the next poll follows when this proposal has finished
         return capacity <= 0 or len(behind) >= JOBS_MAX + len(skipped)
 
     def _propose(self, settlements: list[Settlement]) -> None:

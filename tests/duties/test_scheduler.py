@@ -234,16 +234,21 @@ def test_a_thousand_jobs_at_once_are_settled_in_slices(cluster: SchedulingCluste
         assert [row.due_ms for row in leading.history(f"job-{number:04}")] == [first_ms]
 
 
-def test_a_tenant_of_which_little_is_due_does_not_wait_for_the_others(cluster: SchedulingCluster) -> None:
+def test_a_tenant_of_which_little_is_due_does_not_wait_for_the_others(cluster, monkeypatch) -> None:
     apply_many(cluster, "a-noisy", 300)
     apply_many(cluster, "b-noisy", 20)
     apply_many(cluster, "quiet", 2)
     leading, first_ms = cluster.leading(), cluster.next_minute()
     cluster.until_wall(first_ms - 500)
     proposed = settled(leading)
+    settle = leading.scheduler._settle
+    # A simulated commit takes no time, so let the scheduler see 10 ms pass with each.
+    monkeypatch.setattr(leading.scheduler, "_settle", lambda now_s, ms: settle(now_s + len(proposed) / 100, ms))
     cluster.until_wall(first_ms + 2_000)
     assert proposed[0] == ["quiet"] * 2
     assert proposed[1][:4] == ["a-noisy", "b-noisy"] * 2, "then they take turns"
+    assert len(proposed[1]) == len(proposed[2]) == scheduler.TURN_JOBS, "in entries that delay nobody"
+    assert max(map(len, proposed)) > 100, "but only for a moment"
     assert sum(map(len, proposed)) == 322
 
 
