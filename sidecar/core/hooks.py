@@ -47,6 +47,8 @@ BY_HOOK = "tenure-hook"
 
 FAILED, MISSED, LATE, RECOVERED = "failed", "missed", "late", "recovered"
 NEEDS_APPROVAL = "needs_approval"
+HELD = "held"
+BUDGET_WARNING, BUDGET_EXHAUSTED, BUDGET_RECOVERED = "budget_warning", "budget_exhausted", "budget_recovered"
 _EVENT_OF_STATE = {
     OccurrenceState.FAILED: FAILED,
     OccurrenceState.UNKNOWN: FAILED,
@@ -77,7 +79,15 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class Told(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """A notification for one target. ``created_ms`` and ``next_ms`` are cluster times, the others are wall times."""
+    """A notification for one target. ``created_ms`` and ``next_ms`` are cluster times, the others are wall times.
+
+    HELD means that Tenure keeps the job from running. ``reason`` has the cause, and RECOVERED ends it.
+
+    The BUDGET kinds are about one cap, which ``tenant``, ``budget``, ``unit`` and ``window`` identify. ``tenant`` is
+    empty for a fleet budget, and ``job``, ``owner`` and ``runbook_url`` are always empty. The window lasts from
+    ``since_ms`` to ``due_ms``, and ``reason`` is a readable sentence with the amounts. BUDGET_RECOVERED ends a warning
+    or an exhaustion, and goes to the same target.
+    """
 
     number: int
     target: str
@@ -102,6 +112,11 @@ class Told(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     link: str = ""  # always empty in the state; the leader fills in the approval link when it sends the notification
     # Like ``link``, this is filled in only for sending: a JSON object with the facts for the approver.
     facts: Annotated[bytes, Since(3)] = b""
+    budget: Annotated[str, Since(3)] = ""
+    unit: Annotated[str, Since(3)] = ""  # "usd_micros" or "tokens"
+    window: Annotated[str, Since(3)] = ""  # "hour", "day" or "month"
+    spent: Annotated[int, Since(3)] = 0
+    cap: Annotated[int, Since(3)] = 0  # includes a temporary raise
 
 
 SCOPES = Table(20, list[Scope], since=2)
