@@ -28,7 +28,8 @@ from sidecar.core.hooks import BY_HOOK, Told, is_job
 from sidecar.core.results import Reason, Refused
 from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.duties.approval_notices import add_facts
-from sidecar.duties.webhooks import encode_payload, message_id
+from sidecar.duties.formats.generic import encode_payload, message_id
+from sidecar.duties.webhooks import Attempt, Message
 from sidecar.proposer import Failed, Outcome, Proposer
 from sidecar.scheduling.expected import expected_ms
 
@@ -43,8 +44,8 @@ LATE_LIST_S = 1.0
 PROPOSE_TIMEOUT_MS = 5_000
 ERROR_BYTES_MAX = 300
 
-# Sends a notification to its URL, then calls back with an error message, or with "" on success.
-Send = Callable[[Told, Callable[[str], None]], None]
+# Sends a message to its URL, then calls back with the result.
+Send = Callable[[Message, Callable[[Attempt], None]], None]
 
 
 class HooksNode(Protocol):
@@ -136,7 +137,7 @@ class Hooks:
             return
         row, may_decide = add_facts(self._machine, row)
         if not is_job(row.target):
-            (self._send_with_link if may_decide else self._send)(row, record_attempt)
+            (self._send_with_link if may_decide else self._post)(row, record_attempt)
             return
 
         key = RequestKey(row.tenant, "", f"{message_id(row)}-{row.tries}")
@@ -156,6 +157,10 @@ class Hooks:
         command = TriggerJob(tenant=row.tenant, name=row.target, actor=BY_HOOK, reason=why, payload=encode_payload(row))
         self._propose(command, on_triggered, key)
 
+    def _post(self, row: Told, record_attempt: Callable[[str], None]) -> None:
+        message = Message(message_id(row), row.target, encode_payload(row), signed=True)
+        self._send(message, lambda attempt: record_attempt(attempt.error))
+
     def _send_with_link(self, row: Told, record_attempt: Callable[[str], None]) -> None:
         link = new_link(row.approval)
 
@@ -164,7 +169,7 @@ class Hooks:
                 record_attempt("the cluster could not store the link")
             else:
                 # The state machine rejects the link if the approval was decided in the meantime.
-                self._send(row if isinstance(outcome, Refused) else replace(row, link=link), record_attempt)
+                self._post(row if isinstance(outcome, Refused) else replace(row, link=link), record_attempt)
 
         # For a fleet budget, the only trusted target is the budget's own, which an operator of all tenants has set.
         command = AddApprovalLink(

@@ -8,18 +8,15 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
-import hashlib
 import hmac
-import json
 import ssl
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime, timedelta
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
 from sidecar.consensus.ports import Clock
-from sidecar.core.hooks import LATE, Told
 from sidecar.duties.host_lookups import HostLookups
 
 # Timeout for a whole request, from the DNS lookup to the status line of the response.
@@ -28,39 +25,25 @@ STATUS_LINE_MAX = 1_024
 SECRET_BYTES_MIN = 24
 SECRET_PREFIX = "whsec_"
 PORTS = {"http": 80, "https": 443}
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def message_id(row: Told) -> str:
-    """Return the notification's unique id, which is the same for every attempt."""
-    named = "\0".join((row.tenant, row.job, row.what, row.target, str(row.wall_ms), str(row.due_ms), str(row.number)))
-    return f"msg_{hashlib.blake2b(named.encode(), digest_size=15).hexdigest()}"
+@dataclass(frozen=True)
+class Message:
+    """A JSON body for one URL. The URL's fragment is never sent."""
+
+    id: str
+    url: str
+    body: bytes
+    signed: bool
 
 
-def encode_payload(row: Told) -> bytes:
-    facts: dict[str, object] = {
-        "tenant": row.tenant,
-        "job": row.job,
-        "owner": row.owner,
-        "runbook_url": row.runbook_url,
-        "expected_by" if row.what == LATE else "due": _iso(row.due_ms),
-        "since": _iso(row.since_ms),
-    }
-    if row.what != LATE:
-        facts |= {"sequence": row.sequence, "count": row.count, "attempt": row.attempt}
-        facts |= {"reason": row.reason, "error": row.error}
-    if row.approval:
-        facts["approval_id"] = row.approval
-    if row.facts:
-        facts |= json.loads(row.facts)
-    if row.link:
-        facts["approval_path"] = f"/approve.html#{row.link}"
-    message = {"type": f"job.{row.what}", "timestamp": _iso(row.wall_ms), "data": facts}
-    return json.dumps(message, ensure_ascii=False, separators=(",", ":")).encode()
+@dataclass(frozen=True)
+class Attempt:
+    """The result of one delivery attempt."""
 
-
-def _iso(wall_ms: int) -> str:
-    return (_EPOCH + timedelta(milliseconds=wall_ms)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    error: str = ""  # empty if the receiver accepted the message
+    retry_after_ms: int = 0  # the wait that the receiver asked for, if it rejected the message
+    gone: bool = False  # The receiver wants no further attempts.
 
 
 def read_secret(file: Path) -> bytes:
@@ -133,15 +116,15 @@ class Webhooks:
         self._tasks: set[asyncio.Task[str]] = set()
         self._lookups = HostLookups()
 
-    def send(self, row: Told, done: Callable[[str], None]) -> None:
-        task = asyncio.create_task(self._attempt(row))
+    def send(self, message: Message, done: Callable[[Attempt], None]) -> None:
+        task = asyncio.create_task(self._attempt(message))
         self._tasks.add(task)
 
         def on_finished(_: asyncio.Task[str]) -> None:
             self._tasks.discard(task)
             if not task.cancelled():
                 error = task.exception()
-                done(repr(error) if error is not None else task.result())
+                done(Attempt(repr(error) if error is not None else task.result()))
 
         task.add_done_callback(on_finished)
 
@@ -158,23 +141,23 @@ class Webhooks:
         for task in self._tasks:
             task.cancel()
 
-    async def _attempt(self, row: Told) -> str:
+    async def _attempt(self, message: Message) -> str:
         """Make one delivery attempt. Return an error message, or "" on success."""
-        why_not = check_allowed(row.target, self._allowed)
+        why_not = check_allowed(message.url, self._allowed)
         if why_not:
             return f"not sent: {why_not}"
         try:
             assert self._secret is not None, "hooks_allowed needs hooks_key"
             secret = read_secret(self._secret)
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                return await self._post(row, secret)
+                return await self._post(message, secret)
         except TimeoutError:
             return f"no answer within {RESPONSE_TIMEOUT_S:.0f} s"
         except (OSError, ValueError) as error:  # includes TLS errors and an overlong status line
             return str(error) or type(error).__name__
 
-    async def _post(self, row: Told, secret: bytes) -> str:
-        parts, content, name = urlsplit(row.target), encode_payload(row), message_id(row)
+    async def _post(self, message: Message, secret: bytes) -> str:
+        parts, content, name = urlsplit(message.url), message.body, message.id
         at_s = self._clock.wall_ms() // 1_000
         path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
         lines = [

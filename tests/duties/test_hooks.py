@@ -11,8 +11,9 @@ import pytest
 from sidecar.core.commands import ApplyJobs, JobDefinition, SetLevel, TriggerJob
 from sidecar.core.hooks import BY_HOOK, Told
 from sidecar.core.specification import Approval, JobSpec, Schedule, ScheduleKind
+from sidecar.duties.formats.generic import encode_payload, message_id
 from sidecar.duties.hooks import IN_FLIGHT_MAX, Hooks
-from sidecar.duties.webhooks import encode_payload, message_id
+from sidecar.duties.webhooks import Attempt, Message
 from tests.support.proposing import ProposingCluster
 
 MANUAL = Schedule(kind=ScheduleKind.MANUAL)
@@ -29,11 +30,12 @@ class Telling:
         self.answers: dict[str, str | None] = {}
         self.sent: list[Told] = []
 
-    def send(self, row: Told, done: Callable[[str], None]) -> None:
+    def send(self, message: Message, done: Callable[[Attempt], None]) -> None:
+        (row,) = (each for each in self.told().values() if message_id(each) == message.id)
         self.sent.append(row)
         answer = self.answers.get(row.target, "")
         if answer is not None:
-            done(answer)
+            done(Attempt(answer))
 
     def until(self, condition: Callable[[], bool], milliseconds: int = 30_000) -> None:
         for _ in range(milliseconds // 50):

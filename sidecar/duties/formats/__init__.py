@@ -1,0 +1,1 @@
+"""The message formats of notifications, one for each kind of receiver."""
