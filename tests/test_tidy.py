@@ -78,6 +78,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.duties.levels",
             "sidecar.duties.approval_links",
             "sidecar.duties.vitals",
+            "sidecar.duties.webhook_urls",
             "sidecar.duties.webhooks",
             "sidecar.proposer",
             "sidecar.scheduling",

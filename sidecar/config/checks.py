@@ -150,8 +150,6 @@ def _check_agent_side(s: Settings, checks: _Checks) -> None:
         checks.require(http, "otlp_endpoint", "must be a URL such as http://localhost:4318/v1/traces")
         checks.require(_has_otlp(), "otlp_endpoint", "needs the otel extra: pip install 'tenure-sidecar[otel]'")
     _check_file(s, checks, "hooks_key")
-    if s.hooks_allowed and checks.are_valid("hooks_allowed", "hooks_key"):
-        checks.require(s.hooks_key is not None, "hooks_key", "must be given: webhooks are always signed")
     if checks.are_valid("grpc_tls_cert", "grpc_tls_key"):
         both = (s.grpc_tls_cert is None) == (s.grpc_tls_key is None)
         checks.require(both, "grpc_tls_cert", "grpc_tls_cert and grpc_tls_key must be set together")

@@ -16,6 +16,7 @@ from sidecar.config.values import (
     format_value,
     one_of,
     parse_address,
+    parse_base_url,
     parse_bool,
     parse_id,
     parse_list,
@@ -149,12 +150,17 @@ class Settings:
         "HTTP address of the dashboard; empty to disable; default where another node may need that port: any free port",
     )
     page_hosts: tuple[str, ...] = _setting(parse_list, (), "host names under which a proxy may request the dashboard")
+    page_url: str = _setting(
+        parse_base_url, "", "public URL of the dashboard, for links in notifications: https://tenure.example.org"
+    )
     hooks_allowed: tuple[str, ...] = _setting(
         parse_urls,
         (),
         "URL prefixes that webhooks may be sent to, such as https://hooks.example.org/tenure",
     )
-    hooks_key: Path | None = _setting(parse_optional_path, None, "file with the key that signs webhooks, base64")
+    hooks_key: Path | None = _setting(
+        parse_optional_path, None, "file with the keys that sign webhooks in the generic format: base64, one per line"
+    )
     otlp_endpoint: str = _setting(
         parse_text,
         "",

@@ -148,6 +148,13 @@ def parse_tenants(value: object) -> tuple[str, ...]:
     return tuple(dict.fromkeys(tenants))
 
 
+def parse_base_url(value: object) -> str:
+    """Parse an optional URL to which paths are appended, and remove its trailing slash."""
+    if (url := parse_text(value)) and not HTTP_URL.fullmatch(url):
+        raise ValueError("must be a URL such as https://tenure.example.org, without a query or a fragment")
+    return url.rstrip("/")
+
+
 def parse_urls(value: object) -> tuple[str, ...]:
     addresses = parse_list(value)
     for each in addresses:

@@ -354,6 +354,7 @@ def test_sockets_must_have_different_paths(tmp_path: Path) -> None:
         ("socket_mode", 0o640, ("640", "0640", 0o640), ("0o640", "888", 1.5, [])),
         ("page_hosts", ("a", "b"), ("a, b,", ["a", "b"]), (1, ["a", 1], {"a": "b"})),
         ("peers", {"n1": "h:1"}, ("n1=h:1", {"n1": "h:1"}), (["n1=h:1"], {"n1": 1})),
+        ("page_url", "https://a/b", ("https://a/b", "https://a/b/"), ("a.example", "https://a/#b", "https://u@a", 1)),
         ("hooks_key", None, ("",), (0, False, [])),
         ("log_level", "error", ("error",), ("ERROR", 1, [])),
     ],

@@ -12,7 +12,7 @@ from sidecar.core.hooks import Told, is_job
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.core.specification import URL_BYTES_MAX, JobSpec
-from sidecar.duties import webhooks
+from sidecar.duties import webhook_urls
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem
 from sidecar.services.calls.secret_text import secret
@@ -27,7 +27,7 @@ def target(text: str, field: str) -> str:
         return check.job_name(text, field)
     check.text(text, field, URL_BYTES_MAX)
     reject_placeholder(text, field)
-    if wrong := webhooks.check_url(text):
+    if wrong := webhook_urls.check_url(text):
         raise check.invalid(Problem.FIELD_INVALID, field, text, f"an http or https URL, or the name of a job; {wrong}")
     return text
 
@@ -45,7 +45,7 @@ def warnings(machine: Machine, allowed: Sequence[str], job: JobDefinition) -> It
     for name, target_name in (job.spec.hooks._asdict() | notify).items():
         if target_name and is_job(target_name) and machine.job(job.tenant, target_name) is None:
             yield f"{name}: there is no job {target_name} yet"
-        elif target_name and not is_job(target_name) and (why := webhooks.check_allowed(target_name, allowed)):
+        elif target_name and not is_job(target_name) and (why := webhook_urls.check_allowed(target_name, allowed)):
             yield f"{name}: nothing will be sent there, because {why}"
 
 

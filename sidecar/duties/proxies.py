@@ -1,0 +1,66 @@
+"""Chooses the proxy for a webhook from the variables HTTPS_PROXY and NO_PROXY, or their lower-case forms.
+
+Loopback is always reached directly. So are http:// URLs: such receivers are internal, and a proxy could read the
+secrets in their paths.
+"""
+
+from __future__ import annotations
+
+import base64
+import ipaddress
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
+
+from sidecar.duties.webhook_urls import PORTS, port_of
+
+
+@dataclass(frozen=True)
+class Proxy:
+    url: SplitResult  # without credentials
+    authorization: str = field(default="", repr=False)
+
+
+def find_proxy(url: SplitResult, environment: Mapping[str, str]) -> Proxy | None:
+    """Return the proxy for a URL, or None for a direct connection. Raise ValueError if the proxy's URL is invalid."""
+    proxy, exceptions = (
+        (environment.get(name.lower()) or environment.get(name, "")).strip() for name in ("HTTPS_PROXY", "NO_PROXY")
+    )
+    if not proxy or url.scheme != "https":
+        return None
+    host = (url.hostname or "").rstrip(".")
+    direct = ("localhost", "127.0.0.0/8", "::1", *exceptions.lower().replace(",", " ").split())
+    return None if any(_matches(entry, host, port_of(url)) for entry in direct) else _parse_proxy(proxy)
+
+
+def _matches(entry: str, host: str, port: int) -> bool:
+    """Return whether a NO_PROXY entry (*, a domain, an address or a network, maybe with a port) covers a host."""
+    if entry == "*":
+        return True
+    if entry.count(":") == 1 or "]:" in entry:
+        entry, _, only_port = entry.rpartition(":")
+        if only_port != str(port):
+            return False
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return f".{host}".endswith(f".{entry.removeprefix('*').strip('.')}")
+    try:
+        return address in ipaddress.ip_network(entry.strip("[]"), strict=False)
+    except ValueError:
+        return False
+
+
+def _parse_proxy(text: str) -> Proxy:
+    try:
+        url = urlsplit(text if "://" in text else f"http://{text}")
+        # An "@" after the host means that a character of the password has ended the host early.
+        is_valid = url.scheme in PORTS and url.hostname and port_of(url) and "@" not in "".join(url[2:])
+    except ValueError:  # Its message may contain the password.
+        is_valid = False
+    if not is_valid:
+        raise ValueError("HTTPS_PROXY must be a URL such as http://USER:PASSWORD@HOST:3128, with percent-encoding")
+    if url.username is None:
+        return Proxy(url)
+    credentials = base64.b64encode(unquote_to_bytes(f"{url.username}:{url.password or ''}")).decode()
+    return Proxy(url._replace(netloc=url.netloc.rpartition("@")[2]), f"Basic {credentials}")

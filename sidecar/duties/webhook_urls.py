@@ -1,0 +1,51 @@
+"""Validates webhook URLs, and compares them with the prefixes in ``hooks_allowed``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from urllib.parse import SplitResult, urlsplit
+
+PORTS = {"http": 80, "https": 443}
+
+
+def check_url(target: str) -> str:
+    """Return the reason why ``target`` is not a valid webhook URL, or "" if it is valid."""
+    try:
+        _split_url(target)
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
+def check_allowed(target: str, allowed: Sequence[str]) -> str:
+    """Return the reason why webhooks must not be sent to ``target``, or "" if they may."""
+    if wrong := check_url(target):
+        return wrong
+    if any(covers(entry, target) for entry in allowed):
+        return ""
+    wanted = _split_url(target)
+    where = f"{wanted.scheme}://{wanted.netloc}"
+    # The entries are not listed, because their paths may be secrets of other tenants.
+    return f"the setting hooks_allowed does not cover {where}{' with this path' if allowed else ': it is empty'}"
+
+
+def covers(prefix: str, target: str) -> bool:
+    """Return whether a URL has the scheme, host and port of ``prefix``, and is at or below its path."""
+    entry, wanted = _split_url(prefix), _split_url(target)
+    same = (entry.scheme, entry.hostname, port_of(entry)) == (wanted.scheme, wanted.hostname, port_of(wanted))
+    return same and f"{wanted.path}/".startswith(f"{entry.path.rstrip('/')}/")
+
+
+def _split_url(url: str) -> SplitResult:
+    """Split a webhook URL. Raise ValueError unless it is a plain HTTP or HTTPS URL."""
+    parts = urlsplit(url)
+    if parts.scheme not in PORTS or not parts.hostname or not url.isascii() or not url.isprintable() or " " in url:
+        raise ValueError("it is not an http or https URL")
+    if parts.username is not None or "/../" in f"{parts.path}/" or "/./" in f"{parts.path}/" or "%2e" in url.lower():
+        raise ValueError("a webhook URL must not contain a user name, or '.' or '..' path segments")
+    port_of(parts)
+    return parts
+
+
+def port_of(parts: SplitResult) -> int:
+    return parts.port or PORTS[parts.scheme]
