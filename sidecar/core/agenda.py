@@ -32,6 +32,7 @@ class Rank(IntEnum):
     LIMIT_HOLD_ENDS = 9
     LIMIT_QUEUE = 10
     LIMIT_REQUEST_TIMEOUT = 11
+    LONG_WAIT = 12
 
 
 class _Kind(NamedTuple):

@@ -452,6 +452,7 @@ class Settlement(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     next_due_ms: int
     due: tuple[Due, ...] = ()
     missed: tuple[Missed, ...] = ()
+    failed: Annotated[bool, Since(3)] = False  # True if the leader cannot compute the schedule
 
 
 class SettleDue(_Command, frozen=True, tag=43):

@@ -14,7 +14,9 @@ Rules
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Iterator
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -35,9 +37,18 @@ from sidecar.core.waits import Wait
 OVER_BUDGET = "over_budget"
 
 
+class GateCallbacks(Protocol):
+    """The calls that ``Gates`` makes to parts that are constructed after it. See wiring.py."""
+
+    @abstractmethod
+    def on_budget_blocked(self, job: Job, row: Occurrence, shortage: Shortage | None) -> None:
+        """Notify people that an exhausted budget, or a missing one (None), blocks the occurrence."""
+
+
 class Gates(Part):
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, callbacks: GateCallbacks) -> None:
         super().__init__(context)
+        self._callbacks = callbacks
         self._occurrences, self._approvals = context.part(Occurrences), context.part(Approvals)
         self._budgets, self._spending = context.part(Budgets), context.part(Spending)
         self._estimates = context.part(Estimates)
@@ -53,6 +64,7 @@ class Gates(Part):
         name = job.spec.budget
         if name and not self._budgets.keys_for_name(job.tenant, name):
             self._occurrences.set_aside(row, Wait(budget=(job.tenant, name)), self._start_by_ms(row, job))
+            self._callbacks.on_budget_blocked(job, row, None)
             return None
         cap = run_caps.remaining(job.spec, row)
         share = self._spending.estimate(job) if self._budgets.table else NO_SHARE
@@ -68,6 +80,8 @@ class Gates(Part):
 
     def _stop(self, row: Occurrence, job: Job, shortage: Shortage, wait: Wait) -> None:
         policy = shortage.budget.spec.when_spent if wait.spent else WhenSpent.WAIT
+        if wait.spent:
+            self._callbacks.on_budget_blocked(job, row, shortage)
         if policy is WhenSpent.SKIP and not self._occurrences.is_accepted(row):
             self._budgets.count_skipped(shortage.budget.key)
             self._occurrences.end(row, OccurrenceState.SKIPPED, f"{OVER_BUDGET}: {shortage.text}")

@@ -68,7 +68,7 @@ class Holds(Part):
             canary = is_canary(self._jobs.table[key].spec, *key, row.due_ms)
             ready_ms = max(self._context.now_ms, row.ready_ms if row.reason == IN_DOUBT else 0)
             again = replace(row, state=state, canary=canary, reason="", ready_ms=ready_ms)
-            self._occurrences.put(replace(again, ended_ms=0, ended_wall_ms=0, expires_ms=0))
+            self._occurrences.queue(replace(again, ended_ms=0, ended_wall_ms=0, expires_ms=0))
         else:
             self._occurrences.put_ended(row, state, ended_for)
         revision = self._occurrences.emit(Kind.OCCURRENCE_RESOLVED, row, cause=cause, actor=actor, reason=reason)

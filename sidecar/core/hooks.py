@@ -1,6 +1,7 @@
 """Webhooks: the notification targets of jobs, and the outbox of undelivered notifications.
 
-A notification reports that a job failed, was missed, is late, has recovered, or needs approval.
+A notification reports that a job failed, was missed, is late, is held (held_jobs.py), has recovered, or needs approval,
+or that a budget is running out (budget_alerts.py).
 
 Rules
   * A job can name a target for each kind of event. A target is a webhook URL or another job of the same tenant. If the
@@ -84,9 +85,8 @@ class Told(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     HELD means that Tenure keeps the job from running. ``reason`` has the cause, and RECOVERED ends it.
 
     The BUDGET kinds are about one cap, which ``tenant``, ``budget``, ``unit`` and ``window`` identify. ``tenant`` is
-    empty for a fleet budget, and ``job``, ``owner`` and ``runbook_url`` are always empty. The window lasts from
-    ``since_ms`` to ``due_ms``, and ``reason`` is a readable sentence with the amounts. BUDGET_RECOVERED ends a warning
-    or an exhaustion, and goes to the same target.
+    empty for a fleet budget, and ``job`` is always empty. The window lasts from ``since_ms`` to ``due_ms``, and
+    ``reason`` states the amounts. BUDGET_RECOVERED ends a warning or an exhaustion, and goes to the same target.
     """
 
     number: int
@@ -222,7 +222,10 @@ class Hooks(Part):
         if job is not None and what is not None:
             self._notify(job, what, row.due_ms, row)
 
-    def _notify(self, job: Job, what: str, due_ms: int, row: Occurrence | None = None) -> None:
+    def on_held(self, job: Job, reason: str, row: Occurrence | None) -> None:
+        self._notify(job, HELD, self._context.stamp.wall_ms if row is None else row.due_ms, row, reason)
+
+    def _notify(self, job: Job, what: str, due_ms: int, row: Occurrence | None = None, reason: str = "") -> None:
         key, hooks = (job.tenant, job.name), self.of(job)
         if not any(hooks):
             return
@@ -233,14 +236,22 @@ class Hooks(Part):
         else:
             self.troubles[key] = trouble
         target = {FAILED: hooks.on_failure, RECOVERED: hooks.on_recovery}.get(what, hooks.on_missed)
-        self._queue(job, target, what, due_ms, trouble.since_ms, row)
+        self._queue(job, target, what, due_ms, trouble.since_ms, row, reason=reason)
 
     def on_approval_requested(self, job: Job, row: Occurrence, question: Question, target: str) -> None:
         row = replace(row, reason=question.text)
         self._queue(job, target, NEEDS_APPROVAL, row.due_ms, question.wall_ms, row, question.approval)
 
     def _queue(
-        self, job: Job, target: str, what: str, due_ms: int, since_ms: int, row: Occurrence | None, approval: str = ""
+        self,
+        job: Job,
+        target: str,
+        what: str,
+        due_ms: int,
+        since_ms: int,
+        row: Occurrence | None,
+        approval: str = "",
+        reason: str = "",
     ) -> None:
         if not target or (is_job(target) and (target == job.name or (row is not None and _is_by_hook(row)))):
             return
@@ -265,10 +276,19 @@ class Hooks(Part):
         if row is not None:
             facts = {"sequence": row.sequence, "count": row.count, "attempt": row.attempt}
             notification = replace(notification, **facts, reason=row.reason[:TEXT_MAX], error=row.error[:TEXT_MAX])
+        if reason:
+            notification = replace(notification, reason=reason[:TEXT_MAX])
         if self._is_barred(job, target):
             trouble = f"job {target} is protected, so only protected jobs and default webhooks can notify it"
             notification = replace(notification, next_ms=-1, trouble=trouble)
         self._put(notification)
+
+    def add(self, notification: Told) -> None:
+        """Queue a notification that is not about a job, under the next number."""
+        self._evict_if_full(notification.tenant)
+        self._last += 1
+        now_ms = self._context.now_ms
+        self._put(replace(notification, number=self._last, created_ms=now_ms, next_ms=now_ms))
 
     def _is_barred(self, job: Job, target: str) -> bool:
         """Return whether the target is a protected job that an agent may have chosen (protection.py)."""

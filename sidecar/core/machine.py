@@ -42,6 +42,7 @@ from sidecar.core.access import Tokens
 from sidecar.core.apply_file import Files
 from sidecar.core.approvals import Approvals
 from sidecar.core.audit import Audit
+from sidecar.core.budget_alerts import BudgetAlerts
 from sidecar.core.budgets import Budgets
 from sidecar.core.commands import (
     AcquireLease,
@@ -69,6 +70,7 @@ from sidecar.core.definitions import Definitions
 from sidecar.core.estimates import Estimates
 from sidecar.core.events import Event, Kind
 from sidecar.core.gates import Gates
+from sidecar.core.held_jobs import HeldJobs
 from sidecar.core.holds import Holds
 from sidecar.core.hooks import Hooks
 from sidecar.core.jobs import Jobs
@@ -134,7 +136,7 @@ PARTS: tuple[PartFactory, ...] = (
     Corrections,
     Spending,
     with_callbacks(Approvals),
-    Gates,
+    with_callbacks(Gates),
     Runs,
     Coverage,
     Progress,
@@ -143,6 +145,8 @@ PARTS: tuple[PartFactory, ...] = (
     Tombstones,
     Definitions,
     Hooks,
+    HeldJobs,
+    BudgetAlerts,
     LimitQueues,
     Files,
 )
@@ -165,6 +169,7 @@ class Machine(Reads):
         context.stored = Stored()  # Every part has loaded its rows, so release the snapshot's memory.
         self._bind(context)
         self._wiring, self._parts, self._coverage = wiring, parts, context.part(Coverage)
+        self._held_jobs, self._budget_alerts = context.part(HeldJobs), context.part(BudgetAlerts)
         # The result of ``next_deadline_ms`` is cached until the next apply, because the leader polls it often.
         self._deadline_is_known = False
         self._expiring_parts = [part for part in parts if type(part).remove_expired is not Part.remove_expired]
@@ -247,6 +252,7 @@ class Machine(Reads):
         self._definitions.apply_pending()
         self._coverage.update()
         if self.budgets.changed or self.budgets.renewed:
+            self._budget_alerts.update()
             for _ in self._gates.reopen():
                 self._runs.assign()
         self._runs.assign()
@@ -370,7 +376,12 @@ class Machine(Reads):
         return self._deadline_ms
 
     def _first_deadline_ms(self) -> int | None:
-        known = (self._context.agenda.next_ms(), self._gates.next_ms(), self._coverage.next_ms())
+        known = (
+            self._context.agenda.next_ms(),
+            self._gates.next_ms(),
+            self._coverage.next_ms(),
+            self._budget_alerts.next_ms(),
+        )
         deadlines = [at_ms for at_ms in known if at_ms is not None]
         for part in self._expiring_parts:
             if (at_ms := part.next_expiry_ms()) is not None:
@@ -461,6 +472,7 @@ class Machine(Reads):
             # it.
             if not isinstance(self._set_switch(pause), Refused):
                 self._jobs.put(replace(self._jobs.table[(tenant, name)], failed_in_row=0))
+                self._held_jobs.on_paused(job, reason)
 
     def _set_switch(self, command: SetSwitch) -> Result:
         """Set a switch and apply it to the occurrences and runs in its scope.

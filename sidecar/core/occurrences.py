@@ -127,6 +127,14 @@ class OccurrenceCallbacks(Protocol):
         """Apply the default decision to an approval request that nobody answered in time."""
 
     @abstractmethod
+    def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
+        """Start to measure how long the job waits for a run."""
+
+    @abstractmethod
+    def on_schedule_failed(self, job: Job) -> None:
+        """Notify people that the job's due times cannot be computed."""
+
+    @abstractmethod
     def on_occurrence_ended(self, row: Occurrence) -> None:
         """Queue the webhook notifications for an occurrence that has reached its outcome."""
 
@@ -184,6 +192,8 @@ class Occurrences(OccurrenceTable):
             job = self._jobs.settle(settlement)
             if job is None:
                 continue
+            if settlement.failed:
+                self._callbacks.on_schedule_failed(job)
             for missed in settlement.missed:
                 self._miss(job, missed.first_due_ms, missed.last_due_ms, missed.count, missed.reason)
             ended = self._switches.ended_since(settlement.settled_ms)
@@ -324,9 +334,14 @@ class Occurrences(OccurrenceTable):
             and not row.parked
         ):
             self._cancel_others(job)
-        self.put(row)
+        self.queue(row)
         if not row.awaits_report:
             self._callbacks.request_approval_if_needed(row, job)
+
+    def queue(self, row: Occurrence) -> None:
+        """Store an occurrence that is new, or that had ended and is to run again."""
+        self.put(row)
+        self._callbacks.on_occurrence_queued(self._jobs.table[(row.tenant, row.job)], row)
 
     def _new_row(
         self, job: Job, due_ms: int, sequence: int, origin: Origin, payload: bytes | None, actor: str, reason: str

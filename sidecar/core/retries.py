@@ -73,7 +73,7 @@ class Retries(Part):
             deferrals_in_a_row=0,
             nothing_since_backup=row.nothing_since_backup or command.nothing_since_backup,
         )
-        self._occurrences.put(replace(row, parked=self._occurrences.is_switched_off(row)))
+        self._occurrences.queue(replace(row, parked=self._occurrences.is_switched_off(row)))
         return Done(
             revision=self._occurrences.emit(
                 Kind.OCCURRENCE_RESOLVED, row, cause="retry", actor=command.actor, reason=command.reason

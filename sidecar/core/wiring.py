@@ -13,15 +13,19 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from sidecar.core.approvals import ApprovalCallbacks, Approvals
+from sidecar.core.budget_alerts import BudgetAlerts
+from sidecar.core.budgets import Shortage
 from sidecar.core.context import Context
 from sidecar.core.coverage import Coverage
 from sidecar.core.definitions import Definitions
 from sidecar.core.events import Kind
+from sidecar.core.gates import GateCallbacks
+from sidecar.core.held_jobs import HeldJobs
 from sidecar.core.hooks import Hooks
 from sidecar.core.jobs import Job, JobCallbacks, Jobs
 from sidecar.core.leases import Leases
 from sidecar.core.limit_queues import LimitQueues
-from sidecar.core.occurrence_rows import Occurrence, OccurrenceKey
+from sidecar.core.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState
 from sidecar.core.occurrences import OccurrenceCallbacks, Occurrences
 from sidecar.core.part import EndedSession, Part
 from sidecar.core.run_costs import RunCosts
@@ -45,7 +49,13 @@ def with_callbacks(kind: Callable[[Context, Wiring], Part]) -> PartFactory:
 
 
 class Wiring(
-    SessionCallbacks, SwitchCallbacks, SharedLimitCallbacks, JobCallbacks, OccurrenceCallbacks, ApprovalCallbacks
+    SessionCallbacks,
+    SwitchCallbacks,
+    SharedLimitCallbacks,
+    JobCallbacks,
+    OccurrenceCallbacks,
+    ApprovalCallbacks,
+    GateCallbacks,
 ):
     """Creates the parts and routes their callbacks. A part must not use a callback in its constructor."""
 
@@ -64,6 +74,7 @@ class Wiring(
         self._run_costs = context.part(RunCosts)
         self._hooks, self._limit_queues = context.part(Hooks), context.part(LimitQueues)
         self._coverage = context.part(Coverage)
+        self._held_jobs, self._budget_alerts = context.part(HeldJobs), context.part(BudgetAlerts)
 
     # ---- sessions, switches and shared limits --------------------------------------------------------------------
 
@@ -112,6 +123,7 @@ class Wiring(
         self._jobs.delete(self._jobs.table[key])
         self._occurrences.job_gone(key)
         self._definitions.job_gone(key, keep_tombstone=keep_tombstone)
+        self._held_jobs.job_gone(key)
         self._hooks.job_gone(key)
         self._spending.job_gone(key)
         return revision
@@ -127,8 +139,21 @@ class Wiring(
     def on_approval_timeout(self, row: Occurrence) -> None:
         self._approvals.on_timeout(row)
 
+    def on_budget_blocked(self, job: Job, row: Occurrence, shortage: Shortage | None) -> None:
+        if shortage is not None:
+            self._budget_alerts.on_blocked(shortage)
+        self._held_jobs.on_budget_blocked(job, row, shortage)
+
+    def on_schedule_failed(self, job: Job) -> None:
+        self._held_jobs.on_schedule_failed(job)
+
+    def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
+        self._held_jobs.on_queued(job, row)
+
     def on_occurrence_ended(self, row: Occurrence) -> None:
-        self._hooks.on_occurrence_ended(row)
+        is_held = self._held_jobs.on_ended(row)
+        if not (is_held and row.state is OccurrenceState.SUCCEEDED):
+            self._hooks.on_occurrence_ended(row)
 
     def on_occurrence_removed(self, key: OccurrenceKey) -> None:
         self._run_costs.on_occurrence_removed(key)

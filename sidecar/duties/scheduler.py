@@ -258,7 +258,7 @@ class Scheduler:
         for job in few[:JOBS_MAX] or jobs[: TURN_JOBS if in_turns else JOBS_MAX]:
             if capacity <= 0:
                 break
-            settlement = _build_settlement(job, wall_ms, capacity)
+            settlement = _build_settlement(job, wall_ms, capacity, self._machine.level)
             settlements.append(settlement)
             capacity -= len(settlement.due)
         if not settlements:
@@ -323,8 +323,9 @@ def _median_offset_ms(offsets: dict[str, int]) -> int:
     return sorted([0, *offsets.values()])[len(offsets) // 2]
 
 
-def _build_settlement(job: Job, wall_ms: int, capacity: int) -> Settlement:
-    planned = _plan(job, wall_ms, capacity)
+def _build_settlement(job: Job, wall_ms: int, capacity: int, level: int) -> Settlement:
+    computed = _plan(job, wall_ms, capacity)
+    planned = computed or Plan(due=(), missed=(), settled_ms=job.settled_ms, next_due_ms=0)
     return Settlement(
         tenant=job.tenant,
         name=job.name,
@@ -334,10 +335,11 @@ def _build_settlement(job: Job, wall_ms: int, capacity: int) -> Settlement:
         next_due_ms=planned.next_due_ms,
         due=tuple(Due(each.due_ms, each.catch_up) for each in planned.due),
         missed=tuple(Missed(each.first_due_ms, each.last_due_ms, each.count, each.reason) for each in planned.missed),
+        failed=computed is None and level >= 3,
     )
 
 
-def _plan(job: Job, wall_ms: int, capacity: int) -> Plan:
+def _plan(job: Job, wall_ms: int, capacity: int) -> Plan | None:
     # Never plan up to a time that the job has already passed. Otherwise, a clock that went backwards would make the
     # scheduler process the same due times again.
     now_ms = max(wall_ms, job.settled_ms)
@@ -345,4 +347,4 @@ def _plan(job: Job, wall_ms: int, capacity: int) -> Plan:
         return plan(compile_schedule(job.spec.schedule), job.spec, job.settled_ms, now_ms, capacity)
     except (ValueError, ArithmeticError, LookupError) as error:
         log.error("the schedule of job %s/%s cannot be computed here: %s", job.tenant, job.name, error)
-        return Plan(due=(), missed=(), settled_ms=job.settled_ms, next_due_ms=0)
+        return None

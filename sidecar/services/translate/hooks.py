@@ -63,11 +63,13 @@ def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:
 
 
 def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[str]:
-    """Describe the notifications whose delivery failed, newest first, for one job or for all jobs."""
+    """Describe the notifications whose delivery failed, newest first, for one job and its budgets, or all of them."""
+    found = machine.job(tenant, job) if job else None
+    budgets = () if found is None else machine.budgets.covering(tenant, found.spec.budget)
     rows = [
         row
         for row in machine.notifications.values()
-        if row.trouble and (not job or (row.tenant, row.job) == (tenant, job))
+        if row.trouble and (not job or (row.tenant, row.job) == (tenant, job) or (row.tenant, row.budget) in budgets)
     ]
     return [_describe_failure(row) for row in reversed(rows)]
 
@@ -79,5 +81,8 @@ def _describe_failure(row: Told) -> str:
     tries = "once" if row.tries == 1 else f"{row.tries} times"
     next_step = "it will be retried" if row.next_ms >= 0 else "it will not be retried"
     about = f"{row.tenant}/{row.job}, {row.what}"
+    if row.budget:
+        name = f"budget {row.tenant}/{row.budget}" if row.tenant else f"fleet budget {row.budget}"
+        about = f"{name}, {row.what.removeprefix('budget_')}"
     trouble = secret(row.trouble, "the delivery failed")  # The receiver's response may repeat the URL.
     return f"A notification has not reached {target_name} ({about}): {trouble}; tried {tries}, {next_step}"
