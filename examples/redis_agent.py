@@ -24,7 +24,7 @@ def two_writers() -> None:
         try:
             write_sync(redis, older.lease, ("SET", "example:title", "draft"), name=FENCE)
         except tenure.StaleToken as error:
-            print(f"refused: {error}", flush=True)
+            print(f"rejected: {error}", flush=True)
 
 
 @agent.job("report", owner="team-a", runbook_url="https://wiki.example/report", schedule="every 1s")

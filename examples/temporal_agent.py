@@ -30,7 +30,8 @@ async def main(address: str) -> None:
     @activity.defn
     async def publish(due: str) -> str:
         async with temporal.lease(agent, "website") as lease:  # pass it to tenure.postgres or tenure.redis
-            return f"report of {due}, published with token {lease.token}"
+            key = temporal.workflow_key("publish")  # for their once(); no retry or backfill changes it
+            return f"report of {due}, published with token {lease.token} and key {key}"
 
     @agent.job("report", owner="team-a", runbook_url="https://wiki.example/report", schedule="every 1s")
     async def report(run: tenure.Run) -> None:

@@ -70,7 +70,11 @@ def temporal() -> Iterator[str]:
     def ready() -> bool:
         return listens(port) and not subprocess.run(ask, capture_output=True, check=False).returncode
 
-    with running([program, "server", "start-dev", "--headless", "--ip", "127.0.0.1", "--port", str(port)], ready):
+    options = ["--headless", "--ip", "127.0.0.1", "--port", str(port)]
+    # By default, Temporal delays each retry and continue-as-new of a workflow by about a second.
+    for setting in ('history.workflowIdReuseMinimalInterval="0s"', 'history.timerProcessorMaxTimeShift="10ms"'):
+        options += ["--dynamic-config-value", setting]
+    with running([program, "server", "start-dev", *options], ready):
         yield address
 
 

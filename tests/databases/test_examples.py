@@ -45,7 +45,7 @@ def test_postgres_also_when_it_has_run_before(example, database):
 
 
 def test_redis(example, redis_url):
-    assert example("redis", "report ", REDIS_URL=redis_url).startswith("refused: a newer holder")
+    assert example("redis", "report ", REDIS_URL=redis_url).startswith("rejected: a newer holder")
 
 
 def test_temporal(example, temporal_address):

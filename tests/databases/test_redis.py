@@ -25,7 +25,7 @@ def lease():
 
 
 @both
-@pytest.mark.parametrize("newer", [10, 2**52 + 1])
+@pytest.mark.parametrize("newer", [10, 2**63 - 1])
 def test_an_older_token_changes_nothing(server, lease, newer):
     lease._lease.token = newer
     assert write_sync(server, lease, ("SET", "a", "new"), ("INCRBY", "n", 2)) == [b"OK", 2]
@@ -72,7 +72,7 @@ def test_attempts_of_a_run_share_their_effects(server):
 
 def test_mistakes_are_named_and_write_nothing(redis_url, server, lease):
     for commands in (["SET", "a", 1], [("INCR", "a"), ("SADD", "s", *range(7_000))]):
-        with pytest.raises(tenure.InvalidArgument, match="must be a tuple of 2 to 7000 words"):
+        with pytest.raises(tenure.InvalidArgument, match="must be a tuple of 1 to 7000 words"):
             write_sync(server, lease, *commands)
     with pytest.raises(tenure.InvalidArgument, match="needs a key"):
         once_sync(server, lease, ("INCR", "a"))
@@ -86,12 +86,86 @@ def test_mistakes_are_named_and_write_nothing(redis_url, server, lease):
     assert write_sync(server, lease, ("SADD", "s", *range(6_998))) == [6_998]
 
 
-def test_a_cluster_needs_one_hash_tag(lease):
+LARGE = 2**60 + 1
+COUNTING = [
+    ("SET", "n", LARGE),
+    ("INCR", "n"),
+    ("incrby", "n", 2**63 - 2 - LARGE),
+    (b"DECR", "n"),
+    ("DECRBY", "m", 2**63 - 1),
+    ("DECR", "m"),
+    ("INCRBY", "edge", 2**53 - 1),
+    ("INCRBY", "edge", 2),
+    ("HINCRBY", "h", "f", -LARGE),
+    ("BITFIELD", "b", "SET", "i64", 0, -LARGE, "GET", "u8", 0, "incrby", "i64", 0, -2, "SET", "i64", 0, 2**63 - 1),
+    ("BITFIELD", "b", "OVERFLOW", "FAIL", "INCRBY", "i64", 0, 1, "OVERFLOW", "WRAP", "INCRBY", "i64", 0, 2),
+    ("BITFIELD", "b", "INCRBY", "u63", "#2", LARGE, "INCRBY", "u54", 301, 2**53 + 1),
+    ("BITFIELD_RO", "b", "GET", "u63", 126, "GET", "i64", "#0", "GET", "i64", 1_000),
+    ("BITFIELD", "b"),
+]
+
+
+@both
+async def test_replies_keep_64_bit_integers(redis_url, server, lease, caplog):
+    server.response_callbacks.clear()
+    expected = [server.execute_command(*command) for command in COUNTING][1:]
+    assert expected[:2] == [LARGE + 1, 2**63 - 1]
+    for options in ({"protocol": 2}, {"protocol": 3}, {"protocol": 3, "decode_responses": True}):
+        with redis.Redis.from_url(redis_url, **options) as blocking:
+            server.flushall()
+            assert write_sync(blocking, lease, *COUNTING)[1:] == expected
+            server.flushall()
+            with pytest.raises(redis.ResponseError, match="command 4 failed"):
+                once_sync(
+                    blocking, lease, *COUNTING[:3], ("BITFIELD", "b", "SET", "i64", 0, 1, "GET", "u64", 0), key="k"
+                )
+        async with redis.asyncio.Redis.from_url(redis_url, **options) as client:
+            for _ in range(2):
+                assert (await once(client, lease, *COUNTING, key="k"))[1:] == expected
+    assert "rounded" not in caplog.text
+
+
+def test_an_integer_that_cannot_be_read_again_gives_a_warning(server, lease, caplog):
+    write_sync(server, lease, ("SET", "a", 1, "PXAT", LARGE), ("PEXPIRETIME", "a"))
+    assert "may be rounded" in caplog.text
+
+
+def test_records_are_compatible_with_release_0_2(server, lease):
+    server.eval("redis.call('SET', KEYS[1], cmsgpack.pack(false, {7}))", 1, "tenure:done:k")
+    assert once_sync(server, lease, ("INCR", "a"), ("INCRBY", "b", LARGE), key="k") == [7, LARGE]
+    read = "local done, replies = cmsgpack.unpack(redis.call('GET', KEYS[1])) return done and replies"
+    assert server.eval(read, 1, "tenure:done:k") == [7, LARGE - 1]
+
+
+@pytest.fixture(params=["redis", "valkey"])
+def cluster_url(request):
     options = ("--cluster-enabled", "yes", "--cluster-announce-ip", "127.0.0.1")
-    with servers.redis("redis", *options) as url, redis.Redis.from_url(url) as node:
+    with servers.redis(request.param, *options) as url, redis.Redis.from_url(url) as node:
         node.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16_383)
         wait_until(lambda: node.cluster("INFO")["cluster_state"] == "ok", 60)
-        with redis.RedisCluster.from_url(url) as cluster:
+        yield url
+
+
+async def test_a_cluster_needs_one_hash_tag_for_keys_and_none_for_other_words(cluster_url, lease):
+    commands = [
+        ("MSET", "{r}:a", "x", "{r}:b", "y"),
+        ("PUBLISH", "news", "hello"),
+        ("PING",),
+        ("BITOP", "OR", "{r}:c", "{r}:a", "{r}:b"),
+        ("OBJECT", "REFCOUNT", "{r}:c"),
+        ("ZUNION", 2, "{r}:y", "{r}:z"),
+        ("XREAD", "COUNT", 1, "STREAMS", "{r}:s", 0),
+    ]
+    replies = [b"OK", 0, b"PONG", 1, 1, [], None]
+    with redis.RedisCluster.from_url(cluster_url) as cluster, redis.Redis.from_url(cluster_url) as node:
+        for foreign in (("INCR", "other"), ("MSET", "{r}:a", 1, "other", 2), ("ZUNIONSTORE", "{r}:z", 1, "other")):
             with pytest.raises(redis.exceptions.RedisClusterException, match="same key slot"):
-                write_sync(cluster, lease, ("INCR", "{r}:n"), ("INCR", "other"), name="{r}")
-            assert [once_sync(cluster, lease, ("INCR", "{r}:n"), key="k", name="{r}") for _ in "12"] == [[1], [1]]
+                write_sync(cluster, lease, ("INCR", "{r}:n"), foreign, name="{r}")
+        assert [once_sync(cluster, lease, ("INCR", "{r}:n"), key="k", name="{r}") for _ in "12"] == [[1], [1]]
+        assert write_sync(cluster, lease, *commands, name="{r}") == replies
+        assert write_sync(node, lease, *commands, name="{r}") == replies
+        for wrong in (("NONSENSE", "a"), ("ZUNION", "a"), ("GET",)):
+            with pytest.raises(redis.ResponseError, match="command 1 failed"):
+                write_sync(cluster, lease, wrong, name="{r}")
+    async with redis.asyncio.RedisCluster.from_url(cluster_url, protocol=3) as cluster:
+        assert await once(cluster, lease, *commands, key="all", name="{r}") == replies

@@ -1,7 +1,11 @@
 """Workflows and activities with Temporal's development server (``make databases``)."""
 
 import asyncio
+import os
 import secrets
+import subprocess
+import sys
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
@@ -21,7 +25,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 QUEUE = {"task_queue": "tests"}
-begun = set()
+begun, payments = set(), []
 
 
 @dataclass
@@ -51,11 +55,34 @@ class Report:
         self.go = True
 
 
+@workflow.defn
+class Order:
+    """Pays, and then fails. The second run of a chain has a new memo, and other activity ids."""
+
+    @workflow.run
+    async def run(self, continued: bool) -> None:
+        for _ in range(workflow.info().attempt):
+            await workflow.execute_local_activity(pay, start_to_close_timeout=timedelta(minutes=5))
+        if not continued:
+            workflow.continue_as_new(True, memo={"page": 2})
+        raise ApplicationError(f"no stock in {workflow.info().run_id}")
+
+
+@activity.defn
+async def pay() -> None:
+    payments.append((activity.info().workflow_id, temporal.workflow_key("pay: 1"), temporal.activity_key()))
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def client(temporal_address):
     client = await Client.connect(temporal_address)
     async with Worker(
-        client, workflows=[Report], workflow_runner=UnsandboxedWorkflowRunner(), debug_mode=True, **QUEUE
+        client,
+        workflows=[Report, Order],
+        activities=[pay],
+        workflow_runner=UnsandboxedWorkflowRunner(),
+        debug_mode=True,
+        **QUEUE,
     ):
         yield client
 
@@ -77,7 +104,7 @@ async def test_a_later_attempt_gets_the_result_of_the_same_workflow(client, job)
     assert results[:2] == results[2:] and results[0].execution != results[1].execution
 
 
-async def test_a_failed_workflow_fails_the_run_and_never_starts_again(client, job):
+async def test_a_failed_workflow_fails_the_run_and_does_not_start_again_by_itself(client, job):
     async def handler(run):
         with pytest.raises(tenure.Permanent) as first:
             await temporal.execute(client, run, Report.run, "fail", **QUEUE)
@@ -88,6 +115,96 @@ async def test_a_failed_workflow_fails_the_run_and_never_starts_again(client, jo
     ended = await testing.run(handler, attempts=3, job=job)
     assert (ended.state, ended.attempts, [str(ended.exception)]) == ("failed", 1, said)
     assert "did not succeed: no data" in ended.error
+
+
+@asynccontextmanager
+async def serving(address, job, handler, **options):
+    """Yield an agent that serves the job, and a function that waits until no occurrence is unfinished."""
+    async with tenure.connect(address, timeout=60) as agent:
+
+        async def all_ended():
+            return {each.state for each in await agent.occurrences(job)} <= {"failed", "succeeded"}
+
+        agent.job(job)(handler)
+        await agent.apply_job(job, **JOB | options)
+        working = asyncio.create_task(agent.work(finish_timeout=0))
+        try:
+            yield agent, lambda: eventually(all_ended, 60)
+        finally:
+            agent.stop_work()
+            await working
+
+
+async def test_each_backfill_and_manual_retry_starts_one_workflow_and_keeps_the_workflow_key(client, address, job):
+    errors, environment = {}, os.environ | {"TENURE_ADDRESS": address}
+    backfill = [sys.executable, "-m", "sidecar", "job", "backfill", job, "2024-02-28", "2024-03-01", "--reason=test"]
+
+    async def handler(run):
+        seen = errors.setdefault((run.sequence, run.manual_retries), [])
+        if not seen:
+            seen.append("not started")
+            raise tenure.NotNow(after=0.001) if run.manual_retries == 1 else tenure.Retry(after=0.001)
+        try:
+            twice = RetryPolicy(initial_interval=timedelta(milliseconds=1), maximum_attempts=2)
+            await temporal.execute(client, run, Order.run, False, retry_policy=twice, **QUEUE)
+        except tenure.Permanent as error:
+            seen.append(str(error))
+            if len(seen) == 2:
+                raise tenure.Retry(after=0.001) from error
+            raise
+
+    async with serving(address, job, handler, schedule="0 0 29 2 *") as (agent, ended):
+        for _ in range(2):
+            await asyncio.to_thread(subprocess.run, backfill, env=environment, check=True, timeout=60)
+            await ended()
+        for _ in range(2):
+            await agent.retry_job(min(await agent.occurrences(job), key=lambda each: each.sequence))
+            await ended()
+    assert [retries for _, retries in errors] == [0, 0, 1, 2]
+    assert [(len(seen), len(set(seen))) for seen in errors.values()] == [(3, 2)] * 4
+    assert len({seen[-1] for seen in errors.values()}) == 4
+    ids, workflow_keys, activity_keys = zip(*(each for each in payments if job in each[0]), strict=True)
+    assert set(workflow_keys) == {f"{ids[0]}:pay%3A%201"} and len(set(activity_keys)) == 4 * 4
+
+
+@pytest.mark.parametrize("state", ["running", "succeeded", "failed", "terminated", "cancelled", "timed out"])
+async def test_a_manual_retry_replaces_only_a_workflow_that_ended_without_success(client, address, job, state):
+    executions, results = [], []
+
+    async def handler(run):
+        if run.manual_retries:
+            handle = await temporal.start(client, run, Report.run, "end", **QUEUE)
+            if state == "running":
+                await handle.signal(Report.go_on)
+            results.append((await handle.result()).execution)
+            return
+        how = {"succeeded": "end", "failed": "fail"}.get(state, "wait")
+        limit = timedelta(milliseconds=1) if state == "timed out" else None
+        handle = await temporal.start(client, run, Report.run, how, execution_timeout=limit, **QUEUE)
+        executions.append(handle.result_run_id)
+        if state in ("terminated", "cancelled"):
+            await (handle.terminate() if state == "terminated" else handle.cancel())
+        if state != "running":
+            with suppress(WorkflowFailureError):
+                await handle.result()
+        raise tenure.Permanent("stop")
+
+    async with serving(address, job, handler) as (agent, ended):
+        await agent.trigger_job(job)
+        await ended()
+        await agent.retry_job(job)
+        await ended()
+    assert len(executions) == len(results) == 1
+    assert (results == executions) == (state in ("running", "succeeded"))
+
+
+async def test_a_workflow_key_needs_a_name_and_a_workflow():
+    environment = ActivityEnvironment()
+    with pytest.raises(tenure.InvalidArgument, match="needs a name"):
+        environment.run(temporal.workflow_key, "")
+    environment.info = replace(environment.info, workflow_id=None)
+    with pytest.raises(tenure.InvalidArgument, match="not started by a workflow"):
+        environment.run(temporal.workflow_key, "pay")
 
 
 async def test_an_id_of_ones_own_is_refused(client):

@@ -237,6 +237,7 @@ class Views:
             spent=cost_message(row.share.spent),
             feature_level=self._machine.level,
             limits=row.limits,
+            retries=occurrence.retries if occurrence is not None else 0,
             may_have_steps=row.attempt > 1 or row.origin is Origin.BACKFILL or bool(self._machine.steps_of(row)),
         )
 

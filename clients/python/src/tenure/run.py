@@ -214,6 +214,11 @@ class Run:
         return self._message.attempt
 
     @property
+    def manual_retries(self) -> int:
+        """The number of times that ``tenure job retry`` or `Client.retry_job` has continued this occurrence."""
+        return self._message.retries
+
+    @property
     def token(self) -> int:
         """The fencing token, which is larger than the token of every earlier run."""
         return self._message.token

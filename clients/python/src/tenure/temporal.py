@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any, Unpack
+from urllib.parse import quote
 
 from tenure import errors
 from tenure._fencing import effect_key
@@ -35,7 +36,7 @@ except ModuleNotFoundError as missing:
     message = "tenure.temporal needs the extra tenure[temporal]: pip install temporalio"
     raise ModuleNotFoundError(message, name=missing.name) from missing
 
-__all__ = ["activity_key", "execute", "lease", "start"]
+__all__ = ["activity_key", "execute", "lease", "start", "workflow_key"]
 
 log = logging.getLogger("tenure")
 
@@ -43,10 +44,14 @@ START_TIMEOUT, CANCEL_TIMEOUT = timedelta(seconds=30), timedelta(seconds=5)
 HEARTBEAT_MAX_S = 1.0
 # Interrupt causes that cancel the workflow. After any other cause, the next attempt can wait for the same workflow.
 UNWANTED = ("killed", "operator", "overlap", "job_deleted")
+# The memo field that records which backfill or manual retry started a workflow, as "<sequence>.<manual retries>".
+STARTED_BY = "tenure_started_by"
 
 
 async def start(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: str = "", **options: Any) -> Any:
     """Start the workflow of this occurrence, unless an earlier attempt already did. Return its handle either way.
+
+    A manual retry or a backfill starts one new workflow with the same id, if the previous one ended without success.
 
     ``key`` distinguishes several workflows of one occurrence. ``options`` are passed to Temporal's ``start_workflow``.
     """
@@ -59,9 +64,13 @@ async def start(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: st
     if taken := sorted(once.keys() & options.keys()):
         message = f"Tenure sets {taken[0]}, so that a due time starts one workflow; for several, use key="
         raise errors.InvalidArgument(message, facts={"field": taken[0]})
-    run.raise_if_cancelled()
     options = {"args": arguments, "rpc_timeout": START_TIMEOUT, **options, **once}
     options["memo"] = {"tenure_job": f"{run.tenant}/{run.job}", **(options.get("memo") or {})}
+    if run.manual_retries or run.origin == "backfill":
+        options["memo"][STARTED_BY] = f"{run.sequence}.{run.manual_retries}"
+        if await _may_replace(temporal, run, name, options):
+            options["id_reuse_policy"] = WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
+    run.raise_if_cancelled()
     try:
         return await temporal.start_workflow(workflow, **options)
     # An earlier attempt started this workflow, and it has finished. Return its handle.
@@ -71,10 +80,34 @@ async def start(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: st
         return temporal.get_workflow_handle_for(workflow, name)
 
 
+async def _may_replace(temporal: Any, run: Run, name: str, options: dict[str, Any]) -> bool:
+    """Return whether the latest workflow with this id was started before the run's backfill or manual retry."""
+
+    async def describe(run_id: str | None) -> Any:
+        call = {option: options[option] for option in ("rpc_metadata", "rpc_timeout") if option in options}
+        try:
+            return await temporal.get_workflow_handle(name, run_id=run_id).describe(**call)
+        except RPCError as error:
+            if error.status != RPCStatusCode.NOT_FOUND:
+                raise
+            return None
+
+    if (latest := await describe(None)) is None:
+        return False
+    started_by = await latest.memo_value(STARTED_BY, "")
+    # Continue-as-new can replace the memo, but the first run of the chain still has it.
+    if not started_by and latest.raw_info.first_run_id not in ("", latest.run_id):
+        first = await describe(latest.raw_info.first_run_id)
+        started_by = await first.memo_value(STARTED_BY, "") if first else ""
+    sequence, _, retries = started_by.partition(".")
+    # After a restore from a backup, the workflow can have a higher count than the occurrence.
+    return sequence != str(run.sequence) or int(retries) < run.manual_retries
+
+
 async def execute(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: str = "", **options: Any) -> Any:
     """Start the occurrence's workflow with `start`, and return the workflow's result.
 
-    Raises `Permanent` if the workflow fails, because Temporal is responsible for retrying it.
+    Raises `Permanent` if the workflow fails, because automatic retries are Temporal's responsibility.
 
     The workflow is cancelled by a kill switch, an operator's interrupt, the overlap policy ``cancel_running``, or the
     deletion of the job. It keeps running if the agent stops or dies, or if the run times out.
@@ -128,6 +161,26 @@ async def lease(client: Agent | Client, name: str, **options: Unpack[LeaseOption
 
 
 def activity_key() -> str:
-    """Return an idempotency key for ``once`` that is unique to the current activity and equal in all its attempts."""
+    """Return an idempotency key for ``once`` that is unique to the current activity and equal in all its attempts.
+
+    The key changes when the workflow is retried. Use `workflow_key` for an effect that must not repeat then.
+    """
     info = activity.info()
     return f"{info.workflow_run_id}-{info.activity_id}"
+
+
+def workflow_key(effect: str) -> str:
+    """Return an idempotency key for a named effect of the current activity's workflow, such as ``f"pay-{invoice}"``.
+
+    The key depends only on the workflow id and ``effect``. So it is equal across retries of the activity and of the
+    workflow, continue-as-new, manual retries and backfills. An activity id cannot replace the name: it is a counter by
+    default, and a retry that takes another path gives the same number to another activity.
+    """
+    if not isinstance(effect, str) or not effect:
+        message = 'workflow_key() needs a name for the effect, such as "pay-invoice-17"'
+        raise errors.InvalidArgument(message, facts={"field": "effect"})
+    workflow_id = activity.info().workflow_id
+    if not workflow_id:
+        raise errors.InvalidArgument("this activity was not started by a workflow: use activity_key()")
+    # Quoting removes colons from the name, so two different pairs of id and name never have the same key.
+    return f"{workflow_id}:{quote(effect, safe='')}"

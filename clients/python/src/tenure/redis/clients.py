@@ -10,7 +10,7 @@ import redis.asyncio
 from tenure._compat import forward_old_names
 from tenure._fencing import await_if_needed
 
-__all__ = ["require_client", "script", "text"]
+__all__ = ["is_cluster", "require_client", "script", "text"]
 
 
 def require_client(client: Any, *, blocking: bool, otherwise: str) -> Any:
@@ -23,6 +23,10 @@ def require_client(client: Any, *, blocking: bool, otherwise: str) -> Any:
     if hasattr(client, "execute"):
         raise TypeError("this needs the client, not a pipeline: a pipeline would hide the answer of the fence")
     return client
+
+
+def is_cluster(client: Any) -> bool:
+    return isinstance(client, (redis.RedisCluster, redis.asyncio.RedisCluster))
 
 
 async def script(client: Any, source: str, keys: Sequence[object], *arguments: object) -> Any:

@@ -6,12 +6,14 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from redis.exceptions import ResponseError
+from redis.exceptions import ClusterCrossSlotError, ResponseError
 
 from tenure import errors
 from tenure._fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
 from tenure.durations import Seconds, seconds
-from tenure.redis.clients import require_client, script, text
+from tenure.redis.clients import is_cluster, require_client, script, text
+from tenure.redis.command_keys import find_keys
+from tenure.redis.integers import CALL_EXACTLY, correct
 
 __all__ = ["Command", "once", "once_sync", "write", "write_sync"]
 
@@ -21,33 +23,39 @@ KEEP_S = 30 * 86_400
 # Lua's `unpack` handles fewer than 8,000 values.
 WORDS_MAX = 7_000
 
-# KEYS: the fence, the record that marks the commands as done, and then each command's key. Listing all keys lets Redis
+# KEYS: the fence, the record that marks the commands as done, and then the commands' keys. Listing all keys lets Redis
 # Cluster reject keys in different hash slots before the script runs.
 # ARGV: the fencing token, the TTL of the fence in ms, the TTL of the record in ms (0 for no record), and then each
 # command, preceded by its length.
-FENCED = """
-local newest = redis.call('GET', KEYS[1])
-if newest and tonumber(newest) > tonumber(ARGV[1]) then return {'stale', newest} end
-redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
+# Tokens are compared as text, because Lua rounds large numbers. The corrections (integers.py) come last in the record,
+# where clients of 0.2.0 ignore them.
+FENCED = (
+    CALL_EXACTLY
+    + """
+local newest, token = redis.call('GET', KEYS[1]), ARGV[1]
+if newest and (#newest > #token or (#newest == #token and newest > token)) then return {'stale', newest} end
+redis.call('SET', KEYS[1], token, 'PX', ARGV[2])
 
-local once, done, replies = ARGV[3] ~= '0', false, {}
+local once, done, replies, corrections = ARGV[3] ~= '0', false, {}, nil
 local record = once and redis.call('GET', KEYS[2])
-if record then done, replies = cmsgpack.unpack(record) end
-if done then return {'done', replies} end
+if record then done, replies, corrections = cmsgpack.unpack(record) end
+corrections = corrections or {}
+if done then return {'done', {replies, corrections}} end
 
 local at, number, failure = 4, 1, nil
 while at <= #ARGV and not failure do
   local last = at + tonumber(ARGV[at])
   if number > #replies then  -- Redis has no rollback: skip what an attempt did before it failed
-    local reply = redis.pcall(unpack(ARGV, at + 1, last))
+    local reply = call_exactly({unpack(ARGV, at + 1, last)}, number, corrections)
     if type(reply) == 'table' and reply.err then failure = reply.err else replies[number] = reply end
   end
   at, number = last + 1, number + 1
 end
-if once then redis.call('SET', KEYS[2], cmsgpack.pack(not failure, replies), 'PX', ARGV[3]) end
+if once then redis.call('SET', KEYS[2], cmsgpack.pack(not failure, replies, corrections), 'PX', ARGV[3]) end
 if failure then return {'failed', {#replies, failure}} end
-return {'done', replies}
+return {'done', {replies, corrections}}
 """
+)
 
 
 async def write(redis: Any, right: Right, *commands: Command, name: str = "") -> list[Any]:
@@ -89,8 +97,8 @@ async def _run_fenced(
     redis: Any, right: Right, commands: Sequence[Command], name: str, key: str = "", keep: Seconds = KEEP_S
 ) -> list[Any]:
     for number, command in enumerate(commands, 1):
-        if not isinstance(command, (tuple, list)) or not 2 <= len(command) <= WORDS_MAX:
-            message = f'command {number} must be a tuple of 2 to {WORDS_MAX} words, such as ("SET", "report", text)'
+        if not isinstance(command, (tuple, list)) or not 1 <= len(command) <= WORDS_MAX:
+            message = f'command {number} must be a tuple of 1 to {WORDS_MAX} words, such as ("SET", "report", text)'
             raise errors.InvalidArgument(message, facts={"field": "commands"})
     keep_ms = math.ceil(seconds(keep, "keep", zero=False) * 1000) if key else 0
     raise_if_over(right)
@@ -98,12 +106,22 @@ async def _run_fenced(
     # must find the same record, so the record's key includes the fence name only if the caller has set one.
     record = f"tenure:done:{name}:{key}" if name else f"tenure:done:{key}"
     name = name or fence_name(right)
-    keys = [f"tenure:fence:{name}", record, *(command[1] for command in commands)]
+    fence = f"tenure:fence:{name}"
     words = [word for command in commands for word in (len(command), *command)]
-    outcome, answer = await script(redis, FENCED, keys, right.token, KEEP_S * 1000, keep_ms, *words)
+
+    async def run(keys: Sequence[object]) -> Any:
+        return await script(redis, FENCED, [fence, record, *keys], right.token, KEEP_S * 1000, keep_ms, *words)
+
+    if is_cluster(redis):
+        outcome, answer = await run(await find_keys(redis, fence, commands))
+    else:
+        try:  # A single server needs no exact list, so save the lookup. The second word is usually the key.
+            outcome, answer = await run([command[1] for command in commands if len(command) > 1])
+        except ClusterCrossSlotError:  # The server is a cluster node after all, and has run nothing.
+            outcome, answer = await run(await find_keys(redis, fence, commands))
     if text(outcome) == "stale":
         raise stale_token_error(name, right.token, int(answer))
     if text(outcome) == "failed":
         done, why = answer
         raise ResponseError(f"command {done + 1} failed, after {done} had taken effect: {text(why)}")
-    return list(answer)
+    return correct(*answer)

@@ -42,7 +42,8 @@ TAKE = """
 local holder = redis.call('GET', KEYS[1])
 if holder then
   if holder:sub(1, #ARGV[1]) ~= ARGV[1] then return 'old' end
-  if tonumber(holder:sub(#ARGV[1] + 1)) > tonumber(ARGV[2]) then return 'newer' end
+  local token = holder:sub(#ARGV[1] + 1)  -- compared as text, because Lua rounds numbers above 2^53
+  if #token > #ARGV[2] or (#token == #ARGV[2] and token > ARGV[2]) then return 'newer' end
   redis.call('DEL', KEYS[1])
 end
 redis.call('APPEND', KEYS[1], ARGV[1] .. ARGV[2])

@@ -1492,6 +1492,7 @@ class Run(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     MAY_HAVE_STEPS_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
+    RETRIES_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     tenant: _builtins.str
     job: _builtins.str
@@ -1540,6 +1541,8 @@ class Run(_message.Message):
     """The cluster's feature level, or 0 if the sidecar is older than 0.3.0. SaveStep and GetStep require level 3."""
     may_have_steps: _builtins.bool
     """An earlier attempt may have stored steps. If false, the holder need not call GetStep."""
+    retries: _builtins.int
+    """The number of times that RetryOccurrence has continued the occurrence. Automatic attempts do not count."""
     @_builtins.property
     def share(self) -> Global___Share:
         """The run's allowance. Unset if no budget has ever covered the run. Request more with BudgetService.ExtendShare."""
@@ -1590,10 +1593,11 @@ class Run(_message.Message):
         feature_level: _builtins.int = ...,
         may_have_steps: _builtins.bool = ...,
         limits: _abc.Iterable[_builtins.str] | None = ...,
+        retries: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["share", b"share", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "deadline_ms", b"deadline_ms", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "deadline_ms", b"deadline_ms", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -280,6 +280,7 @@ class FakeJobs(FakeRuns):
                     continue
                 occurrence.state, occurrence.reason = OCCURRENCE_STATE_RUNNING, ""
                 occurrence.attempt += 1
+                each.fields["retries"] = occurrence.retries
                 run = self.assign_capped(
                     free[0], job, each.cap, {}, tenant=occurrence.tenant, attempt=occurrence.attempt, **each.fields
                 )
