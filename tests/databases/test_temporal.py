@@ -189,7 +189,7 @@ async def test_a_manual_retry_replaces_only_a_workflow_that_ended_without_succes
                 await handle.result()
         raise tenure.Permanent("stop")
 
-    async with serving(address, job, handler) as (agent, ended):
+    async with serving(address, job, handler, attempts_max=1) as (agent, ended):
         await agent.trigger_job(job)
         await ended()
         await agent.retry_job(job)
