@@ -27,8 +27,9 @@ from msgspec.structs import replace
 from sidecar.core.budgets import Budget, Budgets, Shortage
 from sidecar.core.context import Context
 from sidecar.core.costs import Cap, Unit, Window, format_amount
-from sidecar.core.hooks import BUDGET_EXHAUSTED, BUDGET_RECOVERED, BUDGET_WARNING, Hooks, Told, is_job
+from sidecar.core.hooks import Hooks, is_job
 from sidecar.core.jobs import Jobs
+from sidecar.core.notifications import BUDGET_EXHAUSTED, BUDGET_RECOVERED, BUDGET_WARNING, Told
 from sidecar.core.ordering import Key
 from sidecar.core.part import Part
 from sidecar.core.snapshot import Saved, Table

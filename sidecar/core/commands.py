@@ -1001,6 +1001,19 @@ class HookTried(_Command, frozen=True, tag=83):
     trouble: Why = ""  # the delivery error; empty on success
 
 
+class MessageTried(_Command, frozen=True, tag=112):
+    """Record the outcome of one message, which can carry several notifications. It replaces ``HookTried``."""
+
+    LEVEL = 3
+    REPEATABLE = IS_DUTY = True
+
+    sent: tuple[tuple[int, int, int], ...]  # the ``number``, ``tries`` and ``times`` of each notification
+    trouble: Why = ""  # the delivery error; empty on success
+    retry_after_ms: Annotated[int, Bound(0, RETRY_AFTER_MAX_MS)] = 0
+    gone: bool = False
+    overtaken: tuple[int, ...] = ()  # the earlier notifications that a success leaves out of date
+
+
 # ---- access
 
 
@@ -1102,6 +1115,7 @@ Command = (
     | SetHooks
     | TellLate
     | HookTried
+    | MessageTried
     | MakeToken
     | RevokeToken
     | NoteAct

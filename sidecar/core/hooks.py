@@ -10,29 +10,45 @@ Rules
     outcome of each attempt. Delivery is at-least-once: a leader change loses nothing, but may repeat a notification
     with the same id.
   * Delivery is retried for a day. Undelivered notifications stay visible for a week.
-  * Each tenant has its own quota in the outbox. A tenant at its quota loses its oldest notification to a new one.
+  * A notification is also abandoned if its receiver is gone, or if a later one has overtaken it (duties/outbox.py).
+  * A job's repeated failure is counted in its pending notification to a chat or pager, so an outage does not fill the
+    outbox. Pagers also get the end of each alert (alerts.py).
+  * Each tenant has its own quota in the outbox. A tenant at its quota loses its oldest notification to a new one. The
+    end of an alert in PagerDuty goes later, because nothing else resolves that alert.
   * A run that a notification started never triggers another job, and a job never notifies itself. Notifications
     therefore cannot form a loop.
 
 Older feature levels
   * Below level 3, all tenants share one outbox. When it is full, the tenant with the most loses its oldest one.
+  * Below level 3, chats and pagers are targets like any other: there are no alerts, and repeats are not counted.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from typing import Annotated
+from itertools import islice
 
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import HookTried, SetHooks, TellLate
+from sidecar.core.alerts import Alerts
+from sidecar.core.commands import HookTried, MessageTried, SetHooks, TellLate
 from sidecar.core.context import Context
 from sidecar.core.jobs import Job, Jobs
-from sidecar.core.levels import Since
+from sidecar.core.notifications import (
+    BUDGET_RECOVERED,
+    FAILED,
+    HELD,
+    LATE,
+    MISSED,
+    NEEDS_APPROVAL,
+    RECOVERED,
+    Told,
+)
 from sidecar.core.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.ordering import Key
 from sidecar.core.part import Handlers, Part
+from sidecar.core.receivers import PAGERS, Receiver, receiver_of
 from sidecar.core.results import Done
 from sidecar.core.snapshot import Saved, Table, Value
 from sidecar.core.specification import HookTargets
@@ -43,13 +59,11 @@ NOTIFICATIONS_MAX = 1_000  # per tenant
 RETRY_FOR_MS, KEPT_MS = 86_400_000, 7 * 86_400_000
 BACKOFF_MIN_MS, BACKOFF_MAX_MS = 5_000, 3_600_000
 TEXT_MAX = 1_024
+SPARED_MAX = 100  # the most notifications that one eviction skips
+OVERTAKEN = "a later notification was delivered first"
 # A run that a notification triggers records this name as its actor.
 BY_HOOK = "tenure-hook"
 
-FAILED, MISSED, LATE, RECOVERED = "failed", "missed", "late", "recovered"
-NEEDS_APPROVAL = "needs_approval"
-HELD = "held"
-BUDGET_WARNING, BUDGET_EXHAUSTED, BUDGET_RECOVERED = "budget_warning", "budget_exhausted", "budget_recovered"
 _EVENT_OF_STATE = {
     OccurrenceState.FAILED: FAILED,
     OccurrenceState.UNKNOWN: FAILED,
@@ -79,49 +93,10 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     late_ms: int = 0  # the success deadline (wall time) that the last "late" notification was about
 
 
-class Told(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """A notification for one target. ``created_ms`` and ``next_ms`` are cluster times, the others are wall times.
-
-    HELD means that Tenure keeps the job from running. ``reason`` has the cause, and RECOVERED ends it.
-
-    The BUDGET kinds are about one cap, which ``tenant``, ``budget``, ``unit`` and ``window`` identify. ``tenant`` is
-    empty for a fleet budget, and ``job`` is always empty. The window lasts from ``since_ms`` to ``due_ms``, and
-    ``reason`` states the amounts. BUDGET_RECOVERED ends a warning or an exhaustion, and goes to the same target.
-    """
-
-    number: int
-    target: str
-    what: str
-    tenant: str
-    job: str
-    owner: str
-    runbook_url: str
-    wall_ms: int
-    since_ms: int
-    due_ms: int  # for "late", the time by which the job should have succeeded
-    sequence: int = 0
-    count: int = 1
-    attempt: int = 0
-    reason: str = ""
-    error: str = ""
-    created_ms: int = 0
-    next_ms: int = 0  # the time of the next delivery attempt; -1 once delivery is abandoned
-    tries: int = 0
-    trouble: str = ""  # the error of the last delivery attempt
-    approval: str = ""
-    link: str = ""  # always empty in the state; the leader fills in the approval link when it sends the notification
-    # Like ``link``, this is filled in only for sending: a JSON object with the facts for the approver.
-    facts: Annotated[bytes, Since(3)] = b""
-    budget: Annotated[str, Since(3)] = ""
-    unit: Annotated[str, Since(3)] = ""  # "usd_micros" or "tokens"
-    window: Annotated[str, Since(3)] = ""  # "hour", "day" or "month"
-    spent: Annotated[int, Since(3)] = 0
-    cap: Annotated[int, Since(3)] = 0  # includes a temporary raise
-
-
 SCOPES = Table(20, list[Scope], since=2)
 TROUBLES = Table(21, list[Trouble], since=2)
 NOTIFICATIONS = Table(22, list[Told], since=2)
+OPEN_ALERTS = Table(35, list[Told], since=3)
 LAST = Value(13, int, 0, since=2)
 
 
@@ -135,17 +110,26 @@ class Hooks(Part):
         self._last = context.stored.value(LAST)
         # Derived: the same rows by tenant, oldest first.
         self.outboxes: dict[str, dict[int, Told]] = {}
-        for row in self.notifications.values():
-            self.outboxes.setdefault(row.tenant, {})[row.number] = row
+        # Derived: the numbers of each job's rows that take repeats, by target and kind.
+        self._repeated: dict[Key, dict[tuple[str, str], int]] = {}
+        for row in list(self.notifications.values()):
+            self._put(row)
+        self.alerts = Alerts(context.stored.rows(OPEN_ALERTS))
 
     def handlers(self) -> Handlers:
-        return {SetHooks: self.set, TellLate: self.notify_late, HookTried: self.record_attempt}
+        return {
+            SetHooks: self.set,
+            TellLate: self.notify_late,
+            HookTried: self.record_attempt,
+            MessageTried: self.record_message,
+        }
 
     def collect_state(self) -> Saved:
         return {
             SCOPES: list(self.scopes.values()),
             TROUBLES: list(self.troubles.values()),
             NOTIFICATIONS: list(self.notifications.values()),
+            OPEN_ALERTS: list(self.alerts.table.values()),
             LAST: self._last,
         }
 
@@ -198,16 +182,37 @@ class Hooks(Part):
 
     def record_attempt(self, command: HookTried) -> Done:
         row = self.notifications.get(command.number)
-        if row is None or row.tries != command.tries:
-            return self._done_result()
-        if not command.trouble:
-            self._remove(row)
-            return self._done_result()
-        now_ms = self._context.now_ms
-        next_ms = now_ms + min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20))
-        over = next_ms > row.created_ms + RETRY_FOR_MS
-        self._put(replace(row, tries=row.tries + 1, trouble=command.trouble, next_ms=-1 if over else next_ms))
+        if row is not None and row.tries == command.tries:
+            if command.trouble:
+                self._record_failure(row, command.trouble)
+            else:
+                self._remove(row)
         return self._done_result()
+
+    def record_message(self, command: MessageTried) -> Done:
+        for number, tries, times in command.sent:
+            row = self.notifications.get(number)
+            if row is None or row.tries != tries:
+                continue
+            if command.trouble:
+                self._record_failure(row, command.trouble, command.retry_after_ms, gone=command.gone)
+            elif row.times <= times:
+                self._remove(row)
+            else:  # The event was repeated while the message was on its way.
+                self._put(replace(row, times_sent=max(times, row.times_sent), trouble=""))
+        for number in () if command.trouble else command.overtaken:
+            row = self.notifications.get(number)
+            if row is not None and row.next_ms >= 0:
+                self._put(replace(row, next_ms=-1, takes_repeats=False, trouble=row.trouble or OVERTAKEN))
+        return self._done_result()
+
+    def _record_failure(self, row: Told, trouble: str, retry_after_ms: int = 0, *, gone: bool = False) -> None:
+        now_ms = self._context.now_ms
+        next_ms = now_ms + max(retry_after_ms, min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20)))
+        if gone or next_ms > row.created_ms + RETRY_FOR_MS or (row.next_ms < 0 and self._context.level >= 3):
+            row, next_ms = replace(row, takes_repeats=False), -1
+        quiet_ms = now_ms + retry_after_ms if retry_after_ms else 0
+        self._put(replace(row, tries=row.tries + 1, trouble=trouble, next_ms=next_ms, quiet_ms=quiet_ms))
 
     def _done_result(self) -> Done:
         return Done(revision=self._context.revision)
@@ -221,6 +226,18 @@ class Hooks(Part):
             what = RECOVERED
         if job is not None and what is not None:
             self._notify(job, what, row.due_ms, row)
+        # An alert also ends if the job no longer has any target.
+        if row.state is OccurrenceState.SUCCEEDED:
+            self._stop_repeats(key)
+            self._resolve(self.alerts.close(*key, "", lambda alert: not alert.approval))
+
+    def end_approval_alerts(self, row: Occurrence) -> None:
+        """Resolve the alerts about the approval requests of an occurrence that has ended."""
+
+        def has_ended(alert: Told) -> bool:
+            return bool(alert.approval) and (alert.due_ms, alert.sequence) == (row.due_ms, row.sequence)
+
+        self._resolve(self.alerts.close(row.tenant, row.job, "", has_ended))
 
     def on_held(self, job: Job, reason: str, row: Occurrence | None) -> None:
         self._notify(job, HELD, self._context.stamp.wall_ms if row is None else row.due_ms, row, reason)
@@ -255,11 +272,8 @@ class Hooks(Part):
     ) -> None:
         if not target or (is_job(target) and (target == job.name or (row is not None and _is_by_hook(row)))):
             return
-        self._evict_if_full(job.tenant)
-        self._last += 1
-        now_ms = self._context.now_ms
         notification = Told(
-            number=self._last,
+            number=0,
             target=target,
             what=what,
             tenant=job.tenant,
@@ -269,8 +283,6 @@ class Hooks(Part):
             wall_ms=self._context.stamp.wall_ms,
             since_ms=since_ms,
             due_ms=due_ms,
-            created_ms=now_ms,
-            next_ms=now_ms,
             approval=approval,
         )
         if row is not None:
@@ -281,14 +293,7 @@ class Hooks(Part):
         if self._is_barred(job, target):
             trouble = f"job {target} is protected, so only protected jobs and default webhooks can notify it"
             notification = replace(notification, next_ms=-1, trouble=trouble)
-        self._put(notification)
-
-    def add(self, notification: Told) -> None:
-        """Queue a notification that is not about a job, under the next number."""
-        self._evict_if_full(notification.tenant)
-        self._last += 1
-        now_ms = self._context.now_ms
-        self._put(replace(notification, number=self._last, created_ms=now_ms, next_ms=now_ms))
+        self.add(notification)
 
     def _is_barred(self, job: Job, target: str) -> bool:
         """Return whether the target is a protected job that an agent may have chosen (protection.py)."""
@@ -302,13 +307,86 @@ class Hooks(Part):
 
     def job_gone(self, key: Key) -> None:
         self.troubles.pop(key, None)
+        self._stop_repeats(key)
+        self._resolve(self.alerts.close(*key, "", lambda alert: True))
+
+    # ---- chats and pagers ----------------------------------------------------------------------------------------
+
+    def add(self, row: Told) -> None:
+        """Queue a notification under the next number, or count it in a pending one."""
+        receiver = receiver_of(row.target) if self._context.level >= 3 else Receiver.GENERIC
+        if row.is_ending and receiver in PAGERS and (self._end_alerts(row) or row.budget):
+            return
+        if receiver in PAGERS and not row.is_ending:
+            self._last += 1
+            row, evicted = self.alerts.open(replace(row, number=self._last, created_ms=self._context.now_ms))
+            self._resolve(evicted)
+        if receiver is not Receiver.GENERIC and row.job and not (row.is_ending or row.approval):
+            row = replace(row, takes_repeats=True)
+            number = self._repeated.get((row.tenant, row.job), {}).get((row.target, row.what))
+            if number is not None:
+                pending = self.notifications[number]
+                self._put(
+                    replace(
+                        pending,
+                        times=pending.times + 1,
+                        wall_ms=row.wall_ms,
+                        due_ms=row.due_ms,
+                        reason=row.reason,
+                        error=row.error,
+                    )
+                )
+                return
+        self._append(row)
+
+    def _end_alerts(self, ending: Told) -> bool:
+        """Resolve the alerts that a notification ends. Return whether one of them was at its own target."""
+        ended: list[str] = []
+
+        def has_ended(alert: Told) -> bool:
+            if alert.subject == ending.subject:
+                ended.append(alert.target)
+            return alert.subject == ending.subject
+
+        self._resolve(self.alerts.close(ending.tenant, ending.job, ending.budget, has_ended))
+        return ending.target in ended
+
+    def _resolve(self, alerts: list[Told]) -> None:
+        for alert in alerts:
+            what = BUDGET_RECOVERED if alert.budget else RECOVERED
+            self._append(
+                replace(alert, what=what, ends=alert.what, wall_ms=self._context.stamp.wall_ms, reason="", error="")
+            )
+
+    def _stop_repeats(self, key: Key) -> None:
+        """Keep a job's next failure out of the notifications that precede its recovery."""
+        for number in self._repeated.pop(key, {}).values():
+            self._put(replace(self.notifications[number], takes_repeats=False))
 
     # ---- eviction and cleanup ------------------------------------------------------------------------------------
 
+    def _append(self, row: Told) -> None:
+        self._evict_if_full(row.tenant)
+        self._last += 1
+        now_ms = self._context.now_ms
+        self._put(replace(row, number=self._last, created_ms=now_ms, next_ms=-1 if row.next_ms < 0 else now_ms))
+
     def _put(self, row: Told) -> None:
         self.notifications[row.number] = self.outboxes.setdefault(row.tenant, {})[row.number] = row
+        if row.takes_repeats:
+            self._repeated.setdefault((row.tenant, row.job), {})[row.target, row.what] = row.number
+        else:
+            self._unlist(row)
+
+    def _unlist(self, row: Told) -> None:
+        numbers = self._repeated.get((row.tenant, row.job), {})
+        if numbers.get((row.target, row.what)) == row.number:
+            del numbers[row.target, row.what]
+            if not numbers:
+                del self._repeated[row.tenant, row.job]
 
     def _remove(self, row: Told) -> None:
+        self._unlist(row)
         del self.notifications[row.number], self.outboxes[row.tenant][row.number]
         if not self.outboxes[row.tenant]:
             del self.outboxes[row.tenant]
@@ -317,7 +395,9 @@ class Hooks(Part):
         if self._has_tenant_quotas:
             # One for one, so that a lowered quota deletes no backlog.
             if len(self.outboxes.get(tenant, ())) >= self.quota(tenant):
-                self._remove(next(iter(self.outboxes[tenant].values())))
+                rows = self.outboxes[tenant].values()
+                expendable = (row for row in islice(rows, SPARED_MAX) if not _is_pending_resolve(row))
+                self._remove(next(expendable, next(iter(rows))))
         elif len(self.notifications) >= NOTIFICATIONS_MAX:
             ((largest, _),) = Counter(row.tenant for row in self.notifications.values()).most_common(1)
             self._remove(next(iter(self.outboxes[largest].values())))
@@ -334,6 +414,10 @@ class Hooks(Part):
 def is_job(target: str) -> bool:
     """Return whether a target is a job name and not a webhook URL."""
     return "://" not in target
+
+
+def _is_pending_resolve(row: Told) -> bool:
+    return bool(row.ends) and row.next_ms >= 0 and receiver_of(row.target) is Receiver.PAGERDUTY
 
 
 def _is_by_hook(row: Occurrence) -> bool:

@@ -23,11 +23,12 @@ from sidecar.core.estimates import Estimates
 from sidecar.core.event_history import EventHistory
 from sidecar.core.events import Event
 from sidecar.core.gates import Gates
-from sidecar.core.hooks import Hooks, Scope, Told
+from sidecar.core.hooks import Hooks, Scope
 from sidecar.core.identity import Author
 from sidecar.core.jobs import Growth, Job, JobRevision, Jobs
 from sidecar.core.leases import Lease, Leases
 from sidecar.core.levels import FeatureLevel
+from sidecar.core.notifications import Told
 from sidecar.core.occurrence_rows import Occurrence, OccurrenceState, progress_key
 from sidecar.core.occurrences import Occurrences
 from sidecar.core.records import Record, Records, RecordState
@@ -403,6 +404,11 @@ class Reads:
     def outboxes(self) -> Mapping[str, Mapping[int, Told]]:
         """The notifications of each tenant that has any, oldest first."""
         return self._hooks.outboxes
+
+    @property
+    def open_alerts(self) -> Mapping[tuple[str, str], Mapping[int, Told]]:
+        """The alerts that are open in pagers, by (tenant, URL)."""
+        return self._hooks.alerts.by_target
 
     def notifications_quota(self, tenant: str) -> int:
         return self._hooks.quota(tenant)

@@ -151,6 +151,7 @@ class Wiring(
         self._held_jobs.on_queued(job, row)
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
+        self._hooks.end_approval_alerts(row)
         is_held = self._held_jobs.on_ended(row)
         if not (is_held and row.state is OccurrenceState.SUCCEEDED):
             self._hooks.on_occurrence_ended(row)

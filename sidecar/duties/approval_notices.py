@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from sidecar.core.approval_facts import format_payload
 from sidecar.core.approvals import describe_change
-from sidecar.core.hooks import Told, is_job
+from sidecar.core.hooks import is_job
 from sidecar.core.machine import Machine
+from sidecar.core.notifications import Told
 from sidecar.core.waits import Cause
 
 

@@ -4,31 +4,39 @@ Rules:
 
 1. Pending notifications and the result of each attempt are replicated, so a new leader continues where the old one
    stopped. Delivery is at-least-once, and a notification keeps the same id across attempts.
-2. Each target receives one notification of a tenant at a time, in order as long as deliveries succeed. Each tenant has
-   its own delivery slots, so slow targets and backlogs delay neither other tenants nor jobs.
+2. Each target receives one message of a tenant at a time; outbox.py decides their order and grouping. Each tenant has
+   its own delivery slots, so slow targets and backlogs delay neither other tenants nor jobs. A receiver's request to
+   wait holds its URL for all tenants.
 3. A target job is triggered through the log, once per notification, regardless of leader changes.
 4. Late jobs are detected here and not in the core, because the deadline has to be computed from the schedule. Tenants
    share each batch of checks equally.
 5. A notification about an approval includes an approval link only if its target is a URL that an operator has chosen.
-   A target job gets no link, because agents must not approve.
+   A target job gets no link, because agents must not approve. Neither does a pager, which shows its alerts widely.
+6. Alertmanager gets its open alerts again every minute, because it forgets them when it restarts.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from msgspec.structs import replace
 
 from sidecar.consensus.ports import Clock
-from sidecar.core.commands import AddApprovalLink, Command, HookTried, RequestKey, TellLate, TriggerJob
+from sidecar.core.commands import AddApprovalLink, Command, HookTried, MessageTried, RequestKey, TellLate, TriggerJob
 from sidecar.core.events import Event, Kind
-from sidecar.core.hooks import BY_HOOK, Told, is_job
+from sidecar.core.hooks import BY_HOOK, is_job
+from sidecar.core.notifications import NEEDS_APPROVAL, Told
+from sidecar.core.receivers import CHATS, PAGERS, Receiver, check_options, receiver_of
 from sidecar.core.results import Reason, Refused
 from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.duties.approval_notices import add_facts
+from sidecar.duties.formats import Sender, render
 from sidecar.duties.formats.generic import encode_payload, message_id
+from sidecar.duties.outbox import Batch, Outbox
 from sidecar.duties.webhooks import Attempt, Message
 from sidecar.proposer import Failed, Outcome, Proposer
 from sidecar.scheduling.expected import expected_ms
@@ -36,6 +44,11 @@ from sidecar.scheduling.expected import expected_ms
 POLL_S = 0.25
 # Pause between two notifications to the same target.
 PAUSE_S = 0.01
+CHAT_PAUSE_MS = 1_000  # Slack accepts one message per second.
+# A plan reads the whole outbox, so it is followed by a pause of this length for each notification.
+PLAN_PAUSE_S = 0.000_2
+REFRESH_S = 60.0
+REFRESH_MAX = 200  # alerts per message
 IN_FLIGHT_MAX = 16  # per tenant
 # Number of jobs that one full poll checks for lateness.
 LATE_CHECK_BATCH = 200
@@ -52,16 +65,29 @@ class HooksNode(Protocol):
     def is_leader(self) -> bool: ...
 
 
+@dataclass
+class _Tenant:
+    outbox: Outbox = field(default_factory=Outbox)
+    in_flight: dict[str, Batch] = field(default_factory=dict)  # by target
+    plan: dict[str, deque[Batch]] = field(default_factory=dict)
+    plan_s: float = -math.inf  # the earliest time of the next plan
+
+
 class Hooks:
     """Delivers hook notifications while this node is the leader. All methods are called from the node's thread."""
 
-    def __init__(self, proposer: Proposer, node: HooksNode, clock: Clock, send: Send) -> None:
+    def __init__(
+        self, proposer: Proposer, node: HooksNode, clock: Clock, send: Send, page_url: str = "", cluster: str = ""
+    ) -> None:
         self._proposer, self._node, self._clock, self._send = proposer, node, clock, send
         self._machine = proposer.machine
-        self._in_flight: dict[str, set[str]] = {}  # the busy targets of each tenant
+        self._page_url, self._cluster = page_url, cluster
+        self._tenants: defaultdict[str, _Tenant] = defaultdict(_Tenant)
+        self._quiet_ms: dict[str, int] = {}  # by target, the cluster time before which it gets no message
+        self._stale: dict[tuple[str, str], list[int]] = {}  # by (tenant, target), the alerts to send again
         # Between two full polls, only these tenants' outboxes are read: a run has ended or a slot was freed.
         self._changed: dict[str, None] = {}
-        self._full_poll_s = self._list_s = -math.inf
+        self._full_poll_s = self._list_s = self._refresh_s = -math.inf
         self._wake_s = math.inf
         # By tenant: the jobs that can be late, and those that the current round has not checked yet.
         self._expected: dict[str, list[str]] = {}
@@ -90,7 +116,7 @@ class Hooks:
             self._schedule(when_s)
 
     def _has_slot(self, tenant: str) -> bool:
-        return len(self._in_flight.get(tenant, ())) < IN_FLIGHT_MAX
+        return len(self._tenants[tenant].in_flight) < IN_FLIGHT_MAX
 
     def poll(self) -> None:
         now_s = self._clock.monotonic_s()
@@ -98,48 +124,131 @@ class Hooks:
         self._schedule(now_s + POLL_S)
         changed, self._changed = self._changed, {}
         if not self._node.is_leader() or self._machine.level < TellLate.LEVEL:
+            # Another leader may send meanwhile, so the plans are void.
+            for each in self._tenants.values():
+                each.plan, each.plan_s = {}, -math.inf
+            self._full_poll_s = -math.inf
             return
         # The timer rounds a regular poll to its beat, so that poll can come up to half a period early.
         is_full = now_s >= self._full_poll_s + POLL_S / 2
         if is_full:
             self._full_poll_s = now_s
             self._check_late_jobs(now_s)
+            self._tidy()
         for tenant in list(self._machine.outboxes if is_full else changed):
-            self._deliver(tenant)
+            self._deliver(tenant, now_s)
+        if is_full:
+            self._refresh_alerts(now_s)
 
-    def _deliver(self, tenant: str) -> None:
-        """Start a tenant's due notifications, oldest first, until its slots are full."""
-        now_ms, busy = self._proposer.cluster_now_ms(), self._in_flight.setdefault(tenant, set())
-        for row in list(self._machine.outboxes.get(tenant, {}).values()):
-            if 0 <= row.next_ms <= now_ms and row.target not in busy:
-                if not self._has_slot(tenant):
-                    return
-                self._notify(row)
+    def _tidy(self) -> None:
+        """Read the receivers' requests to wait from the log, and forget what is out of date."""
+        now_ms = self._proposer.cluster_now_ms()
+        self._quiet_ms = {target: until_ms for target, until_ms in self._quiet_ms.items() if until_ms > now_ms}
+        for row in self._machine.notifications.values():
+            if row.quiet_ms > now_ms:
+                self._keep_quiet(row.target, row.quiet_ms)
+        for name, tenant in list(self._tenants.items()):
+            if tenant.outbox.forget_old(now_ms) and not tenant.in_flight and name not in self._machine.outboxes:
+                del self._tenants[name]
 
-    def _notify(self, row: Told) -> None:
-        self._in_flight[row.tenant].add(row.target)
+    def _keep_quiet(self, target: str, until_ms: int) -> None:
+        self._quiet_ms[target] = max(until_ms, self._quiet_ms.get(target, 0))
 
-        def record_attempt(error: str) -> None:
-            truncated = error.encode()[:ERROR_BYTES_MAX].decode(errors="ignore")
-            self._propose(HookTried(number=row.number, tries=row.tries, trouble=truncated), release_queue)
+    def _is_free(self, tenant: str, target: str) -> bool:
+        is_quiet = self._quiet_ms.get(target, 0) > self._proposer.cluster_now_ms()
+        return self._has_slot(tenant) and target not in self._tenants[tenant].in_flight and not is_quiet
 
-        def release_queue(_: Outcome) -> None:
-            """Allow the next notification to this target to be sent, whatever the outcome of the proposal.
+    def _deliver(self, name: str, now_s: float) -> None:
+        """Start a tenant's next messages, oldest first, until its slots are full."""
+        tenant, rows = self._tenants[name], self._machine.outboxes.get(name, {})
+        if now_s >= tenant.plan_s:
+            tenant.plan_s = now_s + len(rows) * PLAN_PAUSE_S
+            quota = self._machine.notifications_quota(name)
+            tenant.plan = tenant.outbox.plan(rows, quota, self._proposer.cluster_now_ms())
+        for target in list(tenant.plan):
+            if not self._has_slot(name):
+                return
+            while tenant.plan.get(target) and self._is_free(name, target):
+                batch = tenant.plan[target].popleft()
+                # The plan can be older than the last results.
+                current = (rows.get(row.number) for row in batch.rows)
+                batch.rows = [row for row in current if row is not None and tenant.outbox.is_pending(row)]
+                if batch.rows and _collides(batch, tenant.in_flight.values()):
+                    del tenant.plan[target]
+                elif batch.rows:
+                    self._start(tenant, batch)
+            if not tenant.plan.get(target):
+                tenant.plan.pop(target, None)
 
-            If the proposal failed, this notification is still pending, and the next poll retries it.
+    def _start(self, tenant: _Tenant, batch: Batch) -> None:
+        row = batch.rows[0]
+        tenant.in_flight[row.target] = batch
+
+        def record_attempt(attempt: Attempt) -> None:
+            self._record(tenant, batch, attempt, lambda outcome: release_queue(outcome, failed=bool(attempt.error)))
+
+        def release_queue(outcome: Outcome, *, failed: bool = True) -> None:
+            """Allow the next message to this target, whatever the outcome of the proposal.
+
+            If the proposal failed, these notifications are still pending, and the next plan starts with them.
             """
-            self._in_flight[row.tenant].discard(row.target)
+            del tenant.in_flight[row.target]
+            if failed or isinstance(outcome, Failed):
+                tenant.plan.pop(row.target, None)
             self._wake(row.tenant, PAUSE_S)
 
-        # the approval is already decided, so send nothing
-        if row.approval and self._machine.approval(row.approval) is None:
-            record_attempt("")
-            return
-        row, may_decide = add_facts(self._machine, row)
-        if not is_job(row.target):
-            (self._send_with_link if may_decide else self._post)(row, record_attempt)
-            return
+        # An approval request that is already decided is not sent.
+        rows = [each for each in batch.rows if each.what != NEEDS_APPROVAL or self._machine.approval(each.approval)]
+        receiver = receiver_of(row.target)
+        if not rows:
+            record_attempt(Attempt())
+        elif is_job(row.target):
+            self._trigger(add_facts(self._machine, row)[0], record_attempt, release_queue)
+        elif receiver in PAGERS or not row.approval:
+            self._post(rows, record_attempt)
+        else:
+            row, may_decide = add_facts(self._machine, rows[-1])
+            if may_decide and (receiver is Receiver.GENERIC or self._page_url):
+                self._send_with_link(row, record_attempt)
+            else:
+                self._post([row], record_attempt)
 
+    def _record(self, tenant: _Tenant, batch: Batch, attempt: Attempt, done: Callable[[Outcome], None]) -> None:
+        rows, now_ms = batch.rows, self._proposer.cluster_now_ms()
+        trouble = attempt.error.encode()[:ERROR_BYTES_MAX].decode(errors="ignore")
+        if attempt.retry_after_ms:
+            self._keep_quiet(rows[0].target, now_ms + attempt.retry_after_ms)
+        if not trouble:
+            tenant.outbox.on_delivered(rows, now_ms)
+            if receiver_of(rows[0].target) in CHATS:
+                self._keep_quiet(rows[0].target, now_ms + CHAT_PAUSE_MS)
+        elif attempt.rejected:
+            tenant.outbox.on_rejected(rows[0], now_ms)
+        if self._machine.level >= MessageTried.LEVEL:
+            command = MessageTried(
+                sent=tuple((row.number, row.tries, row.times) for row in rows),
+                trouble=trouble,
+                retry_after_ms=attempt.retry_after_ms,
+                gone=attempt.gone,
+                overtaken=tuple(batch.overtakes),
+            )
+            self._propose(command, done)
+            return
+        if attempt.gone or not trouble:
+            tenant.outbox.abandoned.update([row.number for row in rows] if trouble else batch.overtakes)
+        outcomes: list[Outcome] = []
+
+        def on_recorded(outcome: Outcome) -> None:
+            outcomes.append(outcome)
+            if len(outcomes) == len(rows):
+                done(next((each for each in outcomes if isinstance(each, Failed)), outcome))
+
+        for row in rows:
+            self._propose(HookTried(number=row.number, tries=row.tries, trouble=trouble), on_recorded)
+
+    def _trigger(
+        self, row: Told, record_attempt: Callable[[Attempt], None], release_queue: Callable[[Outcome], None]
+    ) -> None:
         key = RequestKey(row.tenant, "", f"{message_id(row)}-{row.tries}")
 
         def on_triggered(outcome: Outcome) -> None:
@@ -151,31 +260,62 @@ class Hooks:
             if isinstance(outcome, Failed):
                 release_queue(outcome)
             else:
-                record_attempt(outcome.message if isinstance(outcome, Refused) else "")
+                record_attempt(Attempt(outcome.message if isinstance(outcome, Refused) else ""))
 
-        why = f"{row.job} {row.what}"
+        why = f"{row.job or row.budget} {row.what}"
         command = TriggerJob(tenant=row.tenant, name=row.target, actor=BY_HOOK, reason=why, payload=encode_payload(row))
         self._propose(command, on_triggered, key)
 
-    def _post(self, row: Told, record_attempt: Callable[[str], None]) -> None:
-        message = Message(message_id(row), row.target, encode_payload(row), signed=True)
-        self._send(message, lambda attempt: record_attempt(attempt.error))
+    def _post(self, rows: Sequence[Told], done: Callable[[Attempt], None]) -> None:
+        if wrong := check_options(rows[0].target):
+            done(Attempt(f"not sent: {wrong}"))
+        else:
+            self._send(render(rows, Sender(self._clock.wall_ms(), self._page_url, self._cluster)), done)
 
-    def _send_with_link(self, row: Told, record_attempt: Callable[[str], None]) -> None:
+    def _send_with_link(self, row: Told, record_attempt: Callable[[Attempt], None]) -> None:
         link = new_link(row.approval)
 
         def on_link_added(outcome: Outcome) -> None:
             if isinstance(outcome, Failed):
-                record_attempt("the cluster could not store the link")
+                record_attempt(Attempt("the cluster could not store the link"))
             else:
                 # The state machine rejects the link if the approval was decided in the meantime.
-                self._post(row if isinstance(outcome, Refused) else replace(row, link=link), record_attempt)
+                self._post([row if isinstance(outcome, Refused) else replace(row, link=link)], record_attempt)
 
         # For a fleet budget, the only trusted target is the budget's own, which an operator of all tenants has set.
         command = AddApprovalLink(
             tenant=row.tenant, approval=row.approval, digest=digest_of(link), actor=BY_HOOK, for_fleet=True
         )
         self._propose(command, on_link_added)
+
+    def _refresh_alerts(self, now_s: float) -> None:
+        """Send Alertmanager its open alerts again, a part at a time. The next round makes up for a failure."""
+        alerts = self._machine.open_alerts
+        if now_s >= self._refresh_s:
+            self._refresh_s = now_s + REFRESH_S
+            for key, rows in alerts.items():
+                if key not in self._stale and receiver_of(key[1]) is Receiver.ALERTMANAGER:
+                    self._stale[key] = list(rows)
+        for key, numbers in list(self._stale.items()):
+            if self._is_free(*key):
+                still_open = alerts.get(key, {})
+                part = [still_open[number] for number in numbers[-REFRESH_MAX:] if number in still_open]
+                del numbers[-REFRESH_MAX:]
+                if not numbers:
+                    del self._stale[key]
+                if part:
+                    self._refresh(*key, part)
+
+    def _refresh(self, tenant: str, target: str, alerts: list[Told]) -> None:
+        # The target is busy meanwhile, so that an alert cannot arrive after its end.
+        in_flight = self._tenants[tenant].in_flight
+        in_flight[target] = Batch([])
+
+        def on_sent(attempt: Attempt) -> None:
+            del in_flight[target]
+            self._keep_quiet(target, self._proposer.cluster_now_ms() + attempt.retry_after_ms)
+
+        self._post(alerts, on_sent)
 
     def _check_late_jobs(self, now_s: float) -> None:
         if now_s >= self._list_s:
@@ -203,3 +343,13 @@ class Hooks:
 
     def _propose(self, command: Command, done: Callable[[Outcome], None], key: RequestKey | None = None) -> None:
         self._proposer.submit(command, done, timeout_ms=PROPOSE_TIMEOUT_MS, key=key)
+
+
+def _collides(batch: Batch, in_flight: Iterable[Batch]) -> bool:
+    """Return whether a message overtakes one that is on its way, or is being overtaken by one."""
+    return any(
+        not {row.number for row in first.rows}.isdisjoint(second.overtakes)
+        for other in in_flight
+        for first, second in ((batch, other), (other, batch))
+        if second.overtakes
+    )

@@ -48,6 +48,8 @@ class Attempt:
     retry_after_ms: int = 0  # the wait that the receiver asked for, if it rejected the message
     gone: bool = False  # The receiver wants no further attempts.
     in_doubt: bool = False  # The message was sent, but no valid response arrived.
+    # The receiver is up, so the cause may lie in this message.
+    rejected: bool = field(default=False, compare=False)
     # The start of a rejection's body. It may contain secrets, so it must not be stored or logged.
     excerpt: str = field(default="", repr=False, compare=False)
 
@@ -67,6 +69,7 @@ def interpret(response: Response, now_wall_ms: int) -> Attempt:
         error=f"the answer was {describe_status(status)}" + (f": {cause}" if cause else ""),
         retry_after_ms=_retry_after_ms(response, fields, now_wall_ms),
         gone=status == 410 or (status, code) == (404, _DISCORD_DELETED),
+        rejected=400 <= status <= 500 and status not in (408, 429),
         excerpt="".join(each if each.isprintable() else " " for each in text[:EXCERPT_MAX]),
     )
 

@@ -194,7 +194,7 @@ class Assembly:
         vitals = VitalsDuty(node, clock)
         webhooks = Webhooks(settings.hooks_allowed, settings.hooks_key, clock)
         self._cleanup.callback(webhooks.stop)
-        hooks = Hooks(proposer, node, clock, webhooks.send)
+        hooks = Hooks(proposer, node, clock, webhooks.send, settings.page_url, settings.cluster_id)
         regular = (levels, Presence(proposer, node, clock), vitals, hooks)
         timers = [BeatTimer(duty, clock, node.is_leader) for duty in regular]
         proposer.on_role_change += [timer.role_changed for timer in timers]

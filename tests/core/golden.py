@@ -52,10 +52,10 @@ from sidecar.core import costs, field_bounds, results
 from sidecar.core import specification as spec
 from sidecar.core.budgets import Budget
 from sidecar.core.events import Event
-from sidecar.core.hooks import Told
 from sidecar.core.jobs import Job, JobRevision
 from sidecar.core.levels import RELEASES
 from sidecar.core.machine import Machine
+from sidecar.core.notifications import Told
 from sidecar.core.occurrence_rows import Occurrence
 from sidecar.core.records import RecordState
 from sidecar.core.restored import Restored

@@ -119,7 +119,7 @@ def test_limits_and_tags_are_what_they_were() -> None:
         "AcknowledgeInterrupt": 55, "InterruptRun": 56, "ResolveOccurrence": 57,
         "RetryOccurrence": 49, "DeliverRun": 58, "SaveStep": 59,
         "SetSwitch": 60, "ClearSwitch": 61, "MakeToken": 70, "RevokeToken": 71, "NoteAct": 72,
-        "SetShares": 80, "SetHooks": 81, "TellLate": 82, "HookTried": 83,
+        "SetShares": 80, "SetHooks": 81, "TellLate": 82, "HookTried": 83, "MessageTried": 112,
         "SetSharedLimit": 90, "HoldSharedLimit": 91, "TakeFromLimit": 92,
         "SetBudget": 93, "RaiseBudget": 94, "ExtendShare": 95, "SettleRun": 96, "DecideApproval": 97,
         "AddApprovalLink": 98, "TrustApprovalTarget": 107, "LeaveLimit": 110, "ApplyFile": 111,

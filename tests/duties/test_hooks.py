@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from sidecar.core.commands import ApplyJobs, JobDefinition, SetLevel, TriggerJob
-from sidecar.core.hooks import BY_HOOK, Told
+from sidecar.core.hooks import BY_HOOK
+from sidecar.core.notifications import Told
 from sidecar.core.specification import Approval, JobSpec, Schedule, ScheduleKind
 from sidecar.duties.formats.generic import encode_payload, message_id
 from sidecar.duties.hooks import IN_FLIGHT_MAX, Hooks

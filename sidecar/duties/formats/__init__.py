@@ -1,1 +1,61 @@
-"""The message formats of notifications, one for each kind of receiver."""
+"""The message formats of notifications, one file for each kind of receiver.
+
+``render`` turns notifications for one URL into a message. ``render_test`` returns the messages of a test.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from sidecar.core.notifications import RECOVERED, Told
+from sidecar.core.receivers import Receiver, receiver_of
+from sidecar.duties.formats import alertmanager, discord, generic, pagerduty, slack, teams
+from sidecar.duties.formats.wording import TEST
+from sidecar.duties.formats.wording import Sender as Sender
+from sidecar.duties.webhooks import Message
+
+_BODIES: dict[Receiver, Callable[[Sequence[Told], Sender], object]] = {
+    Receiver.SLACK: slack.body,
+    Receiver.DISCORD: discord.body,
+    Receiver.TEAMS: teams.body,
+    Receiver.PAGERDUTY: pagerduty.body,
+    Receiver.ALERTMANAGER: alertmanager.body,
+}
+
+
+def render(rows: Sequence[Told], sender: Sender) -> Message:
+    """Return one message for notifications that have the same URL, oldest first.
+
+    The generic format takes one notification, and PagerDuty those of one alert.
+    """
+    url, name = rows[0].target, generic.message_id(rows[-1])
+    receiver = receiver_of(url)
+    if receiver is Receiver.GENERIC:
+        (row,) = rows
+        return Message(name, url, generic.encode_payload(row), signed=True)
+    body = json.dumps(_BODIES[receiver](rows, sender), ensure_ascii=False, separators=(",", ":")).encode()
+    return Message(name, discord.confirmed(url) if receiver is Receiver.DISCORD else url, body, signed=False)
+
+
+def render_test(url: str, tenant: str, job: str, reason: str, sender: Sender) -> list[Message]:
+    """Return the messages of a test, which must be sent in order. They leave no alert open. ``job`` may be empty."""
+    now_ms = sender.wall_ms
+    blank = Told(
+        number=0,
+        target=url,
+        what=TEST,
+        tenant=tenant,
+        job=job,
+        owner="",
+        runbook_url="",
+        wall_ms=now_ms,
+        since_ms=now_ms,
+        due_ms=now_ms,
+    )
+    rows = [replace(blank, reason=reason)]
+    if receiver_of(url) is Receiver.PAGERDUTY:
+        rows.append(replace(blank, what=RECOVERED, ends=TEST))
+    return [render([row], sender) for row in rows]

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import json
-from datetime import UTC, datetime, timedelta
 
-from sidecar.core.hooks import LATE, Told
-
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+from sidecar.core.notifications import LATE, Told
+from sidecar.duties.formats.escaping import escape_slack
+from sidecar.duties.formats.wording import TEST, headline, iso
 
 
 def message_id(row: Told) -> str:
@@ -18,13 +17,23 @@ def message_id(row: Told) -> str:
 
 
 def encode_payload(row: Told) -> bytes:
+    if row.budget:
+        kind, facts = row.what.replace("_", "."), _budget_facts(row)
+    else:
+        kind, facts = TEST if row.what == TEST else f"job.{row.what}", _job_facts(row)
+    # Slack-compatible receivers display ``text``, so it is escaped for them.
+    message = {"type": kind, "timestamp": iso(row.wall_ms), "data": facts, "text": escape_slack(headline([row]))}
+    return json.dumps(message, ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def _job_facts(row: Told) -> dict[str, object]:
     facts: dict[str, object] = {
         "tenant": row.tenant,
         "job": row.job,
         "owner": row.owner,
         "runbook_url": row.runbook_url,
-        "expected_by" if row.what == LATE else "due": _iso(row.due_ms),
-        "since": _iso(row.since_ms),
+        "expected_by" if row.what == LATE else "due": iso(row.due_ms),
+        "since": iso(row.since_ms),
     }
     if row.what != LATE:
         facts |= {"sequence": row.sequence, "count": row.count, "attempt": row.attempt}
@@ -35,9 +44,20 @@ def encode_payload(row: Told) -> bytes:
         facts |= json.loads(row.facts)
     if row.link:
         facts["approval_path"] = f"/approve.html#{row.link}"
-    message = {"type": f"job.{row.what}", "timestamp": _iso(row.wall_ms), "data": facts}
-    return json.dumps(message, ensure_ascii=False, separators=(",", ":")).encode()
+    return facts
 
 
-def _iso(wall_ms: int) -> str:
-    return (_EPOCH + timedelta(milliseconds=wall_ms)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+def _budget_facts(row: Told) -> dict[str, object]:
+    return {
+        "tenant": row.tenant,
+        "budget": row.budget,
+        "owner": row.owner,
+        "runbook_url": row.runbook_url,
+        "unit": row.unit,
+        "window": row.window,
+        "window_start": iso(row.since_ms),
+        "window_end": iso(row.due_ms),
+        "spent": row.spent,
+        "cap": row.cap,
+        "reason": row.reason,
+    }

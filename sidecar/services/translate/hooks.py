@@ -8,9 +8,11 @@ from urllib.parse import urlsplit
 
 from sidecar.core.approval_policies import notify_of
 from sidecar.core.commands import JobDefinition
-from sidecar.core.hooks import Told, is_job
+from sidecar.core.hooks import is_job
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
+from sidecar.core.notifications import Told
+from sidecar.core.receivers import check_options
 from sidecar.core.specification import URL_BYTES_MAX, JobSpec
 from sidecar.duties import webhook_urls
 from sidecar.services.calls import fields as check
@@ -27,7 +29,7 @@ def target(text: str, field: str) -> str:
         return check.job_name(text, field)
     check.text(text, field, URL_BYTES_MAX)
     reject_placeholder(text, field)
-    if wrong := webhook_urls.check_url(text):
+    if wrong := webhook_urls.check_url(text) or check_options(text):
         raise check.invalid(Problem.FIELD_INVALID, field, text, f"an http or https URL, or the name of a job; {wrong}")
     return text
 

@@ -28,8 +28,8 @@ Request = tuple[str, dict[str, str], bytes]
 
 
 def verified(headers: dict[str, str], body: bytes, key: str) -> bool:
-    """With the lines that docs/JOBS.md shows."""
-    (shown,) = re.findall(r"```python\n(import base64.*?)```", (ROOT / "docs/JOBS.md").read_text(), re.DOTALL)
+    """With the lines that docs/NOTIFICATIONS.md shows."""
+    (shown,) = re.findall(r"```python\n(import base64.*?)```", (ROOT / "docs/NOTIFICATIONS.md").read_text(), re.DOTALL)
     names: dict[str, Any] = {}
     exec(shown, names)
     return bool(names["verified"](headers, body, key))

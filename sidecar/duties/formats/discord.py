@@ -1,0 +1,31 @@
+"""Messages for Discord's webhooks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from urllib.parse import urlsplit
+
+from sidecar.core.notifications import Told
+from sidecar.duties.formats.escaping import escape_markdown
+from sidecar.duties.formats.wording import Sender, describe, links
+
+CONTENT_MAX = 2_000
+LINKS_MAX = 1_200
+SUPPRESS_EMBEDS = 1 << 2
+
+
+def body(rows: Sequence[Told], sender: Sender) -> object:
+    footer = ""
+    for label, url in links(rows, sender).items():
+        link = f" [{label}](<{url}>)"
+        if len(footer + link) <= LINKS_MAX:
+            footer += link
+    first, *rest = describe(rows, escape_markdown, CONTENT_MAX - len(footer))
+    return {"content": "\n".join([first + footer, *rest]), "allowed_mentions": {"parse": []}, "flags": SUPPRESS_EMBEDS}
+
+
+def confirmed(url: str) -> str:
+    """Add ``wait=true`` to the URL. Without it, Discord reports success for a message that it has not saved."""
+    parts = urlsplit(url)
+    kept = [each for each in parts.query.split("&") if each and not each.startswith("wait=")]
+    return parts._replace(query="&".join([*kept, "wait=true"])).geturl()

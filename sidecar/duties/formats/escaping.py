@@ -1,0 +1,27 @@
+"""Escaping that keeps users' text from becoming a link, a mention or markup in a chat."""
+
+from __future__ import annotations
+
+import re
+
+ZERO_WIDTH_SPACE = "\u200b"
+# Chats link bare domains, addresses and URLs, and expand @name, #channel and :emoji:. None of them has an escape
+# sequence for that, so an invisible character breaks the pattern.
+_AUTOMATIC = re.compile(r"[@#](?=\S)|:(?=[^\s\d])|(?<=\S)[.。](?=[^\W\d])|(?<=\d)\.(?=\d+\.\d)|\](?=[(\[])")
+# Slack has no escape sequence for emphasis either, so similar characters replace its markers.
+_SLACK = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;", "*": "\u2217", "~": "\u223c", "`": "'"})
+_OUTER_UNDERSCORE = re.compile(r"(?<![0-9A-Za-z])_|_(?![0-9A-Za-z])")
+_MARKDOWN = re.compile(r"[\\*_~`|<>\[\]]")
+
+
+def break_links(text: str) -> str:
+    return _AUTOMATIC.sub(rf"\g<0>{ZERO_WIDTH_SPACE}", text)
+
+
+def escape_slack(text: str) -> str:
+    """Escape text for Slack, and for receivers such as Mattermost that read Slack's messages as Markdown."""
+    return _OUTER_UNDERSCORE.sub("\uff3f", break_links(text).translate(_SLACK))
+
+
+def escape_markdown(text: str) -> str:
+    return _MARKDOWN.sub(r"\\\g<0>", break_links(text))

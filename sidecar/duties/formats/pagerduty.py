@@ -1,0 +1,46 @@
+"""Events for PagerDuty's Events API v2. The core decides which jobs share an alert (core/alerts.py)."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+
+from sidecar.core.notifications import BUDGET_WARNING, NEEDS_APPROVAL, Told
+from sidecar.core.receivers import option_of
+from sidecar.duties.formats.escaping import break_links
+from sidecar.duties.formats.wording import TEST, Sender, describe, iso, links, name_of
+
+SUMMARY_MAX = 1_024
+DETAILS_MAX = 30_000
+
+
+def body(rows: Sequence[Told], sender: Sender) -> object:
+    last = rows[-1]
+    identity = last.shared_ms or (*last.subject, last.alert[1])
+    named = json.dumps((sender.cluster, last.tenant, identity, TEST in (last.what, last.ends)))
+    event = {
+        "routing_key": option_of(last.target, "routing_key"),
+        "dedup_key": f"tenure-{hashlib.blake2b(named.encode(), digest_size=16).hexdigest()}",
+    }
+    if last.is_ending:
+        return event | {"event_action": "resolve"}
+    lines = describe(rows, break_links, DETAILS_MAX)
+    # An incident keeps its first title, so the title must also fit the jobs that join later.
+    summary = f"Many jobs of tenant {break_links(last.tenant)} need attention. " * bool(last.shared_ms) + lines[0]
+    payload = {
+        "summary": summary.encode()[:SUMMARY_MAX].decode(errors="ignore"),
+        "source": "tenure" if last.shared_ms else break_links(name_of(last)) or "tenure",
+        "severity": severity(rows),
+        "timestamp": iso(last.wall_ms),
+        "class": last.what,
+        "custom_details": {"details": "\n".join(lines)},
+    }
+    found = [{"href": url, "text": label} for label, url in links(rows, sender).items()]
+    return event | {"event_action": "trigger", "client": "Tenure", "payload": payload, "links": found}
+
+
+def severity(rows: Sequence[Told]) -> str:
+    if rows[-1].what == TEST:
+        return "info"
+    return "warning" if all(row.what in (BUDGET_WARNING, NEEDS_APPROVAL) for row in rows) else "error"

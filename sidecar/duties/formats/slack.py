@@ -1,0 +1,22 @@
+"""Messages for Slack's incoming webhooks. They use only ``text``, which Slack-compatible receivers also read."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from sidecar.core.notifications import Told
+from sidecar.duties.formats.escaping import escape_slack
+from sidecar.duties.formats.wording import Sender, describe, links
+
+TEXT_MAX = 4_000
+LINKS_MAX = 2_500
+
+
+def body(rows: Sequence[Told], sender: Sender) -> object:
+    footer = ""
+    for label, url in links(rows, sender).items():
+        link = f" <{url.replace('&', '&amp;')}|{label}>"
+        if len(footer + link) <= LINKS_MAX:
+            footer += link
+    first, *rest = describe(rows, escape_slack, TEXT_MAX - len(footer))
+    return {"text": "\n".join([first + footer, *rest]), "unfurl_links": False, "unfurl_media": False}

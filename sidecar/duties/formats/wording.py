@@ -1,0 +1,189 @@
+"""The sentences and links that all formats share. The results are plain text, which each format must escape."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from itertools import groupby
+from urllib.parse import quote
+
+from sidecar.core import notifications as kinds
+from sidecar.core.notifications import Subject, Told
+
+TEST = "test"
+NAME_MAX, CAUSE_MAX = 150, 300
+# A message about more jobs than this lists their names, and not a line for each.
+DETAILED_MAX = 3
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+# The phrase for one subject, and for several.
+_PHRASES = {
+    kinds.FAILED: ("failed", "failed"),
+    kinds.MISSED: ("missed a run", "missed a run"),
+    kinds.LATE: ("is late", "are late"),
+    kinds.HELD: ("is kept from running", "are kept from running"),
+    kinds.RECOVERED: ("recovered", "recovered"),
+    kinds.NEEDS_APPROVAL: ("needs approval", "need approval"),
+    kinds.BUDGET_WARNING: ("is nearly exhausted", "are nearly exhausted"),
+    kinds.BUDGET_EXHAUSTED: ("is exhausted", "are exhausted"),
+    kinds.BUDGET_RECOVERED: ("has capacity again", "have capacity again"),
+}
+
+
+@dataclass(frozen=True)
+class Sender:
+    """The cluster that sends a message, and the time at which it does."""
+
+    wall_ms: int
+    page_url: str = ""  # the dashboard's public URL
+    cluster: str = ""  # the cluster id, which keeps apart the alerts of clusters that share a pager
+
+
+def iso(wall_ms: int) -> str:
+    return (_EPOCH + timedelta(milliseconds=wall_ms)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def shorten(text: str, most: int) -> str:
+    """Return the text as one line of at most ``most`` characters, without control characters."""
+    line = " ".join("".join(each if each.isprintable() else " " for each in text).split())
+    return line if len(line) <= most else f"{line[: most - 1]}…"
+
+
+def cause_of(row: Told) -> str:
+    if row.what == kinds.LATE:
+        return f"no success by {_EPOCH + timedelta(milliseconds=row.due_ms):%Y-%m-%d %H:%M} UTC"
+    if row.what == kinds.RECOVERED:
+        return ""
+    # Each part is shortened by itself, so that a long reason cannot push out the error.
+    parts = [part for part in (row.reason, row.error) if part]
+    if len(parts) == 2 and row.error in row.reason[:CAUSE_MAX]:
+        parts.pop()
+    return ": ".join(shorten(part, CAUSE_MAX // len(parts)) for part in parts)
+
+
+def name_of(row: Told) -> str:
+    return shorten("/".join(filter(None, (row.tenant, row.budget or row.job))), NAME_MAX)
+
+
+def headline(rows: Sequence[Told]) -> str:
+    """Return one line about the notifications of one job or budget: what happened, the cause and the owner."""
+    last = rows[-1]
+    if last.what == TEST:
+        line = "Test message from Tenure" + (f" for {name_of(last)}" if last.job else "")
+    else:
+        line = f"{_noun(last).capitalize()} {name_of(last)} {_story(rows)}"
+    cause = next(filter(None, map(cause_of, reversed(rows))), "").rstrip(".")
+    line += "." if not cause else f": {cause}." if cause_of(last) else f". The cause was: {cause}."
+    return line + (f" Owner: {shorten(last.owner, NAME_MAX)}." if last.owner else "") + _time(last.wall_ms)
+
+
+def _time(wall_ms: int) -> str:
+    return f" Time: {_EPOCH + timedelta(milliseconds=wall_ms):%H:%M} UTC."
+
+
+def _noun(row: Told) -> str:
+    return "budget" if row.budget else "job"
+
+
+def _story(rows: Sequence[Told]) -> str:
+    steps = []
+    for what, same in groupby(rows, lambda row: row.what):
+        times = sum(row.times - row.times_sent for row in same)
+        steps.append(_PHRASES[what][0] + (f" ({times} times)" if times > 1 else ""))
+    if len(steps) > 4:
+        steps[1:-2] = [f"changed {len(steps) - 3} times"]
+    return ", then ".join(steps)
+
+
+def by_subject(rows: Sequence[Told]) -> list[list[Told]]:
+    subjects: dict[Subject, list[Told]] = {}
+    for row in rows:
+        subjects.setdefault(row.subject, []).append(row)
+    return list(subjects.values())
+
+
+def describe(rows: Sequence[Told], escape: Callable[[str], str], most: int) -> list[str]:
+    """Return the escaped lines of a message. Together they take at most ``most`` UTF-16 code units.
+
+    The first line is complete by itself. The others get equal parts of the remaining space, as far as they need it.
+    """
+    subjects = by_subject(rows)
+    if len(subjects) <= DETAILED_MAX:
+        lines = [headline(each) for each in subjects] + _approval_facts(rows[-1])
+    else:
+        lines = _summarize(subjects)
+    for done, at in enumerate(sorted(range(len(lines)), key=lambda at: len(lines[at]))):
+        lines[at] = _fit(lines[at], escape, most // (len(lines) - done) - 1)
+        most -= length(lines[at]) + 1
+    return lines
+
+
+def length(text: str) -> int:
+    """Return the length in UTF-16 code units, which is the strictest way in which a receiver counts characters."""
+    return len(text.encode("utf-16-le")) // 2
+
+
+def _fit(line: str, escape: Callable[[str], str], most: int) -> str:
+    kept = most
+    while (size := length(escaped := escape(shorten(line, kept)))) > most and kept > 1:
+        kept = max(1, min(kept, len(line)) * most // size)
+    return escaped
+
+
+def _summarize(subjects: Sequence[Sequence[Told]]) -> list[str]:
+    """Return a line with counts, causes and owners, and a list of names for each outcome."""
+    outcomes: dict[tuple[str, tuple[str, ...]], list[str]] = {}
+    for each in subjects:
+        first, last = each[0], each[-1]
+        story = (first.what, last.what) if first.what != last.what else (last.what,)
+        outcomes.setdefault((_noun(last), story), []).append(name_of(last))
+    counts = []
+    for (noun, story), names in outcomes.items():
+        many = len(names) > 1
+        phrase = ", then ".join(_PHRASES[what][many] for what in story)
+        counts.append(f"{len(names)} {noun}{'s' * many} {phrase}")
+    causes = Counter(filter(None, (cause_of(row) for each in subjects for row in each)))
+    owners = Counter(shorten(each[-1].owner, NAME_MAX) for each in subjects if each[-1].owner)
+    first_line = "; ".join(counts) + "." + _most_common("Cause", causes, 1) + _most_common("Owner", owners, 5)
+    lists = (f"{count}: {', '.join(names)}" for count, names in zip(counts, outcomes.values(), strict=True))
+    return [first_line + _time(max(each[-1].wall_ms for each in subjects)), *lists]
+
+
+def _most_common(label: str, counts: Counter[str], most: int) -> str:
+    if not counts:
+        return ""
+    others = f" (and {len(counts) - most} more)" if len(counts) > most else ""
+    return f" {label}: {', '.join(text for text, _ in counts.most_common(most)).rstrip('.')}{others}."
+
+
+def _approval_facts(row: Told) -> list[str]:
+    facts = json.loads(row.facts or b"{}")
+    lines = [f"Warning: {warning}" for warning in facts.get("warnings", ())]
+    if facts.get("changes"):
+        lines.append(f"Changed: {', '.join(change['field'] for change in facts['changes'])}")
+    if facts.get("payload_text"):
+        lines.append(f"Payload: {shorten(facts['payload_text'], CAUSE_MAX)}")
+    return lines
+
+
+def links(rows: Sequence[Told], sender: Sender) -> dict[str, str]:
+    """Return the URLs of a message by label, most important first. They contain no characters that end a link."""
+    last, page, found = rows[-1], sender.page_url.rstrip("/"), {}
+    if page and last.link:
+        found["Approve or reject"] = f"{page}/approve.html#{last.link}"
+    if runbooks := Counter(row.runbook_url for row in rows if row.runbook_url):
+        found["Runbook" if len(runbooks) == 1 else "Runbook (one of several)"] = runbooks.most_common(1)[0][0]
+    if page:
+        view = f"job/{quote(last.tenant, safe='')}/{quote(last.job, safe='')}" if last.job else ""
+        found["Dashboard"] = f"{page}/#/{'' if len(by_subject(rows)) > 1 else 'budgets' if last.budget else view}"
+    return {label: _encode_url(url) for label, url in found.items()}
+
+
+def _encode_url(url: str) -> str:
+    scheme, _, rest = url.partition("://")
+    host, slash, path = rest.partition("/")
+    # Brackets stay only around an IPv6 address.
+    safe = "%/:?#&=+,;$!" + ("[]" if host.startswith("[") else "")
+    return f"{scheme}://{quote(host, safe=safe)}{slash}{quote(path, safe=safe.rstrip('[]'))}"

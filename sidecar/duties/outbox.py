@@ -1,0 +1,208 @@
+"""Decides which of a tenant's notifications are sent next, and which of them share a message.
+
+Order
+  1. Notifications about one subject reach a target in order. They never hold up another subject.
+  2. A job's failures and recoveries also wait for each other at different targets, except at pagers, which get both.
+  3. A notification that is five minutes old and keeps failing can be overtaken: from another target in any case, and
+     at its own target if the receiver has just rejected it. If the later one is delivered, the earlier one is
+     abandoned, so it never arrives out of order. While a receiver is merely down, it loses nothing this way.
+
+Grouping
+  4. A chat gets everything that is pending in one message, and so does an alert that jobs share in PagerDuty. The
+     first message waits a second, and the gaps after it grow to a minute.
+  5. Chats and PagerDuty get a repeat of the same news only after half an hour, or together with other news.
+  6. Grouping only delays notifications, which stay in the outbox until they are delivered. So the leader's memory is
+     enough for it, and a new leader merely sends sooner.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+from sidecar.core.notifications import Subject, Told
+from sidecar.core.receivers import CHATS, PAGERS, Receiver, receiver_of
+
+PATIENCE_MS = 300_000
+REJECTION_FRESH_MS = 2_000
+GATHER_MS = 1_000
+GAP_MIN_MS, GAP_MAX_MS, GAP_FACTOR = 3_000, 60_000, 3
+REMIND_MS = 1_800_000
+GROUP_MAX = 1_000
+
+# A target, and what tells apart its PagerDuty alerts or its approval requests. Each message belongs to one stream.
+_Stream = tuple[str, object]
+
+
+@dataclass
+class Batch:
+    """The notifications of one message."""
+
+    rows: list[Told]
+    overtakes: list[int] = field(default_factory=list)
+
+
+@dataclass
+class _Pace:
+    next_ms: int
+    gap_ms: int
+
+
+class Outbox:
+    """The leader's view of one tenant's outbox. All times are cluster times."""
+
+    def __init__(self) -> None:
+        self.abandoned: set[int] = set()  # below feature level 3, where the log cannot record that
+        self._rejected_ms: dict[int, int] = {}
+        self._paces: dict[_Stream, _Pace] = {}
+        # When each piece of news was last delivered, oldest first.
+        self._delivered_ms: dict[tuple[str, Subject, str, int], int] = {}
+
+    def is_pending(self, row: Told) -> bool:
+        return row.next_ms >= 0 and row.number not in self.abandoned
+
+    def on_rejected(self, row: Told, now_ms: int) -> None:
+        self._rejected_ms[row.number] = now_ms
+
+    def on_delivered(self, rows: list[Told], now_ms: int) -> None:
+        receiver = receiver_of(rows[0].target)
+        if receiver in (Receiver.GENERIC, Receiver.ALERTMANAGER):
+            return
+        for row in rows:
+            if row.job and not row.is_ending and not row.approval:
+                self._delivered_ms.pop(_news(row), None)
+                self._delivered_ms[_news(row)] = now_ms
+        stream = _stream(rows[0], receiver)
+        pace = self._paces.get(stream)
+        gap_ms = min(pace.gap_ms * GAP_FACTOR, GAP_MAX_MS) if pace else GAP_MIN_MS
+        self._paces[stream] = _Pace(now_ms + gap_ms, gap_ms)
+
+    def forget_old(self, now_ms: int) -> bool:
+        """Drop what no longer affects any decision. Return whether nothing is left."""
+        while self._delivered_ms and next(iter(self._delivered_ms.values())) + REMIND_MS <= now_ms:
+            del self._delivered_ms[next(iter(self._delivered_ms))]
+        self._paces = {key: pace for key, pace in self._paces.items() if now_ms < pace.next_ms + GAP_MAX_MS}
+        self._rejected_ms = {key: at for key, at in self._rejected_ms.items() if now_ms < at + 2 * 3_600_000}
+        return not (self._delivered_ms or self._paces or self._rejected_ms)
+
+    def plan(self, rows: Mapping[int, Told], quota: int, now_ms: int) -> dict[str, deque[Batch]]:
+        """Return the messages that each target can get now, in order. A failure voids the rest of its target's list."""
+        self.abandoned = {number for number in self.abandoned if number in rows}
+        pending = [row for row in rows.values() if self.is_pending(row)]
+        receivers = {target: receiver_of(target) for target in {row.target for row in pending}}
+        free, overtakes = _order_across_targets(pending, receivers, now_ms)
+        streams: dict[_Stream, list[Told]] = {}
+        for row in free:
+            streams.setdefault(_stream(row, receivers[row.target]), []).append(row)
+        batches: list[Batch] = []
+        for stream, queued in streams.items():
+            receiver = receivers[stream[0]]
+            if receiver is Receiver.GENERIC:
+                batches += self._one_by_one(queued, now_ms)
+                continue
+            # Waiting must not get notifications evicted.
+            crowded = len(pending) * 5 >= quota * 4 and len(queued) * 20 >= quota
+            if group := self._group(queued, receiver, now_ms, urgent=crowded):
+                batches.append(Batch(group))
+        plan: dict[str, deque[Batch]] = {}
+        for batch in sorted(batches, key=lambda each: each.rows[0].number):
+            batch.overtakes += [number for row in batch.rows for number in overtakes.get(row.number, ())]
+            plan.setdefault(batch.rows[0].target, deque()).append(batch)
+        return plan
+
+    def _one_by_one(self, rows: list[Told], now_ms: int) -> Iterator[Batch]:
+        """Yield the messages about one subject for a target that gets one for each notification."""
+        head = rows[0]
+        rejected_ms = self._rejected_ms.get(head.number)
+        untried = next((at for at, row in enumerate(rows) if not row.tries), 0)
+        if untried and rejected_ms is not None and head.created_ms + PATIENCE_MS <= now_ms:
+            if now_ms < rejected_ms + REJECTION_FRESH_MS:
+                yield Batch([rows[untried]], [row.number for row in rows[:untried]])
+            else:  # The receiver may have been repaired, so the oldest gets another chance first.
+                del self._rejected_ms[head.number]
+                yield Batch([head])
+            return
+        for row in rows:
+            if row.next_ms > now_ms:
+                return
+            yield Batch([row])
+
+    def _group(self, rows: list[Told], receiver: Receiver, now_ms: int, *, urgent: bool) -> list[Told]:
+        """Return the notifications of a stream's next message, or none if it must wait."""
+        is_repeat = {row.number: _news(row) in self._delivered_ms for row in rows}
+        due = [row for row in rows if row.next_ms <= now_ms]
+        # Once a job has recovered, a late report of its failures would mislead a chat.
+        can_wait = all(is_repeat[row.number] and (row.takes_repeats or receiver in PAGERS) for row in rows)
+        if not due or (can_wait and not urgent):
+            return []
+        is_paced = not rows[0].approval if receiver in CHATS else bool(rows[0].shared_ms) and not rows[0].is_ending
+        if is_paced or receiver is Receiver.ALERTMANAGER:
+            pace = None if urgent else self._paces.get(_stream(rows[0], receiver))
+            if now_ms < max(due[0].created_ms + GATHER_MS, pace.next_ms if pace else 0):
+                return []
+        return (rows if receiver in CHATS else list(_one_state_each(rows, is_repeat)))[:GROUP_MAX]
+
+
+def _news(row: Told) -> tuple[str, Subject, str, int]:
+    return row.target, row.subject, row.what, row.since_ms
+
+
+def _stream(row: Told, receiver: Receiver) -> _Stream:
+    if receiver is Receiver.GENERIC:
+        return row.target, row.subject
+    if receiver is Receiver.PAGERDUTY:
+        return row.target, row.shared_ms or row.subject
+    # Each approval request has its own link, so it needs its own message.
+    return row.target, row.approval if receiver in CHATS else ""
+
+
+def _one_state_each(rows: list[Told], is_repeat: Mapping[int, bool]) -> Iterator[Told]:
+    """Yield the oldest notifications for a pager, so that it sees each alert open before it sees it end."""
+    is_pagerduty = receiver_of(rows[0].target) is Receiver.PAGERDUTY
+    latest: dict[object, Told] = {}
+    unseen: set[object] = set()  # the alerts with news in this message
+    closed: set[object] = set()  # the alerts whose further notifications need another message
+    for row in rows:
+        key = None if is_pagerduty else row.alert
+        before = latest.get(key)
+        if before is not None and (
+            (is_pagerduty and row.budget) or (before.is_ending != row.is_ending and key in unseen)
+        ):
+            closed.add(key)
+        if key not in closed:
+            latest[key] = row
+            if not is_repeat[row.number]:
+                unseen.add(key)
+            yield row
+
+
+def _order_across_targets(
+    pending: list[Told], receivers: Mapping[str, Receiver], now_ms: int
+) -> tuple[list[Told], dict[int, list[int]]]:
+    """Return the notifications that wait for no other target, and those that each of them overtakes."""
+    free: list[Told] = []
+    overtakes: dict[int, list[int]] = {}
+    failing = {row.target for row in pending if row.trouble}
+    # Each job's notifications so far, by target and by whether they are recoveries.
+    earlier: dict[str, dict[tuple[str, bool], list[Told]]] = {}
+    waiting: set[tuple[str, str]] = set()
+    for row in pending:
+        if not row.job or row.approval or receivers[row.target] in PAGERS:
+            free.append(row)
+            continue
+        lane, lanes = (row.job, row.target), earlier.setdefault(row.job, {})
+        ahead = [rows for (target, ends), rows in lanes.items() if target != row.target and ends != row.is_ending]
+        if lane in waiting or not all(_is_stuck(rows[0], failing, now_ms) for rows in ahead):
+            waiting.add(lane)
+        else:
+            free.append(row)
+            if ahead:
+                overtakes[row.number] = [each.number for rows in ahead for each in rows]
+                waiting.add(lane)  # The rest is planned once the overtaken ones are gone.
+        lanes.setdefault((row.target, row.is_ending), []).append(row)
+    return free, overtakes
+
+
+def _is_stuck(row: Told, failing: set[str], now_ms: int) -> bool:
+    return row.target in failing and row.created_ms + PATIENCE_MS <= now_ms
