@@ -313,4 +313,6 @@ def wait_for_copies(p: Planter) -> None:
     listing = {"tenant": OWN, "job": p.known["late"][0]}
     wait_until(lambda: f": {SECRET}" in str(p.plain("ListOccurrences", **listing)), WAIT_S, "a missed occurrence")
     failing = p.known["undelivered"][0]
-    wait_until(lambda: f"500 /{SECRET}" in p.explain(failing).explanation, WAIT_S, "a failed delivery")
+    wait_until(
+        lambda: "500 Internal Server Error; tried" in p.explain(failing).explanation, WAIT_S, "a failed delivery"
+    )

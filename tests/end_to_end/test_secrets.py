@@ -247,6 +247,7 @@ def test_viewers_get_no_secret_and_other_tenants_get_nothing(world: World, entra
 def test_a_viewer_of_all_tenants_and_the_dashboard_without_a_token_get_no_secret(world: World) -> None:
     for text in (world.by_token("viewer of all"), world.by_dashboard("")):
         assert "A notification has not reached" in text and find(PUBLIC, text)
+        assert "the answer was" not in text  # An older leader stores the status line, which may repeat the URL.
         assert not find(SECRET, text)
 
 
