@@ -8,7 +8,6 @@ Rules
 
 from __future__ import annotations
 
-import re
 from enum import StrEnum
 
 
@@ -25,26 +24,32 @@ CHATS = (Receiver.SLACK, Receiver.DISCORD, Receiver.TEAMS)
 PAGERS = (Receiver.PAGERDUTY, Receiver.ALERTMANAGER)
 
 _NAMED = {each.value: each for each in Receiver}
-# Each pattern matches a whole lowercase URL without its query and fragment.
-_KNOWN = {
-    Receiver.SLACK: r"https://hooks\.slack(-gov)?\.com(:443)?/services/.+",
-    Receiver.DISCORD: r"https://(ptb\.|canary\.)?discord(app)?\.com(:443)?/api(/v[0-9]+)?/webhooks/[^/]+/[^/]+/?",
-    Receiver.TEAMS: (
-        r"https://[^/]+\.(webhook\.office\.com|logic\.azure\.com|api\.powerplatform\.com)(:443)?"
-        r"/(webhookb2|workflows|powerautomate)/.+|https://outlook\.office(365)?\.com(:443)?/webhook/.+"
-    ),
-    Receiver.PAGERDUTY: r"https://events(\.eu)?\.pagerduty\.com(:443)?/v2/enqueue/?",
-    Receiver.ALERTMANAGER: r"https?://[^/]+(/.*)?/api/v2/alerts/?",
-}
-_PATTERN = re.compile("|".join(f"(?P<{receiver}>{pattern})" for receiver, pattern in _KNOWN.items()))
+_SLACK_HOSTS = ("hooks.slack.com", "hooks.slack-gov.com")
+_DISCORD_HOSTS = ("discord.com", "discordapp.com")
+_TEAMS_DOMAINS = (".webhook.office.com", ".logic.azure.com", ".api.powerplatform.com")
+_TEAMS_OLD_HOSTS = ("outlook.office.com", "outlook.office365.com")
+_PAGERDUTY_HOSTS = ("events.pagerduty.com", "events.eu.pagerduty.com")
+ROUTING_KEY_LENGTH = 32
 
 
 def receiver_of(target: str) -> Receiver:
     if "://" not in target:
         return Receiver.GENERIC
-    known = _PATTERN.fullmatch(target.partition("#")[0].partition("?")[0].lower())
-    name = option_of(target, "format") or (known and known.lastgroup) or ""
-    return _NAMED.get(name, Receiver.GENERIC)
+    if name := option_of(target, "format"):
+        return _NAMED.get(name, Receiver.GENERIC)
+    address = target.partition("#")[0].partition("?")[0].partition("://")[2]
+    host, *path = address.lower().rstrip("/").split("/")
+    host = host.removesuffix(":443")
+    if host in _SLACK_HOSTS and path[:1] == ["services"]:
+        return Receiver.SLACK
+    # A further segment after the id and the token, such as /github, selects another format.
+    if host.removeprefix("ptb.").removeprefix("canary.") in _DISCORD_HOSTS and path[-3:-2] == ["webhooks"]:
+        return Receiver.DISCORD
+    if host.endswith(_TEAMS_DOMAINS) or (host in _TEAMS_OLD_HOSTS and path[:1] == ["webhook"]):
+        return Receiver.TEAMS
+    if host in _PAGERDUTY_HOSTS and path == ["v2", "enqueue"]:
+        return Receiver.PAGERDUTY
+    return Receiver.ALERTMANAGER if path[-3:] == ["api", "v2", "alerts"] else Receiver.GENERIC
 
 
 def option_of(url: str, name: str) -> str:
@@ -57,6 +62,6 @@ def check_options(url: str) -> str:
     """Return the reason why the options of a webhook URL are invalid, or "" if they are valid."""
     if option_of(url, "format") not in ("", *_NAMED):
         return f"the format after '#' must be one of {', '.join(Receiver)}"
-    if receiver_of(url) is Receiver.PAGERDUTY and not re.fullmatch(r"[0-9A-Za-z]{32}", option_of(url, "routing_key")):
+    if receiver_of(url) is Receiver.PAGERDUTY and len(option_of(url, "routing_key")) != ROUTING_KEY_LENGTH:
         return "PagerDuty needs its integration key of 32 characters in the fragment, as in #routing_key=KEY"
     return ""
