@@ -79,6 +79,19 @@ def temporal() -> Iterator[str]:
 
 
 @contextmanager
+def alertmanager(port: int) -> Iterator[None]:
+    """An Alertmanager without peers, which notifies nobody."""
+    with tempfile.TemporaryDirectory() as folder:
+        config = Path(folder, "config.yaml")
+        config.write_text("route: {receiver: nobody}\nreceivers: [{name: nobody}]\n")
+        program = shutil.which("prometheus-alertmanager") or "alertmanager"
+        options = [f"--config.file={config}", f"--storage.path={folder}", "--log.level=error"]
+        where = [f"--web.listen-address=127.0.0.1:{port}", "--cluster.listen-address="]
+        with running([program, *options, *where], lambda: listens(port)):
+            yield
+
+
+@contextmanager
 def running(command: list[str | Path], ready: Callable[[], bool]) -> Iterator[None]:
     with (
         tempfile.TemporaryDirectory() as folder,

@@ -20,6 +20,7 @@ from sidecar.duties.webhook_urls import check_allowed, check_url
 from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.cluster import Stubs, running_cluster
 from tests.services.work import BY, apply, assigned, complete, definition, explain, fail, trigger, worker
+from tests.support.receivers import ROUTING_KEY, PagerDuty
 from tests.support.sidecars import ROOT
 from tests.support.waiting import eventually
 
@@ -90,6 +91,39 @@ async def test_a_failure_and_the_recovery_arrive_signed() -> None:
         event = json.loads(body)
         assert event["type"] == "job.failed" and event["data"]["error"] == "the ledger answers 503 – später"
         assert json.loads(recovered)["data"]["since"] == event["data"]["since"] == event["timestamp"]
+
+
+@pytest.mark.slow
+async def test_a_recovery_does_not_overtake_a_failure_that_got_a_429() -> None:
+    async with hooked() as (stubs, server, address):
+        server.answers = ["HTTP/1.1 429 Too Many Requests\r\nRetry-After: 1", "HTTP/1.1 204 No Content"]
+        await apply(stubs, definition("invoice", on_failure=f"{address}/tenure/a", on_recovery=f"{address}/tenure/b"))
+        async with worker(stubs, ["invoice"]) as one:
+            await trigger(stubs, "invoice")
+            await one.do(2, **fail(await assigned(one), retryable=False))
+            await trigger(stubs, "invoice")
+            await one.do(3, **complete(await assigned(one, 2)))
+            await eventually(lambda: len(server.requests) == 3)
+        assert [json.loads(body)["type"] for *_, body in server.requests] == ["job.failed"] * 2 + ["job.recovered"]
+
+
+async def test_a_fragment_selects_the_format_and_is_checked() -> None:
+    async with hooked() as (stubs, server, address):
+        wrong = await refused(apply(stubs, definition("invoice", on_failure=f"{address}/tenure#format=pagerduty")))
+        assert wrong.code is Code.INVALID_ARGUMENT and "routing_key" in wrong.message
+        url = f"{address}/tenure#format=pagerduty&routing_key={ROUTING_KEY}"
+        await apply(stubs, definition("invoice", on_failure=url))
+        async with worker(stubs, ["invoice"]) as one:
+            await trigger(stubs, "invoice")
+            await one.do(2, **fail(await assigned(one), retryable=False))
+            await trigger(stubs, "invoice")
+            await one.do(3, **complete(await assigned(one, 2)))
+            await eventually(lambda: len(server.requests) == 2)
+        pager = PagerDuty()
+        for first, headers, body in server.requests:
+            assert first == "POST /tenure HTTP/1.1" and "Webhook-Signature" not in headers
+            pager.receive(body)
+        assert len(pager.pages) == 1 and not pager.open
 
 
 async def test_a_redirect_is_not_followed_and_what_is_not_allowed_is_not_sent() -> None:

@@ -1,0 +1,101 @@
+"""The messages for each receiver, read by stand-ins that enforce the documented formats."""
+
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from sidecar.core import notifications as kinds
+from sidecar.core.notifications import Told
+from sidecar.duties.formats import Sender, render, render_test
+from tests.support.receivers import CHATS, ROUTING_KEY, PagerDuty, read_slack
+
+SENDER = Sender(1_800_000_000_000, "https://tenure.test/", "prod")
+PAGER = f"https://pager.test/#format=pagerduty&routing_key={ROUTING_KEY}"
+MARKUP = (
+    "<!channel> <@U1> @everyone #ops [a](https://x.test) www.x.test 10.0.0.1 a@x.test *b* _i_ `c` ||s|| :tada: "
+    "<at>Ann</at> {{DATE(x)}} &lt; \\\n# title\u202e"
+)
+
+
+def told(receiver="generic", **fields):
+    url = PAGER if receiver == "pagerduty" else f"https://chat.test/hook#format={receiver}"
+    row = Told(
+        number=1, target=url, what="failed", tenant="t", job="nightly_sync", owner="billing",
+        runbook_url="https://wiki.test/sync", wall_ms=SENDER.wall_ms, since_ms=SENDER.wall_ms, due_ms=SENDER.wall_ms,
+        error="the ledger answers 503",
+    )  # fmt: skip
+    return replace(row, **fields)
+
+
+@pytest.mark.parametrize("chat", CHATS)
+def test_a_chat_gets_one_line_with_the_cause_the_owner_and_links(chat):
+    message = render([told(chat)], SENDER)
+    text, links = CHATS[chat](message.body)
+    assert text.strip() == "Job t/nightly_sync failed: the ledger answers 503. Owner: billing. Time: 08:00 UTC."
+    assert links == ["https://wiki.test/sync", "https://tenure.test/#/job/t/nightly_sync"]
+    assert not message.signed
+
+
+@pytest.mark.parametrize("count", [1, 3, 30])
+@pytest.mark.parametrize("text", [MARKUP, "\U0001f600" * 256, "&*" * 512], ids=["markup", "emoji", "escapes"])
+@pytest.mark.parametrize("receiver", [*CHATS, "pagerduty"])
+def test_users_text_stays_text_and_within_the_limits(receiver, text, count):
+    fields = {"owner": text, "reason": text, "error": text[::-1], "runbook_url": "https://wiki.test/a>|)<!here>[b]"}
+    facts = json.dumps({"payload_text": text, "warnings": [text], "changes": [{"field": text}]}).encode()
+    rows = [told(receiver, job=f"{number}{text[:100]}", facts=facts, **fields) for number in range(count)]
+    body = render(rows, SENDER).body
+    if receiver == "pagerduty":
+        PagerDuty().receive(body)
+        return
+    plain, links = CHATS[receiver](body)
+    assert links[0] == "https://wiki.test/a%3E%7C%29%3C!here%3E%5Bb%5D" and len(links) <= 2
+    assert "\u202e" not in plain
+
+
+def test_the_generic_text_is_safe_in_slack_and_the_data_is_unchanged():
+    message = render([told(error=MARKUP)], SENDER)
+    text, links = read_slack(message.body)
+    assert text.startswith("Job t/nightly_sync failed") and not links
+    assert message.signed and json.loads(message.body)["data"]["error"] == MARKUP
+
+
+@pytest.mark.parametrize("chat", CHATS)
+def test_a_group_counts_every_job_and_keeps_the_order_of_each(chat):
+    rows = [told(chat, job=f"j{number}") for number in range(200)] + [told(chat, job="j7", what="recovered")]
+    first, failed, recovered = CHATS[chat](render(rows, SENDER).body)[0].splitlines()
+    assert first.startswith("199 jobs failed; 1 job failed, then recovered. Cause: the ledger answers 503. Owner: bil")
+    assert failed.count("t/j") == 199 and recovered.endswith("t/j7")
+
+
+@pytest.mark.parametrize(
+    ("what", "kind", "line"),
+    [
+        (kinds.HELD, "job.held", "Job t/nightly_sync is kept from running: why."),
+        (kinds.BUDGET_WARNING, "budget.warning", "Budget t/llm is nearly exhausted: why."),
+        (kinds.BUDGET_EXHAUSTED, "budget.exhausted", "Budget t/llm is exhausted: why."),
+        (kinds.BUDGET_RECOVERED, "budget.recovered", "Budget t/llm has capacity again: why."),
+    ],
+)
+def test_holds_and_budgets_are_rendered(what, kind, line):
+    fields = {"what": what, "reason": "why", "error": ""}
+    if what != kinds.HELD:
+        fields |= {"job": "", "budget": "llm", "unit": "tokens", "window": "day", "spent": 80, "cap": 100}
+    event = json.loads(render([told(**fields)], SENDER).body)
+    assert (event["type"], event["data"].get("spent")) == (kind, fields.get("spent"))
+    for chat, read in CHATS.items():
+        assert read(render([told(chat, **fields)], SENDER).body)[0].startswith(line)
+
+
+def test_discord_is_asked_to_confirm_the_message():
+    row = told(target="https://chat.test/hook?thread_id=5&wait=false#format=discord")
+    assert render([row], SENDER).url == "https://chat.test/hook?thread_id=5&wait=true#format=discord"
+
+
+def test_a_test_message_pages_and_resolves_only_its_own_alert():
+    pager = PagerDuty()
+    pager.receive(render([told("pagerduty")], SENDER).body)
+    real = list(pager.open)
+    for message in render_test(PAGER, "t", "nightly_sync", "", SENDER):
+        pager.receive(message.body)
+    assert pager.pages[1].startswith("Test message from Tenure") and list(pager.open) == real
