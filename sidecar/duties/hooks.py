@@ -222,8 +222,8 @@ class Hooks:
             tenant.outbox.on_delivered(rows, now_ms)
             if receiver_of(rows[0].target) in CHATS:
                 self._keep_quiet(rows[0].target, now_ms + CHAT_PAUSE_MS)
-        elif attempt.rejected:
-            tenant.outbox.on_rejected(rows[0], now_ms)
+        else:
+            tenant.outbox.on_failed(rows[0], now_ms, rejected=attempt.rejected)
         if self._machine.level >= MessageTried.LEVEL:
             command = MessageTried(
                 sent=tuple((row.number, row.tries, row.times) for row in rows),

@@ -62,8 +62,11 @@ class Outbox:
     def is_pending(self, row: Told) -> bool:
         return row.next_ms >= 0 and row.number not in self.abandoned
 
-    def on_rejected(self, row: Told, now_ms: int) -> None:
-        self._rejected_ms[row.number] = now_ms
+    def on_failed(self, row: Told, now_ms: int, *, rejected: bool) -> None:
+        if rejected:
+            self._rejected_ms[row.number] = now_ms
+        else:
+            self._rejected_ms.pop(row.number, None)
 
     def on_delivered(self, rows: list[Told], now_ms: int) -> None:
         receiver = receiver_of(rows[0].target)
@@ -79,16 +82,16 @@ class Outbox:
         self._paces[stream] = _Pace(now_ms + gap_ms, gap_ms)
 
     def forget_old(self, now_ms: int) -> bool:
-        """Drop what no longer affects any decision. Return whether nothing is left."""
+        """Drop what no longer affects any decision. Return whether an empty outbox could be forgotten."""
         while self._delivered_ms and next(iter(self._delivered_ms.values())) + REMIND_MS <= now_ms:
             del self._delivered_ms[next(iter(self._delivered_ms))]
         self._paces = {key: pace for key, pace in self._paces.items() if now_ms < pace.next_ms + GAP_MAX_MS}
-        self._rejected_ms = {key: at for key, at in self._rejected_ms.items() if now_ms < at + 2 * 3_600_000}
-        return not (self._delivered_ms or self._paces or self._rejected_ms)
+        return not (self._delivered_ms or self._paces)
 
     def plan(self, rows: Mapping[int, Told], quota: int, now_ms: int) -> dict[str, deque[Batch]]:
         """Return the messages that each target can get now, in order. A failure voids the rest of its target's list."""
         self.abandoned = {number for number in self.abandoned if number in rows}
+        self._rejected_ms = {number: at_ms for number, at_ms in self._rejected_ms.items() if number in rows}
         pending = [row for row in rows.values() if self.is_pending(row)]
         receivers = {target: receiver_of(target) for target in {row.target for row in pending}}
         free, overtakes = _order_across_targets(pending, receivers, now_ms)
@@ -120,7 +123,6 @@ class Outbox:
             if now_ms < rejected_ms + REJECTION_FRESH_MS:
                 yield Batch([rows[untried]], [row.number for row in rows[:untried]])
             else:  # The receiver may have been repaired, so the oldest gets another chance first.
-                del self._rejected_ms[head.number]
                 yield Batch([head])
             return
         for row in rows:

@@ -10,7 +10,8 @@ from sidecar.core.costs import BudgetSpec, Cap, Unit, Window
 from sidecar.core.specification import Approval
 from sidecar.core.tenants import NOTIFICATIONS_KIND
 from sidecar.duties.outbox import Outbox
-from sidecar.duties.webhooks import Attempt
+from sidecar.duties.http_client import Response
+from sidecar.duties.webhook_responses import Attempt, interpret
 from sidecar.services.translate.hooks import list_undelivered
 from tests.core.job_world import WHO
 from tests.support.notifying import Notifying
@@ -19,7 +20,7 @@ from tests.support.receivers import ROUTING_KEY, PagerDuty, read_slack
 URL, OTHER = "https://hooks.test/a", "https://other.test/b"
 CHAT = "https://chat.test/hook#format=slack"
 PAGER = f"https://pager.test/#format=pagerduty&routing_key={ROUTING_KEY}"
-DOWN, REJECTED = Attempt("the answer was 503"), Attempt("the answer was 400", rejected=True)
+DOWN, REJECTED = (interpret(Response(status=status, headers={}, body=b""), 0) for status in (503, 400))
 
 
 def events(messages):
@@ -273,6 +274,7 @@ def test_a_budget_pages_at_80_and_100_percent_and_both_alerts_resolve():
 def test_each_approval_request_has_its_own_message_and_a_pager_gets_no_link():
     world = Notifying(approval=Approval(notify=PAGER))
     for name in ("j", *jobs(world, 2, approval=Approval(notify=CHAT))):
+        world.do(c.TrustApprovalTarget(tenant="t", name=name, notify=PAGER if name == "j" else CHAT, **WHO))
         world.do(c.TriggerJob(tenant="t", name=name, **WHO))
     world.run(2)
     links = {read_slack(each.body)[1][0] for each in world.delivered if each.url == CHAT}

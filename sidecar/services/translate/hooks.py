@@ -18,7 +18,7 @@ from sidecar.duties import webhook_urls
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem
 from sidecar.services.calls.secret_text import secret
-from sidecar.text.redacted import is_placeholder
+from sidecar.text.redacted import hide_url, is_placeholder
 
 
 def target(text: str, field: str) -> str:
@@ -30,7 +30,8 @@ def target(text: str, field: str) -> str:
     check.text(text, field, URL_BYTES_MAX)
     reject_placeholder(text, field)
     if wrong := webhook_urls.check_url(text) or check_options(text):
-        raise check.invalid(Problem.FIELD_INVALID, field, text, f"an http or https URL, or the name of a job; {wrong}")
+        allowed = f"an http or https URL, or the name of a job; {wrong}"
+        raise check.invalid(Problem.FIELD_INVALID, field, hide_url(text), allowed)
     return text
 
 

@@ -109,8 +109,9 @@ async def test_a_recovery_does_not_overtake_a_failure_that_got_a_429() -> None:
 
 async def test_a_fragment_selects_the_format_and_is_checked() -> None:
     async with hooked() as (stubs, server, address):
-        wrong = await refused(apply(stubs, definition("invoice", on_failure=f"{address}/tenure#format=pagerduty")))
-        assert wrong.code is Code.INVALID_ARGUMENT and "routing_key" in wrong.message
+        url = f"{address}/tenure#routing_key=short&format=pagerduty"
+        wrong = await refused(apply(stubs, definition("invoice", on_failure=url)))
+        assert wrong.code is Code.INVALID_ARGUMENT and "routing_key" in wrong.message and "short" not in wrong.message
         url = f"{address}/tenure#format=pagerduty&routing_key={ROUTING_KEY}"
         await apply(stubs, definition("invoice", on_failure=url))
         async with worker(stubs, ["invoice"]) as one:
