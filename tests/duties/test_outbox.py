@@ -9,8 +9,8 @@ from sidecar.core import commands as c
 from sidecar.core.costs import BudgetSpec, Cap, Unit, Window
 from sidecar.core.specification import Approval
 from sidecar.core.tenants import NOTIFICATIONS_KIND
-from sidecar.duties.outbox import Outbox
 from sidecar.duties.http_client import Response
+from sidecar.duties.outbox import Outbox
 from sidecar.duties.webhook_responses import Attempt, interpret
 from sidecar.services.translate.hooks import list_undelivered
 from tests.core.job_world import WHO
