@@ -137,7 +137,7 @@ def _summarize(subjects: Sequence[Sequence[Told]]) -> list[str]:
     outcomes: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for each in subjects:
         first, last = each[0], each[-1]
-        story = (first.what, last.what) if first.what != last.what else (last.what,)
+        story = tuple(dict.fromkeys((first.what, last.what)))
         outcomes.setdefault((_noun(last), story), []).append(name_of(last))
     counts = []
     for (noun, story), names in outcomes.items():
