@@ -77,6 +77,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.consensus.ports",
             "sidecar.duties.levels",
             "sidecar.duties.approval_links",
+            "sidecar.duties.formats",
             "sidecar.duties.vitals",
             "sidecar.duties.webhook_urls",
             "sidecar.duties.webhooks",

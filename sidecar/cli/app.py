@@ -204,6 +204,7 @@ app = Group(
                     }
                 },
             ),
+            "webhook": Group("Send a test message to webhooks.", {"": {"test": "sidecar.cli.webhooks:test"}}),
         },
         "Run sidecars": {
             "dev": DEV,

@@ -1056,6 +1056,7 @@ class NoteAct(_Command, frozen=True, tag=72):
 
     actor: Actor = ""
     reason: Why = ""
+    tenant: Annotated[Tenant, Since(3)] = ""
 
 
 Command = (

@@ -61,13 +61,14 @@ from sidecar.services.sessions.stream import Streams
 from sidecar.services.switches import Switches
 from sidecar.services.tenants import Tenants
 from sidecar.services.watch import Watching
+from sidecar.services.webhooks import TestMessages
 
 if TYPE_CHECKING:
     from sidecar.runtime import Runtime
 
 RESOURCES = (
     Sessions, Leases, Records, Jobs, Occurrences, Runs, Switches, Watching, Cluster, Levels, Tenants, Overviews,
-    AccessControl, Audit, Limits, Budgets, Approvals, Members, Steps,
+    AccessControl, Audit, Limits, Budgets, Approvals, Members, Steps, TestMessages,
 )  # fmt: skip
 API = (
     session_pb2, lease_pb2, dedup_pb2, job_pb2, switch_pb2, tenant_pb2, watch_pb2, cluster_pb2, overview_pb2,

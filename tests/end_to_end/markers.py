@@ -188,6 +188,7 @@ def plant(p: Planter) -> None:
     _plant_failures(p)
     _plant_runs(p)
     _plant_decisions(p)
+    p.call("TestHooks", job=p.known["job"][0], url=p.webhook("TestHooksRequest.url"))
 
 
 def _plant_settings(p: Planter) -> None:

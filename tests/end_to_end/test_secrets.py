@@ -231,6 +231,7 @@ def test_every_text_that_an_agent_or_operator_can_write_is_planted(world: World)
 def test_an_operator_can_read_the_secret_of_every_field(world: World) -> None:
     fields, text = world.planter.fields, world.by_token("operator")
     secret = {field for marker, field in fields.items() if marker.startswith(SECRET)}
+    secret.remove("TestHooksRequest.url")  # It is not stored.
     assert secret == {fields[marker] for marker in re.findall(rf"{SECRET}\d+z", text)}
     assert not re.search("<[0-9a-f]{24}>", text), "the mark of a secret was sent"
 

@@ -195,6 +195,7 @@ UNRESTRICTED: Mapping[str, str] = {
         ResolveOccurrence: job due_wall_ms sequence attempt resolution result error
         InterruptRun: run_id
         SetTenantHooks: hooks
+        TestHooks: job url
         Hooks: on_failure on_missed on_recovery
     """,
     "Is an administrator's decision.": """

@@ -54,7 +54,7 @@ _TABLE: Mapping[Role, str] = {
         LimitService.SetLimit
         BudgetService.SetBudget BudgetService.RaiseBudget BudgetService.ApplyFile
         ApprovalService.DecideApproval ApprovalService.CreateApprovalLink ApprovalService.TrustApprovalTarget
-        TenantService.SetTenantHooks
+        TenantService.SetTenantHooks TenantService.TestHooks
         JobService.RollbackJob JobService.BackfillJob JobService.ResolveOccurrence JobService.InterruptRun
     """,
     Role.ADMIN: """
@@ -74,6 +74,7 @@ FLEET: Mapping[str, Role] = {
     "BudgetService.SetBudget": Role.OPERATOR,
     "BudgetService.RaiseBudget": Role.OPERATOR,
     "TenantService.SetTenantHooks": Role.OPERATOR,
+    "TenantService.TestHooks": Role.OPERATOR,
     "AccessService.CreateToken": Role.OPERATOR,
     "AccessService.RevokeToken": Role.OPERATOR,
 }

@@ -28,6 +28,7 @@ _KINDS = {
     ("JobService", "jobs"): _JOBS,
     ("SwitchService", "job"): _JOBS,
     ("ApprovalService", "job"): _JOBS,
+    ("TenantService", "job"): _JOBS,
 }
 # The path to a request field, and the kind of name that the field holds.
 Named = tuple[tuple[str, ...], str]

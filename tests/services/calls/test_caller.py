@@ -244,6 +244,7 @@ SIGNED: dict[str, dict[str, Any]] = {
     "RaiseFeatureLevel": {"level": 1},
     "SetTenantShares": {},
     "SetTenantHooks": {},
+    "TestHooks": {},
     "SetLimit": {"name": "a", "bounds": {"runs_at_once": 1}},
     "HoldLimit": {"name": "a", "for_ms": 1},
     "SetBudget": {"name": "a"},

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from tenure.v1 import lease_pb2 as _lease_pb2
 import builtins as _builtins
 import sys
@@ -18,6 +19,33 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _HookTestOutcome:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _HookTestOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HookTestOutcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    HOOK_TEST_OUTCOME_UNSPECIFIED: _HookTestOutcome.ValueType  # 0
+    HOOK_TEST_OUTCOME_ACCEPTED: _HookTestOutcome.ValueType  # 1
+    HOOK_TEST_OUTCOME_FAILED: _HookTestOutcome.ValueType  # 2
+    """The message was rejected or not sent, or the target job does not exist."""
+    HOOK_TEST_OUTCOME_UNKNOWN: _HookTestOutcome.ValueType  # 3
+    """The message was sent, but no valid response arrived."""
+    HOOK_TEST_OUTCOME_SKIPPED: _HookTestOutcome.ValueType  # 4
+    """The target is a job, which a test does not trigger."""
+
+class HookTestOutcome(_HookTestOutcome, metaclass=_HookTestOutcomeEnumTypeWrapper): ...
+
+HOOK_TEST_OUTCOME_UNSPECIFIED: HookTestOutcome.ValueType  # 0
+HOOK_TEST_OUTCOME_ACCEPTED: HookTestOutcome.ValueType  # 1
+HOOK_TEST_OUTCOME_FAILED: HookTestOutcome.ValueType  # 2
+"""The message was rejected or not sent, or the target job does not exist."""
+HOOK_TEST_OUTCOME_UNKNOWN: HookTestOutcome.ValueType  # 3
+"""The message was sent, but no valid response arrived."""
+HOOK_TEST_OUTCOME_SKIPPED: HookTestOutcome.ValueType  # 4
+"""The target is a job, which a test does not trigger."""
+Global___HookTestOutcome: _TypeAlias = HookTestOutcome  # noqa: Y015
 
 @_typing.final
 class Hooks(_message.Message):
@@ -328,3 +356,109 @@ class SetTenantHooksResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetTenantHooksResponse: _TypeAlias = SetTenantHooksResponse  # noqa: Y015
+
+@_typing.final
+class TestHooksRequest(_message.Message):
+    """Without `job` and `url`, the test is of the tenant's default webhooks, or of the fleet's if `tenant` is empty too."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    job: _builtins.str
+    """Tests this job's targets, including the defaults that apply to it."""
+    url: _builtins.str
+    """Tests this URL instead of the configured targets."""
+    actor: _builtins.str
+    reason: _builtins.str
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        job: _builtins.str = ...,
+        url: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "job", b"job", "reason", b"reason", "tenant", b"tenant", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TestHooksRequest: _TypeAlias = TestHooksRequest  # noqa: Y015
+
+@_typing.final
+class HookTest(_message.Message):
+    """The result of a test message for one target."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
+    target: _builtins.str
+    """A job's name, or a URL whose path is hidden."""
+    outcome: Global___HookTestOutcome.ValueType
+    error: _builtins.str
+    response: _builtins.str
+    """The start of the body of a rejection. Only an operator of all tenants gets it."""
+    retry_after_ms: _builtins.int
+    """The wait that the receiver asked for, or 0."""
+    @_builtins.property
+    def options(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The options that name this target, such as "on_failure"."""
+
+    def __init__(
+        self,
+        *,
+        target: _builtins.str = ...,
+        options: _abc.Iterable[_builtins.str] | None = ...,
+        outcome: Global___HookTestOutcome.ValueType = ...,
+        error: _builtins.str = ...,
+        response: _builtins.str = ...,
+        retry_after_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "options", b"options", "outcome", b"outcome", "response", b"response", "retry_after_ms", b"retry_after_ms", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HookTest: _TypeAlias = HookTest  # noqa: Y015
+
+@_typing.final
+class TestHooksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    LEADER_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The node that sent the test messages, and the node that sends notifications."""
+    leader_id: _builtins.str
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___HookTest]:
+        """Empty if no target is configured."""
+
+    def __init__(
+        self,
+        *,
+        results: _abc.Iterable[Global___HookTest] | None = ...,
+        node_id: _builtins.str = ...,
+        leader_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader_id", b"leader_id", "node_id", b"node_id", "results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TestHooksResponse: _TypeAlias = TestHooksResponse  # noqa: Y015

@@ -28,6 +28,10 @@ class TenantServiceStub:
                 '/tenure.v1.TenantService/SetTenantHooks',
                 request_serializer=tenure_dot_v1_dot_tenant__pb2.SetTenantHooksRequest.SerializeToString,
                 response_deserializer=tenure_dot_v1_dot_tenant__pb2.SetTenantHooksResponse.FromString)
+        self.TestHooks = channel.unary_unary(
+                '/tenure.v1.TenantService/TestHooks',
+                request_serializer=tenure_dot_v1_dot_tenant__pb2.TestHooksRequest.SerializeToString,
+                response_deserializer=tenure_dot_v1_dot_tenant__pb2.TestHooksResponse.FromString)
 
 
 class TenantServiceServicer:
@@ -58,6 +62,14 @@ class TenantServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def TestHooks(self, request, context):
+        """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s.
+        The outcome of each message is in the response. Since 0.3.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TenantServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -75,6 +87,11 @@ def add_TenantServiceServicer_to_server(servicer, server):
                     servicer.SetTenantHooks,
                     request_deserializer=tenure_dot_v1_dot_tenant__pb2.SetTenantHooksRequest.FromString,
                     response_serializer=tenure_dot_v1_dot_tenant__pb2.SetTenantHooksResponse.SerializeToString,
+            ),
+            'TestHooks': grpc.unary_unary_rpc_method_handler(
+                    servicer.TestHooks,
+                    request_deserializer=tenure_dot_v1_dot_tenant__pb2.TestHooksRequest.FromString,
+                    response_serializer=tenure_dot_v1_dot_tenant__pb2.TestHooksResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -156,6 +173,32 @@ class TenantService:
             '/tenure.v1.TenantService/SetTenantHooks',
             tenure_dot_v1_dot_tenant__pb2.SetTenantHooksRequest.SerializeToString,
             tenure_dot_v1_dot_tenant__pb2.SetTenantHooksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata)
+
+    @staticmethod
+    def TestHooks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tenure.v1.TenantService/TestHooks',
+            tenure_dot_v1_dot_tenant__pb2.TestHooksRequest.SerializeToString,
+            tenure_dot_v1_dot_tenant__pb2.TestHooksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -45,6 +45,10 @@ class TenantServiceStub:
     """Sets the default webhooks of a tenant. They apply to each of the tenant's jobs that has no webhooks of its own. An
     empty tenant sets the default for the whole fleet.
     """
+    TestHooks: _grpc.UnaryUnaryMultiCallable[_tenant_pb2.TestHooksRequest, _tenant_pb2.TestHooksResponse]
+    """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s.
+    The outcome of each message is in the response. Since 0.3.0.
+    """
 
 @_typing.type_check_only
 class TenantServiceAsyncStub(TenantServiceStub):
@@ -62,6 +66,10 @@ class TenantServiceAsyncStub(TenantServiceStub):
     SetTenantHooks: _aio.UnaryUnaryMultiCallable[_tenant_pb2.SetTenantHooksRequest, _tenant_pb2.SetTenantHooksResponse]  # type: ignore[assignment]
     """Sets the default webhooks of a tenant. They apply to each of the tenant's jobs that has no webhooks of its own. An
     empty tenant sets the default for the whole fleet.
+    """
+    TestHooks: _aio.UnaryUnaryMultiCallable[_tenant_pb2.TestHooksRequest, _tenant_pb2.TestHooksResponse]  # type: ignore[assignment]
+    """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s.
+    The outcome of each message is in the response. Since 0.3.0.
     """
 
 class TenantServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -95,6 +103,16 @@ class TenantServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_tenant_pb2.SetTenantHooksResponse, _abc.Awaitable[_tenant_pb2.SetTenantHooksResponse]]:
         """Sets the default webhooks of a tenant. They apply to each of the tenant's jobs that has no webhooks of its own. An
         empty tenant sets the default for the whole fleet.
+        """
+
+    @_abc_1.abstractmethod
+    def TestHooks(
+        self,
+        request: _tenant_pb2.TestHooksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_tenant_pb2.TestHooksResponse, _abc.Awaitable[_tenant_pb2.TestHooksResponse]]:
+        """Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s.
+        The outcome of each message is in the response. Since 0.3.0.
         """
 
 def add_TenantServiceServicer_to_server(servicer: TenantServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

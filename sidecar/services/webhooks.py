@@ -1,0 +1,109 @@
+"""Sends test messages from this node, so that its allow list, signing keys and proxy are what is tested.
+
+A test message bypasses the outbox. It is sent once, and the caller gets the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from tenure.v1 import tenant_pb2
+
+from sidecar.core import commands, field_bounds
+from sidecar.core.approval_policies import notify_of
+from sidecar.core.hooks import Told, is_job
+from sidecar.core.levels import required_level
+from sidecar.core.specification import HookTargets
+from sidecar.duties.formats.generic import encode_payload, message_id
+from sidecar.duties.webhooks import Attempt, Message, Webhooks
+from sidecar.services.calls import fields as check
+from sidecar.services.calls.audit_log import write_audit_line
+from sidecar.services.calls.caller import Caller, allows_empty_tenant
+from sidecar.services.calls.errors import Problem
+from sidecar.services.calls.notices import Notices
+from sidecar.services.calls.reads import Reads
+from sidecar.services.calls.resource import Resource
+from sidecar.services.cluster import NOTE_TIMEOUT_MS
+from sidecar.services.jobs import job_gone
+from sidecar.services.translate import hooks
+from sidecar.text.redacted import hide_url
+
+if TYPE_CHECKING:
+    from sidecar.runtime import Runtime
+
+
+class TestMessages(Resource):
+    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
+        super().__init__(runtime, notices, reads)
+        self._webhooks = Webhooks(runtime.settings.hooks_allowed, runtime.settings.hooks_key, runtime.clock)
+
+    @allows_empty_tenant
+    async def test_hooks(self, request: tenant_pb2.TestHooksRequest, caller: Caller) -> tenant_pb2.TestHooksResponse:
+        reason = check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX)
+        note = commands.NoteAct(actor=caller.actor_of(request.actor), reason=reason, tenant=caller.tenant)
+        job = check.job_name(request.job, "job") if request.job else ""
+        if request.url and is_job(request.url):
+            raise check.invalid(Problem.FIELD_INVALID, "url", request.url, "an http or https URL")
+        url = hooks.target(request.url, "url")
+        await self._reads.wait_until_current(caller.timeout_ms)
+        configured = self._configured_targets(caller.tenant, job)
+        targets = {url: []} if url else configured
+        if targets:
+            self._audit(note, caller, hide_url(url) or job)
+        results = await asyncio.gather(*(self._test(caller, job, *each) for each in targets.items()))
+        node = self._runtime.settings.node_id
+        return tenant_pb2.TestHooksResponse(
+            results=results, node_id=node, leader_id=self._runtime.node.status().leader or ""
+        )
+
+    def _configured_targets(self, tenant: str, name: str) -> dict[str, list[str]]:
+        """Return the targets of a job, or else a tenant's defaults, each with the options that name it."""
+        scopes = [scope.hooks for owner in (tenant, "") if (scope := self._machine.hooks.get(owner))]
+        approvers = []
+        if name:
+            if (job := self._machine.job(tenant, name)) is None:
+                raise job_gone(tenant, name)
+            scopes.insert(0, job.spec.hooks)
+            approvers = [("approval.notify", each) for each in dict.fromkeys((notify_of(job.spec), job.trusted_notify))]
+        named = [(key, next(filter(None, (getattr(each, key) for each in scopes)), "")) for key in HookTargets._fields]
+        targets: dict[str, list[str]] = {}
+        for option, target in (*named, *approvers):
+            if target:
+                targets.setdefault(target, []).append(option)
+        return targets
+
+    def _audit(self, note: commands.NoteAct, caller: Caller, about: str) -> None:
+        """Record the test before anything is sent, because the caller may leave before the receivers respond."""
+        by = caller.author(about)
+        write_audit_line(by, caller.tenant, "done", note.actor, note.reason)
+        if self._machine.level >= max(note.LEVEL, required_level(note)):
+            self._proposer.submit(note, lambda _: None, timeout_ms=NOTE_TIMEOUT_MS, by=by)
+
+    async def _test(self, caller: Caller, job: str, target: str, options: list[str]) -> tenant_pb2.HookTest:
+        result = tenant_pb2.HookTest(target=hide_url(target), options=options)
+        if is_job(target):
+            # A trigger would start real work. The fleet's target job is another one in each tenant.
+            if caller.tenant and self._machine.job(caller.tenant, target) is None:
+                result.outcome, result.error = tenant_pb2.HOOK_TEST_OUTCOME_FAILED, f"there is no job {target}"
+            else:
+                result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_SKIPPED
+            return result
+        attempt = await self._send(caller.tenant, job, target)
+        result.error, result.retry_after_ms = attempt.error, attempt.retry_after_ms
+        result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_FAILED if attempt.error else tenant_pb2.HOOK_TEST_OUTCOME_ACCEPTED
+        if attempt.in_doubt:
+            result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_UNKNOWN
+        # The body may repeat a URL of the fleet, or come from an internal server that hooks_allowed covers.
+        if not caller.peer.access.tenant:
+            result.response = attempt.excerpt
+        return result
+
+    async def _send(self, tenant: str, job: str, url: str) -> Attempt:
+        now_ms, found = self._runtime.clock.wall_ms(), self._machine.job(tenant, job)
+        owner, runbook_url = (found.spec.owner, found.spec.runbook_url) if found else ("", "")
+        row = Told(
+            number=0, target=url, what="test", tenant=tenant, job=job, owner=owner, runbook_url=runbook_url,
+            wall_ms=now_ms, since_ms=now_ms, due_ms=now_ms,
+        )  # fmt: skip
+        return await self._webhooks.attempt(Message(message_id(row), url, encode_payload(row), signed=True))
