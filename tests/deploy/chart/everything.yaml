@@ -7,7 +7,8 @@ clusterId: "2030"
 voters:
   founders: 5
   restore: true
-  settings: {limits_job_bytes_max: 100000000, require_deadline: false, page_hosts: [a.example, b.example], drain_timeout_ms: 90000}
+  settings: {limits_job_bytes_max: 100000000, require_deadline: false, page_hosts: [a.example, b.example], drain_timeout_ms: 90000,
+    hooks_allowed: [https://hooks.example], page_url: https://a.example/}
   storage: {className: fast}
   backups: {enabled: true}
   spread: {hosts: preferred, zones: required}

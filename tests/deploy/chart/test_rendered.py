@@ -80,6 +80,8 @@ def test_values_reach_the_processes():
     assert (voter.limits_job_bytes_max, voter.require_deadline, len(voter.page_hosts)) == (100_000_000, False, 2)
     assert voter.peers["prod-tenure-4"] == "prod-tenure-4.prod-tenure.ops.svc.example.internal:7070"
     assert voter.backup_dir.name == "backups"
+    assert (voter.hooks_allowed, voter.hooks_key) == (("https://hooks.example",), None)
+    assert voter.page_url == "https://a.example"
     assert one(found, "StatefulSet")["template"]["spec"]["terminationGracePeriodSeconds"] > 90
     assert settings_of(found, "Deployment").log_level == "debug"
     (agent,) = one(found, "Deployment")["template"]["spec"]["containers"]

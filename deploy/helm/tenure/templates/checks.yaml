@@ -19,7 +19,7 @@
 
 {{- with .Values.voters.settings }}
   {{- if and (or .hooks_allowed .otlp_endpoint) $.Values.network.policy.enabled (not $.Values.network.policy.egress) }}
-    {{- fail "The network policy would block hooks and traces. Add a rule for their receivers to network.policy.egress." }}
+    {{- fail "The network policy would block hooks and traces. Add a rule for their receivers, or for the proxy in HTTPS_PROXY, to network.policy.egress." }}
   {{- end }}
 {{- end }}
 
