@@ -6,17 +6,19 @@ A test message bypasses the outbox. It is sent once, and the caller gets the res
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from tenure.v1 import tenant_pb2
 
 from sidecar.core import commands, field_bounds
 from sidecar.core.approval_policies import notify_of
-from sidecar.core.hooks import Told, is_job
+from sidecar.core.hooks import is_job
 from sidecar.core.levels import required_level
+from sidecar.core.receivers import check_options
 from sidecar.core.specification import HookTargets
-from sidecar.duties.formats.generic import encode_payload, message_id
-from sidecar.duties.webhooks import Attempt, Message, Webhooks
+from sidecar.duties.formats import Sender, render_test
+from sidecar.duties.webhooks import Attempt, Webhooks
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.audit_log import write_audit_line
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
@@ -27,7 +29,7 @@ from sidecar.services.calls.resource import Resource
 from sidecar.services.cluster import NOTE_TIMEOUT_MS
 from sidecar.services.jobs import job_gone
 from sidecar.services.translate import hooks
-from sidecar.text.redacted import hide_url
+from sidecar.text.redacted import HIDDEN, hide_url
 
 if TYPE_CHECKING:
     from sidecar.runtime import Runtime
@@ -44,14 +46,16 @@ class TestMessages(Resource):
         note = commands.NoteAct(actor=caller.actor_of(request.actor), reason=reason, tenant=caller.tenant)
         job = check.job_name(request.job, "job") if request.job else ""
         if request.url and is_job(request.url):
-            raise check.invalid(Problem.FIELD_INVALID, "url", request.url, "an http or https URL")
+            raise check.invalid(Problem.FIELD_INVALID, "url", HIDDEN, "an http or https URL")
         url = hooks.target(request.url, "url")
         await self._reads.wait_until_current(caller.timeout_ms)
         configured = self._configured_targets(caller.tenant, job)
         targets = {url: []} if url else configured
         if targets:
             self._audit(note, caller, hide_url(url) or job)
-        results = await asyncio.gather(*(self._test(caller, job, *each) for each in targets.items()))
+        # A caller that leaves must not leave a pager's test alert open.
+        tests = (self._test(caller, job, reason, *each) for each in targets.items())
+        results = await asyncio.shield(asyncio.gather(*tests))
         node = self._runtime.settings.node_id
         return tenant_pb2.TestHooksResponse(
             results=results, node_id=node, leader_id=self._runtime.node.status().leader or ""
@@ -80,7 +84,9 @@ class TestMessages(Resource):
         if self._machine.level >= max(note.LEVEL, required_level(note)):
             self._proposer.submit(note, lambda _: None, timeout_ms=NOTE_TIMEOUT_MS, by=by)
 
-    async def _test(self, caller: Caller, job: str, target: str, options: list[str]) -> tenant_pb2.HookTest:
+    async def _test(
+        self, caller: Caller, job: str, reason: str, target: str, options: list[str]
+    ) -> tenant_pb2.HookTest:
         result = tenant_pb2.HookTest(target=hide_url(target), options=options)
         if is_job(target):
             # A trigger would start real work. The fleet's target job is another one in each tenant.
@@ -89,7 +95,7 @@ class TestMessages(Resource):
             else:
                 result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_SKIPPED
             return result
-        attempt = await self._send(caller.tenant, job, target)
+        attempt = await self._send(caller.tenant, job, target, reason)
         result.error, result.retry_after_ms = attempt.error, attempt.retry_after_ms
         result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_FAILED if attempt.error else tenant_pb2.HOOK_TEST_OUTCOME_ACCEPTED
         if attempt.in_doubt:
@@ -99,11 +105,15 @@ class TestMessages(Resource):
             result.response = attempt.excerpt
         return result
 
-    async def _send(self, tenant: str, job: str, url: str) -> Attempt:
-        now_ms, found = self._runtime.clock.wall_ms(), self._machine.job(tenant, job)
-        owner, runbook_url = (found.spec.owner, found.spec.runbook_url) if found else ("", "")
-        row = Told(
-            number=0, target=url, what="test", tenant=tenant, job=job, owner=owner, runbook_url=runbook_url,
-            wall_ms=now_ms, since_ms=now_ms, due_ms=now_ms,
-        )  # fmt: skip
-        return await self._webhooks.attempt(Message(message_id(row), url, encode_payload(row), signed=True))
+    async def _send(self, tenant: str, job: str, url: str, reason: str) -> Attempt:
+        if wrong := check_options(url):  # An older release may have stored the URL.
+            return Attempt(f"not sent: {wrong}")
+        settings = self._runtime.settings
+        sender = Sender(self._runtime.clock.wall_ms(), settings.page_url, settings.cluster_id)
+        first, *resolving = render_test(url, tenant, job, reason, sender)
+        attempt = await self._webhooks.attempt(first)
+        if attempt.in_doubt or not attempt.error:
+            for message in resolving:
+                if (ending := await self._webhooks.attempt(message)).error:
+                    return replace(ending, error=f"resolve the test alert by hand: {ending.error}")
+        return attempt

@@ -99,3 +99,7 @@ def test_a_test_message_reports_each_outcome(tenure: Tenure, world: World, tmp_p
     assert "NOT_ALLOWED" in tenure("webhook test j", agent)[1]
     wait_until(lambda: "drill" in tenure("audit --json", operator)[1])
     assert "s3cret" not in tenure("audit --json")[1]
+
+    # A pager's test alert is resolved at once.
+    assert tenure(f"webhook test {good}/in#format=pagerduty&routing_key={'s3cret':x<32}") == (0, f"{good}: accepted\n")
+    assert [json.loads(body)["event_action"] for *_, body in world.good.requests[-2:]] == ["trigger", "resolve"]

@@ -12,9 +12,10 @@ from sidecar.core.hooks import is_job
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.core.notifications import Told
-from sidecar.core.receivers import check_options
+from sidecar.core.receivers import Receiver, check_options, receiver_of
 from sidecar.core.specification import URL_BYTES_MAX, JobSpec
 from sidecar.duties import webhook_urls
+from sidecar.duties.webhooks import NEEDS_KEY
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem
 from sidecar.services.calls.secret_text import secret
@@ -42,7 +43,7 @@ def reject_placeholder(value: str | bytes, field: str) -> None:
         raise check.invalid(Problem.FIELD_INVALID, field, value, remedy)
 
 
-def warnings(machine: Machine, allowed: Sequence[str], job: JobDefinition) -> Iterator[str]:
+def warnings(machine: Machine, allowed: Sequence[str], job: JobDefinition, *, has_key: bool) -> Iterator[str]:
     """Yield a warning for each of a job's notification targets that is missing or not allowed."""
     notify = {"approval.notify": job.spec.approval.notify} if job.spec.approval else {}
     for name, target_name in (job.spec.hooks._asdict() | notify).items():
@@ -50,6 +51,8 @@ def warnings(machine: Machine, allowed: Sequence[str], job: JobDefinition) -> It
             yield f"{name}: there is no job {target_name} yet"
         elif target_name and not is_job(target_name) and (why := webhook_urls.check_allowed(target_name, allowed)):
             yield f"{name}: nothing will be sent there, because {why}"
+        elif not (is_job(target_name) or has_key) and receiver_of(target_name) is Receiver.GENERIC:
+            yield f"{name}: nothing will be sent there, because {NEEDS_KEY}"
 
 
 def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:

@@ -39,6 +39,7 @@ class Views:
     def __init__(self, runtime: Runtime) -> None:
         self._clock, self._proposer = runtime.clock, runtime.proposer
         self._machine, self._hooks_allowed = runtime.proposer.machine, runtime.settings.hooks_allowed
+        self._has_hooks_key = runtime.settings.hooks_key is not None
         self._exports_spans = bool(runtime.settings.otlp_endpoint)
 
     def now_ms(self) -> int:
@@ -128,7 +129,7 @@ class Views:
                 *job_specs.warnings_of(
                     definition.spec, self.wall_ms(), flag_since_ms, applied=done.change is not JobChange.UNCHANGED
                 ),
-                *hooks.warnings(self._machine, self._hooks_allowed, definition),
+                *hooks.warnings(self._machine, self._hooks_allowed, definition, has_key=self._has_hooks_key),
                 *hooks.link_warnings(job, definition.spec),
                 *budget_views.warnings(self._machine, done.tenant, done.name, definition.spec),
                 *limit_warnings.warnings(self._machine, done.tenant, definition.spec),

@@ -150,6 +150,15 @@ async def test_a_redirect_is_not_followed_and_what_is_not_allowed_is_not_sent() 
         assert {first for first, _, _ in server.requests} == {"POST /tenure HTTP/1.1"}
 
 
+async def test_without_a_key_only_the_generic_format_gets_a_warning(tmp_path: Path) -> None:
+    url = "http://127.0.0.1:1"
+    async with running_cluster(tmp_path, hooks_allowed=(url,)) as cluster:
+        await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
+        job = definition("j", on_failure=f"{url}#format=slack", on_missed=url)
+        (warning,) = (await apply(cluster.stubs(local=True), job, actor="ann")).jobs[0].warnings
+        assert warning.startswith("on_missed") and "hooks_key is not set" in warning
+
+
 async def test_a_tenant_has_hooks_for_all_its_jobs() -> None:
     async with hooked("") as (stubs, server, address):
         wrong = tenant_pb2.SetTenantHooksRequest(
