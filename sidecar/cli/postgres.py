@@ -37,8 +37,13 @@ def install(url: Where = "") -> None:
             # Take a lock, because several replicas may install the schema at once. Concurrent 'create ... if not
             # exists' statements can fail.
             connection.execute("select pg_advisory_xact_lock(hashtextextended('tenure install', 0))")
+            # An upgrade waits for open transactions that have sent a message, and later senders queue behind it.
+            connection.execute("set local lock_timeout = '10s'")
             connection.execute(postgres.sql())
             where = f"{connection.info.dbname} at {connection.info.host or 'the local socket'}"
+    except psycopg.errors.LockNotAvailable:
+        message = "the installation changed nothing, because an open transaction blocked it for 10 s"
+        raise CliError(message, reason="DATABASE", todo="try again when that transaction has ended") from None
     except psycopg.Error as error:
         raise CliError(f"the installation failed: {str(error).strip()}", reason="DATABASE") from None
     output.line(f'the schema "tenure" is installed in {where}')

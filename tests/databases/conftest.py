@@ -1,8 +1,8 @@
-import secrets
-
 import psycopg
 import pytest
+import tenure
 from tenure import testing
+from tenure.postgres import sql
 
 from tests.databases import servers
 
@@ -13,13 +13,35 @@ def postgres():
         yield address
 
 
-@pytest.fixture
-def database(postgres):
-    """The address of an empty one."""
-    name = f"d{secrets.token_hex(4)}"
+@pytest.fixture(scope="session")
+def reused_database(postgres):
     with psycopg.connect(postgres, autocommit=True) as connection:
-        connection.execute(f"create database {name}")
-    return postgres.replace("/postgres?", f"/{name}?")
+        connection.execute("create database reused")
+    return postgres.replace("/postgres?", "/reused?")
+
+
+@pytest.fixture
+def database(reused_database):
+    """The address of an empty database. Emptying one is much faster than creating and removing one for each test."""
+    with psycopg.connect(reused_database, autocommit=True) as connection:
+        connection.execute("drop schema if exists tenure, public cascade; create schema public")
+        connection.execute("alter database reused reset all; alter role tenure in database reused reset all")
+    return reused_database
+
+
+@pytest.fixture
+def admin(database):
+    """A connection to ``database``, after installing Tenure's schema and a table for effects."""
+    with psycopg.connect(database, autocommit=True) as connection:
+        connection.execute(sql() + "create table effect (what text)")
+        yield connection
+
+
+@pytest.fixture
+async def lease():
+    with testing.cluster():
+        async with tenure.connect() as client, client.lease("report") as lease:
+            yield lease
 
 
 @pytest.fixture

@@ -42,6 +42,31 @@ def postgres() -> Iterator[str]:
             server.wait(30)
 
 
+@contextmanager
+def pgbouncer(url: str, options: str = "") -> Iterator[str]:
+    """The address of a PgBouncer in transaction mode. It hands out the server connection that was released last."""
+    target = psycopg.conninfo.conninfo_to_dict(url)
+    user = "postgres" if os.getuid() == 0 else pwd.getpwuid(os.getuid()).pw_name
+    with tempfile.TemporaryDirectory(prefix="tenure-pgbouncer-", dir="/tmp") as name:
+        shutil.chown(name, user)
+        settings = Path(name, "pgbouncer.ini")
+        settings.write_text(
+            f"[databases]\n* = host={target['host']} user=tenure\n"
+            f"[pgbouncer]\nunix_socket_dir = {name}\nlisten_port = 5432\nauth_type = any\npool_mode = transaction\n"
+            f"{options}\n"
+        )
+        settings.chmod(0o644)
+        address = f"postgresql://tenure@/{target['dbname']}?host={name}"
+        program = shutil.which("pgbouncer") or "/usr/sbin/pgbouncer"
+        with subprocess.Popen([program, "-q", settings], user=user, cwd=name) as server:
+            try:
+                wait_until(lambda: server.poll() is not None or answers(address), 60)
+                assert server.poll() is None, "PgBouncer has ended"
+                yield address
+            finally:
+                server.kill()
+
+
 def answers(address: str) -> bool:
     try:
         psycopg.connect(address).close()

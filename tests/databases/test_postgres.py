@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import asynccontextmanager
 from pathlib import Path
 
-import asyncpg
 import psycopg
 import pytest
 import sqlalchemy
 import tenure
-from psycopg.rows import dict_row
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from tenure import postgres, testing
 from tenure.postgres import fence
 
 from sidecar.cli import app
 from tests.databases.agents import JOB
+from tests.databases.postgres_drivers import DRIVERS, asyncpg_, psycopg_, psycopg_that_begins_by_itself
 from tests.support.waiting import eventually
 
 TABLES = "create table if not exists effect (what text); create table if not exists received (key text, body json)"
@@ -46,56 +43,10 @@ def judge(url):
         yield ask
 
 
-@asynccontextmanager
-async def psycopg_(url):
-    async with await psycopg.AsyncConnection.connect(url, autocommit=True, row_factory=dict_row) as connection:
-        yield connection, connection.execute
-
-
-@asynccontextmanager
-async def psycopg_that_begins_by_itself(url):
-    async with await psycopg.AsyncConnection.connect(url) as connection:
-        yield connection, connection.execute
-
-
-@asynccontextmanager
-async def asyncpg_(url):
-    connection = await asyncpg.connect(url)
-    yield connection, connection.execute
-    await connection.close()
-
-
-def sqlalchemy_(driver, session):
-    @asynccontextmanager
-    async def connected(url):
-        engine = create_async_engine(url.replace("postgresql:", f"postgresql+{driver}:"))
-        async with AsyncSession(engine) if session else engine.connect() as connection:
-            yield connection, lambda statement: connection.execute(sqlalchemy.text(statement))
-        await engine.dispose()
-
-    return connected
-
-
-DRIVERS = {
-    "psycopg": psycopg_,
-    "psycopg, begins by itself": psycopg_that_begins_by_itself,
-    "asyncpg": asyncpg_,
-    "sqlalchemy, asyncpg": sqlalchemy_("asyncpg", session=False),
-    "sqlalchemy session, psycopg": sqlalchemy_("psycopg", session=True),
-}
-
-
 @pytest.fixture(params=DRIVERS)
 async def connected(request, url):
     async with DRIVERS[request.param](url) as connected:
         yield connected
-
-
-@pytest.fixture
-async def lease():
-    with testing.cluster():
-        async with tenure.connect() as client, client.lease("report") as lease:
-            yield lease
 
 
 async def test_an_effect_commits_once_with_its_message(connected, lease, judge):
@@ -304,7 +255,7 @@ async def test_blocking_sqlalchemy_needs_real_transactions(url, lease, judge, co
 
 def test_change_data_capture_as_the_page_shows_it(url, judge):
     page = (Path(__file__).parents[2] / "docs/POSTGRES.md").read_text()
-    publish, slot, tidy = re.search(r"```sql\n(.*?)\n```", page, re.DOTALL)[1].splitlines()
+    publish, slot, tidy = re.search(r"```sql\n(create publication.*?)\n```", page, re.DOTALL)[1].splitlines()
     judge(publish)
     judge(slot)
     for topic, end in (("topic-1", "commit"), ("topic-2", "rollback"), ("topic-3", "commit")):

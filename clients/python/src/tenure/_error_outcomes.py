@@ -250,7 +250,7 @@ def _classify(error: BaseException, handled: BaseException | None, depth: int = 
         return NOT_DONE
     if "grpc.RpcError" in classes:
         return _classify_grpc(error)
-    if "psycopg.Error" in classes:
+    if classes & {"psycopg.Error", "asyncpg.PostgresError"}:
         return _classify_postgres(error, classes)
     if classes & {"smtplib.SMTPResponseException", "smtplib.SMTPRecipientsRefused"}:
         return _classify_smtp(error)

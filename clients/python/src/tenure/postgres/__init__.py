@@ -19,9 +19,20 @@ migration tool.
 from importlib.resources import files
 
 from tenure.postgres.fence import Done, enter, enter_sync, once, once_sync
-from tenure.postgres.outbox import Message, deliver, deliver_sync
+from tenure.postgres.outbox import Message, Undeliverable, deliver, deliver_sync
 
-__all__ = ["Done", "Message", "deliver", "deliver_sync", "enter", "enter_sync", "once", "once_sync", "sql"]
+__all__ = [
+    "Done",
+    "Message",
+    "Undeliverable",
+    "deliver",
+    "deliver_sync",
+    "enter",
+    "enter_sync",
+    "once",
+    "once_sync",
+    "sql",
+]
 
 
 def sql() -> str:

@@ -45,13 +45,27 @@ class Database:
 
     async def refuse_autocommit(self) -> None:
         """Reject SQLAlchemy's AUTOCOMMIT mode, which could mark an effect as done without committing the effect."""
-        if self._driver != "sqlalchemy":
-            return
+        if self._driver == "sqlalchemy" and (await self._pooled_connection()).dbapi_connection.autocommit:
+            raise errors.InvalidArgument("a fence needs a transaction: use an isolation_level other than AUTOCOMMIT")
+
+    async def announced_pid(self) -> int | None:
+        """Return the process ID that the server announced at login, or None if the driver does not expose it.
+
+        A pooler announces a made-up ID, because its client has no server process of its own.
+        """
+        connection = self._connection
+        if self._driver == "sqlalchemy":
+            connection = (await self._pooled_connection()).driver_connection
+        if hasattr(connection, "get_server_pid"):  # asyncpg
+            return int(connection.get_server_pid())
+        return getattr(getattr(connection, "info", None), "backend_pid", None)
+
+    async def _pooled_connection(self) -> Any:
+        """Return SQLAlchemy's wrapper around the driver's connection."""
         connection = self._connection
         if hasattr(connection, "get_bind"):  # a SQLAlchemy session
             connection = await await_if_needed(connection.connection())
-        if getattr(connection, "sync_connection", connection).connection.dbapi_connection.autocommit:
-            raise errors.InvalidArgument("a fence needs a transaction: use an isolation_level other than AUTOCOMMIT")
+        return getattr(connection, "sync_connection", connection).connection
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[None]:

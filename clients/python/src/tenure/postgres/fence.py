@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, TypeVar, cast
 
 from tenure import errors
@@ -23,11 +26,24 @@ from tenure.clock import now
 from tenure.postgres.drivers import Database, sqlstate_of
 from tenure.run import Run
 
-__all__ = ["Done", "enter", "enter_fence", "enter_sync", "once", "once_sync"]
+__all__ = ["Done", "enter", "enter_fence", "enter_sync", "fenced_transaction", "once", "once_sync"]
 
 T = TypeVar("T")
 
 STALE, NO_SCHEMA, NO_FUNCTION = "TN001", "3F000", "42883"
+SERIALIZATION_FAILURE = "40001"
+
+# The setting tenure.direct tells successors whether they may disconnect this transaction (see tenure.take_over). It is
+# set within an argument, so that it precedes the call without another round trip. The schema of 0.2.0 ignores it.
+# Postgres prefers the overload for a varchar name, which survives an installation by 0.2.0, and else takes the old one.
+ENTER = """
+    select done, result, current_setting('tenure.version', true) from tenure.enter(
+        cast(%s || left(set_config('tenure.direct', cast(pg_backend_pid() = cast(%s as bigint) as text), true), 0)
+             as varchar),
+        %s, %s, %s, %s)
+"""
+
+log = logging.getLogger("tenure")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +77,13 @@ async def once(
     Returns the result of ``write``, or the stored result if an earlier attempt has committed. The default key is the
     occurrence's idempotency key, and ``key`` distinguishes several effects of one occurrence. Under a lease, ``key`` is
     required.
+
+    ``write`` is not repeated here. If Postgres aborts it, as in a deadlock, nothing commits and you can call again.
     """
     database = Database(connection)
     key = effect_key(right, key)
     serializer = serializer_for(write)
-    async with database.transaction():
-        before = await enter_fence(database, right, key, name)
+    async with fenced_transaction(database, right, key, name) as before:
         if before is not None:
             return cast(T, serializer.loads((before.result or "null").encode()))
         value = await await_if_needed(write())
@@ -89,16 +106,36 @@ def once_sync(connection: Any, right: Right, write: Callable[[], T], *, key: str
     return run_without_loop(once(connection, right, write, key=key, name=name))
 
 
+@asynccontextmanager
+async def fenced_transaction(
+    database: Database, right: Right, key: str | None, name: str
+) -> AsyncIterator[Done | None]:
+    """Open a transaction and enter the fence.
+
+    Above READ COMMITTED, a transaction takes its snapshot before it waits for the fence, and fails if another one on
+    that fence commits meanwhile. It has done nothing yet, so it starts again for as long as ``right`` is valid.
+    """
+    entered = False
+    while not entered:
+        try:
+            async with database.transaction():
+                before = await enter_fence(database, right, key, name)
+                entered = True
+                yield before
+        except Exception as error:
+            if entered or sqlstate_of(error) != SERIALIZATION_FAILURE:
+                raise
+
+
 async def enter_fence(database: Database, right: Right, key: str | None, name: str) -> Done | None:
     raise_if_over(right)
     await database.refuse_autocommit()
     name = name or fence_name(right)
     trace = right.traceparent if isinstance(right, Run) else ""
     left_ms = max(int((right.safe_until - now()) * 1000), 1)
+    pid = await database.announced_pid()
     try:
-        rows = await database.rows(
-            "select done, result from tenure.enter(%s, %s, %s, %s, %s)", name, right.token, left_ms, key, trace
-        )
+        rows = await database.rows(ENTER, name, pid, right.token, left_ms, key, trace)
     except Exception as error:
         state = sqlstate_of(error)
         if state == STALE and (newest := re.search(r"is stale: (\d+) has been used", str(error))):
@@ -106,8 +143,18 @@ async def enter_fence(database: Database, right: Right, key: str | None, name: s
         if state in (NO_SCHEMA, NO_FUNCTION):
             raise errors.NotFound("the database has no schema for Tenure: tenure postgres install") from error
         raise
-    done, result = rows[0]
+    done, result, version = rows[0]
+    if not version:
+        _warn_once_of_old_schema()
     return Done(result) if done else None
+
+
+@cache
+def _warn_once_of_old_schema() -> None:
+    log.warning(
+        "the database has the functions of Tenure 0.2.0, which limit the lanes of a transaction and can be unsafe "
+        "behind a connection pooler. Update them: tenure postgres install"
+    )
 
 
 forward_old_names(__name__)

@@ -6,17 +6,20 @@ A sender can give a message a lane, which is an ordering key. Messages in the sa
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
 from tenure import errors
 from tenure._fencing import Right, await_if_needed, raise_if_over, run_without_loop
-from tenure.postgres.drivers import Database
-from tenure.postgres.fence import enter_fence
+from tenure.postgres.drivers import Database, sqlstate_of
+from tenure.postgres.fence import NO_FUNCTION, SERIALIZATION_FAILURE, fenced_transaction
 from tenure.run import Retry
 
-__all__ = ["Message", "deliver", "deliver_sync"]
+__all__ = ["Message", "Undeliverable", "deliver", "deliver_sync"]
+
+log = logging.getLogger("tenure")
 
 # The number of messages that one query reads.
 BATCH = 100
@@ -24,13 +27,20 @@ ERROR_CHARACTERS_MAX = 1_000
 
 # Selects the next batch. Messages without a lane (ordering key) are paged by ID. Messages in lanes are always read from
 # the start, because IDs follow commit order only within one lane. Paging by ID could skip a message that commits late.
+# The stopped lanes become the keys of a JSON object, because a lookup in a long array is slow.
 WAITING = """
     select id, key, topic, body::text, headers::text, lane from tenure.outbox
-    where case when lane is null then id > %s else lane <> all(cast(%s as text[])) end
+    where case when lane is null then id > %s
+        else (select jsonb_object(stopped, stopped) from cast(%s as text[]) as stopped) -> lane is null end
     order by id limit %s
 """
 SENT = "delete from tenure.outbox where id = %s returning id"
 FAILED = "update tenure.outbox set tried = tried + 1, error = %s where id = %s returning id"
+SET_ASIDE = "select tenure.set_aside(key) from tenure.outbox where id = %s"
+
+
+class Undeliverable(Exception):
+    """Raise this in ``send`` for a message that can never be sent. It moves to the table ``tenure.undeliverable``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +59,8 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
 
     If the agent dies between the two steps, the message is sent again with the same key. If ``send`` fails, later
     messages with the same ordering key (lane) are held back. All other messages are sent, and `Retry` is raised at the
-    end. No transaction is open during ``send``.
+    end. If ``send`` raises `Undeliverable`, the message is set aside and its lane continues. No transaction is open
+    during ``send``.
     """
     database = Database(connection)
     sent, last = 0, 0
@@ -57,9 +68,22 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
     stopped: set[str] = set()
 
     async def execute_fenced(statement: str, *values: object) -> list[Any]:
-        async with database.transaction():
-            await enter_fence(database, right, None, "")
-            return await database.rows(statement, *values)
+        while True:
+            try:
+                async with fenced_transaction(database, right, None, ""):
+                    return await database.rows(statement, *values)
+            except Exception as error:
+                if sqlstate_of(error) != SERIALIZATION_FAILURE:
+                    raise
+
+    async def set_aside(number: int) -> bool:
+        try:
+            await execute_fenced(SET_ASIDE, number)
+        except Exception as error:
+            if sqlstate_of(error) != NO_FUNCTION:
+                raise
+            return False  # the schema of 0.2.0: the message stays in the outbox, like any other that failed
+        return True
 
     while batch := await execute_fenced(WAITING, last, [*stopped], BATCH):
         last = max(last, batch[-1][0])
@@ -71,7 +95,11 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
                 await await_if_needed(send(Message(key, topic, json.loads(body), json.loads(headers), lane)))
             except Exception as error:  # noqa: BLE001  stored with the message and reported at the end
                 text = errors.format_error(error).replace("\0", "?")[:ERROR_CHARACTERS_MAX]
+                text = text.encode(errors="replace").decode()
                 await execute_fenced(FAILED, text, number)
+                if isinstance(error, Undeliverable) and await set_aside(number):
+                    log.warning("message %r was moved to the table tenure.undeliverable: %s", key, text)
+                    continue
                 failures.append(f"{topic} {key}: {text}")
                 if lane is not None:
                     stopped.add(lane)
