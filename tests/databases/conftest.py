@@ -33,7 +33,7 @@ def database(reused_database):
 def admin(database):
     """A connection to ``database``, after installing Tenure's schema and a table for effects."""
     with psycopg.connect(database, autocommit=True) as connection:
-        connection.execute(sql() + "create table effect (what text)")
+        connection.execute(sql() + "create table public.effect (what text)")
         yield connection
 
 
