@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from sidecar.core.commands import ApplyJobs, Command, JobDefinition, SettleDue
+from sidecar.core.commands import ApplyJobs, Command, JobDefinition, SetLevel, SettleDue
 from sidecar.core.occurrence_rows import OccurrenceState, Origin
 from sidecar.core.results import Reason, Refused
 from sidecar.core.specification import JobSpec, Misfire, Schedule, ScheduleKind
@@ -303,6 +303,19 @@ def test_a_schedule_that_cannot_be_computed_holds_up_no_other_job(cluster: Sched
     cluster.apply("lost", every_minute())
     cluster.until_wall(first_ms + MINUTE_MS + 500)
     assert due_times(cluster, "lost") == [first_ms + MINUTE_MS]
+
+
+def test_a_schedule_that_cannot_be_computed_is_reported_once(cluster: SchedulingCluster) -> None:
+    cluster.run(500)
+    cluster.leading().proposer.submit(SetLevel(level=3, release="0.3.0", actor="ann"), lambda _: None, timeout_ms=1_000)
+    cluster.run(500)
+    unknown = Schedule(kind=ScheduleKind.CRON, cron="* * * * *", zone="Atlantis/Capital")
+    cluster.apply("lost", msgspec.structs.replace(every_minute(), schedule=unknown, on_missed="pager"))
+    cluster.run(500)
+    cluster.crash(cluster.leader().name)
+    cluster.until_wall(cluster.next_minute() + MINUTE_MS)
+    (notification,) = cluster.leading().machine.notifications.values()
+    assert (notification.what, notification.job) == ("held", "lost") and notification.reason.startswith("schedule: ")
 
 
 def test_a_job_that_is_created_while_a_wrong_clock_leads_begins_now(

@@ -134,6 +134,7 @@ class BudgetSpec(_message.Message):
     notify: _builtins.str
     """The target that is asked to approve overspending with WHEN_SPENT_ASK: a webhook URL, or a job in the tenant of the
     waiting job. If it is set, the job's own `approval.notify` gets no approval link. Requires feature level 3.
+    It is also notified when a cap reaches 80 % and 100 %, except for a job on a fleet budget.
     The overview omits it, and callers of one tenant do not see it on a fleet budget.
     """
     @_builtins.property

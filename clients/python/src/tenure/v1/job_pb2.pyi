@@ -883,10 +883,10 @@ class JobSpec(_message.Message):
     """
     expected_within_ms: _builtins.int
     on_failure: _builtins.str
-    """The targets to notify of three kinds of event: an occurrence fails; an occurrence is missed or the job is late; the
-    job succeeds again. A target is either a webhook URL that the `hooks_allowed` setting permits, or the name of a job
-    in the same tenant. That job is triggered with the event as its payload. An empty field means the default target of
-    the tenant or the fleet.
+    """The targets to notify of three kinds of event: an occurrence fails; an occurrence is missed, or the job is late or
+    Tenure keeps it from running; the job succeeds again. A target is either a webhook URL that the `hooks_allowed`
+    setting permits, or the name of a job in the same tenant. That job is triggered with the event as its payload. An
+    empty field means the default target of the tenant or the fleet.
     """
     on_missed: _builtins.str
     on_recovery: _builtins.str
