@@ -19,18 +19,20 @@ COPY docs/CLUSTER.md docs/RUNBOOK.md /src/docs/
 COPY examples /src/examples
 COPY sidecar /src/sidecar
 COPY pyproject.toml README.md LICENSE /src/
-RUN /opt/tenure/bin/python -m pip install -q /src \
+RUN /opt/tenure/bin/python -m pip install -q '/src[otel]' \
     && /opt/tenure/bin/python -m pip uninstall -q -y setuptools pip \
     && /opt/tenure/bin/python -m compileall -q /opt/tenure/lib
 
 FROM ${BASE} AS installed
 ARG UID=10001
 ARG GID=10001
+# Group 0 may write both directories, for platforms that assign an arbitrary user id, such as OpenShift.
+# The socket's own mode decides who may connect.
 RUN printf 'tenure:x:%s:%s::/var/lib/tenure:/usr/sbin/nologin\n' "$UID" "$GID" >> /etc/passwd \
     && printf 'tenure:x:%s:\n' "$GID" >> /etc/group \
     && mkdir -p /var/lib/tenure /run/tenure \
-    && chown "$UID:$GID" /var/lib/tenure /run/tenure \
-    && chmod 0700 /var/lib/tenure && chmod 0770 /run/tenure
+    && chown "$UID:0" /var/lib/tenure /run/tenure \
+    && chmod 0770 /var/lib/tenure && chmod 0775 /run/tenure
 # The base's installers go: nothing here can fetch or build code. Its library is compiled here, as the official images come
 # without bytecode and the user cannot write any: each start would take a second more.
 RUN library="$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \

@@ -13,7 +13,7 @@ SEEDS ?= 0-9
 PROFILE ?= all
 
 .DEFAULT_GOAL := help
-.PHONY: help run smoke bench bench-quick test test-slow test-sim test-all lint format types proto proto-check stubs agents alerts page databases sim mutants chaos chaos-long lowest recipes clean
+.PHONY: help run smoke bench bench-quick test test-slow test-sim test-all lint format types proto proto-check stubs agents alerts page databases sim mutants chaos chaos-long lowest newest recipes clean
 
 help:  ## show these targets
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
@@ -108,6 +108,9 @@ format: $(VENV)/.dev  ## format the code
 
 lowest: $(VENV)/.dev  ## the client with the lowest versions of its dependencies, against a real sidecar
 	@$(BIN)/python scripts/check_lowest.py
+
+newest: $(VENV)/.run  ## import every module, and try the client and a sidecar, on conda-forge's newest Python (NEWEST=--python=PATH)
+	@$(BIN)/python scripts/check_newest.py $(NEWEST)
 
 # A separate environment, because some of these packages install pytest plugins. uv installs them, because pip needs
 # more than half an hour to resolve them.

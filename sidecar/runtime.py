@@ -15,6 +15,7 @@ from sidecar.duties.levels import Levels
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.vitals import TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, memory_bytes
 from sidecar.observability.metrics import Metrics
+from sidecar.observability.traces import Spans
 from sidecar.proposer import AsyncProposer
 from sidecar.version import VERSION
 from sidecar.watch import WatchHub
@@ -38,6 +39,7 @@ class Runtime:
     levels: Levels
     vitals: VitalsDuty
     metrics: Metrics = field(default_factory=Metrics)
+    spans: Spans | None = None  # set before the API is served, if this node exports traces
     draining: bool = False
     # Set just before the gRPC server stops. From then on, a broken stream does not mean that its agent failed.
     stopping: bool = False

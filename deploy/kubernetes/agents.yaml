@@ -100,7 +100,9 @@ spec:
           type: RuntimeDefault
       terminationGracePeriodSeconds: 60
       volumes:
-      - emptyDir: {}
+      - emptyDir:
+          medium: Memory
+          sizeLimit: 1Mi
         name: tenure-socket
       - name: tenure-tls
         secret:

@@ -86,10 +86,11 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /run/tenure}
       volumes:
+        # On disk, so that the cluster autoscaler leaves the pod alone until the batch is done: its state is only here.
         - name: data
           emptyDir: {}
         - name: socket
-          emptyDir: {}
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
         - name: peers
           secret:
             secretName: batch-peers

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import http.client
+import sys
 import urllib.request
 from typing import Annotated
 from urllib.parse import urlsplit
@@ -25,6 +26,9 @@ from sidecar.cli.terminal.stubs import limit_pb2
 from sidecar.cli.terminal.target import Target
 
 WAITING, CACHE = "vllm:num_requests_waiting", "vllm:kv_cache_usage_perc"
+# Older releases of vLLM export the cache metric under this name. Some export both.
+OLD_CACHE = "vllm:gpu_cache_usage_perc"
+NO_CACHE = f"the metrics have neither {CACHE} nor {OLD_CACHE}, so --cache has no effect"
 READ_TIMEOUT_S = 2.0
 READ_BYTES_MAX = 16 * 1024 * 1024
 REASON_MAX = 200
@@ -55,11 +59,20 @@ async def follow(
         agent="tenure limit follow",
     )
     async with target.channel() as channel:
-        before = ""
+        before, warned = "", False
         # Make one call now, so that a wrong sidecar address fails at startup instead of at the first hold.
         await calls.send(target, limit_pb2.ListLimitsRequest(tenant=target.tenant), channel)
         while True:
-            state, reason = "open", await asyncio.to_thread(_poll_metrics, url, waiting, cache)
+            state = "open"
+            try:
+                queues, caches = await asyncio.to_thread(_poll_metrics, url)
+            except (OSError, ValueError, http.client.HTTPException) as error:
+                reason = f"the metrics of vLLM cannot be read: {error}"
+            else:
+                reason = describe_pressure(queues, caches, waiting, cache)
+                if not caches and not warned:
+                    print(f"tenure: warning: {NO_CACHE}", file=sys.stderr, flush=True)
+                warned = not caches
             if reason:
                 state, hold.reason, hold.request_id = "held", reason[:REASON_MAX], calls.new_request_id()
                 try:
@@ -82,21 +95,24 @@ def _print_state(target: Target, name: str, state: str, reason: str) -> None:
     print(end="", flush=True)
 
 
-def _poll_metrics(url: str, waiting: int, cache: int) -> str:
-    try:
-        with urllib.request.urlopen(url, timeout=READ_TIMEOUT_S) as answer:
-            return describe_pressure(answer.read(READ_BYTES_MAX).decode(errors="replace"), waiting, cache)
-    except (OSError, ValueError, http.client.HTTPException) as error:
-        return f"the metrics of vLLM cannot be read: {error}"
+def _poll_metrics(url: str) -> tuple[list[float], list[float]]:
+    with urllib.request.urlopen(url, timeout=READ_TIMEOUT_S) as answer:
+        return parse_metrics(answer.read(READ_BYTES_MAX).decode(errors="replace"))
 
 
-def describe_pressure(metrics: str, waiting: int, cache: int) -> str:
-    """Return why the server is busy, or "" if it is not. Use the sum of all engines' queues, and the fullest cache."""
-    lines = "\n".join(line for line in metrics.splitlines() if line.startswith((WAITING, CACHE)))
+def parse_metrics(metrics: str) -> tuple[list[float], list[float]]:
+    """Return the queue length and the cache usage of each engine. Raise ValueError if there is no queue."""
+    names = (WAITING, CACHE, OLD_CACHE)
+    lines = "\n".join(line for line in metrics.splitlines() if line.startswith(names))
     samples = [sample for family in text_string_to_metric_families(lines) for sample in family.samples]
-    queues, caches = ([sample.value for sample in samples if sample.name == name] for name in (WAITING, CACHE))
+    queues, caches, old_caches = ([sample.value for sample in samples if sample.name == name] for name in names)
     if not queues:
         raise ValueError(f"the answer has no {WAITING}. Give the address that ends in /metrics")
+    return queues, caches or old_caches
+
+
+def describe_pressure(queues: list[float], caches: list[float], waiting: int, cache: int) -> str:
+    """Return why the server is busy, or "" if it is not. Use the sum of all engines' queues, and the fullest cache."""
     if sum(queues) >= waiting:
         return f"the queue of vLLM has length {sum(queues):.0f}"
     if max(caches, default=0) >= cache / 100:

@@ -17,6 +17,7 @@ from sidecar.config.settings import (
 from sidecar.config.values import (
     ADDRESS_ALLOWED,
     HTTP_URL,
+    OTLP_FROM_ENV,
     TENANT_NAME,
     group_id,
     is_loopback,
@@ -146,9 +147,7 @@ def _check_agent_side(s: Settings, checks: _Checks) -> None:
     for name in ("grpc_tls_cert", "grpc_tls_key", "grpc_tls_client_ca"):
         _check_file(s, checks, name)
     if s.otlp_endpoint:
-        http = HTTP_URL.fullmatch(s.otlp_endpoint) is not None
-        checks.require(http, "otlp_endpoint", "must be a URL such as http://localhost:4318/v1/traces")
-        checks.require(_has_otlp(), "otlp_endpoint", "needs the otel extra: pip install 'tenure-sidecar[otel]'")
+        _check_otlp(s, checks)
     _check_file(s, checks, "hooks_key")
     if checks.are_valid("grpc_tls_cert", "grpc_tls_key"):
         both = (s.grpc_tls_cert is None) == (s.grpc_tls_key is None)
@@ -190,6 +189,17 @@ def _check_relay(s: Settings, checks: _Checks) -> None:
     _check_sockets(s, checks)
     if checks.are_valid("agent_socket") and Path(s.agent_socket).is_absolute():
         _check_directory(checks, "agent_socket", Path(s.agent_socket).parent)
+
+
+def _check_otlp(s: Settings, checks: _Checks) -> None:
+    if s.otlp_endpoint == OTLP_FROM_ENV:
+        protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
+        remedy = "the OTEL_ variables select gRPC, but the sidecar sends OTLP over HTTP: give the collector's HTTP URL"
+        checks.require((protocol or "").strip().lower() != "grpc", "otlp_endpoint", remedy)
+    else:
+        http = HTTP_URL.fullmatch(s.otlp_endpoint) is not None
+        checks.require(http, "otlp_endpoint", "must be a URL such as http://localhost:4318/v1/traces, or env")
+    checks.require(_has_otlp(), "otlp_endpoint", "needs the otel extra: pip install 'tenure-sidecar[otel]'")
 
 
 def _has_otlp() -> bool:

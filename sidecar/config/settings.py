@@ -164,7 +164,7 @@ class Settings:
     otlp_endpoint: str = _setting(
         parse_text,
         "",
-        "URL for traces of occurrences and runs (needs the otel extra): http://localhost:4318/v1/traces",
+        "URL for traces, such as http://localhost:4318, or env for the OTEL_ endpoint variables (needs the otel extra)",
     )
     metrics_jobs_max: int = _number(1_000, 0, 100_000, "maximum jobs with their own metric series; tenants take turns")
     tenants: tuple[str, ...] = _setting(parse_tenants, ("default",), "tenants that agents may use")

@@ -13,6 +13,8 @@ from sidecar.core.field_bounds import TENANT_BYTES_MAX
 HTTP_URL = re.compile(
     r"https?://[A-Za-z0-9._-]+(:\d{1,5})?(/[\w.~/-]*)?|https?://\[[0-9a-fA-F:]+\](:\d{1,5})?(/[\w.~/-]*)?", re.ASCII
 )
+# The value of otlp_endpoint that leaves the URL to OpenTelemetry's own variables.
+OTLP_FROM_ENV = "env"
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 TENANT_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{TENANT_BYTES_MAX}}}")
 _WHOLE = re.compile(r"([+-]?[0-9]+(?:_[0-9]+)*)(?:\.0+)?")

@@ -2,55 +2,99 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from typing import Any
+from urllib.parse import urlsplit
 
-NEEDED = "opentelemetry.exporter.otlp.proto.http.trace_exporter"
 _NS_PER_MS = 1_000_000
 
 
+def is_disabled() -> bool:
+    """Return whether a standard OpenTelemetry variable turns the export of traces off."""
+    disabled, exporter = (os.environ.get(name, "") for name in ("OTEL_SDK_DISABLED", "OTEL_TRACES_EXPORTER"))
+    return disabled.strip().lower() == "true" or exporter.strip().lower() == "none"
+
+
 class Spans:
-    """Queues spans and exports them from a background thread, so an unreachable collector never blocks the sidecar."""
+    """Queues spans and exports them from a background thread, so an unreachable collector never blocks the sidecar.
 
-    def __init__(self, endpoint: str, attributes: Mapping[str, str]) -> None:
-        """Start the exporter. ``attributes`` holds the OpenTelemetry resource attributes that identify this sidecar."""
+    The SDK's provider creates the spans, so the standard ``OTEL_*`` variables apply. Only the ids are Tenure's own.
+    """
+
+    def __init__(self, endpoint: str | None, defaults: Mapping[str, str], version: str) -> None:
+        """Start the exporter. Raise an exception of the SDK if it rejects one of its variables.
+
+        Without ``endpoint``, the SDK reads its endpoint variables. ``defaults`` holds resource attributes, which the
+        environment can override.
+        """
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-        from opentelemetry.sdk.resources import Resource
+        from opentelemetry.sdk.resources import OTELResourceDetector, Resource
+        from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
+        from opentelemetry.sdk.trace.id_generator import IdGenerator
 
-        self._resource = Resource.create(dict(attributes))
-        self._queue = BatchSpanProcessor(OTLPSpanExporter(endpoint=endpoint))
+        class GivenIds(IdGenerator):
+            """The ids of the next span. Agents have received them before the span is created."""
+
+            trace_id = span_id = 0
+
+            def generate_trace_id(self) -> int:
+                return self.trace_id
+
+            def generate_span_id(self) -> int:
+                return self.span_id
+
+        if endpoint is not None and not urlsplit(endpoint).path:
+            endpoint += "/v1/traces"
+        self._ids = GivenIds()
+        resource = Resource.create({**defaults, **OTELResourceDetector().detect().attributes})
+        self._provider = TracerProvider(resource=resource, id_generator=self._ids, shutdown_on_exit=False)
+        self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(endpoint=endpoint)))
+        self._tracer = self._provider.get_tracer("tenure", version)
+
+    def sample(self, context: str, parent: str) -> str:
+        """Return the traceparent ``context`` with the sampler's decision as its sampled flag.
+
+        The samplers of ``OTEL_TRACES_SAMPLER`` depend only on the trace id and the parent. Every sidecar with the same
+        variables therefore decides alike, both when a run starts and when its span is exported.
+        """
+        trace_id, _, flags = _parse(context)
+        decision: Any = self._provider.sampler.should_sample(_as_parent(parent), trace_id, "").decision
+        return f"{context[:-2]}{flags & ~1 | decision.is_sampled():02x}"
 
     def add(
         self, name: str, context: str, parent: str, from_ms: int, until_ms: int, facts: Mapping[str, Any], error: str
     ) -> None:
-        """Queue a finished span.
+        """Queue a finished span, unless the sampler drops it.
 
         ``context`` and ``parent`` are W3C traceparent values. An empty ``parent`` makes this the root span.
         """
-        from opentelemetry.sdk.trace import ReadableSpan
-        from opentelemetry.trace import Status, StatusCode
+        from opentelemetry.trace import StatusCode
 
-        self._queue.on_end(
-            ReadableSpan(
-                name=name,
-                context=_parse_traceparent(context),
-                parent=_parse_traceparent(parent) if parent else None,
-                resource=self._resource,
-                attributes=dict(facts),
-                status=Status(StatusCode.ERROR, error) if error else Status(),
-                start_time=from_ms * _NS_PER_MS,
-                end_time=max(from_ms, until_ms) * _NS_PER_MS,
-            )
-        )
+        self._ids.trace_id, self._ids.span_id, _ = _parse(context)
+        span = self._tracer.start_span(name, _as_parent(parent), attributes=facts, start_time=from_ms * _NS_PER_MS)
+        if error:
+            span.set_status(StatusCode.ERROR, error)
+        span.end(max(from_ms, until_ms) * _NS_PER_MS)
 
     def stop(self) -> None:
         """Flush the queued spans and stop the exporter."""
-        self._queue.shutdown()  # type: ignore[no-untyped-call]
+        self._provider.shutdown()
 
 
-def _parse_traceparent(traceparent: str) -> Any:
-    from opentelemetry.trace import SpanContext, TraceFlags
-
+def _parse(traceparent: str) -> tuple[int, int, int]:
+    """Return the trace id, the span id and the flags."""
     _, trace, span, flags = traceparent.split("-")
-    return SpanContext(int(trace, 16), int(span, 16), is_remote=False, trace_flags=TraceFlags(int(flags, 16)))
+    return int(trace, 16), int(span, 16), int(flags, 16)
+
+
+def _as_parent(traceparent: str) -> Any:
+    """Return an OpenTelemetry context whose current span is ``traceparent``, or that has no span if it is empty."""
+    from opentelemetry.trace import INVALID_SPAN, NonRecordingSpan, SpanContext, TraceFlags, set_span_in_context
+
+    if not traceparent:
+        return set_span_in_context(INVALID_SPAN)
+    trace_id, span_id, flags = _parse(traceparent)
+    parent = SpanContext(trace_id, span_id, is_remote=True, trace_flags=TraceFlags(flags))
+    return set_span_in_context(NonRecordingSpan(parent))

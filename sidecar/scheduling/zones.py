@@ -1,4 +1,4 @@
-"""Time zones from the pinned tzdata package, as periods of constant UTC offset. The host's database is never read.
+"""Time zones from the tzdata package, as periods of constant UTC offset. The host's database is never read.
 
 All arithmetic uses UTC integers. Python compares and subtracts aware datetimes of one zone by their wall clock time,
 which is wrong around a clock change. This module therefore never returns an aware datetime.
@@ -44,7 +44,7 @@ ABBREVIATIONS = {
 
 
 class UnknownZoneError(ValueError):
-    """The pinned tzdata has no zone with this name. ``hint`` suggests what may have been meant."""
+    """The installed tzdata has no zone with this name. ``hint`` suggests what may have been meant."""
 
     def __init__(self, name: str, hint: str) -> None:
         super().__init__(f"unknown time zone {name!r}: {hint}")

@@ -6,18 +6,51 @@ leader is killed, any spans that it has not yet sent are lost.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
+from sidecar.config.settings import Settings
+from sidecar.config.values import OTLP_FROM_ENV
 from sidecar.core.events import Event, Kind
-from sidecar.core.occurrence_rows import Occurrence, OccurrenceState, Step
-from sidecar.observability.traces import Spans
+from sidecar.core.occurrence_rows import NOT_NOW, SETTLED, Occurrence, OccurrenceState, Step
+from sidecar.observability import logs
+from sidecar.observability.traces import Spans, is_disabled
 from sidecar.runtime import Runtime
 from sidecar.services.calls.secret_text import conceal, mark_stored
 from sidecar.services.translate import traces
+from sidecar.version import VERSION
+
+log = logs.Log("tenure.server")
 
 _BROKEN = (OccurrenceState.FAILED, OccurrenceState.MISSED, OccurrenceState.UNKNOWN)
+_FAILED_ATTEMPTS = ("failed", "lost", "timeout", "unknown")
+
+
+def start_export(settings: Settings) -> Spans | None:
+    """Start the exporter, or return None if this sidecar exports no traces.
+
+    The endpoint variables alone do not start it: platforms set them in every container, whatever it runs.
+    """
+    endpoint = settings.otlp_endpoint
+    if not endpoint:
+        if os.environ.get("OTEL_EXPORTER_OTLP_ENDPOINT") or os.environ.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"):
+            log.info("traces are off", remedy=f"set otlp_endpoint to {OTLP_FROM_ENV} to use the OTEL_ endpoint")
+        return None
+    if is_disabled():
+        log.info("traces are off", why="OTEL_SDK_DISABLED or OTEL_TRACES_EXPORTER turns them off")
+        return None
+    defaults = {
+        "service.name": "tenure-sidecar",
+        "service.version": VERSION,
+        "service.instance.id": f"{settings.cluster_id}/{settings.node_id}",
+    }
+    try:
+        return Spans(None if endpoint == OTLP_FROM_ENV else endpoint, defaults, VERSION)
+    except Exception as error:  # noqa: BLE001  a mistake in telemetry must not keep jobs from running
+        log.warning("traces are off", why=str(error), remedy="correct the OTEL_ variables, and restart")
+        return None
 
 
 class OccurrenceSpans:
@@ -36,7 +69,7 @@ class OccurrenceSpans:
                     self._export(row, machine.idempotency_key(row))
 
     def _export(self, row: Occurrence, key: str) -> None:
-        whole = traces.context(row, key, row.traceparent)
+        whole = self._spans.sample(traces.context(row, key, row.traceparent), row.traceparent)
         facts: dict[str, Any] = {"tenure.tenant": row.tenant, "tenure.job": row.job, "tenure.due_ms": row.due_ms}
         # Whoever reads traces gets no more than a viewer, so the span has the reason but not the agent's error.
         state, reason = row.state.name.lower(), conceal(mark_stored(row.reason))
@@ -44,15 +77,30 @@ class OccurrenceSpans:
         error = (reason or state) if row.state in _BROKEN else ""
         began_ms = row.steps[0].wall_ms
         self._spans.add(f"due {row.job}", whole, row.traceparent, began_ms, row.ended_wall_ms, facts | outcome, error)
-        for begun, until_ms in _attempts(row):
+        for begun, last in _attempts(row):
+            ended = _attempt_outcome(last)
             about = {"tenure.run": begun.run, "tenure.attempt": begun.attempt, "tenure.agent": begun.agent}
+            about |= {"tenure.outcome": ended} if ended else {}
             context = traces.context(row, key, row.traceparent, begun.run)
-            self._spans.add(f"attempt {row.job}", context, whole, begun.wall_ms, until_ms, facts | about, "")
+            error = ended if ended in _FAILED_ATTEMPTS else ""
+            self._spans.add(f"attempt {row.job}", context, whole, begun.wall_ms, last.wall_ms, facts | about, error)
 
 
-def _attempts(row: Occurrence) -> Iterator[tuple[Step, int]]:
-    """Yield each attempt's first step, and the wall time of its last recorded step."""
+def _attempts(row: Occurrence) -> Iterator[tuple[Step, Step]]:
+    """Yield each attempt's first and last recorded step."""
     begun = [at for at, step in enumerate(row.steps) if step.what == "assigned" and step.run]
     for at, after in pairwise([*begun, len(row.steps)]):
-        of_run = [step.wall_ms for step in row.steps[at:after] if step.run == row.steps[at].run]
-        yield row.steps[at], of_run[-1]
+        yield row.steps[at], [step for step in row.steps[at:after] if step.run == row.steps[at].run][-1]
+
+
+def _attempt_outcome(last: Step) -> str:
+    """Return how an attempt ended, or "" if the timeline has dropped its end. The result never has an agent's text."""
+    if last.what not in ("run_ended", "ended"):
+        return ""
+    if last.cause == NOT_NOW or (last.what, last.reason) == ("ended", "at most once: deferred"):
+        return "deferred"
+    if last.cause == SETTLED and last.reason:
+        return "failed"
+    if last.what == "ended" and last.reason.startswith(("timeout", "holder_lost")):
+        return "timeout" if last.reason.startswith("timeout") else "lost"
+    return last.cause.partition(":")[0]

@@ -36,13 +36,12 @@ from sidecar.consensus.ports import StoreError
 from sidecar.consensus.transport import TransportError
 from sidecar.observability import logs
 from sidecar.observability.metrics import Metrics
-from sidecar.observability.traces import Spans
 from sidecar.server.assembly import Assembly
 from sidecar.server.cert_reload import CertReload
 from sidecar.server.exit_when_idle import ExitWhenIdle
 from sidecar.server.grpc_servers import GrpcServers
 from sidecar.server.listeners import ListenError, TcpCertificates
-from sidecar.server.occurrence_spans import OccurrenceSpans
+from sidecar.server.occurrence_spans import OccurrenceSpans, start_export
 from sidecar.server.sampler import Sampler
 from sidecar.server.scheduled_backups import ScheduledBackups
 from sidecar.server.sizing import shortages_here
@@ -117,6 +116,7 @@ class Sidecar:
         """Start all components, so that agents can connect. Raise StartError on failure."""
         try:
             self._build()
+            self._start_spans()
             await self._start_http()
             self._start_node()
             await self._start_grpc()
@@ -126,7 +126,6 @@ class Sidecar:
         except (TransportError, ListenError, CertificateError) as error:
             raise StartError(Status.LISTEN, str(error)) from error
         self._start_sampler()
-        self._start_spans()
         for shortage in shortages_here(self.settings.limits, self.settings.data_dir):
             log.warning("the limits are too high for this machine", why=shortage)
         if self.settings.backup_dir is not None:
@@ -260,16 +259,10 @@ class Sidecar:
         self._run_in_background(sampler.run())
 
     def _start_spans(self) -> None:
-        if not self.settings.otlp_endpoint:
-            return
-        of = {
-            "service.name": "tenure-sidecar",
-            "service.version": VERSION,
-            "service.instance.id": f"{self.settings.cluster_id}/{self.settings.node_id}",
-        }
-        spans = Spans(self.settings.otlp_endpoint, of)
-        self._cleanup.push_async_callback(asyncio.to_thread, spans.stop)
-        OccurrenceSpans(self.runtime, spans)
+        spans = self.runtime.spans = start_export(self.settings)
+        if spans is not None:
+            self._cleanup.push_async_callback(asyncio.to_thread, spans.stop)
+            OccurrenceSpans(self.runtime, spans)
 
     def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background until shutdown. An exception from it stops the process."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from subprocess import PIPE
 
 import pytest
 
-from sidecar.cli.pressure import describe_pressure
+from sidecar.cli.pressure import CACHE, OLD_CACHE, describe_pressure, parse_metrics
 from sidecar.core.levels import LEVEL
 from sidecar.web.http import HttpServer, text_response
 from tests.cli.test_commands import CLEAN, tenure
@@ -34,8 +35,9 @@ def metrics(*engines):
         ([(0, 0.1), (0, 0.9)], "the KV cache of vLLM is 90% full"),
     ],
 )
-def test_what_counts_as_busy(engines, said):
-    assert describe_pressure(metrics(*engines), waiting=3, cache=90) == said
+@pytest.mark.parametrize("name", [CACHE, "vllm:gpu_cache_usage_perc"])
+def test_what_counts_as_busy(engines, said, name):
+    assert describe_pressure(*parse_metrics(metrics(*engines).replace(CACHE, name)), waiting=3, cache=90) == said
 
 
 @pytest.mark.process
@@ -61,7 +63,7 @@ async def test_the_limit_is_held_while_the_server_is_busy(tmp_path):
         await apply(stubs, definition("digest", limits=["vllm"]))
         command = ["limit", "follow", "vllm", f"http://127.0.0.1:{server.port}/metrics", "--every", "100ms"]
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "sidecar", *command, "--address", cluster[0].socket, env=CLEAN
+            sys.executable, "-m", "sidecar", *command, "--address", cluster[0].socket, env=CLEAN, stderr=PIPE
         )
 
         def reason():
@@ -71,6 +73,9 @@ async def test_the_limit_is_held_while_the_server_is_busy(tmp_path):
             server.page = metrics((36, 0))
             await eventually(lambda: "has length 36" in reason(), 60)
             assert machine.shared_limit("default", "vllm").held_by == "tenure limit follow"
+            for length in (37, 38):
+                server.page = f"vllm:num_requests_waiting {length}\n"
+                await eventually(lambda length=length: f"has length {length}" in reason(), 60)
             server.page = "<html>"
             await eventually(lambda: "ends in /metrics" in reason(), 60)
             async with worker(stubs, ["digest"], ttl_ms=600_000) as agent:
@@ -79,5 +84,6 @@ async def test_the_limit_is_held_while_the_server_is_busy(tmp_path):
                 assert (await agent.push("run_assigned")).run.job == "digest"
         finally:
             process.kill()
-            await process.wait()
+            _, warnings = await process.communicate()
             await server.stop()
+    assert warnings.decode().count(f"{OLD_CACHE}, so --cache has no effect") == 1

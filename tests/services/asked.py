@@ -38,7 +38,7 @@ class Noting:
 def api_with(proposer: Noting, tenants: tuple[str, ...] = ("default", "other")) -> Api:
     settings = Settings(tenants=tenants, node_id="n1")
     runtime: Any = SimpleNamespace(
-        settings=settings, proposer=proposer, clock=SystemClock(), draining=False, levels=SimpleNamespace()
+        settings=settings, proposer=proposer, clock=SystemClock(), draining=False, levels=SimpleNamespace(), spans=None
     )
     return Api(runtime)
 

@@ -11,6 +11,7 @@ import asyncio
 import json
 import socket
 import subprocess
+import sys
 import tempfile
 import urllib.error
 import urllib.request
@@ -71,18 +72,20 @@ class Process:
     def address(self) -> str:
         return f"unix:{self.socket}"
 
-    def start(self) -> None:
+    def start(self, python: str = "", environment: Mapping[str, str] | None = None, **ids: Any) -> None:
+        """Start the process. The arguments serve to run it as another user: ``ids`` are those of Popen."""
         own = {f"TENURE_{name.upper()}": str(value) for name, value in self.settings.items() if value is not None}
         with self.log.open("ab") as log:
             # Tests suspend sidecars, and the kernel sends SIGHUP to a process group that becomes orphaned while one of
             # its members is suspended. In a session of its own, no other test's processes share the sidecar's group.
             self.process = subprocess.Popen(
-                tie_to_parent(SERVE),
-                env=base_environment() | own,
+                [python if python and word == sys.executable else word for word in tie_to_parent(SERVE)],
+                env={**(environment or base_environment()), **own},
                 stdout=log,
                 stderr=log,
                 cwd=ROOT,
                 start_new_session=True,
+                **ids,
             )
 
     async def listening(self) -> None:

@@ -7,6 +7,8 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []  # such as [{name: registry}]
 
+fixedIds: true  # run as user and group 10001. Set false where the platform assigns them, as OpenShift does
+
 clusterId: ""  # default: the release's name. It cannot change later
 tenants: [default]  # the tenants of the agents below are added
 

@@ -40,7 +40,7 @@ class Views:
         self._clock, self._proposer = runtime.clock, runtime.proposer
         self._machine, self._hooks_allowed = runtime.proposer.machine, runtime.settings.hooks_allowed
         self._has_hooks_key = runtime.settings.hooks_key is not None
-        self._exports_spans = bool(runtime.settings.otlp_endpoint)
+        self._spans = runtime.spans
 
     def now_ms(self) -> int:
         """Return the current cluster time."""
@@ -203,6 +203,8 @@ class Views:
         trigger = occurrence.traceparent if occurrence is not None else ""
         key = self._machine.idempotency_key(row)
         own = traces.context(row, key, trigger, row.run)
+        if self._spans is not None:
+            own = self._spans.sample(own, trigger)
         return job_pb2.Run(
             run_id=row.run,
             tenant=row.tenant,
@@ -222,7 +224,8 @@ class Views:
             deadline_ms=row.deadline_ms,
             remaining_ms=max(0, row.deadline_ms - now_ms),
             traceparent=own,
-            parent_traceparent=own if self._exports_spans else trigger,
+            parent_traceparent=trigger if self._spans is None else own,
+            sidecar_started_trace=self._spans is not None and not trigger,
             interrupted=bool(row.interrupt_cause),
             interrupt_cause=row.interrupt_cause,
             interrupt_reason=row.interrupt_reason,

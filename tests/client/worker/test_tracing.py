@@ -50,6 +50,29 @@ def test_the_run_is_a_trace_and_the_handlers_spans_hang_below_it(exporter: InMem
     exporter.clear()
 
 
+@pytest.mark.parametrize(
+    ("error", "outcome", "is_ok"),
+    [
+        (ExceptionGroup("all", [tenure.NotNow(), tenure.NotNow()]), "deferred", True),
+        (ExceptionGroup("some", [tenure.NotNow(), OSError()]), "failed", False),
+        (tenure.Retry(), "retry", False),
+        (SystemExit(0), "succeeded", True),
+        (SystemExit(1), "failed", False),
+    ],
+)
+def test_only_a_failure_is_an_error(
+    exporter: InMemorySpanExporter, error: BaseException, outcome: str, is_ok: bool
+) -> None:
+    def report(run: tenure.Run) -> None:
+        raise error
+
+    exporter.clear()
+    testing.run(report)
+    (span,) = exporter.get_finished_spans()
+    exporter.clear()
+    assert span.attributes is not None and (span.attributes["tenure.outcome"], span.status.is_ok) == (outcome, is_ok)
+
+
 async def test_a_coroutine_too(exporter: InMemorySpanExporter) -> None:
     async def digest(run: tenure.Run) -> None:
         trace.get_current_span().set_attribute("mine", run.attempt)

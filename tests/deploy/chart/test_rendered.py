@@ -128,6 +128,48 @@ def test_the_policy_lets_each_kind_of_pod_reach_only_its_port():
     assert rules[0]["from"][0]["namespaceSelector"]["matchExpressions"][0]["values"] == ["ops", "billing"]
 
 
+def pods_of(found):
+    templates = [each["spec"].get("jobTemplate", each)["spec"].get("template") for each in found if "spec" in each]
+    return [each for each in templates if each]
+
+
+@pytest.mark.parametrize("options", [(), (EVERYTHING,)])
+def test_no_volume_blocks_the_cluster_autoscaler(options):
+    """The autoscaler keeps a machine for a hostPath or an emptyDir on disk, unless an annotation names the volume."""
+    pods = pods_of(render("--set=agents.a.image=a", *options))
+    assert len(pods) >= 4
+    for pod in pods:
+        annotations = pod.get("metadata", {}).get("annotations", {})
+        exempt = annotations.get("cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes", "").split(",")
+        for volume in pod["spec"]["volumes"]:
+            on_disk = "hostPath" in volume or ("emptyDir" in volume and volume["emptyDir"].get("medium") != "Memory")
+            assert not on_disk or volume["name"] in exempt, volume
+
+
+@pytest.mark.parametrize("founders", [1, 3, 5, 7])
+def test_a_healthy_cluster_allows_an_eviction(founders):
+    budgets = of_kind(render(f"--set=voters.founders={founders}"), "PodDisruptionBudget")
+    assert [each["spec"]["minAvailable"] < founders for each in budgets] == [True] * (founders > 1)
+
+
+def test_the_platform_can_assign_all_ids():
+    pods = pods_of(
+        render("--set=fixedIds=false,voters.restore=true,agents.a.image=a,agents.b.image=b,agents.b.kind=Job")
+    )
+    assert len(pods) == 5
+    assert not re.findall(r'"(runAsUser|runAsGroup|fsGroup|supplementalGroups)"', json.dumps(pods))
+    for pod in pods:
+        assert pod["spec"]["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+        for container in pod["spec"].get("initContainers", []) + pod["spec"]["containers"]:
+            context = container["securityContext"]
+            assert context["capabilities"] == {"drop": ["ALL"]} and context["allowPrivilegeEscalation"] is False
+            assert container["name"] == "agent" or context["runAsNonRoot"]
+
+
+def test_values_of_an_older_release_keep_the_fixed_ids():
+    assert render("--set=fixedIds=null") == render()
+
+
 def test_monitoring():
     found = render(EVERYTHING)
     assert selects(one(found, "ServiceMonitor")["selector"], of_kind(found, "Service")[0])

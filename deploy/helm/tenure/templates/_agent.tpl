@@ -27,7 +27,8 @@ initContainers:
 containers:
   - {{- include "tenure.merged" (list (include "tenure.agent" (dict "image" $agent.image "tenant" $holder.tenant)) $agent.container) | nindent 4 }}
 volumes:
-  - {name: tenure-socket, emptyDir: {}}
+  # An emptyDir on disk would keep the cluster autoscaler from removing the machine.
+  - {name: tenure-socket, emptyDir: {medium: Memory, sizeLimit: 1Mi}}
   - name: tenure-tls
     secret:
       secretName: {{ $holder.secret }}

@@ -59,6 +59,11 @@ tenure/agent-of: {{ include "tenure.name" . }}
 {{- uniq $all | toJson }}
 {{- end }}
 
+{{/* Not empty unless the value is false. It is missing after `helm upgrade --reuse-values` from an older chart. */}}
+{{- define "tenure.fixedIds" -}}
+{{ if ne (toString .Values.fixedIds) "false" }}true{{ end }}
+{{- end }}
+
 {{/* What all containers of Tenure's image have. */}}
 {{- define "tenure.container" -}}
 {{- with .Values.image -}}
@@ -67,8 +72,10 @@ imagePullPolicy: {{ .pullPolicy }}
 {{- end }}
 securityContext:
   runAsNonRoot: true
+  {{- if include "tenure.fixedIds" . }}
   runAsUser: 10001
   runAsGroup: 10001
+  {{- end }}
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
@@ -78,7 +85,9 @@ securityContext:
 {{- define "tenure.pod" -}}
 enableServiceLinks: false
 securityContext:
+  {{- if include "tenure.fixedIds" . }}
   fsGroup: 10001
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.image.pullSecrets }}

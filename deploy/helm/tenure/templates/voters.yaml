@@ -66,7 +66,13 @@ spec:
         app.kubernetes.io/name: tenure
         {{ include "tenure.voterLabel" . }}
       annotations:
-        {{- merge (dict "kubectl.kubernetes.io/default-container" "tenure") $voters.podAnnotations | toYaml | nindent 8 }}
+        {{- $annotations := merge (dict "kubectl.kubernetes.io/default-container" "tenure") $voters.podAnnotations }}
+        {{- if $voters.restore }}
+          {{- /* A backup may not fit in memory, so its volume is on disk. It only holds a copy. */}}
+          {{- $key := "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" }}
+          {{- $_ := set $annotations $key (list "restore" (get $annotations $key) | compact | join ",") }}
+        {{- end }}
+        {{- toYaml $annotations | nindent 8 }}
     spec:
       {{- include "tenure.merged" (list (include "tenure.voterPod" .) $voters.pod) | nindent 6 }}
   volumeClaimTemplates:

@@ -34,7 +34,7 @@ from tenure import errors
 from tenure._connection.connection import Connection
 from tenure._connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
 from tenure._deferrals import delay_source, find_hold
-from tenure._metering.rejections import rejection_in
+from tenure._worker.handler_errors import is_deferral, unwrap
 from tenure.limits import Limit
 from tenure.run import Permanent, Retry, Run, encode_value
 from tenure.v1 import job_pb2
@@ -83,7 +83,7 @@ class Reports:
         if error is None:
             await self._report_success(run, outcome.result())
             return
-        found = [_unwrap(each) for each in errors.flatten_group(error)]
+        found = [unwrap(each) for each in errors.flatten_group(error)]
         retries = [each for each in found if isinstance(each, Retry)]
         # RunEnded means that the handler noticed the end of its run and stopped correctly, so it is not logged.
         stopped_itself = all(isinstance(each, errors.RunEnded) for each in found)
@@ -98,8 +98,8 @@ class Reports:
             )
         elif any(isinstance(each, errors.InvalidArgument) for each in found) and not retries:
             await self.report_failure(run, errors.format_error(error) + suffix, retryable=False)
-        elif retries or all(map(_is_deferral, found)):
-            not_now = all(map(_is_deferral, found))
+        elif retries or all(map(is_deferral, found)):
+            not_now = all(map(is_deferral, found))
             shown = error if isinstance(error, BaseExceptionGroup) else found[0]
             text = _format_message(shown, "not now" if not_now else "the handler asked for another attempt") + suffix
             after = max((each.after for each in retries), default=0)
@@ -244,17 +244,6 @@ class Reports:
                 log.error("the report of run %s of %s was rejected: %s", run.run_id, run.job, error)
                 return
             await asyncio.sleep(REPORT_RETRY_S)
-
-
-def _unwrap(error: BaseException) -> BaseException:
-    """Return the Tenure error that an SDK or a framework has wrapped, unless the handler has chosen the outcome."""
-    return error if isinstance(error, (Retry, Permanent)) else rejection_in(error) or error
-
-
-def _is_deferral(error: BaseException) -> bool:
-    if isinstance(error, errors.LimitReached):
-        return error.reason == "LIMIT_REACHED" and error.retry_delay > 0
-    return isinstance(error, errors.OverBudget) or (isinstance(error, Retry) and error.not_now)
 
 
 def _compute_needed(found: Sequence[BaseException]) -> job_pb2.Cost | None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from tenure import errors
+from tenure._worker.handler_errors import is_deferred
 from tenure.run import Retry, Run
 from tenure.version import __version__
 
@@ -23,19 +24,35 @@ def current_traceparent() -> str:
     return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
 
 
-def _parent(trace: Any, run: Run) -> Any:
+def _parent(trace: Any, run: Run, name: str, attributes: dict[str, Any]) -> Any:
     """Return the parent context for a run's span.
 
     If no parent span is exported to the tracing backend, the run's span becomes a root span. A reference to a span that
     the backend never receives would leave a gap in the trace.
     """
+    no_parent = trace.set_span_in_context(trace.INVALID_SPAN)
     if not run.parent_traceparent:
-        return trace.set_span_in_context(trace.INVALID_SPAN)
-    _, trace_id, span_id, flags = run.parent_traceparent.split("-")
-    remote = trace.SpanContext(
-        int(trace_id, 16), int(span_id, 16), is_remote=True, trace_flags=trace.TraceFlags(int(flags, 16))
-    )
+        return no_parent
+    _, trace_id, span_id, flags = (int(part, 16) for part in run.parent_traceparent.split("-"))
+    # A parent-based sampler would follow the sidecars, and never apply its own ratio. So if no caller has decided, ask
+    # it as for a new trace. Ratio samplers decide by the trace id, so all attempts and all agents agree.
+    sampler = getattr(trace.get_tracer_provider(), "sampler", None)
+    if sampler is not None and run._message.sidecar_started_trace:
+        result = sampler.should_sample(no_parent, trace_id, name, trace.SpanKind.CONSUMER, attributes)
+        if not result.decision.is_sampled():
+            flags &= ~trace.TraceFlags.SAMPLED
+    remote = trace.SpanContext(trace_id, span_id, is_remote=True, trace_flags=trace.TraceFlags(flags))
     return trace.set_span_in_context(trace.NonRecordingSpan(remote))
+
+
+def _outcome(run: Run, error: BaseException) -> str:
+    if isinstance(error, SystemExit) and error.code in (None, 0):
+        return "succeeded"
+    if is_deferred(error):
+        return "deferred"
+    if isinstance(error, Retry):
+        return "retry"
+    return "interrupted" if isinstance(error, errors.RunEnded) or run.interrupt_cause else "failed"
 
 
 @contextmanager
@@ -60,19 +77,23 @@ def in_span(run: Run) -> Iterator[None]:
         "tenure.run": run.run_id,
         "tenure.attempt": run.attempt,
     }
-    tracer = trace.get_tracer("tenure", __version__)
-    with tracer.start_as_current_span(
-        f"run {run.job}", context=_parent(trace, run), kind=trace.SpanKind.CONSUMER, attributes=attributes
+    name = f"run {run.job}"
+    with trace.get_tracer("tenure", __version__).start_as_current_span(
+        name,
+        context=_parent(trace, run, name, attributes),
+        kind=trace.SpanKind.CONSUMER,
+        attributes=attributes,
+        record_exception=False,
+        set_status_on_exception=False,
     ) as span:
-        outcome = "failed"
+        outcome = "succeeded"
         try:
             yield
-            outcome = "succeeded"
-        except (Retry, errors.OverBudget, errors.RunEnded) as error:
-            outcome = "interrupted" if isinstance(error, errors.RunEnded) else "retry"
-            raise
-        except BaseException:
-            outcome = "interrupted" if run.interrupt_cause else outcome
+        except BaseException as error:
+            outcome = _outcome(run, error)
+            if outcome == "failed" or (outcome != "deferred" and isinstance(error, Exception)):
+                span.record_exception(error)
+                span.set_status(trace.Status(trace.StatusCode.ERROR, errors.format_error(error)))
             raise
         finally:
             span.set_attribute("tenure.outcome", outcome)

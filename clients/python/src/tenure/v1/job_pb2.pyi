@@ -1485,6 +1485,7 @@ class Run(_message.Message):
     DUE_LOCAL_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
     PARENT_TRACEPARENT_FIELD_NUMBER: _builtins.int
+    SIDECAR_STARTED_TRACE_FIELD_NUMBER: _builtins.int
     SLASH_KEYS_FIELD_NUMBER: _builtins.int
     MAY_OVERLAP_FIELD_NUMBER: _builtins.int
     SHARE_FIELD_NUMBER: _builtins.int
@@ -1528,6 +1529,10 @@ class Run(_message.Message):
     parent_traceparent: _builtins.str
     """The exported span that the holder should use as the parent of its own span. If empty, the holder starts a new
     trace.
+    """
+    sidecar_started_trace: _builtins.bool
+    """True if the sidecars started the trace of parent_traceparent, and not the caller of a trigger. The holder may then
+    apply its own sampler for new traces to that trace id, and record less than the sidecars.
     """
     slash_keys: _builtins.bool
     """True if an earlier attempt at this occurrence used a 0.1.0 client. That client built the key of an effect by
@@ -1586,6 +1591,7 @@ class Run(_message.Message):
         due_local: _builtins.str = ...,
         zone: _builtins.str = ...,
         parent_traceparent: _builtins.str = ...,
+        sidecar_started_trace: _builtins.bool = ...,
         slash_keys: _builtins.bool = ...,
         may_overlap: _builtins.bool = ...,
         share: Global___Share | None = ...,
@@ -1597,7 +1603,7 @@ class Run(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["share", b"share", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "deadline_ms", b"deadline_ms", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "deadline_ms", b"deadline_ms", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
