@@ -11,7 +11,6 @@ import math
 import re
 from dataclasses import dataclass, field
 from datetime import UTC
-from email.utils import parsedate_to_datetime
 from typing import Any
 
 from sidecar.duties.http_client import Response, describe_status
@@ -96,6 +95,10 @@ def _retry_after_ms(response: Response, fields: dict[str, Any], now_wall_ms: int
 
 
 def _parse_date_ms(text: str) -> int:
+    if not text:
+        return 0
+    from email.utils import parsedate_to_datetime  # Most sidecars never need this package, and it costs memory.
+
     try:
         date = parsedate_to_datetime(text)
         return int(date.replace(tzinfo=date.tzinfo or UTC).timestamp() * 1_000)
