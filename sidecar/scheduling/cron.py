@@ -55,6 +55,7 @@ ALLOWED = (
     "1-12 or JAN-DEC",
     "0-7 or SUN-SAT (0 and 7 are Sunday), 5L (last Friday of the month) or 5#2 (its second Friday)",
 )
+ONE_VALUE = "a range of one value takes no step"
 FORMS = "also *, lists (1,2), ranges (1-5) and steps (*/5)"
 
 
@@ -233,6 +234,21 @@ def _errors(expression: str) -> list[CronError]:
     return found if found or readable else [never_fires_error(text)]
 
 
+def misread_terms(expression: str) -> list[CronError]:
+    """Return errors for terms such as 5-05/10, which cronsim reads as 5/10. The expression must have no ``errors``.
+
+    Release 0.2.0 accepted these terms, so ``pattern`` still compiles them for the jobs that are stored.
+    """
+    found = []
+    for index, field in enumerate(fields_of(expression)):
+        for term in field.split(","):
+            value, _, step = term.partition("/")
+            ends = [_number(index, end.lstrip("0") or "0") for end in value.split("-")]
+            if step and len(ends) == 2 and ends[0] is not None and ends[0] == ends[1]:
+                found.append(CronError(f"cron {FIELDS[index]}", term, f"{ALLOWED[index]}; {FORMS}", ONE_VALUE))
+    return found
+
+
 def never_fires_error(expression: str) -> CronError:
     return CronError("cron", expression, "", "it never fires: no month that it names has such a day")
 
@@ -297,7 +313,7 @@ def _check_term(index: int, term: str) -> str:
         return "a last day takes no step"
     if step and "-" in value and len(set(value.split("-"))) == 1:
         # Reject a term such as 5-5/10, because cronsim would read it as 5/10, whereas cron reads it as 5.
-        return "a range of one value takes no step"
+        return ONE_VALUE
     backward = _rewrite_backward_range(index, value)
     if backward:
         return f"the range runs backwards; write {backward}{'' if not step else ' without a step'}"

@@ -240,6 +240,8 @@ def clock_change_marks(compiled: Compiled, due_ms: int) -> str:
 def problems(spec: Schedule) -> list[Problem]:
     """Return all validation errors of a schedule, or an empty list if it is usable."""
     found = _validate(spec)
+    if not found and spec.kind is ScheduleKind.CRON:
+        found = [_from_cron_error(error) for error in cron.misread_terms(spec.cron)]
     if found or spec.kind is ScheduleKind.MANUAL:
         return found
     # The due time is a delay from the moment when the job is applied, so there is no due time to check yet.

@@ -193,3 +193,15 @@ def test_what_is_taken_is_what_cronsim_takes(expression: str) -> None:
     else:
         CronSim(" ".join(crontab.fields_of(expression)), crontab.ANY_DAY)
         problems(cron(expression))
+
+
+@pytest.mark.parametrize("expression", ["5-05/10 * * * *", "0 1,005-5/2 * * *", "0 0 * feb-2/3 *", "0 0 * * 1-MON/2"])
+def test_a_range_of_one_value_in_two_spellings_is_rejected_but_a_stored_one_still_runs(expression: str) -> None:
+    (problem,) = problems(cron(expression))
+    assert "a range of one value takes no step" in problem.explanation
+    assert compile_schedule(cron(expression)).next_after(0) is not None
+
+
+@pytest.mark.parametrize("expression", ["5-05 * * * *", "5-06/10 * * * *", "0 0 * * SUN-7/2", "0 0 * * MON-FRI/2"])
+def test_other_ranges_are_accepted(expression: str) -> None:
+    assert not problems(cron(expression))
