@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 
 from sidecar.cli.app import run
+from tests.client.worker.test_tracing import uses_all
 from tests.duties.test_webhooks import OLD, Receiver, Serve, answer_of
 from tests.duties.test_webhooks import serve as serve
 from tests.services.translate.test_hooks import verified
@@ -48,7 +50,8 @@ def tenure(world: World, tmp_path: Path, capsys: Any, monkeypatch: pytest.Monkey
 
     node.start()
     try:
-        wait_until(lambda: call("tenant ls")[0] == 0)
+        asyncio.run(node.ready())
+        asyncio.run(uses_all(node))
         yield call
     finally:
         node.kill()

@@ -1,6 +1,7 @@
 """A budget holds a job back, as a receiver of webhooks sees it."""
 
 import json
+from datetime import UTC, datetime
 
 from tests.services.test_budgets import set_budget
 from tests.services.translate.test_hooks import hooked, status_warnings
@@ -8,6 +9,11 @@ from tests.services.work import apply, assigned, complete, definition, explain, 
 from tests.support.waiting import eventually
 
 DOLLAR = 1_000_000
+
+
+def zone_far_from_midnight():
+    """Return a zone whose month cannot end during a test. A job is not held if the next window is about to start."""
+    return "UTC" if datetime.now(UTC).hour < 23 else "Asia/Tokyo"
 
 
 async def spend(agent, number, dollars):
@@ -18,8 +24,8 @@ async def spend(agent, number, dollars):
 
 async def test_a_budget_and_its_job_report_each_change_once():
     async with hooked() as (stubs, server, address):
-        url = f"{address}/tenure"
-        await set_budget(stubs, amount=10 * DOLLAR, notify=url)
+        url, zone = f"{address}/tenure", zone_far_from_midnight()
+        await set_budget(stubs, amount=10 * DOLLAR, notify=url, zone=zone)
         job = definition("report", budget="b", estimated_cost_micros=DOLLAR, on_missed=url, on_recovery=url)
         await apply(stubs, job)
 
@@ -33,7 +39,7 @@ async def test_a_budget_and_its_job_report_each_change_once():
             for number in range(3):
                 await trigger(stubs, "report", payload=b"%d" % number)
             await eventually(lambda: len(types()) == 3)
-            await set_budget(stubs, amount=1_000 * DOLLAR, notify=url)
+            await set_budget(stubs, amount=1_000 * DOLLAR, notify=url, zone=zone)
             await spend(agent, 2, 1)
             await eventually(lambda: "job.recovered" in types() and "budget.recovered" in types())
         assert sorted(types()) == [
@@ -49,7 +55,7 @@ async def test_a_budget_and_its_job_report_each_change_once():
 
 async def test_explain_and_status_name_the_budget_of_an_undelivered_notification():
     async with hooked() as (stubs, _, address):
-        await set_budget(stubs, amount=10 * DOLLAR, notify=f"{address}/not-allowed")
+        await set_budget(stubs, amount=10 * DOLLAR, notify=f"{address}/not-allowed", zone=zone_far_from_midnight())
         await apply(stubs, definition("report", budget="b", estimated_cost_micros=DOLLAR), definition("other"))
         async with worker(stubs, ["report"]) as agent:
             await trigger(stubs, "report")
