@@ -48,7 +48,7 @@ Clients of release 0.1.0
 
 Older feature levels
   * Below level 3, a deferred at-most-once run starts again unless a budget stopped it midway. An occurrence switches to
-    slash keys whenever it is assigned to an old client.
+    slash keys whenever it is assigned to an old client. The timeline records a stopped worker's attempt as "failed".
   * At level 1, disturbed attempts count against ``attempts_max``, runs are not marked as delivered, a timeout is
     retried even if the next occurrence is due, and an unacknowledged interrupt never holds the occurrence. There are no
     deferrals, approvals or budgets.
@@ -579,7 +579,8 @@ class Runs(Part):
         else:
             wait_ms = _wait_after_disturbance(row, job) if command.worker_stopped else backoff_ms(job.spec.retry, row)
             wait_ms = max(wait_ms, min(command.retry_after_ms, RETRY_AFTER_MAX_MS))
-            self._retry(row, run, "failed", wait_ms, error=command.error)
+            cause = "stopped" if command.worker_stopped and self._context.level >= 3 else "failed"
+            self._retry(row, run, cause, wait_ms, error=command.error)
         return self._failure_result(run)
 
     def note_progress(self, run: Run) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import os
 import subprocess
@@ -190,6 +191,28 @@ async def test_a_failure_is_an_error_and_a_deferral_is_not(
     assert receiver.requests == {("/v1/traces", "sesame")}
     wanted = {"service.name": "scheduler", "region": "north", "service.instance.id": "pod-1"}
     assert all(wanted.items() <= resource.items() for resource in receiver.resources)
+
+
+async def test_an_attempt_whose_worker_stops_is_not_an_error(receiver: Receiver, tmp_path: Path) -> None:
+    started = asyncio.Event()
+
+    async def report(run: tenure.Run) -> None:
+        if not started.is_set():
+            started.set()
+            await asyncio.Event().wait()
+
+    async with serving(tmp_path, receiver.base) as client:
+        client.job("report", **{**MANUAL, "retry_initial": 0})(report)
+        async with working(client, finish_timeout=0):
+            await until_served(client, "report")
+            await client.trigger_job("report")
+            await eventually(started.is_set)
+        async with working(client):
+            await until_ended(client, "report", state="succeeded")
+    assert {(attributes(span)["tenure.outcome"], span.status.code) for span in receiver.spans.values()} == {
+        ("stopped", Status.STATUS_CODE_UNSET),
+        ("succeeded", Status.STATUS_CODE_UNSET),
+    }
 
 
 @pytest.mark.parametrize(("sidecar_ratio", "agent_ratio"), [(1, 0.5), (0.5, 1)])
