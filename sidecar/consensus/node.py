@@ -729,6 +729,15 @@ class Node:
             raft.leads() and self._clock.monotonic_s() - raft.quorum_contact_s() < self.settings.election_min_ms / 1000
         )
 
+    def is_current_leader(self) -> bool:
+        """Return True if this node is the leader, and has applied all entries of earlier leaders.
+
+        Until then its state is from the past, for example while it replays its log after a restart. The core rejects
+        commands that rest on such a state, but nothing rejects a message to the outside.
+        """
+        no_op = self._raft.no_op_index
+        return self.is_leader() and no_op is not None and self._raft.applied_index() >= no_op
+
     def forward(self, payload: bytes) -> bool:
         """Forward an application message from a follower to the leader. Return False if no leader is connected."""
         leader = self._raft.leader()

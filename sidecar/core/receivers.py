@@ -58,6 +58,11 @@ def option_of(url: str, name: str) -> str:
     return next((value for key, _, value in options if key == name), "")
 
 
+def has_unknown_options(url: str) -> bool:
+    """Return whether the fragment has other content. Released versions accept any fragment, so this is no error."""
+    return any(each.partition("=")[0] not in ("", "format", "routing_key") for each in url.partition("#")[2].split("&"))
+
+
 def check_options(url: str) -> str:
     """Return the reason why the options of a webhook URL are invalid, or "" if they are valid."""
     if option_of(url, "format") not in ("", *_NAMED):

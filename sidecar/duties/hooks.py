@@ -3,7 +3,8 @@
 Rules:
 
 1. Pending notifications and the result of each attempt are replicated, so a new leader continues where the old one
-   stopped. Delivery is at-least-once, and a notification keeps the same id across attempts.
+   stopped. Delivery is at-least-once, and a notification keeps the same id across attempts. A leader sends nothing
+   until it has applied the whole log, because an earlier state holds notifications that were delivered long ago.
 2. Each target receives one message of a tenant at a time; outbox.py decides their order and grouping. Each tenant has
    its own delivery slots, so slow targets and backlogs delay neither other tenants nor jobs. A receiver's request to
    wait holds its URL for all tenants.
@@ -62,7 +63,7 @@ Send = Callable[[Message, Callable[[Attempt], None]], None]
 
 
 class HooksNode(Protocol):
-    def is_leader(self) -> bool: ...
+    def is_current_leader(self) -> bool: ...
 
 
 @dataclass
@@ -102,7 +103,7 @@ class Hooks:
     def _on_events(self, events: Sequence[Event]) -> None:
         """Deliver the notification about an occurrence at once, instead of at the next full poll."""
         outboxes = self._machine.outboxes
-        if outboxes and self._node.is_leader():
+        if outboxes and self._node.is_current_leader():
             for event in events:
                 if event.kind is Kind.OCCURRENCE_ENDED and event.tenant in outboxes and self._has_slot(event.tenant):
                     self._wake(event.tenant, 0.0)
@@ -123,7 +124,7 @@ class Hooks:
         self._wake_s = math.inf
         self._schedule(now_s + POLL_S)
         changed, self._changed = self._changed, {}
-        if not self._node.is_leader() or self._machine.level < TellLate.LEVEL:
+        if not self._node.is_current_leader() or self._machine.level < TellLate.LEVEL:
             # Another leader may send meanwhile, so the plans are void.
             for each in self._tenants.values():
                 each.plan, each.plan_s = {}, -math.inf

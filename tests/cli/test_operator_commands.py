@@ -349,6 +349,12 @@ def test_certs_and_config(run: Run, tmp_path: Path) -> None:
         "--data-dir", str(tmp_path / "data"), "--json",
     )  # fmt: skip
     assert parsed(checked)["node_id"] == {"value": "n1", "source": "flag"}
+    (tmp_path / "hooks.key").write_text("not base64!")
+    unsigned = run(
+        "config", "check", "--node-id", "n1", "--cluster-id", "c", "--peers", "n1=127.0.0.1:7070", "--insecure",
+        "--data-dir", str(tmp_path / "data"), "--hooks-key", str(tmp_path / "hooks.key"),
+    )  # fmt: skip
+    assert unsigned.returncode == 2 and "line 1 of hooks_key" in unsigned.stderr
     wrong = run("config", "check", "--heartbeat-ms", "0", "--peers", "x")
     assert wrong.returncode == 2
     for text in ("--heartbeat-ms", "--peers", "node_id"):

@@ -10,6 +10,7 @@ import pytest
 
 from sidecar.core.commands import ApplyJobs, JobDefinition, SetLevel, TriggerJob
 from sidecar.core.hooks import BY_HOOK
+from sidecar.core.machine import Machine
 from sidecar.core.notifications import Told
 from sidecar.core.specification import Approval, JobSpec, Schedule, ScheduleKind
 from sidecar.duties.formats.generic import encode_payload, message_id
@@ -76,6 +77,31 @@ def test_a_new_leader_tells_what_the_one_before_it_has_not() -> None:
     telling.until(lambda: not telling.told())
     first, again = telling.sent
     assert message_id(first) == message_id(again)
+
+
+def test_a_leader_sends_nothing_while_it_replays_its_log(monkeypatch) -> None:
+    telling = Telling()
+    telling.apply("j", on_missed="https://h")
+    telling.miss("j")
+    telling.until(lambda: len(telling.sent) == 1 and not telling.told())
+    replayed, resent, apply = [], [], Machine.apply
+
+    def apply_and_poll(machine, stamp, request):
+        """Poll between two entries, as the timer does during a long replay."""
+        for host in telling.cluster.proposing.values():
+            if host.node is not None and host.machine is machine and host.node.is_leader() and machine.notifications:
+                replayed.append(host.name)
+                Hooks(host.proposer, host.node, host.clock, lambda message, _: resent.append(message)).poll()
+        return apply(machine, stamp, request)
+
+    monkeypatch.setattr(Machine, "apply", apply_and_poll)
+    for name in telling.cluster.proposing:
+        telling.cluster.crash(name)
+    for name in telling.cluster.proposing:
+        telling.cluster.restart(name)
+    telling.cluster.leader()
+    telling.apply("other")
+    assert replayed and not resent
 
 
 def test_what_does_not_arrive_is_tried_again_and_a_target_that_hangs_holds_up_no_other() -> None:

@@ -62,7 +62,7 @@ class Notifying(World):
     def submit(self, command, done, **_):
         done(self.do(command))
 
-    def is_leader(self):
+    def is_current_leader(self):
         return True
 
     def cluster_now_ms(self):

@@ -113,6 +113,7 @@ def check(context: click.Context) -> None:
     from sidecar.config.loading import effective
 
     check_certificates(loaded.settings)
+    _check_webhook_keys(loaded.settings)
     settings = effective(loaded)
     if "--json" in arguments:
         output.print_json({s.setting: {"value": s.value, "source": s.source} for s in settings})
@@ -123,6 +124,16 @@ def check(context: click.Context) -> None:
     for shortage in () if loaded.settings.join else shortages_here(loaded.settings.limits, loaded.settings.data_dir):
         output.line(f"\nWARNING: {shortage}")
     print("\nno errors found")
+
+
+def _check_webhook_keys(settings: Settings) -> None:
+    from sidecar.duties.webhook_keys import read_keys
+
+    try:
+        if settings.hooks_key is not None:
+            read_keys(settings.hooks_key)
+    except ValueError as error:
+        raise CliError(str(error), reason="USAGE", status=USAGE) from error
 
 
 def check_certificates(settings: Settings) -> None:

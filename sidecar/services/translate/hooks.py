@@ -12,7 +12,7 @@ from sidecar.core.hooks import is_job
 from sidecar.core.jobs import Job
 from sidecar.core.machine import Machine
 from sidecar.core.notifications import Told
-from sidecar.core.receivers import Receiver, check_options, receiver_of
+from sidecar.core.receivers import Receiver, check_options, has_unknown_options, receiver_of
 from sidecar.core.specification import URL_BYTES_MAX, JobSpec
 from sidecar.duties import webhook_urls
 from sidecar.duties.webhooks import NEEDS_KEY
@@ -53,6 +53,8 @@ def warnings(machine: Machine, allowed: Sequence[str], job: JobDefinition, *, ha
             yield f"{name}: nothing will be sent there, because {why}"
         elif not (is_job(target_name) or has_key) and receiver_of(target_name) is Receiver.GENERIC:
             yield f"{name}: nothing will be sent there, because {NEEDS_KEY}"
+        if has_unknown_options(target_name):
+            yield f"{name}: a part after '#' is ignored. The options are format=NAME and routing_key=KEY"
 
 
 def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:

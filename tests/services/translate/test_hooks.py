@@ -112,6 +112,8 @@ async def test_a_fragment_selects_the_format_and_is_checked() -> None:
         url = f"{address}/tenure#routing_key=short&format=pagerduty"
         wrong = await refused(apply(stubs, definition("invoice", on_failure=url)))
         assert wrong.code is Code.INVALID_ARGUMENT and "routing_key" in wrong.message and "short" not in wrong.message
+        mistyped = await apply(stubs, definition("invoice", on_failure=f"{address}/tenure#fromat=slack"))
+        assert "a part after '#' is ignored" in str(mistyped).replace("\\", "")
         url = f"{address}/tenure#format=pagerduty&routing_key={ROUTING_KEY}"
         await apply(stubs, definition("invoice", on_failure=url))
         async with worker(stubs, ["invoice"]) as one:
