@@ -106,6 +106,7 @@ export type BudgetSpec = Message<"tenure.v1.BudgetSpec"> & {
   /**
    * The target that is asked to approve overspending with WHEN_SPENT_ASK: a webhook URL, or a job in the tenant of the
    * waiting job. If it is set, the job's own `approval.notify` gets no approval link. Requires feature level 3.
+   * It is also notified when a cap reaches 80 % and 100 %, except for a job on a fleet budget.
    * The overview omits it, and callers of one tenant do not see it on a fleet budget.
    *
    * @generated from field: string notify = 9;

@@ -2,8 +2,8 @@
 // @generated from file tenure/v1/tenant.proto (package tenure.v1, syntax proto3)
 /* eslint-disable */
 
-import type { GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
-import { fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
+import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
+import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
 import type { Consistency, ReadInfo } from "./lease_pb.js";
 import { file_tenure_v1_lease } from "./lease_pb.js";
 import type { Message } from "@bufbuild/protobuf";
@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/tenant.proto.
  */
 export const file_tenure_v1_tenant: GenFile = /*@__PURE__*/
-  fileDesc("ChZ0ZW51cmUvdjEvdGVuYW50LnByb3RvEgl0ZW51cmUudjEiQwoFSG9va3MSEgoKb25fZmFpbHVyZRgBIAEoCRIRCglvbl9taXNzZWQYAiABKAkSEwoLb25fcmVjb3ZlcnkYAyABKAkiLwoDVXNlEgwKBGtpbmQYASABKAkSDAoEdXNlZBgCIAEoAxIMCgRtb3N0GAMgASgDIp8BCgZUZW5hbnQSDgoGdGVuYW50GAEgASgJEhwKBHVzZXMYAiADKAsyDi50ZW51cmUudjEuVXNlEhIKCmhhc19zaGFyZXMYAyABKAgSDQoFYWN0b3IYBCABKAkSDgoGcmVhc29uGAUgASgJEhMKC3NldF93YWxsX21zGAYgASgDEh8KBWhvb2tzGAcgASgLMhAudGVudXJlLnYxLkhvb2tzIkEKEkxpc3RUZW5hbnRzUmVxdWVzdBIrCgtjb25zaXN0ZW5jeRgBIAEoDjIWLnRlbnVyZS52MS5Db25zaXN0ZW5jeSKBAgoTTGlzdFRlbmFudHNSZXNwb25zZRIiCgdjbHVzdGVyGAEgASgLMhEudGVudXJlLnYxLlRlbmFudBIiCgd0ZW5hbnRzGAIgAygLMhEudGVudXJlLnYxLlRlbmFudBJJCg5kZWZhdWx0X3NoYXJlcxgDIAMoCzIxLnRlbnVyZS52MS5MaXN0VGVuYW50c1Jlc3BvbnNlLkRlZmF1bHRTaGFyZXNFbnRyeRIhCgRyZWFkGAQgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvGjQKEkRlZmF1bHRTaGFyZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAM6AjgBIskBChZTZXRUZW5hbnRTaGFyZXNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRI9CgZzaGFyZXMYAiADKAsyLS50ZW51cmUudjEuU2V0VGVuYW50U2hhcmVzUmVxdWVzdC5TaGFyZXNFbnRyeRINCgVhY3RvchgDIAEoCRIOCgZyZWFzb24YBCABKAkSEgoKcmVxdWVzdF9pZBgFIAEoCRotCgtTaGFyZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAM6AjgBIj0KF1NldFRlbmFudFNoYXJlc1Jlc3BvbnNlEhAKCHJldmlzaW9uGAEgASgDEhAKCHdhcm5pbmdzGAIgAygJInsKFVNldFRlbmFudEhvb2tzUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSHwoFaG9va3MYAiABKAsyEC50ZW51cmUudjEuSG9va3MSDQoFYWN0b3IYAyABKAkSDgoGcmVhc29uGAQgASgJEhIKCnJlcXVlc3RfaWQYBSABKAkiKgoWU2V0VGVuYW50SG9va3NSZXNwb25zZRIQCghyZXZpc2lvbhgBIAEoAzKOAgoNVGVuYW50U2VydmljZRJMCgtMaXN0VGVuYW50cxIdLnRlbnVyZS52MS5MaXN0VGVuYW50c1JlcXVlc3QaHi50ZW51cmUudjEuTGlzdFRlbmFudHNSZXNwb25zZRJYCg9TZXRUZW5hbnRTaGFyZXMSIS50ZW51cmUudjEuU2V0VGVuYW50U2hhcmVzUmVxdWVzdBoiLnRlbnVyZS52MS5TZXRUZW5hbnRTaGFyZXNSZXNwb25zZRJVCg5TZXRUZW5hbnRIb29rcxIgLnRlbnVyZS52MS5TZXRUZW5hbnRIb29rc1JlcXVlc3QaIS50ZW51cmUudjEuU2V0VGVuYW50SG9va3NSZXNwb25zZUJoCgl0ZW51cmUudjFCC1RlbmFudFByb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_lease]);
+  fileDesc("ChZ0ZW51cmUvdjEvdGVuYW50LnByb3RvEgl0ZW51cmUudjEiQwoFSG9va3MSEgoKb25fZmFpbHVyZRgBIAEoCRIRCglvbl9taXNzZWQYAiABKAkSEwoLb25fcmVjb3ZlcnkYAyABKAkiLwoDVXNlEgwKBGtpbmQYASABKAkSDAoEdXNlZBgCIAEoAxIMCgRtb3N0GAMgASgDIp8BCgZUZW5hbnQSDgoGdGVuYW50GAEgASgJEhwKBHVzZXMYAiADKAsyDi50ZW51cmUudjEuVXNlEhIKCmhhc19zaGFyZXMYAyABKAgSDQoFYWN0b3IYBCABKAkSDgoGcmVhc29uGAUgASgJEhMKC3NldF93YWxsX21zGAYgASgDEh8KBWhvb2tzGAcgASgLMhAudGVudXJlLnYxLkhvb2tzIkEKEkxpc3RUZW5hbnRzUmVxdWVzdBIrCgtjb25zaXN0ZW5jeRgBIAEoDjIWLnRlbnVyZS52MS5Db25zaXN0ZW5jeSKBAgoTTGlzdFRlbmFudHNSZXNwb25zZRIiCgdjbHVzdGVyGAEgASgLMhEudGVudXJlLnYxLlRlbmFudBIiCgd0ZW5hbnRzGAIgAygLMhEudGVudXJlLnYxLlRlbmFudBJJCg5kZWZhdWx0X3NoYXJlcxgDIAMoCzIxLnRlbnVyZS52MS5MaXN0VGVuYW50c1Jlc3BvbnNlLkRlZmF1bHRTaGFyZXNFbnRyeRIhCgRyZWFkGAQgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvGjQKEkRlZmF1bHRTaGFyZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAM6AjgBIskBChZTZXRUZW5hbnRTaGFyZXNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRI9CgZzaGFyZXMYAiADKAsyLS50ZW51cmUudjEuU2V0VGVuYW50U2hhcmVzUmVxdWVzdC5TaGFyZXNFbnRyeRINCgVhY3RvchgDIAEoCRIOCgZyZWFzb24YBCABKAkSEgoKcmVxdWVzdF9pZBgFIAEoCRotCgtTaGFyZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAM6AjgBIj0KF1NldFRlbmFudFNoYXJlc1Jlc3BvbnNlEhAKCHJldmlzaW9uGAEgASgDEhAKCHdhcm5pbmdzGAIgAygJInsKFVNldFRlbmFudEhvb2tzUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSHwoFaG9va3MYAiABKAsyEC50ZW51cmUudjEuSG9va3MSDQoFYWN0b3IYAyABKAkSDgoGcmVhc29uGAQgASgJEhIKCnJlcXVlc3RfaWQYBSABKAkiKgoWU2V0VGVuYW50SG9va3NSZXNwb25zZRIQCghyZXZpc2lvbhgBIAEoAyJbChBUZXN0SG9va3NSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRILCgNqb2IYAiABKAkSCwoDdXJsGAMgASgJEg0KBWFjdG9yGAQgASgJEg4KBnJlYXNvbhgFIAEoCSKRAQoISG9va1Rlc3QSDgoGdGFyZ2V0GAEgASgJEg8KB29wdGlvbnMYAiADKAkSKwoHb3V0Y29tZRgDIAEoDjIaLnRlbnVyZS52MS5Ib29rVGVzdE91dGNvbWUSDQoFZXJyb3IYBCABKAkSEAoIcmVzcG9uc2UYBSABKAkSFgoOcmV0cnlfYWZ0ZXJfbXMYBiABKAMiXQoRVGVzdEhvb2tzUmVzcG9uc2USJAoHcmVzdWx0cxgBIAMoCzITLnRlbnVyZS52MS5Ib29rVGVzdBIPCgdub2RlX2lkGAIgASgJEhEKCWxlYWRlcl9pZBgDIAEoCSqwAQoPSG9va1Rlc3RPdXRjb21lEiEKHUhPT0tfVEVTVF9PVVRDT01FX1VOU1BFQ0lGSUVEEAASHgoaSE9PS19URVNUX09VVENPTUVfQUNDRVBURUQQARIcChhIT09LX1RFU1RfT1VUQ09NRV9GQUlMRUQQAhIdChlIT09LX1RFU1RfT1VUQ09NRV9VTktOT1dOEAMSHQoZSE9PS19URVNUX09VVENPTUVfU0tJUFBFRBAEMtYCCg1UZW5hbnRTZXJ2aWNlEkwKC0xpc3RUZW5hbnRzEh0udGVudXJlLnYxLkxpc3RUZW5hbnRzUmVxdWVzdBoeLnRlbnVyZS52MS5MaXN0VGVuYW50c1Jlc3BvbnNlElgKD1NldFRlbmFudFNoYXJlcxIhLnRlbnVyZS52MS5TZXRUZW5hbnRTaGFyZXNSZXF1ZXN0GiIudGVudXJlLnYxLlNldFRlbmFudFNoYXJlc1Jlc3BvbnNlElUKDlNldFRlbmFudEhvb2tzEiAudGVudXJlLnYxLlNldFRlbmFudEhvb2tzUmVxdWVzdBohLnRlbnVyZS52MS5TZXRUZW5hbnRIb29rc1Jlc3BvbnNlEkYKCVRlc3RIb29rcxIbLnRlbnVyZS52MS5UZXN0SG9va3NSZXF1ZXN0GhwudGVudXJlLnYxLlRlc3RIb29rc1Jlc3BvbnNlQmgKCXRlbnVyZS52MUILVGVuYW50UHJvdG9QAVoSdGVudXJlL3YxO3RlbnVyZXYxqgIJVGVudXJlLlYxygIJVGVudXJlXFYx4gISVGVudXJlXFYxXE1ldGFkYXRh6gIKVGVudXJlOjpWMWIGcHJvdG8z", [file_tenure_v1_lease]);
 
 /**
  * The targets to notify of job events. Each is a webhook URL or a job name, as in JobSpec. Empty means no target.
@@ -304,6 +304,174 @@ export const SetTenantHooksResponseSchema: GenMessage<SetTenantHooksResponse> = 
   messageDesc(file_tenure_v1_tenant, 8);
 
 /**
+ * Without `job` and `url`, the test is of the tenant's default webhooks, or of the fleet's if `tenant` is empty too.
+ *
+ * @generated from message tenure.v1.TestHooksRequest
+ */
+export type TestHooksRequest = Message<"tenure.v1.TestHooksRequest"> & {
+  /**
+   * @generated from field: string tenant = 1;
+   */
+  tenant: string;
+
+  /**
+   * Tests this job's targets, including the defaults that apply to it.
+   *
+   * @generated from field: string job = 2;
+   */
+  job: string;
+
+  /**
+   * Tests this URL instead of the configured targets.
+   *
+   * @generated from field: string url = 3;
+   */
+  url: string;
+
+  /**
+   * @generated from field: string actor = 4;
+   */
+  actor: string;
+
+  /**
+   * @generated from field: string reason = 5;
+   */
+  reason: string;
+};
+
+/**
+ * Describes the message tenure.v1.TestHooksRequest.
+ * Use `create(TestHooksRequestSchema)` to create a new message.
+ */
+export const TestHooksRequestSchema: GenMessage<TestHooksRequest> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_tenant, 9);
+
+/**
+ * The result of a test message for one target.
+ *
+ * @generated from message tenure.v1.HookTest
+ */
+export type HookTest = Message<"tenure.v1.HookTest"> & {
+  /**
+   * A job's name, or a URL whose path is hidden.
+   *
+   * @generated from field: string target = 1;
+   */
+  target: string;
+
+  /**
+   * The options that name this target, such as "on_failure".
+   *
+   * @generated from field: repeated string options = 2;
+   */
+  options: string[];
+
+  /**
+   * @generated from field: tenure.v1.HookTestOutcome outcome = 3;
+   */
+  outcome: HookTestOutcome;
+
+  /**
+   * @generated from field: string error = 4;
+   */
+  error: string;
+
+  /**
+   * The start of the body of a rejection. Only an operator of all tenants gets it.
+   *
+   * @generated from field: string response = 5;
+   */
+  response: string;
+
+  /**
+   * The wait that the receiver asked for, or 0.
+   *
+   * @generated from field: int64 retry_after_ms = 6;
+   */
+  retryAfterMs: bigint;
+};
+
+/**
+ * Describes the message tenure.v1.HookTest.
+ * Use `create(HookTestSchema)` to create a new message.
+ */
+export const HookTestSchema: GenMessage<HookTest> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_tenant, 10);
+
+/**
+ * @generated from message tenure.v1.TestHooksResponse
+ */
+export type TestHooksResponse = Message<"tenure.v1.TestHooksResponse"> & {
+  /**
+   * Empty if no target is configured.
+   *
+   * @generated from field: repeated tenure.v1.HookTest results = 1;
+   */
+  results: HookTest[];
+
+  /**
+   * The node that sent the test messages, and the node that sends notifications.
+   *
+   * @generated from field: string node_id = 2;
+   */
+  nodeId: string;
+
+  /**
+   * @generated from field: string leader_id = 3;
+   */
+  leaderId: string;
+};
+
+/**
+ * Describes the message tenure.v1.TestHooksResponse.
+ * Use `create(TestHooksResponseSchema)` to create a new message.
+ */
+export const TestHooksResponseSchema: GenMessage<TestHooksResponse> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_tenant, 11);
+
+/**
+ * @generated from enum tenure.v1.HookTestOutcome
+ */
+export enum HookTestOutcome {
+  /**
+   * @generated from enum value: HOOK_TEST_OUTCOME_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * @generated from enum value: HOOK_TEST_OUTCOME_ACCEPTED = 1;
+   */
+  ACCEPTED = 1,
+
+  /**
+   * The message was rejected or not sent, or the target job does not exist.
+   *
+   * @generated from enum value: HOOK_TEST_OUTCOME_FAILED = 2;
+   */
+  FAILED = 2,
+
+  /**
+   * The message was sent, but no valid response arrived.
+   *
+   * @generated from enum value: HOOK_TEST_OUTCOME_UNKNOWN = 3;
+   */
+  UNKNOWN = 3,
+
+  /**
+   * The target is a job, which a test does not trigger.
+   *
+   * @generated from enum value: HOOK_TEST_OUTCOME_SKIPPED = 4;
+   */
+  SKIPPED = 4,
+}
+
+/**
+ * Describes the enum tenure.v1.HookTestOutcome.
+ */
+export const HookTestOutcomeSchema: GenEnum<HookTestOutcome> = /*@__PURE__*/
+  enumDesc(file_tenure_v1_tenant, 0);
+
+/**
  * The resource usage, quotas and default webhooks of tenants. In field and method names, quotas are called "shares".
  *
  * @generated from service tenure.v1.TenantService
@@ -341,6 +509,17 @@ export const TenantService: GenService<{
     methodKind: "unary";
     input: typeof SetTenantHooksRequestSchema;
     output: typeof SetTenantHooksResponseSchema;
+  },
+  /**
+   * Sends a test message from the node that responds, once to each target, and waits for the receivers. Allow 25 s.
+   * The outcome of each message is in the response. Since 0.3.0.
+   *
+   * @generated from rpc tenure.v1.TenantService.TestHooks
+   */
+  testHooks: {
+    methodKind: "unary";
+    input: typeof TestHooksRequestSchema;
+    output: typeof TestHooksResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_tenure_v1_tenant, 0);

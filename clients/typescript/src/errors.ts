@@ -1,0 +1,49 @@
+/** The errors that the client throws, and those that a handler throws to decide how its run ends. */
+
+export interface ErrorDetails extends ErrorOptions {
+  reason?: string;
+  facts?: Readonly<Record<string, string>>;
+  retryDelayMs?: number;
+}
+
+/** The base class of the client's errors. The call had no effect, unless the error is an `Indefinite`. */
+export class TenureError extends Error {
+  /** A stable identifier, such as `LEASE_HELD`. */
+  readonly reason: string;
+  readonly facts: Readonly<Record<string, string>>;
+  /** The time to wait before a retry, or 0 if waiting alone does not help. */
+  readonly retryDelayMs: number;
+
+  constructor(message: string, details: ErrorDetails = {}) {
+    super(message, details);
+    this.name = new.target.name;
+    this.reason = details.reason ?? "";
+    this.facts = details.facts ?? {};
+    this.retryDelayMs = details.retryDelayMs ?? 0;
+  }
+}
+
+/** The call may have taken effect. */
+export class Indefinite extends TenureError {}
+export class InvalidArgument extends TenureError {}
+export class NotFound extends TenureError {}
+export class PermissionDenied extends TenureError {}
+/** No sidecar answered, or the cluster has no quorum or is overloaded. */
+export class Unavailable extends TenureError {}
+/** A quota or a limit of the cluster is reached. */
+export class LimitReached extends TenureError {}
+export class AgentClosed extends TenureError {}
+export class SessionLost extends TenureError {}
+/** The run was interrupted or lost, so its handler must stop. */
+export class RunEnded extends TenureError {}
+export class LeaseHeld extends TenureError {}
+export class LeaseLost extends TenureError {}
+/** A kill switch or a pause forbids the work. */
+export class SwitchedOff extends TenureError {}
+export class OverBudget extends TenureError {}
+/** The effect is in doubt: an earlier try may have happened. */
+export class RecordUnknown extends TenureError {}
+export class RecordInProgress extends TenureError {}
+export class RecordFailed extends TenureError {}
+/** The key was used before with other arguments. */
+export class RecordMismatch extends TenureError {}

@@ -1,0 +1,20 @@
+/** The part of a run that its steps, effects and costs use. */
+
+import type { Connection, Session } from "../connection/types.js";
+import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
+import type { Logger } from "../log.js";
+
+export interface RunContext {
+  readonly connection: Connection;
+  readonly session: Session;
+  readonly message: RunMessage;
+  readonly log: Logger;
+  /** Aborts with `RunEnded` when the handler must stop. */
+  readonly signal: AbortSignal;
+  /** Returns how long the run is certain to belong to this agent. This includes the grace period of an interrupt. */
+  remainingMs(): number;
+  /** Throws `RunEnded` unless the handler may act now. This reads the clock, so it is right after a blocked loop. */
+  throwIfEnded(): void;
+  /** Delays the run's report until `work` has settled, so that the next attempt cannot overlap it. */
+  track<T>(work: Promise<T>): Promise<T>;
+}
