@@ -3,6 +3,9 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 UV := $(shell command -v uv 2>/dev/null)
+NPM := $(shell command -v npm 2>/dev/null)
+TS := clients/typescript
+TS_PACKAGES := $(TS)/node_modules/.package-lock.json
 MANIFESTS := pyproject.toml clients/python/src/tenure/version.py
 # Which smoke tests `make smoke` runs.
 SMOKE ?= agent llm
@@ -13,7 +16,7 @@ SEEDS ?= 0-9
 PROFILE ?= all
 
 .DEFAULT_GOAL := help
-.PHONY: help run smoke bench bench-quick test test-slow test-sim test-all lint format types proto proto-check stubs agents alerts page databases sim mutants chaos chaos-long lowest newest recipes clean
+.PHONY: help run smoke bench bench-quick test test-slow test-sim test-all lint format types proto proto-check stubs typescript agents alerts page databases sim mutants chaos chaos-long lowest newest recipes clean
 
 help:  ## show these targets
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
@@ -32,7 +35,7 @@ endif
 comma := ,
 # Compile the project once. With PYTHONDONTWRITEBYTECODE set, every sidecar and test would otherwise compile it again.
 # An older pip leaves pysyncobj without bytecode, too.
-compile = $(BIN)/python -m compileall -q sidecar clients/python/src chaos bench examples tests $(VENV)/lib/*/site-packages/pysyncobj
+compile = $(BIN)/python -m compileall -q -x node_modules sidecar clients/python/src chaos bench examples tests $(VENV)/lib/*/site-packages/pysyncobj
 # $(call install,EXTRAS): install the sidecar and the client in editable mode. The stamp files below record that
 # this was done. The first installation takes about a minute and 115 MB, so the installer shows its progress.
 ifneq ($(UV),)
@@ -95,8 +98,8 @@ test-slow: $(VENV)/.dev  ## the tests that start processes or take long (TESTS=t
 test-sim: $(VENV)/.dev  ## the tests that run the simulator, with ten seeds of every profile
 	@$(pytest) -n logical --maxprocesses 4 -m 'sim and not quick' --durations 10 $(TESTS)
 
-test-all:  ## every test; page, databases, chart, agents and alerts need the programs that .ci/run installs
-	@$(MAKE) --no-print-directory --keep-going -j1 test test-slow test-sim recipes page databases chart agents alerts
+test-all:  ## every test; page, databases, chart, typescript, agents and alerts need the programs that .ci/run installs
+	@$(MAKE) --no-print-directory --keep-going -j1 test test-slow test-sim recipes page databases chart typescript agents alerts
 
 lint: $(VENV)/.dev  ## ruff: rules and format
 	@$(BIN)/ruff check .
@@ -132,8 +135,13 @@ recipes: $(VENV)/.dev $(VENV)/recipes/.installed  ## docs/RECIPES.md and the met
 types: $(VENV)/.dev  ## mypy --strict
 	@$(BIN)/mypy
 
-proto: $(VENV)/.dev  ## regenerate the stubs
+proto: $(VENV)/.dev $(if $(NPM),$(TS_PACKAGES))  ## regenerate the stubs; those for TypeScript need Node
 	@PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python scripts/generate_stubs.py
+ifneq ($(NPM),)
+	@cd $(TS) && npm run --silent generate
+else
+	@echo "the TypeScript stubs were not regenerated: install Node 20 or later, and run 'make proto' again" >&2
+endif
 
 proto-check: $(VENV)/.dev  ## lint the .proto files; fail if the stubs are outdated
 	@cd proto && ../$(BIN)/buf lint
@@ -142,7 +150,19 @@ proto-check: $(VENV)/.dev  ## lint the .proto files; fail if the stubs are outda
 stubs: $(VENV)/.with-stubs  ## generate stubs for other languages, and compile them where that is possible (STUBS=--all: everywhere)
 	@$(BIN)/python scripts/check_generators.py $(STUBS)
 
-agents: $(VENV)/.dev  ## the examples in Go and Node, with a real sidecar that is killed and partitioned
+$(TS_PACKAGES): $(TS)/package-lock.json
+	@test -n "$(NPM)" || { echo "the TypeScript client needs Node 20 or later, with npm" >&2; exit 1; }
+	@echo "installing into $(TS)/node_modules"
+	@cd $(TS) && npm ci --no-audit --no-fund
+	@touch $@
+
+typescript: $(VENV)/.dev $(TS_PACKAGES)  ## the TypeScript client: stub drift, lint, types, tests, README and examples; needs Node 20
+	@cd $(TS) && fresh=$$(mktemp -d) && trap 'rm -rf "$$fresh"' EXIT && npm run --silent generate -- --output "$$fresh" \
+	  && { diff -rq "$$fresh/src/generated" src/generated || { echo "stubs differ from proto/; run 'make proto'" >&2; exit 1; }; }
+	@cd $(TS) && npm run --silent lint && npm run --silent build && npm test
+	@$(BIN)/python -m pytest -q -n 2 --dist loadfile --durations 5 tests/typescript
+
+agents: $(VENV)/.dev  ## the example in Go, with a real sidecar that is killed and partitioned
 	@$(BIN)/python -m pytest -q tests/examples/test_other_languages.py
 
 page: $(VENV)/.with-page  ## the dashboard, in Chromium, which must be on PATH
@@ -206,4 +226,5 @@ mutation: $(VENV)/.with-mutation  ## random mutants of the safety code; the test
 
 clean:  ## remove all generated files
 	rm -rf $(VENV) .tenure build/mutation chaos-report bench-report .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(foreach folder,$(TS) examples/typescript,$(addprefix $(folder)/,node_modules build dist *.tgz))
 	find . -name __pycache__ -prune -exec rm -rf {} +

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import json
 import re
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import pytest
+from tenure.version import __version__
 
 ROOT = Path(__file__).resolve().parent.parent
 CLIENT = ROOT / "clients" / "python" / "src"
@@ -179,7 +181,8 @@ def modules() -> Iterator[tuple[str, Path]]:
     """Every module of ours that is not a test and not generated, by dotted name."""
     for folder in ("sidecar", "chaos", "bench", "examples"):
         for path in sorted((ROOT / folder).rglob("*.py")):
-            yield dotted(path, ROOT), path
+            if "node_modules" not in path.parts:
+                yield dotted(path, ROOT), path
     for path in sorted((CLIENT / "tenure").rglob("*.py")):
         if path.parent.name != "v1":
             yield dotted(path, CLIENT), path
@@ -355,10 +358,23 @@ def tracked() -> list[Path]:
 def test_nothing_is_left_open_or_tied_to_a_machine() -> None:
     """No leftovers, no absolute path of somebody's machine."""
     banned = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|XX" + r"X)\b|(^|[\s\"'`(=:])/(home|root|work|Users)/")
+    suffixes = (".py", ".ts", ".proto", ".md", ".toml", ".txt", ".yaml", ".yml", "")
     for path in tracked():
-        if path.suffix in (".py", ".proto", ".md", ".toml", ".txt", ".yaml", ".yml", "") and "inbox" not in path.parts:
+        if path.suffix in suffixes and "inbox" not in path.parts:
             for number, line in enumerate(path.read_text(errors="replace").splitlines(), 1):
                 assert not banned.search(line), f"{path.relative_to(ROOT)}:{number}: {line.strip()[:80]}"
+
+
+def test_both_clients_have_the_same_version() -> None:
+    for name in ("package.json", "package-lock.json"):
+        version = json.loads((ROOT / "clients/typescript" / name).read_text())["version"]
+        assert version == __version__, f"run `npm version --no-git-tag-version {__version__}` in clients/typescript"
+
+
+def test_the_npm_lock_file_names_no_registry() -> None:
+    """npm would download from that host, whichever registry the user has configured."""
+    packages = json.loads((ROOT / "clients/typescript/package-lock.json").read_text())["packages"]
+    assert packages and not [name for name, package in packages.items() if "resolved" in package]
 
 
 # These directories in tests/ mirror no source directory.
@@ -367,6 +383,7 @@ UNMIRRORED = {"support", "end_to_end", "upgrade", "docs", "page", "databases", "
 MIRRORED = {
     "client": CLIENT / "tenure",
     "conformance": ROOT / "clients/conformance",
+    "typescript": ROOT / "clients/typescript",
     "deploy/chart": ROOT / "deploy/helm/tenure",
 }
 # These tests may use `tenure.testing.sidecar()`, because they either test it or run as a user's tests do.

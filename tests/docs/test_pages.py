@@ -29,6 +29,8 @@ BIN = Path(sys.executable).parent
 PAGES = subprocess.run(["git", "ls-files", "*.md"], cwd=ROOT, capture_output=True, check=True, text=True).stdout.split()
 # Besides tests, which are files of the project.
 ELSEWHERE = {"Docker", "Kubernetes", "Celery", "systemd"}
+# tests/typescript works through these pages.
+NEED_NODE = {"clients/typescript/README.md"}
 
 
 class Reader:
@@ -124,7 +126,11 @@ async def reading(page: Path) -> AsyncIterator[Reader]:
                     closing.push_async_callback(terminal.close)
 
 
-@pytest.mark.parametrize("name", [name for name in PAGES if any(part.is_block for part in parts(ROOT / name))])
+def has_blocks(name: str) -> bool:
+    return any(part.is_block for part in parts(ROOT / name))
+
+
+@pytest.mark.parametrize("name", [name for name in PAGES if name not in NEED_NODE and has_blocks(name)])
 async def test_it_works_as_it_is_written(name: str) -> None:
     async with reading(ROOT / name) as reader:
         for part in parts(reader.page):

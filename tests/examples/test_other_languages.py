@@ -1,5 +1,5 @@
-"""The examples in Go and Node: calls alone, while their sidecar is killed, a connection is cut off, and a switch kills
-their job. Each effect is made once."""
+"""The example in Go: calls alone, while its sidecar is killed, a connection is cut off, and a switch kills its
+job. Each effect is made once."""
 
 from __future__ import annotations
 
@@ -35,12 +35,6 @@ def run(*command: str, folder: Path, **environment: str) -> None:
     subprocess.run(command, cwd=folder, env=os.environ | environment, check=True, timeout=600, stdin=subprocess.DEVNULL)
 
 
-def in_node(folder: Path) -> tuple[list[str], dict[str, str]]:
-    shutil.copy(EXAMPLES / "node" / "package.json", folder)
-    run("npm", "install", "--silent", "--no-audit", "--no-fund", folder=folder)
-    return ["/usr/bin/env", "node", str(EXAMPLES / "node" / "agent.js")], {"NODE_PATH": str(folder / "node_modules")}
-
-
 def in_go(folder: Path) -> tuple[list[str], dict[str, str]]:
     """As docs/CLIENTS.md says, but with the libraries that are here."""
     module = folder / "src" / "agent"
@@ -53,18 +47,14 @@ def in_go(folder: Path) -> tuple[list[str], dict[str, str]]:
     return [str(folder / "built")], {}
 
 
-LANGUAGES = {"node": (in_node, "npm"), "go": (in_go, "protoc-gen-go-grpc")}
-
-
 Program = tuple[list[str], dict[str, str]]
 
 
-@pytest.fixture(params=LANGUAGES, scope="module")
-def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Program:
-    make, needed = LANGUAGES[request.param]
-    if not shutil.which(needed):
-        pytest.skip(f"needs {needed}")
-    return make(tmp_path_factory.mktemp(request.param))
+@pytest.fixture(scope="module")
+def program(tmp_path_factory: pytest.TempPathFactory) -> Program:
+    if not shutil.which("protoc-gen-go-grpc"):
+        pytest.skip("needs protoc-gen-go-grpc")
+    return in_go(tmp_path_factory.mktemp("go"))
 
 
 @asynccontextmanager
