@@ -1,0 +1,343 @@
+/**
+ * A run's allowance and spending, and their reports to the cluster (requirement 16).
+ *
+ * Reservations within the allowance need no call. Reports state totals, so a repeated one counts nothing twice.
+ * An amount in doubt counts as spent, but may not have been billed.
+ */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { create } from "@bufbuild/protobuf";
+import { type Duration, toMs } from "../durations.js";
+import {
+  AgentClosed,
+  Indefinite,
+  InvalidArgument,
+  OverBudget,
+  RunEnded,
+  SessionLost,
+  TenureError,
+  Unavailable,
+} from "../errors.js";
+import { BudgetService, type ExtendShareResponse } from "../generated/tenure/v1/budget_pb.js";
+import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../generated/tenure/v1/job_pb.js";
+import type { RunContext } from "../worker/context.js";
+import { AMOUNT_MAX, type Amount, type Cost, nothingOf, perUnit, toAmount, UNITS } from "./amounts.js";
+
+const REPORT_INTERVAL_MS = 1_000;
+/** Below feature level 2, the cluster rejects every report. */
+const REJECTED_PAUSE_MS = 60_000;
+/** The cluster may notice the loss of a run later than this process does, so settling takes several tries. */
+const SETTLE_AFTER_MS = [0, 5_000, 30_000];
+
+export interface ReserveOptions extends Cost {
+  /** The time to wait for a budget that only other reservations fill. Defaults to 30 s. */
+  wait?: Duration;
+  signal?: AbortSignal;
+}
+
+/** The cost fields of a run's report. Both are missing if the handler has stated no cost. */
+export interface CostReport {
+  spent?: CostMessage;
+  inDoubt?: CostMessage;
+}
+
+/** The highest cost of one call. If it is disposed of before it is settled or freed, all of it counts as in doubt. */
+export interface Reservation extends AsyncDisposable {
+  /** Counts the real cost, and frees the rest. In a unit that is left out, the reserved amount counts as in doubt. */
+  settle(cost: Cost): void;
+  /** Frees the reservation of a call that is known not to have been processed. */
+  free(): void;
+  /** Counts the whole reservation as in doubt, unless it has already ended. */
+  doubt(): void;
+}
+
+export class Account {
+  readonly #context: RunContext;
+  readonly #finished = new AbortController();
+  readonly #unsubscribe: () => void;
+  readonly #spent = perUnit(() => 0);
+  readonly #open = perUnit(() => 0);
+  readonly #inDoubt = perUnit(() => 0);
+  /** The units in which the handler has stated a cost. */
+  readonly #named = new Set<keyof Amount>();
+  /** The cost that the next attempt need not spend again. */
+  #saved = perUnit(() => 0);
+  #share: Share;
+  #confirmed = { spent: perUnit(() => 0), version: 0n };
+  /** Set if the last report found a budget exhausted. */
+  #refusal?: { answer: ExtendShareResponse; total: Amount };
+  #asking?: Promise<unknown>;
+  #timer?: NodeJS.Timeout;
+  #reporting = false;
+  #warned = false;
+  #sendsDoubt: boolean;
+  #final?: CostReport;
+
+  constructor(context: RunContext) {
+    const { message, session } = context;
+    this.#context = context;
+    this.#share = message.share ?? create(ShareSchema);
+    this.#sendsDoubt = message.featureLevel > 0;
+    this.#unsubscribe = session.subscribe((event) => {
+      const runs = event.case === "attached" ? event.value.runs : event.case === "shareChanged" ? [event.value] : [];
+      const share = runs.find((run) => run.runId === message.runId)?.share;
+      if (share?.version) this.#adopt(share);
+    });
+    this.#schedule();
+  }
+
+  get spent(): Required<Cost> {
+    return { usd: this.#spent.micros / 1e6, tokens: this.#spent.tokens };
+  }
+
+  /** True if a budget or the job's own cap limits dollars, and the job is not declared free. */
+  get capsDollars(): boolean {
+    return this.#share.usdMicros !== undefined && !this.#share.free;
+  }
+
+  /** Reserves the highest cost of a call. Rejects with `OverBudget` if it does not fit. */
+  async reserve(options: ReserveOptions): Promise<Reservation> {
+    const reserved = toAmount(options, ["wait", "signal"]);
+    await this.take(reserved, toMs(options.wait ?? "30s", "wait"), options.signal);
+    let open = true;
+    const end = (known: Partial<Amount>): void => {
+      if (!open) throw new InvalidArgument("this reservation has already ended. Add further cost with run.spend()");
+      open = false;
+      this.release(reserved, known);
+    };
+    const doubt = (): void => (open ? end({}) : undefined);
+    const free = (): void => end(nothingOf(reserved));
+    return { settle: (cost) => end(toAmount(cost)), free, doubt, [Symbol.asyncDispose]: async () => doubt() };
+  }
+
+  /** Counts a cost that had no reservation. Then throws `OverBudget` if a budget is known to be exhausted. */
+  spend(cost: Cost): void {
+    this.release({}, toAmount(cost));
+    const [refusal, total] = [this.#refusal, this.#total()];
+    // A reservation that has since ended below its amount may have left enough of the budget.
+    if (refusal && UNITS.every((unit) => total[unit] >= refusal.total[unit])) throw this.#over(refusal.answer, total);
+  }
+
+  /** Sets `amount` aside, and first asks for a larger allowance if that is necessary. */
+  async take(amount: Partial<Amount>, waitMs: number, cancel?: AbortSignal): Promise<void> {
+    const context = this.#context;
+    // The wait must end before the run times out, because a timeout would use up an attempt.
+    const until = performance.now() + Math.min(waitMs, context.remainingMs() / 2);
+    for (let pauseMs = 50; ; ) {
+      cancel?.throwIfAborted();
+      context.throwIfEnded();
+      this.#finished.signal.throwIfAborted();
+      for (const unit of UNITS) if (amount[unit] !== undefined) this.#named.add(unit);
+      const needed = this.#total(amount);
+      if (this.#fits(needed)) break;
+      if (this.#asking) {
+        await this.#asking;
+        continue;
+      }
+      const hasOpenCalls = UNITS.some((unit) => this.#open[unit] > 0);
+      const answer = await this.#ask(needed, true);
+      if (!answer.refusedBy) continue;
+      if (!(hasOpenCalls || answer.heldByOthers) || performance.now() + pauseMs > until) {
+        throw this.#over(answer, needed);
+      }
+      await sleep(pauseMs, undefined, { signal: context.signal }).catch(() => {});
+      pauseMs = Math.min(2 * pauseMs, 1_000);
+    }
+    for (const unit of UNITS) this.#open[unit] += amount[unit] ?? 0;
+  }
+
+  /** Ends a reservation. A unit that is not `known` counts as in doubt, with the reserved amount or `atLeast`. */
+  release(reserved: Partial<Amount>, known: Partial<Amount>, atLeast: Partial<Amount> = {}): void {
+    for (const unit of UNITS) {
+      const cost = known[unit] ?? Math.max(reserved[unit] ?? 0, atLeast[unit] ?? 0);
+      this.#open[unit] -= reserved[unit] ?? 0;
+      this.#spent[unit] += cost;
+      if (known[unit] === undefined) this.#inDoubt[unit] += cost;
+      else this.#named.add(unit);
+    }
+    this.#schedule();
+  }
+
+  /** Notes that the next attempt need not spend again what has been spent so far. */
+  checkpointed(): void {
+    this.#saved = { ...this.#spent };
+  }
+
+  /** Runs a step or an effect. Its result is stored, so the next attempt need not spend again what it spends. */
+  async saving<T>(work: () => Promise<T>): Promise<T> {
+    const [before, spent] = [{ ...this.#spent }, this.#spent];
+    const result = await work();
+    // Concurrent steps see each other's costs, so the sum is limited to the total.
+    this.#saved = perUnit((unit) => Math.min(this.#saved[unit] + spent[unit] - before[unit], spent[unit]));
+    return result;
+  }
+
+  /** Closes the account, and returns the final cost. Open reservations count as in doubt. */
+  finish(): CostReport {
+    if (this.#final) return this.#final;
+    const { message, log } = this.#context;
+    this.#finished.abort(new RunEnded(`run ${message.runId} of ${message.job} has ended`, { reason: "RUN_NOT_FOUND" }));
+    this.#unsubscribe();
+    clearTimeout(this.#timer);
+    const [total, inDoubt] = [this.#total(), perUnit((unit) => this.#inDoubt[unit] + this.#open[unit])];
+    const guesses = [this.#share.reserved, this.#share.fallback, message.share?.fallback].map(fromMessage);
+    for (const unit of total.micros || total.tokens ? UNITS : []) {
+      const assumed = Math.max(this.#allowance()[unit], ...guesses.map((guess) => guess[unit]));
+      if (this.#named.has(unit) || assumed === 0 || assumed === Infinity) continue;
+      total[unit] = inDoubt[unit] = assumed;
+      const name = unit === "micros" ? "usd" : "tokens";
+      log.warn(`job ${message.job} has a budget in ${name} and reports none, so its estimate counts. Pass ${name}`);
+    }
+    this.#final = this.#named.size ? this.#fields(total, inDoubt) : {};
+    return this.#final;
+  }
+
+  /** Reports the cost of a lost run, whose whole allowance would otherwise count as spent. Never rejects. */
+  async settleLost(): Promise<void> {
+    const { connection, session, message, log } = this.#context;
+    const request = { runId: message.runId, sessionId: session.id, ...this.finish() };
+    if (!request.spent || !(message.share || this.#share.version)) return;
+    for (const pauseMs of SETTLE_AFTER_MS) {
+      if (pauseMs) await sleep(pauseMs, undefined, { ref: false });
+      try {
+        await connection.unary(BudgetService.method.settleRun, { ...request });
+        return;
+      } catch (error) {
+        log.info(`the cost of the lost run ${message.runId} of ${message.job} is not settled: ${error}`);
+        if (error instanceof AgentClosed) return;
+        if (isUnknownField(error)) request.inDoubt = undefined;
+      }
+    }
+  }
+
+  #allowance(): Amount {
+    return { micros: Number(this.#share.usdMicros ?? Infinity), tokens: Number(this.#share.tokens ?? Infinity) };
+  }
+
+  #total(more: Partial<Amount> = {}): Amount {
+    return perUnit((unit) => this.#spent[unit] + this.#open[unit] + (more[unit] ?? 0));
+  }
+
+  #fits(total: Amount): boolean {
+    return UNITS.every((unit) => total[unit] <= this.#allowance()[unit]);
+  }
+
+  #fields(spent: Amount, inDoubt: Amount): CostReport {
+    const hasDoubt = this.#sendsDoubt && (inDoubt.micros || inDoubt.tokens);
+    return { spent: toMessage(spent), ...(hasDoubt ? { inDoubt: toMessage(inDoubt) } : {}) };
+  }
+
+  #over(answer: ExtendShareResponse, total: Amount): OverBudget {
+    const needed = toMessage(perUnit((unit) => total[unit] - this.#saved[unit]));
+    const facts = {
+      budget: answer.refusedBy,
+      new_window_wall_ms: String(answer.newWindowWallMs),
+      needed_usd_micros: String(needed.usdMicros),
+      needed_tokens: String(needed.tokens),
+    };
+    return new OverBudget(answer.explanation, { reason: "OVER_BUDGET", facts });
+  }
+
+  #adopt(share: Share): void {
+    if (share.version < this.#share.version) return;
+    if (share.version > this.#share.version) this.#refusal = undefined;
+    this.#share = share;
+    this.#schedule();
+  }
+
+  /** Reports the total, and states the `needed` allowance. Callers first wait until `#asking` is unset. */
+  #ask(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
+    const answer = this.#send(needed, extend).finally(() => {
+      this.#asking = undefined;
+    });
+    this.#asking = answer.catch(() => {});
+    return answer;
+  }
+
+  async #send(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
+    const { message, session } = this.#context;
+    const [spent, total, { version, reserved }] = [{ ...this.#spent }, this.#total(), this.#share];
+    const inUse = perUnit((unit) => (this.#named.has(unit) ? total : fromMessage(reserved))[unit]);
+    const request = {
+      runId: message.runId,
+      token: message.token,
+      needed: toMessage(needed),
+      wanted: extend ? toMessage(perUnit((unit) => 2 * needed[unit])) : undefined,
+      ...this.#fields(spent, this.#inDoubt),
+      ...(version ? { shareVersion: version, inUse: toMessage(inUse) } : {}),
+    };
+    try {
+      const answer = await session.call("extendShare", request, { signal: this.#finished.signal });
+      this.#confirmed = { spent, version };
+      this.#adopt(answer.share ?? create(ShareSchema));
+      if (extend && !answer.refusedBy) this.#refusal = undefined;
+      return answer;
+    } catch (error) {
+      if (!(request.inDoubt && isUnknownField(error))) throw error;
+      this.#sendsDoubt = false; // the session has moved to an older sidecar
+      return this.#send(needed, extend);
+    }
+  }
+
+  #isUrgent(): boolean {
+    return !this.#fits(this.#total()) || this.#confirmed.version < this.#share.version;
+  }
+
+  #needsReport(): boolean {
+    const changed = UNITS.some((unit) => this.#spent[unit] !== this.#confirmed.spent[unit]);
+    return !this.#finished.signal.aborted && (changed || this.#isUrgent());
+  }
+
+  /** Starts reporting after a second, or at once if the allowance is exceeded or has changed. */
+  #schedule(): void {
+    if (this.#reporting || !this.#needsReport() || (this.#timer && !this.#isUrgent())) return;
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => void this.#report(), this.#isUrgent() ? 0 : REPORT_INTERVAL_MS).unref();
+  }
+
+  /** Reports once a second, for as long as the total changes or exceeds the allowance. */
+  async #report(): Promise<void> {
+    const { message, log } = this.#context;
+    const run = `run ${message.runId} of ${message.job}`;
+    this.#timer = undefined;
+    this.#reporting = true;
+    for (;;) {
+      while (this.#asking) await this.#asking;
+      if (!this.#needsReport()) break;
+      let pauseMs = REPORT_INTERVAL_MS;
+      const total = this.#total();
+      const overdrawn = !this.#fits(total);
+      // An overdrawn run asks for 1 more, so that a rejection shows that the budget is exhausted.
+      const needed = perUnit((unit) => total[unit] + (overdrawn && total[unit] ? 1 : 0));
+      try {
+        const answer = await this.#ask(needed, overdrawn);
+        if (answer.refusedBy) this.#refusal = answer.heldByOthers ? undefined : { answer, total };
+      } catch (error) {
+        // `#reporting` stays set, because the cluster would reject every further report.
+        if ([RunEnded, SessionLost, AgentClosed].some((kind) => error instanceof kind)) return;
+        if (!(error instanceof Unavailable || error instanceof Indefinite)) {
+          log.info(`the cost report of ${run} was rejected: ${error}`);
+          pauseMs = REJECTED_PAUSE_MS;
+        } else if (overdrawn && !this.#warned) {
+          this.#warned = true;
+          log.warn(`${run} has exceeded its allowance and cannot report that, so it may exceed a budget: ${error}`);
+        }
+      }
+      await sleep(pauseMs, undefined, { signal: this.#finished.signal, ref: false }).catch(() => {});
+    }
+    this.#reporting = false;
+  }
+}
+
+function isUnknownField(error: unknown): boolean {
+  return error instanceof TenureError && error.reason === "UNKNOWN_FIELD";
+}
+
+function toMessage({ micros, tokens }: Amount): CostMessage {
+  const clamp = (amount: number): bigint => BigInt(Math.min(amount, AMOUNT_MAX));
+  return create(CostSchema, { usdMicros: clamp(micros), tokens: clamp(tokens) });
+}
+
+function fromMessage(cost?: CostMessage): Amount {
+  return { micros: Number(cost?.usdMicros ?? 0), tokens: Number(cost?.tokens ?? 0) };
+}
