@@ -1,0 +1,47 @@
+/** Reads the delay before the next request from a provider's error. */
+
+const DAY_MS = 86_400_000;
+/** A reset time tells when a limit is completely refilled, which can be hours after it allows the next request. */
+const GUESS_MAX_MS = 60_000;
+const PART = /(\d+(?:\.\d+)?)(ms|[dhms])/gy;
+const UNITS_MS: Record<string, number> = { d: DAY_MS, h: 3_600_000, m: 60_000, s: 1_000, ms: 1 };
+const DELAY_IN_TEXT = /(?:retryDelay[\\"':\s]+|(?:try again|retry) in )((?:\d+(?:\.\d+)?(?:ms|[hms]))+)\b/i;
+const LIMIT_IN_TEXT = /((?:input |output )?tokens|requests) per |"type":"(tokens|requests)"/i;
+
+/** A delay is `guessed` if the provider has not asked for it. */
+export interface Delay {
+  ms: number;
+  guessed: boolean;
+}
+
+export function readDelay(status: number | undefined, headers: Map<string, string>, text: string): Delay | undefined {
+  const now = Date.parse(headers.get("date") ?? "") || Date.now();
+  const asked =
+    toDelay(headers.get("retry-after-ms"), now, 1) ??
+    toDelay(headers.get("retry-after"), now) ??
+    toDelay(DELAY_IN_TEXT.exec(text)?.[1], now);
+  if (asked !== undefined) return { ms: Math.min(asked, DAY_MS), guessed: false };
+  if (status !== 429) return undefined;
+  const resets = [...headers.keys()].filter((name) => name.includes("ratelimit") && name.includes("reset"));
+  const remaining = resets.map((name) => headers.get(name.replace("reset", "remaining")));
+  let hit = resets.filter((_, index) => remaining[index] === "0");
+  // A lack of tokens rarely leaves exactly 0, but the error names the limit.
+  const named = LIMIT_IN_TEXT.exec(text)?.slice(1).join("").toLowerCase().replace(" ", "-");
+  if (!hit.length && named) hit = resets.filter((name) => name.includes(named));
+  else if (resets.length === 1 && remaining[0] === undefined) hit = resets;
+  const delays = hit.flatMap((name) => toDelay(headers.get(name), now) ?? []);
+  return delays.length ? { ms: Math.min(Math.max(...delays), GUESS_MAX_MS), guessed: true } : undefined;
+}
+
+/** Parses "30", "0.5", "6m0s", a date, or a timestamp in seconds or milliseconds since 1970. */
+function toDelay(text: string | undefined, now: number, unitMs = 1_000): number | undefined {
+  if (!text) return undefined;
+  const number = Number(text);
+  if (number < 0 || number === Infinity) return undefined; // some providers send -1 for "unknown"
+  if (number <= 1e9) return number * unitMs;
+  if (!text.replace(PART, "")) {
+    return [...text.matchAll(PART)].reduce((sum, part) => sum + Number(part[1]) * (UNITS_MS[part[2] ?? ""] ?? 0), 0);
+  }
+  const moment = (number > 1e12 ? number : number * 1_000) || Date.parse(text);
+  return moment ? Math.max(moment - now, 0) : undefined;
+}
