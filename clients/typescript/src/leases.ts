@@ -1,0 +1,119 @@
+/** Acquiring leases. Within one agent, one handle at a time holds a name, and further callers wait in line. */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { text, whole } from "./arguments.js";
+import { now } from "./clock.js";
+import type { Connection, Session } from "./connection/types.js";
+import { type Duration, toMs } from "./durations.js";
+import { Indefinite, LeaseHeld, SessionLost, TenureError } from "./errors.js";
+import { type Lease, MARGIN_MAX_MS } from "./leases/lease.js";
+import { Ledger } from "./leases/ledger.js";
+import { LocalQueue } from "./leases/queue.js";
+import type { Logger } from "./log.js";
+import { checkOptions } from "./options.js";
+
+export type { Lease };
+
+export interface LeaseOptions {
+  /** The time to wait in line, after which the call throws `LeaseHeld`. Defaults to 0. `Infinity` sets no limit. */
+  wait?: Duration;
+  /** The number of agents that can hold the lease at once. Defaults to 1. */
+  capacity?: number;
+  /** From -100 to 100. Waiters with a higher priority are served first. */
+  priority?: number;
+  /** The time for which the lease stays unavailable if this agent's session expires. */
+  lockDelay?: Duration;
+  /** Text that operators see with the lease. */
+  metadata?: string;
+  /** Stops waiting, and leaves neither a lease nor a place in line behind. */
+  signal?: AbortSignal;
+}
+
+/** The longest wait of one request. A longer wait repeats the request. */
+const WAIT_MAX_MS = 86_000_000;
+const RESPONSE_TIMEOUT_MS = 10_000;
+const POLL_MS = 10;
+
+/** The queue outlives a session, because the holder of a lost lease may still be at work. */
+const states = new WeakMap<Connection, { queue: LocalQueue; session?: Session; ledger?: Ledger }>();
+
+function stateOf(connection: Connection, session: Session): { queue: LocalQueue; ledger: Ledger } {
+  const state = states.get(connection) ?? { queue: new LocalQueue() };
+  states.set(connection, state);
+  if (state.session !== session || !state.ledger) state.ledger = new Ledger(session, state.queue);
+  state.session = session;
+  return { queue: state.queue, ledger: state.ledger };
+}
+
+/** Releases the leases that reach `session` unasked. Call it with each new session; further calls are harmless. */
+export function watchLeases(connection: Connection, session: Session, log: Logger): void {
+  if (!session.signal.aborted) stateOf(connection, session).ledger.log = log;
+}
+
+/** Aborts the signals of all leases, and gives their holders 2 seconds to stop. Call it before closing the session. */
+export async function stopLeases(connection: Connection): Promise<void> {
+  const { session, ledger } = states.get(connection) ?? {};
+  const deadline = now() + MARGIN_MAX_MS;
+  while (ledger?.held.size && !session?.signal.aborted && now() < deadline) {
+    for (const lease of ledger.held.values()) lease.lose("closing");
+    await sleep(POLL_MS);
+  }
+}
+
+/** Returns whether the turn came before the time was over or one of the signals aborted. */
+async function waitForTurn(queue: LocalQueue, name: string, waitMs: number, signals: (AbortSignal | undefined)[]) {
+  const over = new AbortController();
+  const stop = (): void => over.abort();
+  const timer = setTimeout(stop, waitMs);
+  for (const each of signals) each?.addEventListener("abort", stop);
+  if (signals.some((each) => each?.aborted)) stop();
+  const hasTurn = await queue.enter(name, over.signal);
+  clearTimeout(timer);
+  for (const each of signals) each?.removeEventListener("abort", stop);
+  return hasTurn;
+}
+
+export async function acquireLease(connection: Connection, given: string, options: LeaseOptions = {}): Promise<Lease> {
+  const numbers = { wait: "any", capacity: "number", priority: "number", lockDelay: "any" } as const;
+  checkOptions(options, "lease", { ...numbers, metadata: "string", signal: "signal" });
+  const { signal } = options;
+  const name = text(given, "name").normalize();
+  const request = {
+    name,
+    capacity: whole(options.capacity ?? 1, "capacity"),
+    priority: whole(options.priority ?? 0, "priority"),
+    lockDelayMs: BigInt(toMs(options.lockDelay ?? 0, "lockDelay")),
+    metadata: options.metadata,
+  };
+  const deadline = now() + (options.wait === Infinity ? Infinity : toMs(options.wait ?? 0, "wait"));
+  const waitLeftMs = (): number => Math.ceil(Math.min(Math.max(deadline - now(), 0), WAIT_MAX_MS));
+
+  for (;;) {
+    signal?.throwIfAborted();
+    const session = await connection.session({ signal });
+    const { queue, ledger } = stateOf(connection, session);
+    // A cleanup is no holder, so even a caller that does not wait lets it finish.
+    const turnMs = Math.max(waitLeftMs(), ledger.cleanups.has(name) ? RESPONSE_TIMEOUT_MS : 0);
+    if (!(await waitForTurn(queue, name, turnMs, [signal, session.signal]))) {
+      if (waitLeftMs() || signal?.aborted || session.signal.aborted) continue;
+      const message = `lease ${JSON.stringify(name)} is in use within this agent. Even a lost lease needs release()`;
+      throw new LeaseHeld(message, { reason: "LEASE_HELD", facts: { holder: session.id, local: "true" } });
+    }
+    const waitMs = waitLeftMs();
+    const call = { timeoutMs: waitMs + RESPONSE_TIMEOUT_MS, signal };
+    let lease: Lease;
+    try {
+      lease = ledger.claim(name, await session.call("acquireLease", { ...request, waitMs: BigInt(waitMs) }, call));
+    } catch (error) {
+      if (signal?.aborted || error instanceof Indefinite || !(error instanceof TenureError)) ledger.abandon(name);
+      else queue.leave(name);
+      if (waitLeftMs() && (error instanceof SessionLost || (error instanceof LeaseHeld && waitMs === WAIT_MAX_MS))) {
+        continue;
+      }
+      throw error;
+    }
+    if (lease.valid && !signal?.aborted) return lease;
+    await lease[Symbol.asyncDispose]();
+    throw signal?.aborted ? signal.reason : lease.signal.reason;
+  }
+}
