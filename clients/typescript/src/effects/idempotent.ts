@@ -1,0 +1,82 @@
+/** Functions that take effect once per key, inside or outside a run. */
+
+import type { Connection } from "../connection/types.js";
+import { type Duration, toMs } from "../durations.js";
+import { SessionLost } from "../errors.js";
+import { BeginOutcome, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
+import type { Logger } from "../log.js";
+import { checkFunction, checkOptions, ERROR_RULES, invalid } from "./checks.js";
+import { isPlainObject } from "./json.js";
+import { identify } from "./keys.js";
+import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "./records.js";
+
+const USAGE = "agent.idempotent(fn, { key: (...args) => string })";
+/** The longest wait that the cluster accepts in one request. */
+const WAIT_MAX_MS = 86_400_000;
+
+export interface IdempotentOptions<A extends unknown[] = never> extends ErrorRules {
+  /** Returns the idempotency key of a call. */
+  key: (...args: A) => string;
+  /** Returns the data that must be equal in all calls with one key. Defaults to the arguments. */
+  payload?: (...args: A) => unknown;
+  /** The time to keep the result, at most 90 days. Defaults to 30 days, or one day in a crowded cluster. */
+  retention?: Duration;
+  /** With "unknown", a crash or a timeout leaves the effect in doubt. The default, "retry", frees the key. */
+  onOwnerLoss?: "retry" | "unknown";
+  /** The time to wait for a running call with the same key, before `RecordInProgress` is thrown. Defaults to 0. */
+  wait?: Duration;
+  /** Returns true for an error that is stored, so that later calls throw `RecordFailed`. */
+  isFinal?: (error: unknown) => boolean;
+}
+
+export function idempotent<A extends unknown[], T>(
+  connection: Connection,
+  log: Logger,
+  fn: (...args: A) => T | PromiseLike<T>,
+  options: IdempotentOptions<A>,
+): (...args: A) => Promise<T> {
+  checkFunction(fn, USAGE);
+  checkOptions(options ?? {}, {
+    key: ["function"],
+    payload: ["function"],
+    retention: "any",
+    onOwnerLoss: ["retry", "unknown"],
+    wait: "any",
+    isFinal: ["function"],
+    ...ERROR_RULES,
+  });
+  if (!options?.key) throw invalid("key", `the option key is missing: ${USAGE}`);
+  const policy = { ...options, repeat: options.onOwnerLoss !== "unknown" };
+  checkPolicy(policy, 'Use them with onOwnerLoss: "unknown"');
+  const waitMs = toMs(options.wait ?? 0, "wait");
+  const retentionMs = options.retention === undefined ? undefined : BigInt(toMs(options.retention, "retention"));
+  const ownerLoss = policy.repeat ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN;
+
+  return async function (this: unknown, ...args: A): Promise<T> {
+    const key = options.key(...args);
+    if (typeof key !== "string" || /\p{Surrogate}/u.test(key)) throw invalid("key", "key must return valid text");
+    const payload = options.payload ? options.payload(...args) : defaultPayload(args);
+    const fingerprint = identify(payload, "pass { payload } to select the arguments to compare");
+    const session = await connection.session();
+    const waitUntil = performance.now() + waitMs;
+    for (;;) {
+      const wait = Math.ceil(Math.min(Math.max(waitUntil - performance.now(), 0), WAIT_MAX_MS));
+      const request = { key, fingerprint, ownerLoss, retentionMs, waitMs: BigInt(wait) };
+      const begun = await session.call("beginRecord", request, wait ? { timeoutMs: wait + ANSWER_MS } : {});
+      if (begun.outcome === BeginOutcome.NEW && begun.record) {
+        const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt });
+        if (session.remainingMs() > 0) return attempt.perform(() => fn.apply(this, args), policy);
+        await attempt.fail("the caller gave up before it began", "notDone");
+        throw new SessionLost("the session ended before the function was called", { reason: "SESSION_LOST" });
+      }
+      const waiting = begun.outcome === BeginOutcome.IN_PROGRESS && waitUntil - performance.now() > 10;
+      if (!waiting) return replay(key, begun) as T;
+    }
+  };
+}
+
+/** Python compares arguments by name, so `charge({ order, amount })` equals its `charge(order, amount)`. */
+function defaultPayload(args: unknown[]): unknown {
+  if (args.length === 0) return {};
+  return args.length === 1 && isPlainObject(args[0]) ? args[0] : args;
+}

@@ -1,0 +1,90 @@
+/** The keys and fingerprints that identify steps and effects. They equal those of the Python client. */
+
+import { createHash } from "node:crypto";
+import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
+import { blake2b } from "@noble/hashes/blake2";
+import { InvalidArgument } from "../errors.js";
+import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
+import { typeName, writeJson } from "./json.js";
+
+const PLAIN = /^[a-z0-9]+([._-][a-z0-9]+)*$/;
+const PLAIN_MAX = 64;
+
+/** Returns an idempotency key for one of several effects of an occurrence. */
+export function runKey(message: Pick<RunMessage, "idempotencyKey" | "slashKeys">, suffix: string): string {
+  if (typeof suffix !== "string") {
+    throw new InvalidArgument(`a key must be text, not ${typeName(suffix)}`, { facts: { field: "key" } });
+  }
+  const key = message.idempotencyKey;
+  // Release 0.1.0 used a slash, and an occurrence keeps the form that it began with.
+  if (message.slashKeys || key.includes("/")) return `${key}/${suffix}`;
+  if (suffix.length <= PLAIN_MAX && PLAIN.test(suffix)) return `${key}-${suffix}`;
+  const characters = [...suffix];
+  const words = characters
+    .slice(0, PLAIN_MAX)
+    .join("")
+    .match(/[A-Za-z0-9]+/g);
+  const hash = Buffer.from(blake2b(Buffer.concat(characters.map(encodeCharacter)), { dkLen: 8 }));
+  return [key, ...(words ?? []), hash.toString("hex")].join("-");
+}
+
+/** Encodes a character as UTF-8. A lone surrogate keeps its code, so that different texts stay different. */
+function encodeCharacter(character: string): Buffer {
+  if (!/\p{Surrogate}/u.test(character)) return Buffer.from(character);
+  const code = character.charCodeAt(0);
+  return Buffer.of(0xed, 0x80 | ((code >> 6) & 0x3f), 0x80 | (code & 0x3f));
+}
+
+/** Returns a hash that is equal for equal values, whatever the order of their keys. */
+export function fingerprint(value: unknown, what = "input"): Buffer {
+  const text = writeJson(value, what, { ascii: true, canonical: true, replace: comparable });
+  return Buffer.from(blake2b(text, { dkLen: 32, personalization: "tenure-payload-1" }));
+}
+
+/** Returns the fingerprint of `value`, or throws an error that ends with `remedy`. */
+export function identify(value: unknown, remedy: string): Buffer {
+  try {
+    return fingerprint(value);
+  } catch (cause) {
+    if (!(cause instanceof InvalidArgument)) throw cause;
+    throw new InvalidArgument(`${cause.message}, or ${remedy}`, { facts: { field: "key" } });
+  }
+}
+
+export function stepSuffix(name: string, input: unknown, key: unknown): string {
+  const given = key === undefined || key === null ? undefined : ["key", key];
+  const remedy = `pass { key } to identify the step ${JSON.stringify(name)}`;
+  const call = [name, given ?? ["arguments", [input === undefined ? [] : [input], {}]]];
+  try {
+    return `step-${fingerprint(call).toString("hex", 0, 16)}`;
+  } catch (error) {
+    identify(given ? key : input, remedy); // names the faulty part as the user knows it
+    throw error;
+  }
+}
+
+export function effectSuffix(name: string, input: unknown, key: string | undefined): string {
+  const remedy = `pass { key } to identify the effect ${JSON.stringify(name)}`;
+  return `${name}/${key ?? identify(input, remedy).toString("hex", 0, 12)}`;
+}
+
+/** Converts the values that JSON lacks, as Python converts their counterparts. */
+function comparable(value: unknown): unknown {
+  const hex = (item: unknown): string => fingerprint(item).toString("hex");
+  if (typeof value === "number" && !Number.isFinite(value)) return { $float: nonFiniteName(value) };
+  if (typeof value !== "object") return value;
+  if (isUint8Array(value)) return { $bytes: createHash("sha256").update(value).digest("hex") };
+  if (isDate(value) && !Number.isNaN(value.getTime())) {
+    const text = value.toISOString().replace("T", " ");
+    return `${value.getUTCMilliseconds() ? `${text.slice(0, -1)}000` : text.slice(0, -5)}+00:00`;
+  }
+  if (!isSet(value) && !isMap(value)) return value;
+  // The members are hashed by further calls, so look for a cycle first.
+  writeJson(value, "input", { replace: (item) => (isSet(item) || isMap(item) ? [...item] : comparable(item)) });
+  if (isSet(value)) return { $set: [...value].map(hex).sort() };
+  return Object.fromEntries([...value].map(([key, item]) => [typeof key === "string" ? key : `$${hex(key)}`, item]));
+}
+
+export function nonFiniteName(value: number): string {
+  return Number.isNaN(value) ? "nan" : value > 0 ? "inf" : "-inf";
+}

@@ -1,0 +1,144 @@
+/**
+ * The stored results of steps and effects, in the Python client's two formats: plain JSON, or `PREFIX` followed by
+ * `[classes, tree]`. Every array in the tree starts with a tag that names a type.
+ */
+
+import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
+import { escapeAscii, isPlainObject, readJson, writeJson } from "./json.js";
+import { nonFiniteName } from "./keys.js";
+
+const FAMILY = "tenure-value:";
+const PREFIX = `${FAMILY}1:`;
+const RESULT_BYTES_MAX = 900_000;
+const RESPONSE_CLASS = ["tenure._stored_response", "StoredResponse"];
+const STATUSES_WITHOUT_BODY = [204, 205, 304];
+
+/** The value for the caller, and either the bytes to store or the reason why there are none. */
+export type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined; whyNot: string };
+
+/** Prepares a result for storage. The caller gets a decoded copy, so that the first call and a replay are alike. */
+export function storeResult<T>(value: T, kind: "step" | "effect"): Stored<T> {
+  try {
+    if (kind === "effect" && isResponse(value)) {
+      const tree = ["instance", 0, "object", ["list"], { status_code: value.status, content: null }];
+      return { value, bytes: Buffer.from(PREFIX + JSON.stringify([[RESPONSE_CLASS], tree])) };
+    }
+    const bytes = Buffer.from(value === undefined ? "" : writeResult(value, kind === "effect"));
+    if (bytes.length <= RESULT_BYTES_MAX) return { value: readResult(bytes) as T, bytes };
+    return { value, whyNot: `it has ${bytes.length} bytes, and the limit is ${RESULT_BYTES_MAX}` };
+  } catch (error) {
+    return { value, whyNot: error instanceof Error ? error.message : "reading it failed" };
+  }
+}
+
+function isResponse(value: unknown): value is Response {
+  return Object.prototype.toString.call(value) === "[object Response]";
+}
+
+function writeResult(value: unknown, ascii: boolean): string {
+  let plain = true;
+  const replace = (item: unknown): unknown => {
+    if (Array.isArray(item)) return ["list", ...item];
+    const node = tagged(item);
+    plain &&= node === undefined;
+    return node ?? item;
+  };
+  const tree = writeJson(value, "result", { replace });
+  return plain ? writeJson(value, "result", { ascii }) : `${PREFIX}[[],${tree}]`;
+}
+
+/** The UTC offset of a stored Date. */
+const NO_OFFSET = Symbol("no offset");
+
+function tagged(value: unknown): unknown[] | undefined {
+  if (typeof value === "number" && !Number.isFinite(value)) return ["float", nonFiniteName(value)];
+  // Plain JSON would turn a small bigint into a number, and Python does not parse very long decimal integers.
+  if (typeof value === "bigint" && (Number.isSafeInteger(Number(value)) || !Number.isFinite(Number(value)))) {
+    return ["int", value < 0n ? `-0x${(-value).toString(16)}` : `0x${value.toString(16)}`];
+  }
+  if (isUint8Array(value)) return ["bytes", Buffer.from(value).toString("base64")];
+  if (isSet(value)) return ["set", ...value];
+  if (isMap(value)) return ["dict", ...[...value].flat()];
+  if (value === NO_OFFSET) return ["timedelta", 0, 0, 0];
+  if (!isDate(value) || !(value.getUTCFullYear() >= 1 && value.getUTCFullYear() <= 9999)) return undefined;
+  const fields = value.toISOString().match(/\d+/g)?.slice(0, 6).map(Number) ?? [];
+  return ["datetime", ...fields, value.getUTCMilliseconds() * 1000, 0, null, NO_OFFSET, "UTC"];
+}
+
+/** Returns a stored result. Throws if it is damaged, or contains a Python type that JavaScript lacks. */
+export function readResult(bytes: Uint8Array): unknown {
+  if (bytes.length === 0) return undefined;
+  // Python stores a lone surrogate as three bytes that are not valid UTF-8.
+  const escaped = Buffer.from(bytes)
+    .toString("latin1")
+    .replace(/\xed[\xa0-\xbf][\x80-\xbf]/g, (code) =>
+      escapeAscii(String.fromCharCode(0xd000 | ((code.charCodeAt(1) & 0x3f) << 6) | (code.charCodeAt(2) & 0x3f))),
+    );
+  const text = new TextDecoder("utf-8", { fatal: true }).decode(Buffer.from(escaped, "latin1"));
+  if (!text.startsWith(FAMILY)) return readJson(text);
+  if (!text.startsWith(PREFIX)) throw new Error("a newer Tenure client wrote it. Upgrade this client");
+  const [classes, tree] = readJson(text.slice(PREFIX.length)) as [string[][], unknown];
+  return decode(tree, classes);
+}
+
+function decode(node: unknown, classes: string[][]): unknown {
+  if (isPlainObject(node)) {
+    return Object.fromEntries(Object.entries(node).map(([key, item]) => [key, decode(item, classes)]));
+  }
+  if (!Array.isArray(node)) return node;
+  const [tag, ...parts] = node as [string, ...unknown[]];
+  if (tag === "datetime" && Array.isArray(parts[9])) return toDate(parts as number[], parts[9]);
+  const items = parts.map((part) => decode(part, classes));
+  if (tag !== "instance") return build(tag, items);
+  const [index, base, content, state] = items as [number, string, unknown[], Record<string, unknown>];
+  if (base !== "object") return build(base, content);
+  if (classes[index]?.[0] === RESPONSE_CLASS[0]) return toResponse(Number(state.status_code), state.content);
+  // A pydantic model, a dataclass or another Python object becomes a plain object with its fields.
+  const fields = Object.entries(state).filter(([name]) => !/^__(pydantic_\w+|fields_set)__$/.test(name));
+  return { ...Object.fromEntries(fields), ...(state.__pydantic_extra__ as object | undefined) };
+}
+
+function build(tag: string, parts: unknown[]): unknown {
+  const [first] = parts;
+  switch (tag) {
+    case "list":
+    case "tuple":
+      return parts;
+    case "set":
+    case "frozenset":
+      return new Set(parts);
+    case "dict":
+      return new Map(parts.flatMap((key, index) => (index % 2 ? [] : [[key, parts[index + 1]] as const])));
+    case "bytes":
+    case "bytearray":
+      return Buffer.from(String(first), "base64");
+    case "int":
+      return String(first).startsWith("-") ? -BigInt(String(first).slice(1)) : BigInt(String(first));
+    case "float":
+      return Number(String(first).replace("inf", "Infinity"));
+    case "str":
+    case "Decimal":
+    case "UUID":
+    case "OrderedDict":
+      return first;
+    case "enum":
+      return parts[2];
+    default: {
+      const type = tag === "datetime" ? "datetime without a time zone" : tag;
+      throw new Error(`it contains a Python ${type}, which JavaScript lacks. Return JSON data in both languages`);
+    }
+  }
+}
+
+function toDate([year = 0, month = 0, day, hour, minute, second, micros = 0]: number[], offset: number[]): Date {
+  const [, offsetDays = 0, offsetSeconds = 0] = offset;
+  const date = new Date(Date.UTC(2000, 0, 1, hour, minute, second, micros / 1000));
+  return new Date(date.setUTCFullYear(year, month - 1, day) - (offsetDays * 86_400 + offsetSeconds) * 1000);
+}
+
+function toResponse(status: number, content: unknown): Response {
+  if (STATUSES_WITHOUT_BODY.includes(status)) return new Response(null, { status });
+  if (isUint8Array(content)) return new Response(content, { status });
+  const missing = new Error("the body of this response was not stored. Let the effect return the data that you need");
+  return new Response(new ReadableStream({ start: (body) => body.error(missing) }), { status });
+}

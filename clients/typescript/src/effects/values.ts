@@ -1,0 +1,25 @@
+/** Payloads, checkpoints and the results of runs: nothing, bytes, text or JSON. */
+
+import { isUtf8 } from "node:buffer";
+import { isUint8Array } from "node:util/types";
+import { readJson, writeJson } from "./json.js";
+
+/** Encodes a value as Python does, except that text which would be read back as something else is written as JSON. */
+export function encodeValue(value: unknown, what = "value"): Uint8Array {
+  if (value === undefined || value === null) return new Uint8Array();
+  if (isUint8Array(value)) return value;
+  if (typeof value === "string" && decodeValue(Buffer.from(value)) === value) return Buffer.from(value);
+  return Buffer.from(writeJson(value, what, { ascii: true }));
+}
+
+/** Returns undefined for no bytes, the parsed value for JSON, a string for other UTF-8, and otherwise the bytes. */
+export function decodeValue(bytes: Uint8Array): unknown {
+  if (bytes.length === 0) return undefined;
+  if (!isUtf8(bytes)) return bytes;
+  const text = Buffer.from(bytes).toString();
+  try {
+    return readJson(text);
+  } catch {
+    return text;
+  }
+}
