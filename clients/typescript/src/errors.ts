@@ -45,5 +45,7 @@ export class OverBudget extends TenureError {}
 export class RecordUnknown extends TenureError {}
 export class RecordInProgress extends TenureError {}
 export class RecordFailed extends TenureError {}
+/** The effect was done, but its result was not stored or cannot be read. */
+export class ResultNotKept extends RecordFailed {}
 /** The key was used before with other arguments. */
 export class RecordMismatch extends TenureError {}

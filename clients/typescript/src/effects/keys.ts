@@ -78,11 +78,18 @@ function comparable(value: unknown): unknown {
     const text = value.toISOString().replace("T", " ");
     return `${value.getUTCMilliseconds() ? `${text.slice(0, -1)}000` : text.slice(0, -5)}+00:00`;
   }
-  if (!isSet(value) && !isMap(value)) return value;
+  if (!isCollection(value)) return value;
   // The members are hashed by further calls, so look for a cycle first.
-  writeJson(value, "input", { replace: (item) => (isSet(item) || isMap(item) ? [...item] : comparable(item)) });
-  if (isSet(value)) return { $set: [...value].map(hex).sort() };
-  return Object.fromEntries([...value].map(([key, item]) => [typeof key === "string" ? key : `$${hex(key)}`, item]));
+  writeJson(value, "input", { replace: (item) => (isCollection(item) ? [...item] : comparable(item)) });
+  const members = [...value];
+  if (isSet(value)) return { $set: members.map(hex).sort() };
+  return Object.fromEntries(
+    (members as [unknown, unknown][]).map(([key, item]) => [typeof key === "string" ? key : `$${hex(key)}`, item]),
+  );
+}
+
+function isCollection(value: unknown): value is Iterable<unknown> {
+  return isSet(value) || isMap(value);
 }
 
 export function nonFiniteName(value: number): string {
