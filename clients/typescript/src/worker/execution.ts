@@ -1,0 +1,122 @@
+/**
+ * Takes one run from its arrival to its report.
+ *
+ * A promise cannot be cancelled. So a run is reported only after its handler has ended, and a handler that ignores
+ * its signal is never acknowledged as stopped (requirement 8).
+ */
+
+import { once } from "node:events";
+import { setImmediate as turn } from "node:timers/promises";
+import { Account } from "../costs/account.js";
+import { decodeValue } from "../effects/values.js";
+import { type Handler, Run } from "../run.js";
+import type { Attempt } from "./attempt.js";
+import { Calls } from "./calls.js";
+import { currentRun } from "./current.js";
+import { describe } from "./failures.js";
+import { NotNow, Permanent, Retry } from "./outcomes.js";
+import { Report } from "./report.js";
+import { type Schema, validate } from "./schema.js";
+import { inSpan } from "./tracing.js";
+
+/** The time that a final outcome keeps for its report while it waits for steps and effects. */
+const REPORT_MS = 2_000;
+const RECHECK_MS = 250;
+
+export interface Served {
+  readonly handler: Handler<never>;
+  readonly schema?: Schema<unknown> | undefined;
+}
+
+type Outcome = { value: unknown } | { error: unknown };
+
+/** Calls the handler and reports the outcome. Without `served`, it returns the run to the cluster. */
+export async function execute(attempt: Attempt, served: Served | undefined): Promise<void> {
+  const account = new Account(attempt);
+  const report = new Report(attempt, account);
+  const outcome = served && (await callHandler(attempt, account, served));
+  if (!outcome) account.release({}, { micros: 0, tokens: 0 }); // Otherwise its whole allowance would count as spent.
+  if (outcome && "error" in outcome && attempt.expired && !attempt.signal.aborted && !isChosen(outcome.error)) {
+    // The local deadline is earlier than the cluster's. Wait for the interrupt, so that this counts as a timeout.
+    await once(attempt.signal, "abort");
+  }
+  attempt.end();
+  if (attempt.lost) {
+    const how = !outcome ? "was not started" : "value" in outcome ? "finished anyway" : "has stopped";
+    attempt.log.warn(`${attempt.label} ${how}; it had already been lost: ${attempt.cause}`);
+    void account.settleLost();
+  } else if (!outcome) await report.notStarted(served !== undefined);
+  else if ("value" in outcome) await report.success(outcome.value);
+  else await report.failure(outcome.error);
+}
+
+/** Returns undefined if the run was no longer valid, so that the handler was not called. */
+async function callHandler(attempt: Attempt, account: Account, served: Served): Promise<Outcome | undefined> {
+  const { message, log, label } = attempt;
+  const calls = new Calls(attempt);
+  let payload: unknown;
+  try {
+    payload = decodeValue(message.payload);
+    if (served.schema) payload = await validate(served.schema, payload);
+  } catch (error) {
+    account.release({}, { micros: 0, tokens: 0 });
+    return { error };
+  }
+  await attempt.confirm();
+  if (!attempt.valid) return undefined;
+  const run = new Run(attempt, account, calls, payload as never);
+  const work = async (): Promise<unknown> => {
+    let value: unknown;
+    try {
+      value = await served.handler(run);
+    } catch (error) {
+      await waitForCalls(attempt, () => error instanceof Permanent && !attempt.interrupted);
+      throw error;
+    }
+    await waitForCalls(attempt, () => [...calls.unawaited].every((call) => call.state !== "running"));
+    for (const { description, state, error } of calls.unawaited) {
+      const call = JSON.stringify(description);
+      log.warn(`${label} did not await ${call}. Write \`await\` before it`);
+      if (state === "failed") {
+        log.warn(`${call} of ${label} has failed, which ends the run: ${JSON.stringify(describe(error))}`);
+        throw error;
+      }
+    }
+    return value;
+  };
+  attempt.working = true;
+  log.info(`${label} begins: attempt ${run.attempt}, due ${run.due.toISOString()}`);
+  try {
+    return { value: await currentRun.run({ context: attempt, account }, () => inSpan(attempt, run, work)) };
+  } catch (error) {
+    return { error };
+  } finally {
+    attempt.working = false;
+  }
+}
+
+/**
+ * Waits for the steps and effects that a handler has left running, so that the next attempt cannot overlap them.
+ * If the outcome `isFinal`, the wait ends in time for the report.
+ */
+async function waitForCalls(attempt: Attempt, isFinal: () => boolean): Promise<void> {
+  const reservedMs = Math.min(REPORT_MS, attempt.remainingMs() / 2);
+  while (attempt.pending.size) {
+    const stopping = attempt.cause !== undefined && !attempt.interrupted;
+    if (isFinal() && !attempt.lost && (stopping || attempt.remainingMs() <= reservedMs)) {
+      attempt.log.warn(`${attempt.label} has ended and left steps or effects running`);
+      return;
+    }
+    let timer: NodeJS.Timeout | undefined;
+    await new Promise<void>((resolve) => {
+      attempt.onChange = resolve;
+      timer = setTimeout(resolve, RECHECK_MS).unref();
+    });
+    clearTimeout(timer);
+    await turn(); // The code that waited for one call may now start the next.
+  }
+}
+
+function isChosen(error: unknown): boolean {
+  return error instanceof Retry || error instanceof NotNow || error instanceof Permanent;
+}

@@ -1,0 +1,160 @@
+/**
+ * Reports the outcome and the cost of a run, until the cluster answers or the session ends.
+ *
+ * A handler that returns has succeeded, even after an interrupt or with a result that cannot be stored. An attempt
+ * does not count if this process has stopped it, or if it has failed only because the cluster did not answer.
+ */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { now } from "../clock.js";
+import type { OperationRequest } from "../connection/types.js";
+import type { Account } from "../costs/account.js";
+import { deferralOf } from "../costs/providers.js";
+import { encodeValue } from "../effects/values.js";
+import {
+  AgentClosed,
+  Indefinite,
+  InvalidArgument,
+  OverBudget,
+  RunEnded,
+  SessionLost,
+  TenureError,
+  Unavailable,
+} from "../errors.js";
+import { DelaySource } from "../generated/tenure/v1/job_pb.js";
+import { holdLimit } from "../limits.js";
+import type { Attempt } from "./attempt.js";
+import { describe, isDeferral, unwrap, withStack } from "./failures.js";
+import { NotNow, Permanent, Retry } from "./outcomes.js";
+
+const RESULT_BYTES_MAX = 900_000;
+const NOT_KEPT_BYTES_MAX = 256;
+const ERROR_BYTES_MAX = 4_096;
+const RETRY_AFTER_MAX_MS = 86_400_000;
+const RETRY_MS = 200;
+const NOT_THE_HANDLERS_FAULT = [RunEnded, Unavailable, Indefinite, SessionLost];
+
+type Name = "completeRun" | "failRun" | "acknowledgeInterrupt";
+
+interface Failure {
+  retryable?: boolean;
+  retryAfterMs?: bigint;
+  workerStopped?: boolean;
+  notNow?: boolean;
+  needed?: { usdMicros: bigint; tokens: bigint };
+  nothingDone?: boolean;
+  delaySource?: DelaySource;
+}
+
+export class Report {
+  constructor(
+    private readonly attempt: Attempt,
+    private readonly account: Account,
+  ) {}
+
+  async success(value: unknown): Promise<void> {
+    let problem: string;
+    try {
+      const result = encodeValue(value);
+      if (result.length <= RESULT_BYTES_MAX) return await this.#send("completeRun", { result }, "has succeeded");
+      problem = `it has ${result.length} bytes, at most ${RESULT_BYTES_MAX} are kept`;
+    } catch (error) {
+      problem = error instanceof Error ? error.message : describe(error);
+    }
+    this.attempt.log.error(`${this.attempt.label} is done, but its result is not stored: ${JSON.stringify(problem)}`);
+    await this.#send("completeRun", { notKept: truncate(problem, NOT_KEPT_BYTES_MAX) }, "has succeeded");
+  }
+
+  async failure(error: unknown): Promise<void> {
+    const { attempt } = this;
+    if (attempt.interrupted) return this.#acknowledge(describe(error));
+    const found = unwrap(error);
+    const blameless = found.every((each) => NOT_THE_HANDLERS_FAULT.some((kind) => each instanceof kind));
+    const workerStopped = attempt.cause === undefined ? blameless && !attempt.expired : attempt.cause === "stopped";
+    const permanent = found.find((each) => each instanceof Permanent);
+    const delays = found.filter((each) => each instanceof Retry || each instanceof NotNow);
+    const longest = delays.toSorted((a, b) => b.afterMs - a.afterMs)[0];
+    const retryAfterMs = BigInt(Math.min(longest?.afterMs ?? 0, RETRY_AFTER_MAX_MS));
+    if (permanent) return this.#fail(permanent.message || "the handler failed for good", { retryable: false });
+    if (found.every(isDeferral)) return this.#defer(found, { retryAfterMs, workerStopped });
+    if (longest) {
+      return this.#fail(longest.message || "the handler asked for another attempt", { retryAfterMs, workerStopped });
+    }
+    if (!attempt.signal.aborted && !found.every((each) => each instanceof RunEnded)) {
+      attempt.log.error(`the handler of ${attempt.label} failed: ${withStack(error)}`);
+    }
+    // Every attempt would meet an invalid argument again.
+    if (found.some((each) => each instanceof InvalidArgument)) return this.#fail(describe(error), { retryable: false });
+    await this.#fail(describe(found.length === 1 ? found[0] : error), { workerStopped });
+  }
+
+  /** Returns a run without using up an attempt. Only a deliberate interrupt cancels its occurrence. */
+  notStarted(hasHandler: boolean): Promise<void> {
+    const { interrupted, cause } = this.attempt;
+    if (interrupted && cause !== "timeout") return this.#acknowledge("not started");
+    const why = hasHandler ? (cause ?? "the run was no longer valid") : "this agent has no handler for the job";
+    return this.#fail(`not started: ${why}`, { workerStopped: hasHandler, nothingDone: true });
+  }
+
+  async #defer(found: unknown[], failure: Failure): Promise<void> {
+    const deferrals = found.filter((each) => each instanceof NotNow).sort((a, b) => a.afterMs - b.afterMs);
+    let delaySource = DelaySource.UNSPECIFIED;
+    // Limits are held first, so that no other run takes the place of this one.
+    for (const deferral of deferrals) delaySource = await this.#hold(deferral);
+    const budgets = found.filter((each) => each instanceof OverBudget);
+    const most = (fact: string): bigint => BigInt(Math.max(...budgets.map((each) => Number(each.facts[fact]) || 0)));
+    const needed = budgets.length ? { usdMicros: most("needed_usd_micros"), tokens: most("needed_tokens") } : undefined;
+    const nothingDone = found.every((each) => each instanceof NotNow && each.nothingDone);
+    const text = (found[0] as Error).message || "not now";
+    await this.#fail(text, { ...failure, notNow: true, needed, nothingDone, delaySource });
+  }
+
+  /** Holds the shared limit that a deferral names or implies. Returns who has chosen its delay. */
+  async #hold(deferral: NotNow): Promise<DelaySource> {
+    HOLD
+  }
+
+  #fail(text: string, failure: Failure): Promise<void> {
+    const request = { error: truncate(text, ERROR_BYTES_MAX), retryable: true, ...failure };
+    if (!this.attempt.message.featureLevel) Object.assign(request, { nothingDone: undefined, delaySource: undefined });
+    const how = `${failure.notNow ? "is deferred" : "has failed"} (${JSON.stringify(truncate(text, 200))})`;
+    return this.#send("failRun", request, how);
+  }
+
+  #acknowledge(detail: string): Promise<void> {
+    return this.#send("acknowledgeInterrupt", { detail: truncate(detail, ERROR_BYTES_MAX) }, "has stopped as requested");
+  }
+
+  /** Rejects only if a result is too large for the cluster. */
+  async #send<N extends Name>(name: N, fields: OperationRequest<N>, how: string): Promise<void> {
+    const { session, message, log, label, receivedAt } = this.attempt;
+    let request = { ...fields, ...this.account.finish(), runId: message.runId, token: message.token };
+    let [uncertain, downgraded] = [false, false];
+    for (;;) {
+      try {
+        await session.call(name, request);
+        return log.info(`${label} ${how} after ${((now() - receivedAt) / 1000).toFixed(1)} s`);
+      } catch (error) {
+        const reason = error instanceof TenureError ? error.reason : "";
+        if (error instanceof RunEnded || error instanceof SessionLost || error instanceof AgentClosed) {
+          if (!uncertain) log.warn(`${label} ${how}, but was over before that was reported: ${error.message}`);
+          return void this.account.settleLost();
+        }
+        if (reason.endsWith("TOO_LARGE") && "result" in request) throw error;
+        if (reason === "UNKNOWN_FIELD" && !downgraded) {
+          // The session has moved to an older sidecar.
+          request = { ...request, inDoubt: undefined, nothingDone: undefined, delaySource: undefined };
+          downgraded = true;
+        } else if (error instanceof Indefinite) uncertain = true;
+        else if (error instanceof Unavailable) log.warn(`could not report ${label}, retrying: ${error.message}`);
+        else return log.error(`the report of ${label} was rejected: ${describe(error)}`);
+      }
+      await sleep(RETRY_MS, undefined, { signal: session.signal }).catch(() => {});
+    }
+  }
+}
+
+function truncate(text: string, bytes: number): string {
+  const encoded = Buffer.from(String(text).slice(0, bytes)).subarray(0, bytes);
+  return new TextDecoder().decode(encoded, { stream: true }); // As a stream, it leaves out a cut character.
+}

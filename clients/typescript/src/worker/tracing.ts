@@ -1,0 +1,71 @@
+/** Runs each handler in a span, if the application has installed OpenTelemetry. */
+
+import type * as OpenTelemetry from "@opentelemetry/api";
+import { OverBudget, RunEnded } from "../errors.js";
+import type { Run } from "../run.js";
+import type { Attempt } from "./attempt.js";
+import { describe, isDeferral, unwrap } from "./failures.js";
+import { Retry } from "./outcomes.js";
+
+const JOB_CAPS = ["max_cost_micros", "max_tokens"];
+const api = load();
+
+function load(): typeof OpenTelemetry | undefined {
+  try {
+    return require("@opentelemetry/api");
+  } catch {
+    return undefined;
+  }
+}
+
+/** Returns the W3C `traceparent` of the active span, or "" if there is none. */
+export function currentTraceparent(): string {
+  const span = api?.trace.getActiveSpan()?.spanContext();
+  if (!span || !api?.isSpanContextValid(span)) return "";
+  return `00-${span.traceId}-${span.spanId}-${span.traceFlags.toString(16).padStart(2, "0")}`;
+}
+
+/** Calls `work` in a span below the one that triggered the run or that the sidecars export, or else in a new trace. */
+export function inSpan<T>(attempt: Attempt, run: Run, work: () => Promise<T>): Promise<T> {
+  if (!api) return work();
+  const [, traceId, spanId, flags] = attempt.message.parentTraceparent.split("-");
+  let parent = api.trace.deleteSpan(api.context.active());
+  if (traceId && spanId && flags) {
+    const traceFlags = Number.parseInt(flags, 16);
+    parent = api.trace.setSpanContext(parent, { traceId, spanId, traceFlags, isRemote: true });
+  }
+  const attributes = {
+    "tenure.tenant": run.tenant,
+    "tenure.job": run.job,
+    "tenure.due": run.due.toISOString(),
+    "tenure.run": run.id,
+    "tenure.attempt": run.attempt,
+  };
+  const options = { kind: api.SpanKind.CONSUMER, attributes };
+  return api.trace.getTracer("tenure").startActiveSpan(`run ${run.job}`, options, parent, async (span) => {
+    let outcome = "succeeded";
+    try {
+      return await work();
+    } catch (error) {
+      outcome = outcomeOf(attempt, error);
+      if (outcome === "failed" || outcome === "retry") {
+        span.recordException(error instanceof Error ? error : describe(error));
+        span.setStatus({ code: api.SpanStatusCode.ERROR, message: describe(error) });
+      }
+      throw error;
+    } finally {
+      const { usd, tokens } = run.spent;
+      if (usd || tokens) span.setAttributes({ "tenure.cost.usd": usd, "tenure.cost.tokens": tokens });
+      span.setAttribute("tenure.outcome", outcome).end();
+    }
+  });
+}
+
+function outcomeOf(attempt: Attempt, error: unknown): string {
+  const found = unwrap(error);
+  // At the job's own cap, the cluster fails the run.
+  const capped = found.some((each) => each instanceof OverBudget && JOB_CAPS.includes(each.facts.budget ?? ""));
+  if (found.every(isDeferral) && !capped) return "deferred";
+  if (error instanceof Retry) return "retry";
+  return attempt.signal.aborted || error instanceof RunEnded ? "interrupted" : "failed";
+}

@@ -1,0 +1,241 @@
+/**
+ * Announces the served jobs in each session, starts the assigned runs, and shuts down gracefully.
+ *
+ * A run starts only once, even if it arrives both in a push and in the list of a new stream. A run that is missing
+ * from that list is lost (requirement 14). A lost run keeps its slot until its handler has ended.
+ */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Connection, Session, SessionEvent } from "../connection/types.js";
+import { AgentClosed, Indefinite, NotFound, SessionLost, Unavailable } from "../errors.js";
+import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
+import { deployJobs, type JobOptions } from "../jobs/definitions.js";
+import type { Logger } from "../log.js";
+import { Attempt } from "./attempt.js";
+import { execute, type Served } from "./execution.js";
+import { withStack } from "./failures.js";
+
+const RETRY_MS = 200;
+const WARN_AGAIN_MS = 60_000;
+/** The time that aborted handlers have to clean up, and the time for the last reports after that. */
+const CLEAN_UP_MS = 5_000;
+const FLUSH_MS = 2_000;
+const TIMER_MAX_MS = 2 ** 31 - 1;
+const STARTED_REMEMBERED_MAX = 4_096;
+
+export interface Job extends Served {
+  /** Unset if the job is defined elsewhere. */
+  readonly definition?: JobOptions | undefined;
+}
+
+/** Serves once. */
+export class Worker {
+  readonly #runs = new Map<string, Attempt>();
+  readonly #started = new Set<string>();
+  readonly #checked = new Set<string>();
+  readonly #stop = new AbortController();
+  readonly #waiters = new Set<() => void>();
+  /** Gives handlers the context of the code that serves, and not that of the call which opened the session. */
+  readonly #inCallersContext = AsyncLocalStorage.snapshot();
+  #aborted = false;
+  #cleanUpMs = CLEAN_UP_MS;
+  #session: Session | undefined;
+
+  constructor(
+    private readonly connection: Connection,
+    private readonly jobs: ReadonlyMap<string, Job>,
+    private readonly slots: number,
+    private readonly log: Logger,
+  ) {}
+
+  /** True while a handler is running. */
+  get working(): boolean {
+    return [...this.#runs.values()].some((attempt) => attempt.working);
+  }
+
+  /** Serves until `stop`, and then shuts down. Rejects if the sidecar rejects the agent or its jobs. */
+  async serve(finishMs: number): Promise<void> {
+    try {
+      await this.#announceUntilStopped();
+    } finally {
+      this.stop();
+      await this.#finish(finishMs);
+    }
+  }
+
+  /** Takes no further runs, and lets the handlers finish. */
+  stop(): void {
+    this.#stop.abort();
+    this.wake();
+  }
+
+  /** Stops, and tells the handlers to end within `cleanUpMs`. */
+  abortAll(cleanUpMs = CLEAN_UP_MS): void {
+    if (!this.#aborted) this.#cleanUpMs = cleanUpMs;
+    this.#aborted = true;
+    for (const attempt of this.#runs.values()) attempt.abort("stopped");
+    this.stop();
+  }
+
+  /** Rechecks everything that is waited for, such as whether a job was added. */
+  wake(): void {
+    for (const check of this.#waiters) check();
+  }
+
+  async #announceUntilStopped(): Promise<void> {
+    const { signal } = this.#stop;
+    let warnedAt = Number.NEGATIVE_INFINITY;
+    while (!signal.aborted) {
+      try {
+        await this.#announce(await this.connection.session({ signal }));
+      } catch (error) {
+        if (signal.aborted || error instanceof AgentClosed) return;
+        if (!(error instanceof Unavailable || error instanceof Indefinite || error instanceof SessionLost)) throw error;
+        if (performance.now() - warnedAt >= WARN_AGAIN_MS) {
+          warnedAt = performance.now();
+          this.log.warn(`cannot serve jobs yet, retrying: ${error.message}`);
+        }
+        await sleep(RETRY_MS, undefined, { signal }).catch(() => {});
+      }
+    }
+  }
+
+  /** Keeps the cluster's list of jobs and free slots current, until the session ends or the worker stops. */
+  async #announce(session: Session): Promise<void> {
+    const { signal } = this.#stop;
+    if (session !== this.#session) this.#follow(session);
+    const over = (): boolean => signal.aborted || session.signal.aborted;
+    const free = (): number => Math.max(this.slots - [...this.#runs.values()].filter((each) => each.lost).length, 0);
+    for (let deployed = 0; !over(); ) {
+      const jobs = [...this.jobs];
+      const added = jobs.slice(deployed).flatMap(([name, job]) => (job.definition ? { name, options: job.definition } : []));
+      if (added.length) await this.#unlessStopped(deployJobs(this.connection, session, added, this.log));
+      if (over()) return;
+      const [names, slots] = [jobs.map(([name]) => name), free()];
+      await session.call("serveJobs", { jobs: names, slots, plainKeys: true }, { signal });
+      this.log.info(`serving ${names.map((name) => JSON.stringify(name)).join(", ")}: ${slots} at once`);
+      for (const [name, job] of jobs) if (!job.definition) this.#warnIfUnknown(session, name);
+      deployed = jobs.length;
+      await this.#until(() => over() || this.jobs.size !== deployed || free() !== slots);
+    }
+  }
+
+  /** With a misspelled name, a handler would silently never run. */
+  #warnIfUnknown(session: Session, name: string): void {
+    if (name.endsWith("*") || this.#checked.has(name)) return;
+    this.#checked.add(name);
+    session.call("getJob", { name }).catch((error) => {
+      if (!(error instanceof NotFound)) return;
+      const remedy = "Check the name, or define the job by passing owner and runbookUrl to agent.job";
+      this.log.warn(`tenant ${this.connection.tenant} has no job ${JSON.stringify(name)} yet. ${remedy}`);
+    });
+  }
+
+  #follow(session: Session): void {
+    this.#session = session;
+    const unsubscribe = session.subscribe((event) => this.#inCallersContext(() => this.#onEvent(session, event)));
+    session.signal.addEventListener("abort", () => {
+      unsubscribe();
+      for (const attempt of this.#runs.values()) if (attempt.session === session) attempt.lose("session_ended");
+      this.wake();
+    });
+  }
+
+  #onEvent(session: Session, event: SessionEvent): void {
+    if (event.case === "attached") {
+      const listed = new Set(event.value.runs.map((run) => run.runId));
+      for (const [id, attempt] of this.#runs) if (!listed.has(id)) attempt.lose("lost");
+      for (const run of event.value.runs) this.#onRun(session, run);
+    } else if (event.case === "runAssigned" && event.value.run) {
+      this.#onRun(session, event.value.run);
+    } else if (event.case === "runInterrupted") {
+      const { runId, cause, reason, graceMs, deadlineMs } = event.value;
+      this.#runs.get(runId)?.interrupt(cause, reason, graceMs, deadlineMs);
+    } else if (event.case === "runLost") {
+      this.#runs.get(event.value.runId)?.lose(event.value.cause || "lost");
+    }
+    this.wake();
+  }
+
+  #onRun(session: Session, message: RunMessage): void {
+    const { runId, job } = message;
+    // An entry without a job is a summary. The full run follows in a push.
+    if (job && !this.#started.has(runId) && !this.#runs.has(runId) && !session.signal.aborted) {
+      this.#started.add(runId);
+      if (this.#started.size > STARTED_REMEMBERED_MAX) this.#started.delete(this.#started.values().next().value ?? "");
+      this.#start(new Attempt(this.connection, session, message, this.log));
+    }
+    if (message.interrupted) {
+      const { interruptCause, interruptReason, remainingMs, deadlineMs } = message;
+      this.#runs.get(runId)?.interrupt(interruptCause, interruptReason, remainingMs, deadlineMs);
+    }
+  }
+
+  #start(attempt: Attempt): void {
+    const { runId, job } = attempt.message;
+    this.#runs.set(runId, attempt);
+    if (this.#aborted) attempt.abort("stopped");
+    attempt.signal.addEventListener("abort", () => this.wake());
+    void execute(attempt, this.#find(job))
+      .catch((error) => this.log.error(`${attempt.label} could not be reported: ${withStack(error)}`))
+      .finally(() => {
+        attempt.end();
+        this.#runs.delete(runId);
+        this.wake();
+      });
+  }
+
+  /** Returns the handler with the job's own name, or else the one with the longest matching pattern. */
+  #find(job: string): Job | undefined {
+    const exact = this.jobs.get(job);
+    if (exact) return exact;
+    const patterns = [...this.jobs.keys()].filter((name) => name.endsWith("*") && job.startsWith(name.slice(0, -1)));
+    return this.jobs.get(patterns.sort((a, b) => b.length - a.length)[0] ?? "");
+  }
+
+  async #finish(finishMs: number): Promise<void> {
+    const idle = (): boolean => !this.#runs.size;
+    if (!idle() && !this.#aborted) {
+      this.log.info(`stopping: ${this.#runs.size} runs have ${finishMs / 1000} s to finish; a second signal aborts them`);
+    }
+    // A run that was assigned before this request has arrived by the time of its answer.
+    let withdrawn = false;
+    const request = { jobs: [...this.jobs.keys()], slots: 0, plainKeys: true };
+    void Promise.allSettled([this.#session?.call("serveJobs", request, { timeoutMs: FLUSH_MS })]).then(() => {
+      withdrawn = true;
+      this.wake();
+    });
+    await this.#until(() => this.#aborted || (withdrawn && idle()), finishMs);
+    this.abortAll();
+    // A handler ends without an event, so this wait also ends when its run has been reported.
+    await this.#until(() => !this.working, this.#cleanUpMs);
+    for (const attempt of this.#runs.values()) attempt.warnIfStuck();
+    await this.#until(() => withdrawn && [...this.#runs.values()].every((attempt) => attempt.working), FLUSH_MS);
+  }
+
+  async #unlessStopped(work: Promise<unknown>): Promise<void> {
+    let settled = false;
+    void Promise.allSettled([work]).then(() => {
+      settled = true;
+      this.wake();
+    });
+    await this.#until(() => settled || this.#stop.signal.aborted);
+    if (settled) await work;
+  }
+
+  #until(condition: () => boolean, timeoutMs = Number.POSITIVE_INFINITY): Promise<void> {
+    return new Promise((resolve) => {
+      const done = (): void => {
+        clearTimeout(timer);
+        this.#waiters.delete(check);
+        resolve();
+      };
+      const check = (): void => (condition() ? done() : undefined);
+      // The timer also keeps the process alive while it serves.
+      const timer = timeoutMs > TIMER_MAX_MS ? setInterval(check, TIMER_MAX_MS) : setTimeout(done, timeoutMs);
+      this.#waiters.add(check);
+      check();
+    });
+  }
+}
