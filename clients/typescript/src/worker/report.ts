@@ -32,6 +32,8 @@ const NOT_KEPT_BYTES_MAX = 256;
 const ERROR_BYTES_MAX = 4_096;
 const RETRY_AFTER_MAX_MS = 86_400_000;
 const RETRY_MS = 200;
+/** A reset time that the handler has read a moment earlier gives a slightly longer delay. */
+const CLOCK_TOLERANCE_MS = 1_000;
 const NOT_THE_HANDLERS_FAULT = [RunEnded, Unavailable, Indefinite, SessionLost];
 
 type Name = "completeRun" | "failRun" | "acknowledgeInterrupt";
@@ -111,7 +113,20 @@ export class Report {
 
   /** Holds the shared limit that a deferral names or implies. Returns who has chosen its delay. */
   async #hold(deferral: NotNow): Promise<DelaySource> {
-    HOLD
+    const { connection, message, log } = this.attempt;
+    const provider = deferralOf(deferral);
+    const implied = deferral.limit === undefined && !provider?.held ? provider?.findLimit(message.limits) : undefined;
+    const limit = deferral.limit ?? implied;
+    // A handler may choose to wait longer than the provider asks. That does not apply to other jobs.
+    const ms = Math.min(deferral.afterMs, (implied && provider?.afterMs) || deferral.afterMs);
+    if (limit && ms) {
+      await holdLimit(connection, limit, ms, String(deferral.message)).catch((error) => {
+        log.warn(`could not hold the limit ${JSON.stringify(limit)}: ${describe(error)}`);
+      });
+    }
+    if (!provider) return DelaySource.HANDLER;
+    const guessed = provider.guessed && deferral.afterMs <= provider.afterMs + CLOCK_TOLERANCE_MS;
+    return guessed ? DelaySource.GUESS : DelaySource.PROVIDER;
   }
 
   #fail(text: string, failure: Failure): Promise<void> {

@@ -1,0 +1,204 @@
+/** The entry point of the client. */
+
+import { jobName } from "./arguments.js";
+import { type ConnectionOptions, createConnection } from "./connection/connection.js";
+import type { Connection } from "./connection/types.js";
+import { type Duration, toMs } from "./durations.js";
+import { type IdempotentOptions, idempotent } from "./effects/idempotent.js";
+import { AgentClosed, InvalidArgument } from "./errors.js";
+import { type Guard, type GuardOptions, openGuard } from "./guards.js";
+import * as calls from "./jobs/calls.js";
+import { type JobOptions, toJobSpec } from "./jobs/definitions.js";
+import * as listing from "./jobs/listing.js";
+import { acquireLease, type Lease, type LeaseOptions } from "./leases.js";
+import { acquireLimit, type LimitOptions, type LimitSlot } from "./limits.js";
+import { type Logger, standardError } from "./log.js";
+import { checkOptions } from "./options.js";
+import type { Handler } from "./run.js";
+import { currentRun } from "./worker/current.js";
+import { registered } from "./worker/registry.js";
+import { checkSchema, type Schema } from "./worker/schema.js";
+import { stopOnSignals } from "./worker/signals.js";
+import { currentTraceparent } from "./worker/tracing.js";
+import { type Job, Worker } from "./worker/worker.js";
+
+const SLOTS_MAX = 1_000;
+/** `close` aborts handlers without first letting them finish, so they get longer to clean up than in a shutdown. */
+const CLOSE_CLEAN_UP_MS = 25_000;
+
+export interface AgentOptions extends ConnectionOptions {
+  /** The number of runs at once, from 1 to 1,000. Defaults to 1. */
+  slots?: number;
+  /** Defaults to standard error. */
+  logger?: Logger;
+}
+
+export interface ServeOptions {
+  /** The time that handlers have to finish in a shutdown. Then they are aborted, and have 5 s more. Defaults to 20 s. */
+  finishTimeout?: Duration;
+  /** Starts the shutdown. */
+  signal?: AbortSignal;
+  /** Whether SIGTERM and SIGINT start the shutdown, and a second signal aborts the handlers. Defaults to true. */
+  handleSignals?: boolean;
+  /** Whether to call `process.exit` if a handler outlasts a shutdown that a signal has started. Defaults to true. */
+  forceExit?: boolean;
+}
+
+/** A job's definition, a schema for its payload, or both. */
+export type HandlerOptions<Payload> = (JobOptions | { [Name in keyof JobOptions]?: never }) & {
+  /** Validates `run.payload`. A payload that does not match fails the occurrence without further attempts. */
+  schema?: Schema<Payload>;
+};
+
+/** One replica of an agent. It connects at its first use. */
+export class Agent implements AsyncDisposable {
+  readonly #connection: Connection;
+  readonly #log: Logger;
+  readonly #slots: number;
+  readonly #jobs = new Map<string, Job>();
+  #worker: Worker | undefined;
+  #served: Promise<unknown> | undefined;
+  #closed: Promise<void> | undefined;
+
+  constructor(name: string, options: AgentOptions = {}) {
+    if (typeof options !== "object" || options === null) {
+      throw new InvalidArgument("the options of Agent must be an object, such as { slots: 8 }");
+    }
+    const { slots = 1, logger = standardError, ...connection } = options;
+    if (!Number.isInteger(slots) || slots < 1 || slots > SLOTS_MAX) {
+      throw new InvalidArgument(`slots must be a whole number from 1 to ${SLOTS_MAX}, not ${String(slots)}`);
+    }
+    if ([logger?.info, logger?.warn, logger?.error].some((method) => typeof method !== "function")) {
+      throw new InvalidArgument("logger must have the methods info, warn and error, as console does");
+    }
+    this.#slots = slots;
+    this.#log = logger;
+    this.#connection = createConnection(name, connection, logger);
+  }
+
+  /**
+   * Registers the handler of a job, or of all jobs that match a pattern such as "digest-*". Returns the handler.
+   *
+   * With `owner` and `runbookUrl`, the options define the job, and a new definition is deployed with the code.
+   */
+  job<H extends Handler>(name: string, handler: H): H;
+  job<Payload = unknown>(name: string, options: HandlerOptions<Payload>, handler: Handler<Payload>): Handler<Payload>;
+  job(given: string, second: HandlerOptions<unknown> | Handler, third?: Handler<never>): Handler<never> {
+    const [options, handler] = typeof second === "function" && !third ? [{}, second] : [second, third];
+    const name = jobName(given, this.#connection.tenant);
+    const label = `job ${JSON.stringify(name)}`;
+    if (typeof options !== "object" || options === null || typeof handler !== "function") {
+      throw new InvalidArgument(`${label} needs a function: write agent.job(name, options, async (run) => { ... })`);
+    }
+    if (handler.constructor.name.includes("Generator")) {
+      throw new InvalidArgument(`the handler of ${label} is a generator, which would never run. Use an async function`);
+    }
+    if (this.#jobs.has(name)) throw new InvalidArgument(`${label} has a handler already`);
+    const { schema, ...rest } = options as HandlerOptions<unknown>;
+    const definition = Object.keys(rest).length ? (rest as JobOptions) : undefined;
+    checkSchema(schema);
+    if (definition) toJobSpec(name, definition);
+    this.#jobs.set(name, { handler, schema, definition });
+    registered.set(handler, { name, handler, schema, definition });
+    this.#worker?.wake();
+    return handler;
+  }
+
+  /**
+   * Serves the jobs until SIGTERM, SIGINT, `signal` or `close`. Then it shuts down gracefully, and closes the agent.
+   *
+   * It waits for a sidecar that is not there yet, and rejects if the sidecar rejects the agent or a definition.
+   */
+  async run(options: ServeOptions = {}): Promise<void> {
+    const types = { finishTimeout: "any", signal: "signal", handleSignals: "boolean", forceExit: "boolean" } as const;
+    checkOptions(options, "run", types);
+    const { finishTimeout = "20s", signal, handleSignals = true, forceExit = true } = options;
+    const finishMs = toMs(finishTimeout, "finishTimeout");
+    if (this.#closed) throw new AgentClosed("the agent is closed. Create a new one", { reason: "CLIENT_CLOSED" });
+    if (this.#worker) throw new InvalidArgument("the agent is already serving: call run() only once");
+    if (!this.#jobs.size) throw new InvalidArgument("the agent has no handler: call agent.job(...) before run()");
+    const worker = new Worker(this.#connection, this.#jobs, this.#slots, this.#log);
+    this.#worker = worker;
+    const stop = (): void => worker.stop();
+    if (signal?.aborted) stop();
+    signal?.addEventListener("abort", stop);
+    const afterSignals = handleSignals ? stopOnSignals(worker, forceExit, this.#log) : undefined;
+    try {
+      this.#served = worker.serve(finishMs);
+      await this.#served;
+    } finally {
+      signal?.removeEventListener("abort", stop);
+      await this.#close();
+      afterSignals?.();
+    }
+  }
+
+  /** Aborts the handlers, waits up to 25 s for them, and releases everything that the agent holds. Never rejects. */
+  close(): Promise<void> {
+    const closed = this.#close();
+    // A handler must not wait for its own end.
+    return currentRun.getStore()?.context.connection === this.#connection ? Promise.resolve() : closed;
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  /** Acquires a lease, which at most `capacity` replicas hold at once. Rejects with `LeaseHeld` if it is taken. */
+  lease(name: string, options?: LeaseOptions): Promise<Lease> {
+    return acquireLease(this.#connection, name, options);
+  }
+
+  /** Puts work outside a run under the kill switches of a job, or of the tenant. Rejects with `SwitchedOff`. */
+  guard(job?: string, options?: GuardOptions): Promise<Guard> {
+    return openGuard(this.#connection, job, options);
+  }
+
+  /** Waits until a limit that all replicas share allows one request. */
+  limit(name: string, options?: LimitOptions): Promise<LimitSlot> {
+    return acquireLimit(this.#connection, name, options);
+  }
+
+  /** Wraps a function, so that it takes effect once per key on all replicas. Later calls get the stored result. */
+  idempotent<A extends unknown[], T>(
+    fn: (...args: A) => T | Promise<T>,
+    options: IdempotentOptions<A>,
+  ): (...args: A) => Promise<T> {
+    return idempotent(this.#connection, this.#log, fn, options);
+  }
+
+  /** Creates or replaces a job, and returns its revision. */
+  applyJob(name: string, options: calls.ApplyOptions): Promise<number> {
+    return calls.applyJob(this.#connection, name, options);
+  }
+
+  /** Makes a job due now. Its run belongs to the trace of the active span. */
+  triggerJob(name: string, options?: calls.TriggerOptions): Promise<listing.Occurrence> {
+    return calls.triggerJob(this.#connection, this.#log, name, options, currentTraceparent());
+  }
+
+  /** Continues an unsuccessful occurrence with its payload, checkpoint, steps and effects. A name means the latest. */
+  retryJob(job: string | listing.Occurrence, options?: calls.RetryOptions): Promise<listing.Occurrence> {
+    return calls.retryJob(this.#connection, job, options);
+  }
+
+  deleteJob(name: string, options?: calls.ChangeOptions): Promise<void> {
+    return calls.deleteJob(this.#connection, name, options);
+  }
+
+  /** Lists the jobs that match a pattern such as "digest-*". Use it with `for await`. */
+  listJobs(pattern?: string, options?: { signal?: AbortSignal }): AsyncGenerator<listing.JobInfo, void> {
+    return listing.listJobs(this.#connection, pattern, options);
+  }
+
+  /** Lists the occurrences of a job or a pattern. Use it with `for await`. */
+  occurrences(job: string, filter?: listing.OccurrenceFilter): AsyncGenerator<listing.Occurrence, void> {
+    return listing.occurrences(this.#connection, job, filter);
+  }
+
+  #close(): Promise<void> {
+    this.#closed ??= Promise.allSettled([this.#served]).then(() => this.#connection.close());
+    this.#worker?.abortAll(CLOSE_CLEAN_UP_MS);
+    return this.#closed;
+  }
+}

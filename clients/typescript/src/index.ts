@@ -1,0 +1,22 @@
+/** Scheduled jobs, durable steps, once-only effects and leases for replicated agents. Start with `Agent`. */
+
+export { Agent, type AgentOptions, type HandlerOptions, type ServeOptions } from "./agent.js";
+export type { Reservation, ReserveOptions } from "./costs/account.js";
+export type { Cost } from "./costs/amounts.js";
+export { meteredFetch } from "./costs/fetch.js";
+export { patient } from "./costs/providers.js";
+export type { Duration } from "./durations.js";
+export type { IdempotentOptions } from "./effects/idempotent.js";
+export type { OnceOptions } from "./effects/once.js";
+export type { StepOptions } from "./effects/steps.js";
+export * from "./errors.js";
+export type { Guard, GuardOptions } from "./guards.js";
+export type { ApplyOptions, ChangeOptions, RetryOptions as RetryJobOptions, TriggerOptions } from "./jobs/calls.js";
+export type { JobInfo, Occurrence, OccurrenceFilter, OccurrenceState } from "./jobs/listing.js";
+export type { JobOptions } from "./jobs/options.js";
+export type { Lease, LeaseOptions } from "./leases.js";
+export type { LimitOptions, LimitSlot } from "./limits.js";
+export type { Logger } from "./log.js";
+export type { Handler, Run } from "./run.js";
+export { NotNow, type NotNowOptions, Permanent, Retry, type RetryOptions } from "./worker/outcomes.js";
+export type { Schema } from "./worker/schema.js";
