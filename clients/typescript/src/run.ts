@@ -112,7 +112,7 @@ export class Run<Payload = unknown> {
   checkpoint(state: unknown): Promise<void> {
     const { session, label } = this.#attempt;
     const save = async (): Promise<void> => {
-      const data = encodeValue(state);
+      const data = encodeValue(state, "state");
       if (data.length > CHECKPOINT_BYTES_MAX) {
         const message = `the state has ${data.length} bytes; at most ${CHECKPOINT_BYTES_MAX} are stored`;
         throw new InvalidArgument(message, { reason: "TOO_LARGE", facts: { field: "state" } });

@@ -7,8 +7,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../clock.js";
-import type { OperationRequest } from "../connection/types.js";
-import type { Account } from "../costs/account.js";
+import type { Account, CostReport } from "../costs/account.js";
 import { deferralOf } from "../costs/providers.js";
 import { encodeValue } from "../effects/values.js";
 import {
@@ -48,6 +47,15 @@ interface Failure {
   delaySource?: DelaySource;
 }
 
+interface Fields extends Failure, CostReport {
+  runId?: string;
+  token?: bigint;
+  result?: Uint8Array;
+  notKept?: string;
+  error?: string;
+  detail?: string;
+}
+
 export class Report {
   constructor(
     private readonly attempt: Attempt,
@@ -57,7 +65,7 @@ export class Report {
   async success(value: unknown): Promise<void> {
     let problem: string;
     try {
-      const result = encodeValue(value);
+      const result = encodeValue(value, "result");
       if (result.length <= RESULT_BYTES_MAX) return await this.#send("completeRun", { result }, "has succeeded");
       problem = `it has ${result.length} bytes, at most ${RESULT_BYTES_MAX} are kept`;
     } catch (error) {
@@ -141,9 +149,9 @@ export class Report {
   }
 
   /** Rejects only if a result is too large for the cluster. */
-  async #send<N extends Name>(name: N, fields: OperationRequest<N>, how: string): Promise<void> {
+  async #send(name: Name, fields: Fields, how: string): Promise<void> {
     const { session, message, log, label, receivedAt } = this.attempt;
-    let request = { ...fields, ...this.account.finish(), runId: message.runId, token: message.token };
+    let request: Fields = { ...fields, ...this.account.finish(), runId: message.runId, token: message.token };
     let [uncertain, downgraded] = [false, false];
     for (;;) {
       try {
