@@ -71,7 +71,8 @@ export async function runHandler<Payload>(
   const known = registered.get(handler);
   const spec = known?.definition && toJobSpec(known.name, known.definition);
   const { attempts = 1, due = new Date(), job = known?.name.replace(/\*$/, "test") ?? "test" } = options;
-  const timeoutMs = options.timeout === undefined ? Number(spec?.timeoutMs || TIMEOUT_MS) : toMs(options.timeout, "timeout");
+  const timeoutMs =
+    options.timeout === undefined ? Number(spec?.timeoutMs || TIMEOUT_MS) : toMs(options.timeout, "timeout");
   const cluster = new MemoryCluster(options, encodeValue(options.lastCheckpoint, "lastCheckpoint"));
   const occurrence = {
     tenant: "default",
@@ -97,14 +98,21 @@ export async function runHandler<Payload>(
     };
     const ids = { runId: `r${attempt}`, sessionId: `s${attempt}`, token: BigInt(attempt), attempt };
     const run = create(RunSchema, { ...occurrence, ...ids, checkpoint: cluster.checkpoint });
-    const end = await serve(cluster, run, { handler: watched, schema: options.schema ?? known?.schema }, options.logger);
+    const end = await serve(
+      cluster,
+      run,
+      { handler: watched, schema: options.schema ?? known?.schema },
+      options.logger,
+    );
     const state = decide(end, cluster.inDoubt.length > 0, spec);
     if (attempt < attempts && ["retrying", "deferred", "crashed"].includes(state)) continue;
     const missed = CRASHES.find((point) => cluster.counts[point] < (options[point] ?? 0));
     const failure = end.case === "failRun" ? end.value : undefined;
     if (missed) {
       const reached = `the handler got to ${cluster.counts[missed]}, and ended as ${state} ${failure?.error ?? ""}`;
-      throw new InvalidArgument(`${missed}: ${options[missed]} was never reached: ${reached.trim()}`, { cause: thrown });
+      throw new InvalidArgument(`${missed}: ${options[missed]} was never reached: ${reached.trim()}`, {
+        cause: thrown,
+      });
     }
     const spent = end.case === "crash" ? undefined : end.value.spent;
     return {

@@ -12,8 +12,8 @@ import {
   RecordSchema,
   RecordState,
 } from "../generated/tenure/v1/dedup_pb.js";
-import { LimitService } from "../generated/tenure/v1/limit_pb.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
+import { LimitService } from "../generated/tenure/v1/limit_pb.js";
 import {
   type Operation,
   OperationResultSchema,
@@ -139,7 +139,10 @@ export class MemoryCluster {
     const known = this.#records.get(key);
     const outcome = known && OUTCOMES[known.state];
     if (outcome) {
-      return { outcome: outcome === BeginOutcome.COMPLETED && known.error ? BeginOutcome.FAILED : outcome, record: known };
+      return {
+        outcome: outcome === BeginOutcome.COMPLETED && known.error ? BeginOutcome.FAILED : outcome,
+        record: known,
+      };
     }
     const attempt = (known?.attempt ?? 0) + 1;
     const record = create(RecordSchema, { key, name, ownerLoss, attempt, state: RecordState.IN_PROGRESS });

@@ -145,7 +145,11 @@ export class Report {
   }
 
   #acknowledge(detail: string): Promise<void> {
-    return this.#send("acknowledgeInterrupt", { detail: truncate(detail, ERROR_BYTES_MAX) }, "has stopped as requested");
+    return this.#send(
+      "acknowledgeInterrupt",
+      { detail: truncate(detail, ERROR_BYTES_MAX) },
+      "has stopped as requested",
+    );
   }
 
   /** Rejects only if a result is too large for the cluster. */

@@ -109,7 +109,9 @@ export class Worker {
     const free = (): number => Math.max(this.slots - [...this.#runs.values()].filter((each) => each.lost).length, 0);
     for (let deployed = 0; !over(); ) {
       const jobs = [...this.jobs];
-      const added = jobs.slice(deployed).flatMap(([name, job]) => (job.definition ? { name, options: job.definition } : []));
+      const added = jobs
+        .slice(deployed)
+        .flatMap(([name, job]) => (job.definition ? { name, options: job.definition } : []));
       if (added.length) await this.#unlessStopped(deployJobs(this.connection, session, added, this.log));
       if (over()) return;
       const [names, slots] = [jobs.map(([name]) => name), free()];
@@ -197,7 +199,9 @@ export class Worker {
   async #finish(finishMs: number): Promise<void> {
     const idle = (): boolean => !this.#runs.size;
     if (!idle() && !this.#aborted) {
-      this.log.info(`stopping: ${this.#runs.size} runs have ${finishMs / 1000} s to finish; a second signal aborts them`);
+      this.log.info(
+        `stopping: ${this.#runs.size} runs have ${finishMs / 1000} s to finish; a second signal aborts them`,
+      );
     }
     // A run that was assigned before this request has arrived by the time of its answer.
     let withdrawn = false;
