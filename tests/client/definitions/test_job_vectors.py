@@ -1,0 +1,33 @@
+"""The job definitions that the Python and TypeScript clients must turn into the same specification."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+from google.protobuf.json_format import ParseDict
+
+from tenure.jobs import JobOptions, job_spec
+from tenure.v1 import job_pb2
+
+
+def revive(value: dict[str, Any]) -> object:
+    if "$date" in value:
+        return datetime.fromisoformat(value["$date"])
+    return float(value["$number"]) if "$number" in value else value
+
+
+FILE = Path(__file__).parents[3] / "clients/conformance/job_vectors.json"
+VECTORS = json.loads(FILE.read_bytes(), object_hook=revive)["jobs"]
+
+
+@pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
+def test_a_definition_gives_the_shared_specification(vector: dict[str, Any]) -> None:
+    assert job_spec(vector["python"]) == ParseDict(vector["spec"], job_pb2.JobSpec())
+
+
+def test_the_vectors_use_every_option() -> None:
+    assert {name for vector in VECTORS for name in vector["python"]} == JobOptions.__annotations__.keys()
