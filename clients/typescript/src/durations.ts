@@ -13,6 +13,7 @@ export function toMs(value: Duration, field: string): number {
   let ms = typeof value === "number" ? value : Number.NaN;
   if (typeof value === "string" && value && !value.replace(PART, "")) {
     ms = [...value.matchAll(PART)].reduce((sum, part) => sum + Number(part[1]) * (UNITS_MS[part[2] ?? ""] ?? 0), 0);
+    ms = Number(ms.toFixed(6)); // In floating point, 4.03 s are slightly more than 4,030 ms.
   }
   if (ms >= 0 && ms <= Number.MAX_SAFE_INTEGER) return Math.ceil(ms);
   const message = `${field} must be a number of milliseconds or text such as "20s" or "1h30m", not ${String(value)}`;

@@ -143,7 +143,7 @@ test("a pause keeps a guard from opening, and only a kill of its job stops it", 
 
 test("a limit is shared, and a hold reaches every agent", async (t) => {
   const [one, two] = [agent(t), agent(t)];
-  await sidecar.cli("limit", "set", "default/model", "--tokens", "100/h");
+  await sidecar.cli("limit", "set", "default/model", "--tokens", "100", "--reason", "a test");
   await using slot = await acquireLimit(one, "model", { tokens: 90 });
   await assert.rejects(acquireLimit(two, "model", { tokens: 90, wait: 0 }), { name: "LimitReached" });
   await acquireLimit(two, "model", { wait: 0 });

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 from google.protobuf.json_format import ParseDict
-
 from tenure.jobs import JobOptions, job_spec
 from tenure.v1 import job_pb2
 
