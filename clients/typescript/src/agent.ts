@@ -10,7 +10,7 @@ import { type Guard, type GuardOptions, openGuard } from "./guards.js";
 import * as calls from "./jobs/calls.js";
 import { type JobOptions, toJobSpec } from "./jobs/definitions.js";
 import * as listing from "./jobs/listing.js";
-import { acquireLease, type Lease, type LeaseOptions } from "./leases.js";
+import { acquireLease, type Lease, type LeaseOptions, withLeases } from "./leases.js";
 import { acquireLimit, type LimitOptions, type LimitSlot } from "./limits.js";
 import { type Logger, standardError } from "./log.js";
 import { checkOptions } from "./options.js";
@@ -73,7 +73,7 @@ export class Agent implements AsyncDisposable {
     }
     this.#slots = slots;
     this.#log = logger;
-    this.#connection = createConnection(name, connection, logger);
+    this.#connection = withLeases(createConnection(name, connection, logger), logger);
   }
 
   /**

@@ -45,19 +45,30 @@ function stateOf(connection: Connection, session: Session): { queue: LocalQueue;
   return { queue: state.queue, ledger: state.ledger };
 }
 
-/** Releases the leases that reach `session` unasked. Call it with each new session; further calls are harmless. */
-export function watchLeases(connection: Connection, session: Session, log: Logger): void {
-  if (!session.signal.aborted) stateOf(connection, session).ledger.log = log;
-}
-
-/** Aborts the signals of all leases, and gives their holders 2 seconds to stop. Call it before closing the session. */
-export async function stopLeases(connection: Connection): Promise<void> {
-  const { session, ledger } = states.get(connection) ?? {};
-  const deadline = now() + MARGIN_MAX_MS;
-  while (ledger?.held.size && !session?.signal.aborted && now() < deadline) {
-    for (const lease of ledger.held.values()) lease.lose("closing");
-    await sleep(POLL_MS);
-  }
+/**
+ * Wraps a connection, so that each of its sessions releases the leases that reach it unasked, and so that `close` first
+ * aborts the signals of all leases and gives their holders up to 2 seconds to stop.
+ */
+export function withLeases(inner: Connection, log: Logger): Connection {
+  const connection: Connection = {
+    tenant: inner.tenant,
+    unary: (method, request, options) => inner.unary(method, request, options),
+    async session(options) {
+      const session = await inner.session(options);
+      stateOf(connection, session).ledger.log = log;
+      return session;
+    },
+    async close() {
+      const { session, ledger } = states.get(connection) ?? {};
+      const deadline = now() + MARGIN_MAX_MS;
+      while (ledger?.held.size && !session?.signal.aborted && now() < deadline) {
+        for (const lease of ledger.held.values()) lease.lose("closing");
+        await sleep(POLL_MS);
+      }
+      await inner.close();
+    },
+  };
+  return connection;
 }
 
 /** Returns whether the turn came before the time was over or one of the signals aborted. */

@@ -2,7 +2,15 @@ import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import type { Connection } from "../src/connection/types.js";
 import { JobService } from "../src/generated/tenure/v1/job_pb.js";
-import { type ApplyOptions, applyJob, deleteJob, listJobs, occurrences, retryJob, triggerJob } from "../src/jobs/calls.js";
+import {
+  type ApplyOptions,
+  applyJob,
+  deleteJob,
+  listJobs,
+  occurrences,
+  retryJob,
+  triggerJob,
+} from "../src/jobs/calls.js";
 import { deployJobs, type JobOptions } from "../src/jobs/definitions.js";
 import { buildSpec } from "../src/jobs/spec.js";
 import { connect } from "./support/connections.js";
@@ -91,9 +99,18 @@ test("listings read every page", async (t) => {
   const jobs = names.map((name) => ({ tenant: "default", name, spec: buildSpec(REQUIRED) }));
   await connection.unary(JobService.method.applyJobs, { jobs, actor: "tests" });
   await Promise.all(names.map((name) => triggerJob(connection, log, name)));
-  assert.deepEqual((await all(listJobs(connection, "many-*"))).map((job) => job.name), names);
-  assert.deepEqual((await all(listJobs(connection, "m*-1*9"))).map((job) => job.name), ["many-109", "many-119"]);
-  assert.deepEqual((await all(occurrences(connection, "many-*", { state: "pending" }))).map((each) => each.job), names);
+  assert.deepEqual(
+    (await all(listJobs(connection, "many-*"))).map((job) => job.name),
+    names,
+  );
+  assert.deepEqual(
+    (await all(listJobs(connection, "m*-1*9"))).map((job) => job.name),
+    ["many-109", "many-119"],
+  );
+  assert.deepEqual(
+    (await all(occurrences(connection, "many-*", { state: "pending" }))).map((each) => each.job),
+    names,
+  );
   assert.deepEqual(await all(occurrences(connection, "many-*", { state: ["failed", "missed"] })), []);
   await assert.rejects(all(occurrences(connection, "many-*", { state: "bad" as never })), /state must be one of/);
 });

@@ -6,8 +6,9 @@ import type { Connection } from "../src/connection/types.js";
 import { LeaseService } from "../src/generated/tenure/v1/lease_pb.js";
 import { SwitchMode, SwitchScope, SwitchService } from "../src/generated/tenure/v1/switch_pb.js";
 import { openGuard } from "../src/guards.js";
+import { Agent } from "../src/index.js";
 import { applyJob } from "../src/jobs/calls.js";
-import { acquireLease, stopLeases, watchLeases } from "../src/leases.js";
+import { acquireLease } from "../src/leases.js";
 import { acquireLimit } from "../src/limits.js";
 import { connect } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
@@ -84,7 +85,10 @@ test("a cancellation that races with the grant leaves no lease, and spares the n
   await one.session();
   for (let round = 0; round < 20; round++) {
     const options = { wait: "60s", signal: AbortSignal.timeout(round) };
-    await acquireLease(one, "race", options).then((lease) => lease.release(), (error) => assert.equal(error.name, "TimeoutError"));
+    await acquireLease(one, "race", options).then(
+      (lease) => lease.release(),
+      (error) => assert.equal(error.name, "TimeoutError"),
+    );
     const next = await acquireLease(round % 2 ? one : two, "race", { wait: "30s" });
     assert.equal(await counts(one, "race"), "1 holding, 0 waiting");
     assert.equal(await next.release(), true);
@@ -93,9 +97,8 @@ test("a cancellation that races with the grant leaves no lease, and spares the n
 
 test("a transferred lease is lost to its holder, and released by an agent that does not want it", async (t) => {
   const one = agent(t);
-  const { connection, log, lines } = connect(t, sidecar.address);
+  const { connection, lines } = connect(t, sidecar.address);
   const receiver = await connection.session();
-  watchLeases(connection, receiver, log);
   const lease = await acquireLease(one, "gift");
   await (await one.session()).call("transferLease", { name: "gift", token: lease.token, toSessionId: receiver.id });
   await eventually(() => lease.signal.aborted);
@@ -117,12 +120,12 @@ test("a killed lease keeps its slot until its holder has stopped", async (t) => 
 });
 
 test("closing lets a holder stop before its lease is given back", async (t) => {
-  const one = agent(t);
-  const lease = await acquireLease(one, "closing");
-  const stopped = stopLeases(one);
-  assert.equal(lease.signal.aborted, true);
-  assert.equal(await lease.release(), true);
-  await stopped;
+  await using one = new Agent("tests", { address: sidecar.address });
+  const [lease, forgotten] = [await one.lease("closing"), await one.lease("forgotten")];
+  lease.signal.addEventListener("abort", () => void lease.release().catch(() => {}));
+  await one.close();
+  assert.deepEqual([lease.signal.reason.facts.cause, forgotten.valid], ["closing", false]);
+  assert.equal(await (await acquireLease(agent(t), "forgotten", { wait: "60s" })).release(), true);
 });
 
 test("a pause keeps a guard from opening, and only a kill of its job stops it", async (t) => {
@@ -131,7 +134,12 @@ test("a pause keeps a guard from opening, and only a kill of its job stops it", 
   await using guard = await openGuard(one, "guarded");
   await using tenantGuard = await openGuard(one);
   const resume = await setSwitch(admin, SwitchMode.PAUSE, "guarded");
-  const refusal = await eventually(() => openGuard(one, "guarded").then((each) => each.close(), (error) => error));
+  const refusal = await eventually(() =>
+    openGuard(one, "guarded").then(
+      (each) => each.close(),
+      (error) => error,
+    ),
+  );
   assert.deepEqual([refusal.name, refusal.facts.mode, guard.valid], ["SwitchedOff", "pause", true]);
   await resume();
   const clear = await setSwitch(admin, SwitchMode.KILL, "guarded");
@@ -162,7 +170,11 @@ test("a lease survives a restart of the sidecar", async (t) => {
 test("a lease and a guard end for good when the sidecar hangs, also while the event loop is blocked", async (t) => {
   const one = connect(t, sidecar.address, { ttl: "2s" }).connection;
   const blocked = connect(t, sidecar.address, { ttl: "3s" }).connection;
-  const [lease, guard, unwatched] = [await acquireLease(one, "hang"), await openGuard(one), await acquireLease(blocked, "blocked")];
+  const [lease, guard, unwatched] = [
+    await acquireLease(one, "hang"),
+    await openGuard(one),
+    await acquireLease(blocked, "blocked"),
+  ];
   sidecar.signal("SIGSTOP");
   try {
     await eventually(() => lease.signal.aborted);

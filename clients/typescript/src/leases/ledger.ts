@@ -3,6 +3,7 @@
  * grants whose answer nobody waited for, and grants that a kill ended early (requirements 9 and 14 of docs/CLIENTS.md).
  */
 
+import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Session, SessionEvent } from "../connection/types.js";
 import { AgentClosed } from "../errors.js";
@@ -31,6 +32,7 @@ export class Ledger {
     private readonly session: Session,
     private readonly queue: LocalQueue,
   ) {
+    setMaxListeners(0, session.signal); // Each waiting caller and each guard listens.
     session.subscribe((event) => this.#onEvent(event));
     session.signal.addEventListener("abort", () => {
       const cause = session.signal.reason instanceof AgentClosed ? "agent_closed" : "session_ended";
