@@ -28,7 +28,12 @@ export interface Session {
   remainingMs(): number;
   /** Returns the earliest `now()` at which cluster time can reach `clusterMs`, if the sidecar reports its time. */
   localTime(clusterMs: bigint): number | undefined;
-  /** Sends an operation, and repeats it while that is safe. Rejects with a `TenureError` or the signal's reason. */
+  /**
+   * Sends an operation, and repeats it while that is safe. Rejects with a `TenureError` or the signal's reason.
+   *
+   * The session itself releases every lease that no caller received, and fails a record that was begun too late for
+   * its caller.
+   */
   call<N extends OperationName>(
     name: N,
     request: OperationRequest<N>,

@@ -1,0 +1,89 @@
+/** An agent's connection to the cluster: one session at a time, and unary calls. */
+
+import type { DescMessage, DescMethodUnary, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
+import { now } from "../clock.js";
+import { AgentClosed, Indefinite, Unavailable } from "../errors.js";
+import { SessionService } from "../generated/tenure/v1/session_pb.js";
+import type { Logger } from "../log.js";
+import { type ConnectionOptions, type Settings, toSettings } from "./options.js";
+import { timeoutOf } from "./requests.js";
+import { type SessionHost, ThreadSession } from "./session.js";
+import type { CallOptions, Connection, Session } from "./types.js";
+import { UnaryCalls } from "./unary.js";
+
+export type { ConnectionOptions, TlsOptions } from "./options.js";
+
+const CLOSE_TIMEOUT_MS = 2_000;
+
+/** Checks the options. Nothing is dialed before the first call. */
+export function createConnection(name: string, options: ConnectionOptions, log: Logger): Connection {
+  return new SidecarConnection(toSettings(name, options), log);
+}
+
+const closed = (): AgentClosed => new AgentClosed("the agent has been closed", { reason: "CLIENT_CLOSED" });
+
+class SidecarConnection implements Connection, SessionHost {
+  readonly tenant: string;
+  addressIndex: number | undefined;
+  private readonly calls: UnaryCalls;
+  private current: ThreadSession | undefined;
+  /** The sessions that have ended here, but that the cluster may still keep. */
+  private readonly unclosed = new Set<string>();
+  private closing: Promise<void> | undefined;
+  private finished = false;
+
+  constructor(
+    readonly settings: Settings,
+    readonly log: Logger,
+  ) {
+    this.tenant = settings.tenant;
+    this.calls = new UnaryCalls(settings);
+  }
+
+  async session(options: CallOptions = {}): Promise<Session> {
+    const expiresAt = now() + timeoutOf(options, this.settings);
+    for (let left = options; ; left = { ...options, timeoutMs: expiresAt - now() }) {
+      options.signal?.throwIfAborted();
+      if (this.closing) throw closed();
+      if (this.current?.remainingMs()) return this.current;
+      if (!this.current || this.current.signal.aborted) this.current = new ThreadSession(this);
+      await this.current.opened(left);
+    }
+  }
+
+  async unary<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    request: MessageInitShape<I>,
+    options: CallOptions = {},
+  ): Promise<MessageShape<O>> {
+    if (this.closing) throw closed();
+    return this.calls.call(method, request, options);
+  }
+
+  close(): Promise<void> {
+    this.closing ??= Promise.resolve().then(async () => {
+      await this.current?.close();
+      this.finished = true;
+      this.calls.close(closed());
+    });
+    return this.closing;
+  }
+
+  attached(addressIndex: number): void {
+    this.addressIndex = addressIndex;
+    this.calls.moveTo(addressIndex);
+    for (const sessionId of this.unclosed) void this.retire(sessionId);
+  }
+
+  /** Closes a session in the cluster (requirement 9). Without an answer, this is repeated after the next attach. */
+  async retire(sessionId: string): Promise<void> {
+    if (this.finished) return;
+    this.unclosed.delete(sessionId);
+    const request = { sessionId, requestId: `close-${sessionId}` };
+    await this.calls
+      .call(SessionService.method.closeSession, request, { timeoutMs: CLOSE_TIMEOUT_MS })
+      .catch((error) => {
+        if (error instanceof Unavailable || error instanceof Indefinite) this.unclosed.add(sessionId);
+      });
+  }
+}
