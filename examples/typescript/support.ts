@@ -62,10 +62,6 @@ async function answer(run: Run<Ticket>): Promise<string> {
 const agent = new Agent("support", { slots: 8 });
 
 // `patient` defers the run while the provider throttles, which uses up no attempt.
-agent.job(
-  "support",
-  { owner: "support", runbookUrl: "https://wiki.example/support", schema: Ticket },
-  patient(answer),
-);
+agent.job("support", { owner: "support", runbookUrl: "https://wiki.example/support", schema: Ticket }, patient(answer));
 
 await agent.run();
