@@ -1,4 +1,4 @@
-"""The npm package as a user gets it: packed, installed in an empty directory, and used as its README and examples show."""
+"""The npm package as a user gets it: packed, installed in an empty directory, and used as its docs show."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ PATIENCE_S = 60
 
 def run(*command: object, folder: Path) -> str:
     done = subprocess.run(
-        list(map(str, command)), cwd=folder, capture_output=True, text=True, timeout=300, stdin=subprocess.DEVNULL
+        list(map(str, command)), cwd=folder, capture_output=True, text=True, timeout=300, input="", check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -70,7 +70,7 @@ def project(tarball: Path) -> Iterator[Path]:
 
 
 def with_libraries(project: Path, folder: Path) -> Path:
-    """Give ``folder`` the installed package, and the locked versions of the libraries that the client is tested with."""
+    """Give ``folder`` the installed package, and the libraries of the client's lock file."""
     modules = folder / "node_modules"
     shutil.copytree(project / "node_modules" / "tenure", modules / "tenure")
     for library in (CLIENT / "node_modules").iterdir():
@@ -145,7 +145,9 @@ def test_the_snippets_of_the_readme_have_strict_types(project: Path, tmp_path: P
             before = ""
     snippets = sorted(folder.glob("*.mts"))
     assert snippets
-    run(TSC, "--strict", "--noEmit", "--skipLibCheck", "--module", "node16", "--types", "node", *snippets, folder=folder)
+    run(
+        TSC, "--strict", "--noEmit", "--skipLibCheck", "--module", "node16", "--types", "node", *snippets, folder=folder
+    )
 
 
 # ---- the examples ----------------------------------------------------------------------------------------------------
