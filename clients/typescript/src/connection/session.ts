@@ -49,7 +49,7 @@ export interface SessionHost {
 export class ThreadSession implements Session {
   id = "";
   private readonly ending = new AbortController();
-  readonly signal = this.ending.signal;
+  readonly signal: AbortSignal = this.ending.signal;
   private readonly safeUntil = new BigInt64Array(new SharedArrayBuffer(8));
   private readonly thread: Worker;
   private readonly port: MessagePort;

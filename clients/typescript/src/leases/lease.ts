@@ -45,7 +45,7 @@ export class HeldLease implements Lease {
   readonly #onReleased: () => void;
   #timer: NodeJS.Timeout | undefined;
   #release: Promise<boolean> | undefined;
-  readonly signal = this.#stopped.signal;
+  readonly signal: AbortSignal = this.#stopped.signal;
 
   constructor(
     readonly name: string,

@@ -38,7 +38,7 @@ export class Attempt implements RunContext {
   /** Called when the run may have less time than before. */
   onChange = (): void => {};
   readonly #abort = new AbortController();
-  readonly signal = this.#abort.signal;
+  readonly signal: AbortSignal = this.#abort.signal;
   #deadline: number;
   #timer: NodeJS.Timeout | undefined;
   #over = false;
