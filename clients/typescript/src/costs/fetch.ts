@@ -1,7 +1,7 @@
 /** A `fetch` that reserves the highest cost of each model request, and charges its real cost to the current run. */
 
 import { type Duration, toMs } from "../durations.js";
-import { classifyError } from "../effects/outcomes.js";
+import { classifyError, outcomeOfStatus } from "../effects/outcomes.js";
 import { InvalidArgument } from "../errors.js";
 import { acquireLimit, holdLimit } from "../limits.js";
 import { standardError } from "../log.js";
@@ -175,8 +175,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     }
 
     const { status } = response;
-    const unprocessed = status < 500 ? status >= 400 && status !== 408 && status !== 499 : [503, 529].includes(status);
-    account.release(reserved, unprocessed ? nothingOf(reserved) : {});
+    account.release(reserved, outcomeOfStatus(status) === "notDone" ? nothingOf(reserved) : {});
     const text = await peek(response);
     if (bodyWithUsage && [400, 422].includes(status) && /stream_options|include_usage/.test(text)) {
       // The server has rejected only the field that was added to the caller's request.
