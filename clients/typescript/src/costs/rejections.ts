@@ -10,6 +10,7 @@ const CAUSES_MAX = 20;
 const rejections = new WeakMap<object, TenureError>();
 /** The failure of each run's latest metered request. */
 export const lastFailures = new WeakMap<Account, unknown>();
+const dropped = new WeakMap<object, unknown>();
 
 /** Yields an error and its causes, outermost first. */
 export function* causesOf(error: unknown, account = currentRun.getStore()?.account): Generator<object> {
@@ -17,8 +18,10 @@ export function* causesOf(error: unknown, account = currentRun.getStore()?.accou
     yield error;
     const { name, cause, lastError } = fields(error);
     // The AI SDK's `streamText` rejects with this error, and drops the one that caused it.
-    const dropped = name === "AI_NoOutputGeneratedError" && account ? lastFailures.get(account) : undefined;
-    error = cause ?? lastError ?? dropped;
+    if (name === "AI_NoOutputGeneratedError" && account && !dropped.has(error)) {
+      dropped.set(error, lastFailures.get(account));
+    }
+    error = cause ?? lastError ?? dropped.get(error);
   }
 }
 

@@ -33,7 +33,10 @@ function chat({ model, stream_options }: Body) {
     total_tokens: FRESH + CACHED + OUTPUT,
     prompt_tokens_details: { cached_tokens: CACHED },
   };
-  const [head, message] = [{ id: "c1", created: 1, model }, { role: "assistant", content: "héllo" }];
+  const [head, message] = [
+    { id: "c1", created: 1, model },
+    { role: "assistant", content: "héllo" },
+  ];
   const events = [
     { ...head, choices: [{ index: 0, delta: { role: "assistant" } }] },
     { ...head, choices: [{ index: 0, delta: { content: "hé" } }] },
@@ -46,7 +49,11 @@ function chat({ model, stream_options }: Body) {
 }
 
 function responses({ model }: Body) {
-  const usage = { input_tokens: FRESH + CACHED, output_tokens: OUTPUT, input_tokens_details: { cached_tokens: CACHED } };
+  const usage = {
+    input_tokens: FRESH + CACHED,
+    output_tokens: OUTPUT,
+    input_tokens_details: { cached_tokens: CACHED },
+  };
   const content = [{ type: "output_text", text: "héllo", annotations: [] }];
   const item = { type: "message", id: "m1", role: "assistant", content };
   const whole = { id: "r1", object: "response", created_at: 1, model, status: "completed", output: [item], usage };
