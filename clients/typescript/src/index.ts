@@ -3,7 +3,8 @@
 export { Agent, type AgentOptions, type HandlerOptions, type ServeOptions } from "./agent.js";
 export type { Reservation, ReserveOptions } from "./costs/account.js";
 export type { Cost } from "./costs/amounts.js";
-export { meteredFetch } from "./costs/fetch.js";
+export { type MeteredFetchOptions, meteredFetch } from "./costs/fetch.js";
+export type { Price } from "./costs/prices.js";
 export { patient } from "./costs/providers.js";
 export type { Duration } from "./durations.js";
 export type { IdempotentOptions } from "./effects/idempotent.js";

@@ -1,17 +1,21 @@
 /** Interprets what a handler throws. */
 
 import { inspect } from "node:util";
+import type { Account } from "../costs/account.js";
+import { rejectionIn } from "../costs/rejections.js";
 import { LimitReached, OverBudget, RunEnded, TenureError } from "../errors.js";
 import { NotNow, Permanent, Retry } from "./outcomes.js";
 
 const WRAPPERS_MAX = 8;
 
 /** Returns the errors inside an `AggregateError`, and the client's rejections that an SDK has wrapped. */
-export function unwrap(error: unknown, depth = 0): unknown[] {
+export function unwrap(error: unknown, account?: Account, depth = 0): unknown[] {
   if (error instanceof AggregateError && error.errors?.length && depth < WRAPPERS_MAX) {
-    return error.errors.flatMap((each) => unwrap(each, depth + 1));
+    return error.errors.flatMap((each) => unwrap(each, account, depth + 1));
   }
   if ([Retry, NotNow, Permanent, TenureError].some((kind) => error instanceof kind)) return [error];
+  const rejection = rejectionIn(error, account);
+  if (rejection) return [rejection];
   let inner = error;
   for (let level = 0; level < WRAPPERS_MAX && inner instanceof Error; level++) {
     // The AI SDK keeps the error of its last try in `lastError`.

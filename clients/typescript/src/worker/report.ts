@@ -78,7 +78,7 @@ export class Report {
   async failure(error: unknown): Promise<void> {
     const { attempt } = this;
     if (attempt.interrupted) return this.#acknowledge(describe(error));
-    const found = unwrap(error);
+    const found = unwrap(error, this.account);
     const blameless = found.every((each) => NOT_THE_HANDLERS_FAULT.some((kind) => each instanceof kind));
     const workerStopped = attempt.cause === undefined ? blameless && !attempt.expired : attempt.cause === "stopped";
     const permanent = found.find((each) => each instanceof Permanent);
