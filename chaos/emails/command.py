@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from chaos.emails import verdict
+from chaos.emails import languages, verdict
 from chaos.emails.plan import CUSTOMERS_MIN
 from chaos.emails.scenario import run_scenario
 from sidecar.dev.errors import DevError
@@ -35,6 +35,9 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     )
     parser.add_argument("--customers", type=int, default=200, help="number of customers (default: 200)")
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000), help="seed for placing the faults")
+    parser.add_argument(
+        "--agents", choices=languages.FLEETS, default="python", help="language of the agents (default: python)"
+    )
     parser.add_argument("--without", choices=("once", "step"), help="omit run.once or run.step, so the check fails")
     parser.add_argument("--eager", action="store_true", help="resolve unknown outcomes while the agent still runs")
     parser.add_argument("--report", type=Path, default=Path("chaos-report"), help="directory for the logs")
@@ -49,10 +52,11 @@ def main(arguments: list[str]) -> int:
     folder, started = StateDir(options.report / "emails"), time.monotonic()
     print(f"Emailing {options.customers} customers, seed {options.seed}. Logs: {folder.root / 'logs'}", flush=True)
     try:
+        languages.require_installed(options.agents)
         folder.open(keep=False)
         try:
             evidence = asyncio.run(
-                run_scenario(folder, options.customers, options.seed, options.without, options.eager)
+                run_scenario(folder, options.customers, options.seed, options.without, options.eager, options.agents)
             )
         finally:
             folder.close(keep=True)
@@ -60,7 +64,8 @@ def main(arguments: list[str]) -> int:
         print(f"chaos: {error}", file=sys.stderr)
         return 2
     status = verdict.exit_status(evidence)
-    print(*verdict.summarize(evidence), f"duration     {time.monotonic() - started:.0f} s", HEADLINES[status], sep="\n")
+    print(*verdict.summarize(evidence), languages.summarize(options.agents, evidence.emails), sep="\n")
+    print(f"duration     {time.monotonic() - started:.0f} s", HEADLINES[status], sep="\n")
     problems = verdict.find_violations(evidence) or verdict.find_gaps(evidence)
     for problem in problems[:PROBLEMS_SHOWN]:
         print(f"  {problem}")

@@ -7,12 +7,12 @@ import contextlib
 import random
 import re
 import signal
-import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 from chaos.emails.agent import TTL_MS
+from chaos.emails.languages import Program, agent_commands
 from chaos.emails.plan import Fault, Kind
 from chaos.emails.restore import restore_sidecars
 from sidecar.dev.cluster import NODES, DevCluster, agent_of, node_of
@@ -33,10 +33,10 @@ SIDECAR_FAULTS = (Kind.KILL_SIDECAR, Kind.FREEZE_SIDECAR, Kind.REDEPLOY_SIDECAR)
 
 
 class Fleet:
-    def __init__(self, folder: StateDir, seed: int) -> None:
+    def __init__(self, folder: StateDir, seed: int, languages: str) -> None:
         self.injected: list[Fault] = []
         self.crashes: list[str] = []
-        self._folder, self._rng = folder, random.Random(seed)
+        self._folder, self._rng, self._languages = folder, random.Random(seed), languages
         self._cluster = DevCluster(folder, None, self.crashes.append, {"TENURE_PAGE_LISTEN": ""})
         self._agents: dict[str, Process] = {}
         self._faults: list[asyncio.Task[None]] = []
@@ -50,7 +50,7 @@ class Fleet:
     async def running(self, agent_arguments: Sequence[str]) -> AsyncIterator[None]:
         try:
             await self._cluster.start()
-            await self.start_agents("chaos.emails.agent", agent_arguments)
+            await self.start_agents(Program.NEWSLETTER, agent_arguments)
             for sidecar in self._cluster.nodes.values():
                 await sidecar.until_ready()
             yield
@@ -62,11 +62,11 @@ class Fleet:
                 await process.kill()
             await self._cluster.stop()
 
-    async def start_agents(self, module: str, arguments: Sequence[str]) -> None:
+    async def start_agents(self, program: Program, arguments: Sequence[str]) -> None:
         """Start an agent beside each sidecar. Any earlier agents must have been stopped with ``drain``."""
-        for node in NODES:
+        for node, start in zip(NODES, agent_commands(program, self._languages), strict=True):
             name = agent_of(node)
-            command = [sys.executable, "-m", module, "--name", name, *arguments]
+            command = [*start, "--name", name, *arguments]
             environment = {"TENURE_ADDRESS": f"unix:{self._folder.agent_socket(node)}"}
             self._agents[name] = Process(name, command, environment, self._folder.log(name), self._on_exit, ROOT)
             await self._agents[name].start()

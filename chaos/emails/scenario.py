@@ -7,6 +7,7 @@ import json
 import time
 
 from chaos.emails.fleet import Fleet
+from chaos.emails.languages import Program
 from chaos.emails.on_call import FINAL_STATES, Operator
 from chaos.emails.plan import make_plan
 from chaos.emails.receipts.incidents import Incidents
@@ -25,8 +26,10 @@ STALL_S = 90.0
 CUSTOMERS_PER_RECEIPT, BATCH_MIN = 20, 3
 
 
-async def run_scenario(folder: StateDir, customers: int, seed: int, without: str | None, eager: bool) -> Evidence:
-    plan, fleet = make_plan(customers, seed), Fleet(folder, seed)
+async def run_scenario(
+    folder: StateDir, customers: int, seed: int, without: str | None, eager: bool, languages: str
+) -> Evidence:
+    plan, fleet = make_plan(customers, seed), Fleet(folder, seed, languages)
     servers, receipt_servers = Servers(plan.faults, fleet.strike), ReceiptServers()
     receipts = None
     with folder.log("operator").open("w") as transcript:
@@ -39,7 +42,7 @@ async def run_scenario(folder: StateDir, customers: int, seed: int, without: str
             await fleet.drain()
             # Skip the second part (the receipts) if the run has already failed or is meant to fail.
             if operator.state == "succeeded" and not without and not fleet.crashes:
-                await fleet.start_agents("chaos.emails.receipts.agent", receipt_servers.agent_arguments)
+                await fleet.start_agents(Program.RECEIPTS, receipt_servers.agent_arguments)
                 batch_size = max(BATCH_MIN, customers // CUSTOMERS_PER_RECEIPT)
                 receipts = await Incidents(fleet, receipt_servers, shell, folder.root, batch_size).run()
     for name, entries in (("mail", servers.emails), ("model", servers.charges), ("receipts", receipt_servers.emails)):

@@ -1,0 +1,66 @@
+"""The keys, fingerprints and stored results that all clients must agree on: clients/conformance/vectors.json."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from datetime import datetime
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from tenure._codec import codec
+from tenure._error_outcomes import NOT_DONE, outcome_of_status
+from tenure._serialization import JsonSerializer
+from tenure._steps import Step
+from tenure.effects import Effect
+from tenure.fingerprint import fingerprint
+from tenure.run import Run, encode_value
+from tenure.v1 import job_pb2
+
+NOTATION: dict[str, Callable[[Any], object]] = {
+    "int": int,
+    "float": float,
+    "bytes": bytes.fromhex,
+    "time": datetime.fromisoformat,
+    "set": set,
+    "map": dict,
+}
+VECTORS = json.loads(
+    (Path(__file__).resolve().parents[2] / "clients" / "conformance" / "vectors.json").read_text(),
+    object_hook=lambda fields: NOTATION[fields["@"]](fields["of"]) if "@" in fields else fields,
+)
+RUN: Any = SimpleNamespace(key=str, raise_if_cancelled=lambda: None)
+FORMS: dict[str, Callable[[Any], str]] = {
+    "fingerprint": lambda value: fingerprint(value).hex(),
+    "effect": lambda value: Effect(RUN, "email", value, None, "raise")._key,
+    "step": lambda value: Step(RUN, "draft", print, (value,), {}, None)._key,
+    "step_by_key": lambda value: Step(RUN, "draft", print, (), {}, value)._key,
+    "step_result": lambda value: codec.encode(value).decode(),
+    "effect_result": lambda value: JsonSerializer().dumps(value).decode(),
+    "payload": lambda value: encode_value(value, "payload").decode(),
+}
+
+
+@pytest.mark.parametrize("vector", VECTORS["values"], ids=lambda vector: vector["name"])
+def test_a_value_has_the_same_forms_in_every_client(vector: dict[str, Any]) -> None:
+    expected = {form: text for form, text in vector.items() if form not in ("name", "value")}
+    assert {form: FORMS[form](vector["value"]) for form in expected} == expected
+
+
+def test_keys() -> None:
+    for vector in VECTORS["keys"]:
+        run: Any = SimpleNamespace(_message=job_pb2.Run(slash_keys=vector["slash"]), idempotency_key=vector["base"])
+        assert Run.key(run, vector["suffix"]) == vector["key"]
+
+
+def test_stored_results_that_a_client_writes_in_its_own_way() -> None:
+    for vector in VECTORS["stored"]:
+        assert codec.decode(vector["stored"].encode(errors="surrogatepass")) == vector["value"]
+
+
+def test_http_statuses() -> None:
+    assert [status for status in range(300, 600) if outcome_of_status(status) == NOT_DONE] == [
+        status for first, last in VECTORS["statuses_not_done"] for status in range(first, last + 1)
+    ]
