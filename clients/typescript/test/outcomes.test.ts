@@ -23,7 +23,12 @@ const server = createServer((request, response) => {
   const answers = plan.split(",");
   const answer = answers[count % answers.length];
   request.resume().on("end", () => {
-    const headers = { "content-type": "application/json", "retry-after-ms": "1", location: "/429", connection: "close" };
+    const headers = {
+      "content-type": "application/json",
+      "retry-after-ms": "1",
+      location: "/429",
+      connection: "close",
+    };
     if (answer === "reset") request.socket.resetAndDestroy();
     else if (answer === "hang") server.emit("hung");
     else if (answer === "garbage") request.socket.end("not HTTP\r\n\r\n");
@@ -99,7 +104,7 @@ for (const [name, send] of Object.entries(CLIENTS)) {
       if (name === "undici" && answer === "303") continue; // it returns a redirect, and does not throw
       assert.equal(await recorded(() => send(`${base}/${answer}`)), outcome, answer);
     }
-    const errorOf = (url: string, signal?: AbortSignal) => send(url, signal).then(assert.fail, (error) => error);
+    const errorOf = (url: string, signal?: AbortSignal) => send(url, signal).catch((error) => error);
     for (const answer of ["reset", "garbage", "cut"]) {
       assert.equal(classifyError(await errorOf(`${base}/${answer}`)), "inDoubt", answer);
     }

@@ -101,7 +101,7 @@ function failedToConnect(error: unknown): boolean {
 }
 
 function httpStatus(error: unknown): number | undefined {
-  const holders = [error, get(error, "response"), get(error, "cause")];
+  const holders = [error, get(error, "response")];
   const candidates = holders.flatMap((holder) => [get(holder, "status"), get(holder, "statusCode")]);
   candidates.push(get(error, "$metadata", "httpStatusCode"));
   return candidates.find((each): each is number => typeof each === "number" && each >= 100 && each < 600);
