@@ -1,5 +1,7 @@
 /** Scheduled jobs, durable steps, once-only effects and leases for replicated agents. Start with `Agent`. */
 
+/// <reference lib="esnext.disposable" preserve="true" />
+
 export { Agent, type AgentOptions, type HandlerOptions, type ServeOptions } from "./agent.js";
 export type { Reservation, ReserveOptions } from "./costs/account.js";
 export type { Cost } from "./costs/amounts.js";

@@ -1,5 +1,7 @@
 /** Runs a handler in a test, through the real worker and without a cluster. */
 
+/// <reference lib="esnext.disposable" preserve="true" />
+
 import { randomUUID } from "node:crypto";
 import { create } from "@bufbuild/protobuf";
 import { type Duration, toMs } from "../durations.js";
