@@ -126,7 +126,7 @@ export class Run<Payload = unknown> {
       this.#checkpoint = data;
       this.#account.checkpointed();
     };
-    return this.#attempt.track(save());
+    return this.#calls.start("run.checkpoint", save, false);
   }
 
   /** Reserves the highest cost of one call from the job's budgets. Rejects with `OverBudget` if it does not fit. */

@@ -27,7 +27,7 @@ const TIMEOUT_MS = 3_600_000;
 const CRASHES = ["crashAfter", "crashInStep", "crashInEffect"] as const;
 const silent: Logger = { info() {}, warn() {}, error() {} };
 
-/** If the handler was passed to `agent.job`, then `job`, `schema`, `payload`, `zone` and `timeout` default to its. */
+/** If the handler was passed to `agent.job`, then `job`, `schema`, `payload`, `zone` and `timeout` come from there. */
 export interface RunHandlerOptions<Payload = unknown> extends Crashes {
   payload?: unknown;
   schema?: Schema<Payload>;

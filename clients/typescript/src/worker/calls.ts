@@ -19,6 +19,8 @@ class Watched<T> extends Promise<T> {
 
 export interface Unawaited {
   readonly description: string;
+  /** False for a checkpoint, whose loss costs only progress. */
+  readonly essential: boolean;
   state: "running" | "done" | "failed";
   error?: unknown;
 }
@@ -29,8 +31,8 @@ export class Calls {
   constructor(private readonly attempt: Attempt) {}
 
   /** Starts `work`, and delays the run's report for it. Its failure is never an unhandled rejection. */
-  start<T>(description: string, work: () => Promise<T>): Promise<T> {
-    const call: Unawaited = { description, state: "running" };
+  start<T>(description: string, work: () => Promise<T>, essential = true): Promise<T> {
+    const call: Unawaited = { description, essential, state: "running" };
     const watched = new Watched<T>((resolve) => resolve(work()));
     const settled = watched.then(
       () => Object.assign(call, { state: "done" }),

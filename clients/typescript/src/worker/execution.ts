@@ -73,14 +73,12 @@ async function callHandler(attempt: Attempt, account: Account, served: Served): 
       await waitForCalls(attempt, () => error instanceof Permanent && !attempt.interrupted);
       throw error;
     }
-    await waitForCalls(attempt, () => [...calls.unawaited].every((call) => call.state !== "running"));
-    for (const { description, state, error } of calls.unawaited) {
-      const call = JSON.stringify(description);
-      log.warn(`${label} did not await ${call}. Write \`await\` before it`);
-      if (state === "failed") {
-        log.warn(`${call} of ${label} has failed, which ends the run: ${JSON.stringify(describe(error))}`);
-        throw error;
-      }
+    // A success would drop work that nothing has awaited, so that work has all of the run's time.
+    await waitForCalls(attempt, () => ![...calls.unawaited].some((call) => call.essential && call.state === "running"));
+    for (const { description, essential, state, error } of calls.unawaited) {
+      const failed = state === "failed" ? `, which has failed: ${JSON.stringify(describe(error))}` : "";
+      log.warn(`${label} did not await ${JSON.stringify(description)}${failed}. Write \`await\` before it`);
+      if (failed && essential) throw error;
     }
     return value;
   };

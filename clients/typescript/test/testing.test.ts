@@ -1,0 +1,146 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { test } from "node:test";
+import { setImmediate as turn } from "node:timers/promises";
+import { z } from "zod";
+import { Agent, InvalidArgument, NotNow, OverBudget, Permanent, Retry, type Run, RunEnded } from "../src/index.js";
+import { runHandler } from "../src/testing/index.js";
+
+const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/report" };
+
+function mailer() {
+  const done: string[] = [];
+  const handler = async (run: Run) => {
+    const text = await run.step("draft", "ann", (name) => done.push("draft") && `hello ${name}`);
+    await run.once("email", { text }, () => void done.push("email"));
+    return text;
+  };
+  return { done, handler };
+}
+
+for (const [crash, state, expected] of [
+  [{ crashAfter: 1 }, "succeeded", ["draft", "email"]],
+  [{ crashAfter: 2 }, "succeeded", ["draft", "email"]],
+  [{ crashInStep: 1 }, "succeeded", ["draft", "draft", "email"]],
+  [{ crashInEffect: 1 }, "held", ["draft", "email"]],
+] as const) {
+  test(`after ${JSON.stringify(crash)}, the next attempt ends as ${state}`, async () => {
+    const { done, handler } = mailer();
+    const ended = await runHandler(handler, { ...crash, attempts: 3 });
+    assert.deepEqual([ended.state, ended.attempts, done], [state, 2, expected]);
+    assert.deepEqual(ended.inDoubt, state === "held" ? ["email"] : []);
+    assert.equal(ended.result, state === "held" ? undefined : "hello ann");
+  });
+}
+
+test("nothing runs after a crash, and a crash that is never reached is an error", async () => {
+  const reached: string[] = [];
+  const handler = async (run: Run) => {
+    try {
+      await run.checkpoint({ page: 2 });
+    } finally {
+      reached.push("finally");
+    }
+  };
+  const ended = await runHandler(handler, { crashAfter: 1 });
+  assert.deepEqual([ended.state, ended.lastCheckpoint, reached], ["crashed", { page: 2 }, []]);
+  await assert.rejects(runHandler(handler, { crashAfter: 2 }), /crashAfter: 2 was never reached/);
+});
+
+test("a handler keeps the schema and the definition of agent.job", async () => {
+  const agent = new Agent("reporter");
+  const schema = z.object({ to: z.array(z.string()), copies: z.number().default(1) });
+  const report = agent.job("report", { ...JOB, schema, zone: "Asia/Tokyo", schedule: "0 6 * * *" }, (run) => {
+    const copies: number = run.payload.copies;
+    return [run.job, run.zone, copies];
+  });
+  assert.deepEqual((await runHandler(report, { payload: { to: [] } })).result, ["report", "Asia/Tokyo", 1]);
+  const invalid = await runHandler(report, { payload: { to: [7] }, attempts: 3 });
+  assert.deepEqual([invalid.state, invalid.attempts], ["failed", 1]);
+  assert.match(invalid.error, /does not match the job's schema: payload\.to\.0: .*string/);
+  const pay = agent.job("pay", { ...JOB, delivery: "at_most_once" }, () => Promise.reject(new NotNow()));
+  assert.equal((await runHandler(pay, { attempts: 2 })).state, "held");
+  await agent.close();
+});
+
+test("the thrown value decides the outcome", async () => {
+  const over = new OverBudget("spent");
+  for (const [thrown, state, error, retryAfterMs] of [
+    [new Retry({ after: "30s", reason: "later" }), "retrying", "later", 30_000],
+    [new NotNow({ after: 5, limit: "openai" }), "deferred", "not now", 5],
+    [new Permanent("never"), "failed", "never", 0],
+    [new InvalidArgument("bad"), "failed", "InvalidArgument: bad", 0],
+    [new Error("Connection error", { cause: over }), "deferred", "spent", 0],
+    [new AggregateError([new NotNow({ reason: "busy" }), new Error("broken")]), "retrying", "busy", 0],
+    [new AggregateError([new Error("broken"), new Permanent("never")]), "failed", "never", 0],
+    [undefined, "retrying", "undefined", 0],
+    [Object.create(null), "retrying", "[Object: null prototype] {}", 0],
+    ["é".repeat(5_000), "retrying", "é".repeat(2_048), 0],
+  ] as const) {
+    const ended = await runHandler(() => Promise.reject(thrown));
+    assert.deepEqual([ended.state, ended.error, ended.retryAfterMs, ended.thrown], [state, error, retryAfterMs, thrown]);
+  }
+});
+
+test("the report waits for work that was not awaited, and fails with it", async () => {
+  const sent: string[] = [];
+  const send = async (to: string) => {
+    await turn();
+    if (to === "nobody") throw new Error("no such user");
+    sent.push(to);
+  };
+  const forgetful = (run: Run<string>) => void run.once("email", run.payload, send);
+  assert.deepEqual([(await runHandler(forgetful, { payload: "ann" })).state, sent], ["succeeded", ["ann"]]);
+  const failed = await runHandler(forgetful, { payload: "nobody" });
+  assert.deepEqual([failed.state, failed.error], ["retrying", "Error: no such user"]);
+  const handled = await runHandler((run) => run.once("email", "nobody", send).catch(() => "handled"));
+  assert.equal(handled.result, "handled");
+});
+
+test("a failure is reported only after the other steps have ended", async () => {
+  const events: string[] = [];
+  const slow = async () => {
+    for (let turns = 0; turns < 20; turns++) await turn();
+    events.push("slow");
+  };
+  const handler = async (run: Run) => {
+    events.push(`attempt ${run.attempt}`);
+    await Promise.all([run.step("slow", 1, slow), run.step("bad", 1, () => Promise.reject(new Error("bad")))]);
+  };
+  await runHandler(handler, { attempts: 2 });
+  assert.deepEqual(events, ["attempt 1", "slow", "attempt 2"]);
+});
+
+test("a run is invalid after its handler has returned, and its cost is reported", async () => {
+  let kept: Run | undefined;
+  const ended = await runHandler((run) => {
+    kept = run;
+    run.spend({ usd: 0.25, tokens: 7 });
+  });
+  assert.deepEqual([ended.spent, kept?.valid], [{ usd: 0.25, tokens: 7 }, false]);
+  await assert.rejects(async () => kept?.step("late", 1, () => 1), RunEnded);
+});
+
+test("the signal aborts after the timeout, also without an interrupt", async () => {
+  const handler = (run: Run) => once(run.signal, "abort").then(() => run.throwIfEnded());
+  assert.match((await runHandler(handler, { timeout: "300ms" })).error, /timeout|not started/);
+});
+
+test("bad arguments name their remedy", async () => {
+  const agent = new Agent("reporter");
+  const job = agent.job.bind(agent) as (...args: unknown[]) => unknown;
+  await assert.rejects(agent.run(), /call agent\.job/);
+  job("report", () => {});
+  assert.throws(() => job("report", () => {}), /has a handler already/);
+  assert.throws(() => job("other", JOB), /needs a function/);
+  assert.throws(() => job("other", function* () {}), /generator/);
+  assert.throws(() => job("other", { schema: {} }, () => {}), /Standard Schema/);
+  assert.throws(() => job("other", { ...JOB, cron: "* * * * *" }, () => {}), /cron/);
+  assert.throws(() => job("other-*", JOB, () => {}), /applyJob/);
+  assert.throws(() => new Agent("reporter", { slots: 0 }), /slots must be/);
+  assert.throws(() => new Agent("reporter", { slot: 1 } as never), InvalidArgument);
+  assert.throws(() => new Retry("later" as never), /must be an object/);
+  await assert.rejects(agent.run({ timeout: 1 } as never), /finishTimeout/);
+  await agent.close();
+  await assert.rejects(agent.run(), /closed/);
+});
