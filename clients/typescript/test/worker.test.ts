@@ -118,7 +118,7 @@ describe("a worker", { concurrency: true }, () => {
     await serve();
     await agent.triggerJob("killed");
     await eventually(() => run);
-    await sidecar.cli("kill", "job", "killed", "--reason", "test", "--no-wait");
+    await sidecar.cli("kill", "killed", "--reason", "test", "--no-wait");
     await logs("must end: killed");
     assert.deepEqual([run?.signal.aborted, run?.valid, (run?.remainingMs() ?? 0) > 0], [true, false, true]);
     await reaches("killed", "running");
@@ -149,7 +149,7 @@ describe("a worker", { concurrency: true }, () => {
     await serve();
     await agent.triggerJob("paused");
     await logs("begins");
-    await sidecar.cli("pause", "job", "paused", "--reason", "test");
+    await sidecar.cli("pause", "paused", "--reason", "test");
     open();
     assert.equal((await reaches("paused", "succeeded")).attempt, 1);
   });
