@@ -12,8 +12,8 @@ import { type JobOptions, toJobSpec } from "./jobs/definitions.js";
 import * as listing from "./jobs/listing.js";
 import { acquireLease, type Lease, type LeaseOptions, withLeases } from "./leases.js";
 import { acquireLimit, type LimitOptions, type LimitSlot } from "./limits.js";
-import { type Logger, standardError } from "./log.js";
-import { checkOptions } from "./options.js";
+import { type Logger, neverThrowing, standardError } from "./log.js";
+import { checkOptions, type OptionType } from "./options.js";
 import type { Handler } from "./run.js";
 import { currentRun } from "./worker/current.js";
 import { registered } from "./worker/registry.js";
@@ -61,9 +61,10 @@ export class Agent implements AsyncDisposable {
   #closed: Promise<void> | undefined;
 
   constructor(name: string, options: AgentOptions = {}) {
-    if (typeof options !== "object" || options === null) {
-      throw new InvalidArgument("the options of Agent must be an object, such as { slots: 8 }");
-    }
+    checkOptions(options, "Agent", {
+      ...{ slots: "number", logger: "any", address: "any", tenant: "any", token: "any" },
+      ...{ tls: "any", ttl: "any", timeout: "any", version: "any", labels: "any" },
+    } satisfies Record<keyof AgentOptions, OptionType>);
     const { slots = 1, logger = standardError, ...connection } = options;
     if (!Number.isInteger(slots) || slots < 1 || slots > SLOTS_MAX) {
       throw new InvalidArgument(`slots must be a whole number from 1 to ${SLOTS_MAX}, not ${String(slots)}`);
@@ -72,8 +73,8 @@ export class Agent implements AsyncDisposable {
       throw new InvalidArgument("logger must have the methods info, warn and error, as console does");
     }
     this.#slots = slots;
-    this.#log = logger;
-    this.#connection = withLeases(createConnection(name, connection, logger), logger);
+    this.#log = neverThrowing(logger);
+    this.#connection = withLeases(createConnection(name, connection, this.#log), this.#log);
   }
 
   /**

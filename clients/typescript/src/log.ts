@@ -10,3 +10,15 @@ export interface Logger {
 const write = (message: string): void => console.error(`tenure: ${message}`);
 
 export const standardError: Logger = { info: write, warn: write, error: write };
+
+/** Wraps a user's logger, so that its failure cannot keep a run from being reported. */
+export function neverThrowing(logger: Logger): Logger {
+  const guarded = (level: keyof Logger) => (message: string) => {
+    try {
+      logger[level](message);
+    } catch {
+      write(message);
+    }
+  };
+  return { info: guarded("info"), warn: guarded("warn"), error: guarded("error") };
+}

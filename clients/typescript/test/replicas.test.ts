@@ -24,7 +24,12 @@ async function startReplica(t: TestContext, job: string, options: ServeOptions =
   tieToThisProcess(child);
   const closed = once(child, "close");
   t.after(() => child.kill("SIGKILL") && closed);
-  const replica = { child, closed, output: "", says: (text: string) => eventually(() => replica.output.includes(text)) };
+  const replica = {
+    child,
+    closed,
+    output: "",
+    says: (text: string) => eventually(() => replica.output.includes(text)),
+  };
   child.stdout.on("data", (data) => {
     replica.output += data;
   });

@@ -78,7 +78,10 @@ test("the thrown value decides the outcome", async () => {
     ["é".repeat(5_000), "retrying", "é".repeat(2_048), 0],
   ] as const) {
     const ended = await runHandler(() => Promise.reject(thrown));
-    assert.deepEqual([ended.state, ended.error, ended.retryAfterMs, ended.thrown], [state, error, retryAfterMs, thrown]);
+    assert.deepEqual(
+      [ended.state, ended.error, ended.retryAfterMs, ended.thrown],
+      [state, error, retryAfterMs, thrown],
+    );
   }
 });
 

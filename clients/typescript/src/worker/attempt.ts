@@ -4,6 +4,7 @@
  * A message can be arbitrarily old when it is read, so no deadline counts from its arrival.
  */
 
+import { setMaxListeners } from "node:events";
 import { setTimeout as sleep, setImmediate as turn } from "node:timers/promises";
 import { now } from "../clock.js";
 import type { Connection, Session } from "../connection/types.js";
@@ -50,6 +51,7 @@ export class Attempt implements RunContext {
     readonly log: Logger,
   ) {
     this.label = `run ${message.runId} of ${JSON.stringify(message.job)}`;
+    setMaxListeners(0, this.signal); // A handler may pass it to any number of calls at once.
     const latest = this.receivedAt + Number(message.remainingMs);
     this.#deadline = Math.min(latest, this.#toLocal(message.deadlineMs) ?? Number.NEGATIVE_INFINITY);
     this.#at(latest + DEADLINE_SLACK_MS, () => this.abort("timeout"));

@@ -10,16 +10,7 @@ import { now } from "../clock.js";
 import type { Account, CostReport } from "../costs/account.js";
 import { deferralOf } from "../costs/providers.js";
 import { encodeValue } from "../effects/values.js";
-import {
-  AgentClosed,
-  Indefinite,
-  InvalidArgument,
-  OverBudget,
-  RunEnded,
-  SessionLost,
-  TenureError,
-  Unavailable,
-} from "../errors.js";
+import { Indefinite, InvalidArgument, OverBudget, RunEnded, SessionLost, TenureError, Unavailable } from "../errors.js";
 import { DelaySource } from "../generated/tenure/v1/job_pb.js";
 import { holdLimit } from "../limits.js";
 import type { Attempt } from "./attempt.js";
@@ -163,8 +154,8 @@ export class Report {
         return log.info(`${label} ${how} after ${((now() - receivedAt) / 1000).toFixed(1)} s`);
       } catch (error) {
         const reason = error instanceof TenureError ? error.reason : "";
-        if (error instanceof RunEnded || error instanceof SessionLost || error instanceof AgentClosed) {
-          if (!uncertain) log.warn(`${label} ${how}, but was over before that was reported: ${error.message}`);
+        if (error instanceof RunEnded || error instanceof SessionLost || session.signal.aborted) {
+          if (!uncertain) log.warn(`${label} ${how}, but was over before that was reported: ${describe(error)}`);
           return void this.account.settleLost();
         }
         if (reason.endsWith("TOO_LARGE") && "result" in request) throw error;

@@ -91,7 +91,8 @@ export class Worker {
         await this.#announce(await this.connection.session({ signal }));
       } catch (error) {
         if (signal.aborted || error instanceof AgentClosed) return;
-        if (!(error instanceof Unavailable || error instanceof Indefinite || error instanceof SessionLost)) throw error;
+        const lost = error instanceof SessionLost && error.reason !== "CLIENT_FAILED";
+        if (!(lost || error instanceof Unavailable || error instanceof Indefinite)) throw error;
         if (performance.now() - warnedAt >= WARN_AGAIN_MS) {
           warnedAt = performance.now();
           this.log.warn(`cannot serve jobs yet, retrying: ${error.message}`);
@@ -212,7 +213,6 @@ export class Worker {
     });
     await this.#until(() => this.#aborted || (withdrawn && idle()), finishMs);
     this.abortAll();
-    // A handler ends without an event, so this wait also ends when its run has been reported.
     await this.#until(() => !this.working, this.#cleanUpMs);
     for (const attempt of this.#runs.values()) attempt.warnIfStuck();
     await this.#until(() => withdrawn && [...this.#runs.values()].every((attempt) => attempt.working), FLUSH_MS);

@@ -6,7 +6,8 @@ import { Agent } from "../../src/index.js";
 
 const [address, job = "", options = "{}"] = process.argv.slice(2);
 const say = (line: string): void => void writeSync(1, `${line}\n`);
-const agent = new Agent("replica", { address, slots: 2, ttl: "3s", logger: { info: say, warn: say, error: say } });
+const ttl = job.startsWith("block") ? "3s" : undefined;
+const agent = new Agent("replica", { address, slots: 2, ttl, logger: { info: say, warn: say, error: say } });
 const lineOfInput = (): Promise<unknown> => once(process.stdin, "data").finally(() => process.stdin.destroy());
 
 agent.job(job, async (run) => {
