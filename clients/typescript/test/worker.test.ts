@@ -156,7 +156,7 @@ describe("a worker", { concurrency: true }, () => {
 
   test("rejects a definition that the sidecar rejects, and warns of a job that does not exist", async (t) => {
     const bad = createAgent(t);
-    bad.agent.job("bad", { ...JOB, schedule: "every day" }, () => {});
+    bad.agent.job("bad", { ...JOB, schedule: "99 * * * *" }, () => {});
     await assert.rejects(bad.agent.run({ handleSignals: false }), InvalidArgument);
     const { agent, logs, serve } = createAgent(t);
     agent.job("misspelled", () => {});
