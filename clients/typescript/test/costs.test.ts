@@ -11,6 +11,7 @@ import { createConnection } from "../src/connection/connection.js";
 import type { Connection } from "../src/connection/types.js";
 import type { MeteredFetchOptions } from "../src/costs/fetch.js";
 import { BudgetService, BudgetUnit, BudgetWindow } from "../src/generated/tenure/v1/budget_pb.js";
+import { JobService } from "../src/generated/tenure/v1/job_pb.js";
 import { LimitService } from "../src/generated/tenure/v1/limit_pb.js";
 import { Agent, InvalidArgument, type JobOptions, meteredFetch, OverBudget, patient, type Run } from "../src/index.js";
 import { type Fault, type ModelServer, PRICE, startModelServer } from "./support/models.js";
@@ -324,4 +325,37 @@ test("manual reservations are settled, freed or in doubt, and totals are reporte
   };
   await succeed(work, { budget: "manual" });
   assert.deepEqual(await useOf("manual"), { spent: 2_300_000, inDoubt: 200_000, reserved: 0 });
+});
+
+test("a Request object is metered, and a model API in another format is not called uncounted", async () => {
+  const [fetch, init] = [meteredFetch(), { method: "POST", body: JSON.stringify({ model: MODEL, max_tokens: 200 }) }];
+  const { cost } = await succeed(async () => {
+    await (await fetch(new Request(`${server.url}/v1/messages`, init))).json();
+    await assert.rejects(fetch(`${server.url}/v1beta/models/gemini-2.5-pro:generateContent`, init), InvalidArgument);
+  });
+  assert.deepEqual([cost.tokens, server.bill.requests], [server.bill.tokens, 1]);
+});
+
+test("a reservation waits for another one to end, unless its signal aborts", async () => {
+  const work = async (run: Run) => {
+    const [first, cancel] = [await run.reserve({ usd: 0.6 }), new AbortController()];
+    const [given, patientOne] = [run.reserve({ usd: 0.6, signal: cancel.signal }), run.reserve({ usd: 0.6 })];
+    cancel.abort(new Error("gave up"));
+    await assert.rejects(given, /gave up/);
+    first.settle({ usd: 0.1 });
+    (await patientOne).settle({ usd: 0.2 });
+  };
+  assert.equal((await succeed(work, { maxCost: 1 })).cost.usd, 0.3);
+});
+
+test("a lost run settles its real cost in place of its allowance", async () => {
+  await setBudget("lost", 1);
+  const work = async (run: Run) => {
+    run.spend({ usd: 0.1 });
+    await operator.unary(JobService.method.interruptRun, { runId: run.id, actor: "test", reason: "test" });
+    await eventually(async () => (await useOf("lost")).inDoubt > 0);
+  };
+  await runJob(work, { budget: "lost", estimatedCost: 0.5, interruptGrace: 100 });
+  await eventually(async () => (await useOf("lost")).spent === 100_000);
+  assert.equal((await useOf("lost")).inDoubt, 0);
 });

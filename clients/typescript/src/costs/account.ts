@@ -97,7 +97,7 @@ export class Account {
 
   /** Reserves the highest cost of a call. Rejects with `OverBudget` if it does not fit. */
   async reserve(options: ReserveOptions): Promise<Reservation> {
-    const reserved = toAmount(options, ["wait", "signal"]);
+    const reserved = toAmount(options, { wait: "any", signal: "signal" });
     await this.take(reserved, toMs(options.wait ?? "30s", "wait"), options.signal);
     let open = true;
     const end = (known: Partial<Amount>): void => {
@@ -123,6 +123,7 @@ export class Account {
     const context = this.#context;
     // The wait must end before the run times out, because a timeout would use up an attempt.
     const until = performance.now() + Math.min(waitMs, context.remainingMs() / 2);
+    const signals = cancel ? [cancel, context.signal] : [context.signal];
     for (let pauseMs = 50; ; ) {
       cancel?.throwIfAborted();
       context.throwIfEnded();
@@ -131,16 +132,16 @@ export class Account {
       const needed = this.#total(amount);
       if (this.#fits(needed)) break;
       if (this.#asking) {
-        await this.#asking;
+        await unlessAborted(this.#asking, signals);
         continue;
       }
       const hasOpenCalls = UNITS.some((unit) => this.#open[unit] > 0);
-      const answer = await this.#ask(needed, true);
+      const answer = await unlessAborted(this.#ask(needed, true), signals);
       if (!answer.refusedBy) continue;
       if (!(hasOpenCalls || answer.heldByOthers) || performance.now() + pauseMs > until) {
         throw this.#over(answer, needed);
       }
-      await sleep(pauseMs, undefined, { signal: context.signal }).catch(() => {});
+      await unlessAborted(sleep(pauseMs), signals);
       pauseMs = Math.min(2 * pauseMs, 1_000);
     }
     for (const unit of UNITS) this.#open[unit] += amount[unit] ?? 0;
@@ -327,6 +328,17 @@ export class Account {
     }
     this.#reporting = false;
   }
+}
+
+/** Rejects with the reason of the first signal that aborts. `work` continues, because other callers may wait for it. */
+function unlessAborted<T>(work: Promise<T>, signals: AbortSignal[]): Promise<T> {
+  const signal = AbortSignal.any(signals);
+  return new Promise((resolve, reject) => {
+    const abort = (): void => reject(signal.reason);
+    if (signal.aborted) abort();
+    signal.addEventListener("abort", abort);
+    void work.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
+  });
 }
 
 function isUnknownField(error: unknown): boolean {

@@ -2,6 +2,7 @@
 
 import { inspect } from "node:util";
 import { InvalidArgument } from "../errors.js";
+import { checkOptions, type OptionType } from "../options.js";
 
 /** The largest amount that the cluster accepts. It is a safe integer. */
 export const AMOUNT_MAX = 1e15;
@@ -39,12 +40,6 @@ export function reject(field: string, expected: string, value: unknown): never {
   throw new InvalidArgument(`${field} must be ${expected}, not ${shown}`, { facts: { field } });
 }
 
-export function checkNames(options: unknown, names: readonly string[], what: string): void {
-  if (typeof options !== "object" || options === null) reject(what, `an object with ${names.join(", ")}`, options);
-  const unknown = Object.keys(options).find((name) => !names.includes(name));
-  if (unknown !== undefined) reject(`each field of ${what}`, `one of ${names.join(", ")}`, unknown);
-}
-
 export function checkDollars(usd: unknown, field: string): number {
   if (typeof usd === "number" && usd >= 0 && usd * 1e6 <= AMOUNT_MAX) return usd;
   return reject(field, "a number of dollars from 0 to a billion, such as 0.05", usd);
@@ -56,8 +51,8 @@ export function checkTokens(tokens: unknown, field: string): number {
 }
 
 /** Validates a user's cost. `others` are the further options that it may have. */
-export function toAmount(cost: Cost, others: readonly string[] = []): Partial<Amount> {
-  checkNames(cost, ["usd", "tokens", ...others], "the cost");
+export function toAmount(cost: Cost, others: Record<string, OptionType> = {}): Partial<Amount> {
+  checkOptions(cost, "a cost", { usd: "number", tokens: "number", ...others });
   const { usd, tokens } = cost;
   if (usd === undefined && tokens === undefined) reject("the cost", "an object with usd, tokens or both", cost);
   return {

@@ -133,12 +133,19 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
       const shown = path.replace(/\/[^/]*\d[^/]{7,}/g, "/ID");
       warnOnce(run, `POST ${shown} is not metered. If it costs money, record that with run.spend({ usd })`);
     }
-    if (kind !== "model" || (!run && outsideRun === "allow")) return send(input, init);
+    if (kind === "free" || kind === "unknown" || (!run && outsideRun === "allow")) return send(input, init);
     const headers = new Headers(init?.headers ?? original?.headers);
     if (!run) {
       const problem = `a metered fetch was asked to call ${path} outside a run, so the request was not sent`;
       const remedy = 'Call it from a handler, or pass outsideRun: "allow" to send such requests uncounted';
       return deliver(new InvalidArgument(`${problem}. ${remedy}`), headers);
+    }
+    if (kind === "foreign") {
+      const problem = `a metered fetch reads only the formats of OpenAI and Anthropic, so ${path} was not called`;
+      const remedy = "Use the provider's OpenAI-compatible API, or a plain fetch with run.reserve()";
+      const error = new InvalidArgument(`${problem}. ${remedy}`);
+      lastFailures.set(run.account, error);
+      return deliver(error, headers);
     }
     const { account, context } = run;
     const given = init?.body ?? original?.body;

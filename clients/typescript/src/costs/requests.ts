@@ -13,6 +13,9 @@ const NUMBER_MAX = 1e7;
 const FREE_PATH = /\/(count[_-]tokens|input_tokens|(de)?tokenize|moderations|cancel|token|threads\/[^/]+\/messages)$/;
 const STORAGE_PATH = /\/(files|uploads|conversations|vector_stores)(\/|$)|\/chat\/completions\/[^/]+$/;
 const MODEL_PATH = /\/(completions|responses|responses\/compact|messages|embeddings)$|:(streamR|r)awPredict$/;
+/** The formats of Gemini, Bedrock and Vercel's gateway. */
+const FOREIGN_PATH =
+  /([gG]enerateContent|[eE]mbedContents?|\/model\/.+\/(converse|invoke)[a-z-]*|\/(language|embedding)-model)$/;
 const IMAGE_TYPE = /^(image|image_url|input_image|computer_screenshot)$/;
 const FILE_TYPE = /^(file|input_file|document|input_audio|audio|audio_url|video|video_url)$/;
 /** The provider runs all other tools itself, and adds their results to the input. */
@@ -34,9 +37,10 @@ export interface ModelRequest {
   bodyWithUsage?: string;
 }
 
-/** Returns whether a request is free, calls a model, or has a cost that cannot be read from it. */
-export function kindOf(method: string, path: string): "free" | "model" | "unknown" {
+/** Returns whether a request is free, calls a model in a known or a foreign format, or has a cost that cannot be read from it. */
+export function kindOf(method: string, path: string): "free" | "model" | "foreign" | "unknown" {
   if (method.toUpperCase() !== "POST" || FREE_PATH.test(path)) return "free";
+  if (FOREIGN_PATH.test(path)) return "foreign";
   return MODEL_PATH.test(path) ? "model" : STORAGE_PATH.test(path) ? "free" : "unknown";
 }
 
