@@ -116,8 +116,7 @@ export class Operations {
     if (outcome.case !== "error") {
       this.forget(call);
       this.stopWaiting(call);
-      const lease = call.body.case === "acquireLease" ? call.body.value.name : undefined;
-      this.post({ type: "result", call: call.number, outcome, lease });
+      this.post({ type: "result", call: call.number, outcome });
       return true;
     }
     const { code, message, detail } = outcome.value;

@@ -6,6 +6,7 @@ import { hostname } from "node:os";
 import { createSecureContext } from "node:tls";
 import { type Duration, toMs } from "../durations.js";
 import { InvalidArgument } from "../errors.js";
+import { checkOptions } from "../options.js";
 
 const DEFAULT_ADDRESS = "unix:/run/tenure/tenure.sock";
 const TLS_PARTS = ["ca", "cert", "key"] as const;
@@ -31,6 +32,20 @@ export interface ConnectionOptions {
   /** Labels that a job's selector can match. */
   labels?: Readonly<Record<string, string>>;
 }
+
+/** `Agent` uses the last two itself. They are here so that the message about an unknown option is complete. */
+const OPTION_TYPES = {
+  address: "any",
+  tenant: "string",
+  token: "string",
+  tls: "any",
+  ttl: "any",
+  timeout: "any",
+  version: "string",
+  labels: "object",
+  slots: "any",
+  logger: "any",
+} as const;
 
 export type Address = { text: string } & ({ path: string } | { host: string; port: number });
 
@@ -99,10 +114,11 @@ function readTls(given: TlsOptions | undefined): { ca?: string; cert?: string; k
 
 /** Returns plain data, which can be sent to the session's thread. */
 export function toSettings(name: string, options: ConnectionOptions) {
+  checkOptions(options, "Agent", OPTION_TYPES);
   const addresses = parseAddresses(options.address ?? (process.env.TENURE_ADDRESS || DEFAULT_ADDRESS));
   const usesTcp = addresses.some((address) => "host" in address);
   const tls = options.tls !== false && (usesTcp || options.tls) ? readTls(options.tls) : undefined;
-  const token = text(options.token ?? process.env.TENURE_TOKEN ?? "", "token").trim();
+  const token = (options.token ?? process.env.TENURE_TOKEN ?? "").trim();
   if (!/^[!-~]*$/.test(token)) throw invalid("token", "must be the output of `tenure auth token create`");
   const exposed = tls ? undefined : addresses.find(isRemote);
   if (exposed && (token || options.tls !== false)) {
@@ -116,11 +132,11 @@ export function toSettings(name: string, options: ConnectionOptions) {
   const labels = entries(options.labels ?? {}, "labels").map(([key, value]) => [key, text(value, `labels.${key}`)]);
   const info = {
     agent: text(name, "name"),
-    version: text(options.version ?? "", "version"),
+    version: options.version ?? "",
     host: hostname(),
     labels: Object.fromEntries(labels) as Record<string, string>,
   };
-  const tenant = text(options.tenant ?? (process.env.TENURE_TENANT || "default"), "tenant").normalize("NFC");
+  const tenant = (options.tenant ?? (process.env.TENURE_TENANT || "default")).normalize("NFC");
   if (!tenant) throw invalid("tenant", "is empty; leave it out to use the default tenant");
   return { addresses, tls, token, ttlMs, timeoutMs, tenant, info };
 }

@@ -5,15 +5,14 @@ import { join } from "node:path";
 import { MessageChannel, type MessagePort, Worker } from "node:worker_threads";
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { now } from "../clock.js";
-import { AgentClosed, Indefinite, SessionLost, type TenureError, Unavailable } from "../errors.js";
-import { BeginOutcome } from "../generated/tenure/v1/dedup_pb.js";
+import { AgentClosed, Indefinite, SessionLost, TenureError, Unavailable } from "../errors.js";
+import { BeginOutcome, type BeginRecordResponse } from "../generated/tenure/v1/dedup_pb.js";
 import { OperationSchema, SwitchesChangedSchema } from "../generated/tenure/v1/session_pb.js";
 import type { Logger } from "../log.js";
 import { type Failure, isReadOnly, toError } from "./failures.js";
 import type { FromThread, ThreadData, ToThread } from "./messages.js";
 import type { Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
-import { StrayLeases } from "./strays.js";
 import type {
   CallOptions,
   OperationName,
@@ -33,7 +32,6 @@ interface Caller {
   reject(reason: unknown): void;
   /** The operation's name, or "open" for a caller that waits for the session itself. */
   readonly name: OperationName | "open";
-  readonly lease?: string;
 }
 
 export interface SessionHost {
@@ -55,10 +53,6 @@ export class ThreadSession implements Session {
   private readonly port: MessagePort;
   private readonly callers = new Map<number, Caller>();
   private readonly listeners = new Set<(event: SessionEvent) => void>();
-  private readonly leases = new StrayLeases(
-    (name) => [...this.callers.values()].some((caller) => caller.lease === name),
-    (name, token) => this.undo("releaseLease", { name, token }),
-  );
   private lastCall = 0;
   private problem: Failure | undefined;
   private switches = create(SwitchesChangedSchema);
@@ -92,7 +86,7 @@ export class ThreadSession implements Session {
     };
     // After a blocked loop, timers run before the thread's messages are read.
     const timer = setTimeout(() => setImmediate(giveUp), timeoutMs);
-    await this.wait(call, { name: "open" }, options.signal).finally(() => clearTimeout(timer));
+    await this.wait(call, "open", options.signal).finally(() => clearTimeout(timer));
   }
 
   remainingMs(): number {
@@ -113,13 +107,10 @@ export class ThreadSession implements Session {
     if (!this.remainingMs()) throw this.signal.reason;
     const init = { body: { case: name, value: request } } as MessageInitShape<typeof OperationSchema>;
     const operation = encodeRequest(name, OperationSchema, init);
-    const { name: lease = "", token } = request as { name?: string; token?: bigint };
-    if (name === "releaseLease") this.leases.disown(lease.normalize("NFC"), token);
     const timeoutMs = timeoutOf(options, this.host.settings);
     const call = ++this.lastCall;
     this.send({ type: "call", call, operation, timeoutMs, expiresAt: now() + timeoutMs });
-    const caller = { name, lease: name === "acquireLease" ? lease.normalize("NFC") : undefined };
-    return this.wait(call, caller, options.signal) as Promise<OperationResponse<N>>;
+    return this.wait(call, name, options.signal) as Promise<OperationResponse<N>>;
   }
 
   subscribe(listener: (event: SessionEvent) => void): () => void {
@@ -138,19 +129,14 @@ export class ThreadSession implements Session {
   }
 
   /** Registers a caller. The process stays alive for as long as there is one. */
-  private wait(
-    call: number,
-    caller: Pick<Caller, "name" | "lease">,
-    signal: AbortSignal | undefined,
-  ): Promise<unknown> {
+  private wait(call: number, name: Caller["name"], signal: AbortSignal | undefined): Promise<unknown> {
     const abort = () => {
       this.send({ type: "abandon", call });
       this.take(call)?.reject(signal?.reason);
-      this.leases.sweep();
     };
     signal?.addEventListener("abort", abort);
     this.port.ref();
-    return new Promise((resolve, reject) => this.callers.set(call, { ...caller, resolve, reject })).finally(() =>
+    return new Promise((resolve, reject) => this.callers.set(call, { name, resolve, reject })).finally(() =>
       signal?.removeEventListener("abort", abort),
     );
   }
@@ -186,7 +172,6 @@ export class ThreadSession implements Session {
         break;
       case "failure":
         this.take(message.call)?.reject(toError(message.failure));
-        this.leases.sweep();
         break;
       case "log":
         this.host.log[message.level](message.message);
@@ -199,7 +184,6 @@ export class ThreadSession implements Session {
   private dispatch(event: SessionEvent): void {
     if (event.case === "switches") this.switches = event.value;
     if (event.case === "attached") this.switches = event.value.switches ?? this.switches;
-    this.leases.observe(event);
     for (const listener of [...this.listeners]) {
       try {
         if (this.listeners.has(listener)) listener(event);
@@ -209,29 +193,26 @@ export class ThreadSession implements Session {
     }
   }
 
-  private deliver({ call, outcome, lease = "" }: FromThread & { type: "result" }): void {
+  private deliver({ call, outcome }: FromThread & { type: "result" }): void {
     const caller = this.take(call);
-    caller?.resolve(outcome.value);
-    if (outcome.case === "acquireLease") {
-      if (caller) this.leases.own(lease.normalize("NFC"), outcome.value.token);
-      this.leases.add(lease.normalize("NFC"), outcome.value.token);
-    } else if (outcome.case === "beginRecord" && !caller && outcome.value.outcome === BeginOutcome.NEW) {
-      const { key, attempt } = outcome.value.record ?? {};
-      this.undo("failRecord", { key, attempt, retryable: true, error: "the caller left before the work began" });
-    }
+    if (caller) caller.resolve(outcome.value);
+    else if (outcome.case === "beginRecord" && outcome.value.outcome === BeginOutcome.NEW) this.free(outcome.value);
   }
 
-  /** Repeats a call until the sidecar has answered it or the session has ended. */
-  private undo<N extends "releaseLease" | "failRecord">(name: N, request: OperationRequest<N>): void {
-    this.call(name, request).catch((error: TenureError) => {
-      if (error.reason === "CLIENT_TIMEOUT") this.undo(name, request);
+  /** Frees a key that was begun after its caller had left. */
+  private free(begun: BeginRecordResponse): void {
+    const { key, attempt } = begun.record ?? {};
+    const request = { key, attempt, retryable: true, error: "the caller left before the work began" };
+    this.call("failRecord", request).catch((error) => {
+      if (!this.signal.aborted && (error instanceof Indefinite || error instanceof Unavailable)) this.free(begun);
     });
   }
 
   private crashed(cause: NodeJS.ErrnoException): void {
     const remedy = cause.code === "MODULE_NOT_FOUND" ? '; tell your bundler to leave "tenure" external' : "";
     const message = `the session's thread failed: ${cause.message}${remedy}`;
-    this.end(new SessionLost(message, { reason: "CLIENT_FAILED", cause }), true);
+    // A thread that cannot even open its session would fail again, so that error invites no retry.
+    this.end(new (this.id ? SessionLost : TenureError)(message, { reason: "CLIENT_FAILED", cause }), true);
   }
 
   /** Stops the session's work, and only then lets the cluster release what the session holds. */
@@ -244,7 +225,6 @@ export class ThreadSession implements Session {
       if (closed) await retiring;
       await this.thread.terminate();
     });
-    if (this.id && !closed) this.host.log.warn(`${error.message}; its leases and runs are lost`);
     this.ending.abort(error);
     for (const { name, reject } of this.callers.values()) {
       const certain = name === "open" || isReadOnly(name) || ENDS_WITH_SESSION.includes(name);
@@ -254,6 +234,7 @@ export class ThreadSession implements Session {
     this.callers.clear();
     this.listeners.clear();
     this.port.close();
+    if (this.id && !closed) this.host.log.warn(`${error.message}; its leases and runs are lost`);
   }
 }
 

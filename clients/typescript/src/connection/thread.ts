@@ -208,8 +208,9 @@ class Keeper {
     }
     this.broken = this.lostAt = this.operations.problem = undefined;
     post({ type: "clock", sentAt, clusterMs: session.deadlineMs - session.ttlMs });
-    post({ type: "attached", sessionId: session.sessionId, addressIndex: index });
+    // The event goes first, so that the switches are known before anybody can use the session.
     post({ type: "event", event: { case: "attached", value: attached } });
+    post({ type: "attached", sessionId: session.sessionId, addressIndex: index });
   }
 
   /** Handles pushes first, because a pushed loss is never newer than a result in the same message. */
@@ -238,6 +239,7 @@ class Keeper {
     if (failure.kind === "SessionLost") this.lose("the cluster has ended it", false);
     else if (takenOver && link.generation === this.generation) this.lose("another process has taken it over", false);
     else if (takenOver) this.assumeCut();
+    else if (failure.kind === "InvalidArgument" || failure.kind === "NotFound") this.lose(failure.message, true);
     else if (link.rule !== DisconnectRule.TTL) {
       const at = this.assumeCut();
       if (link.rule === DisconnectRule.GRACE) this.broken = { index: link.index, at };
