@@ -10,7 +10,7 @@ import { type Guard, type GuardOptions, openGuard } from "./guards.js";
 import * as calls from "./jobs/calls.js";
 import { type JobOptions, toJobSpec } from "./jobs/definitions.js";
 import * as listing from "./jobs/listing.js";
-import { acquireLease, type Lease, type LeaseOptions, withLeases } from "./leases.js";
+import { acquireLease, type Lease, type LeaseOptions, stopLeases } from "./leases.js";
 import { acquireLimit, type LimitOptions, type LimitSlot } from "./limits.js";
 import { type Logger, neverThrowing, standardError } from "./log.js";
 import { checkOptions, type OptionType } from "./options.js";
@@ -74,7 +74,7 @@ export class Agent implements AsyncDisposable {
     }
     this.#slots = slots;
     this.#log = neverThrowing(logger);
-    this.#connection = withLeases(createConnection(name, connection, this.#log), this.#log);
+    this.#connection = createConnection(name, connection, this.#log);
   }
 
   /**
@@ -198,7 +198,9 @@ export class Agent implements AsyncDisposable {
   }
 
   #close(): Promise<void> {
-    this.#closed ??= Promise.allSettled([this.#served]).then(() => this.#connection.close());
+    this.#closed ??= Promise.allSettled([this.#served])
+      .then(() => stopLeases(this.#connection))
+      .then(() => this.#connection.close());
     this.#worker?.abortAll(CLOSE_CLEAN_UP_MS);
     return this.#closed;
   }

@@ -3,13 +3,12 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { text, whole } from "./arguments.js";
 import { now } from "./clock.js";
-import type { Connection, Session } from "./connection/types.js";
+import type { Connection } from "./connection/types.js";
 import { type Duration, toMs } from "./durations.js";
-import { Indefinite, LeaseHeld, SessionLost, TenureError } from "./errors.js";
-import { type Lease, MARGIN_MAX_MS } from "./leases/lease.js";
-import { Ledger } from "./leases/ledger.js";
+import { Indefinite, LeaseHeld, SessionLost } from "./errors.js";
+import { requestLease, untilUndone } from "./leases/grant.js";
+import { type HeldLease, type Lease, MARGIN_MAX_MS } from "./leases/lease.js";
 import { LocalQueue } from "./leases/queue.js";
-import type { Logger } from "./log.js";
 import { checkOptions } from "./options.js";
 
 export type { Lease };
@@ -34,41 +33,17 @@ const WAIT_MAX_MS = 86_000_000;
 const RESPONSE_TIMEOUT_MS = 10_000;
 const POLL_MS = 10;
 
-/** The queue outlives a session, because the holder of a lost lease may still be at work. */
-const states = new WeakMap<Connection, { queue: LocalQueue; session?: Session; ledger?: Ledger }>();
+/** The leases of each agent. They outlive a session, because the holder of a lost lease may still be at work. */
+const states = new WeakMap<Connection, { queue: LocalQueue; held: Set<HeldLease>; undoing: Set<string> }>();
 
-function stateOf(connection: Connection, session: Session): { queue: LocalQueue; ledger: Ledger } {
-  const state = states.get(connection) ?? { queue: new LocalQueue() };
-  states.set(connection, state);
-  if (state.session !== session || !state.ledger) state.ledger = new Ledger(session, state.queue);
-  state.session = session;
-  return { queue: state.queue, ledger: state.ledger };
-}
-
-/**
- * Wraps a connection, so that each of its sessions releases the leases that reach it unasked, and so that `close` first
- * aborts the signals of all leases and gives their holders up to 2 seconds to stop.
- */
-export function withLeases(inner: Connection, log: Logger): Connection {
-  const connection: Connection = {
-    tenant: inner.tenant,
-    unary: (method, request, options) => inner.unary(method, request, options),
-    async session(options) {
-      const session = await inner.session(options);
-      stateOf(connection, session).ledger.log = log;
-      return session;
-    },
-    async close() {
-      const { session, ledger } = states.get(connection) ?? {};
-      const deadline = now() + MARGIN_MAX_MS;
-      while (ledger?.held.size && !session?.signal.aborted && now() < deadline) {
-        for (const lease of ledger.held.values()) lease.lose("closing");
-        await sleep(POLL_MS);
-      }
-      await inner.close();
-    },
-  };
-  return connection;
+/** Aborts the signals of an agent's leases, and gives their holders up to 2 seconds to stop and release them. */
+export async function stopLeases(connection: Connection): Promise<void> {
+  const held = states.get(connection)?.held;
+  const deadline = now() + MARGIN_MAX_MS;
+  while (held?.size && now() < deadline) {
+    for (const lease of held) lease.lose("closing");
+    await sleep(POLL_MS);
+  }
 }
 
 /** Returns whether the turn came before the time was over or one of the signals aborted. */
@@ -98,13 +73,19 @@ export async function acquireLease(connection: Connection, given: string, option
   };
   const deadline = now() + (options.wait === Infinity ? Infinity : toMs(options.wait ?? 0, "wait"));
   const waitLeftMs = (): number => Math.ceil(Math.min(Math.max(deadline - now(), 0), WAIT_MAX_MS));
+  const state = states.get(connection) ?? { queue: new LocalQueue(), held: new Set(), undoing: new Set() };
+  states.set(connection, state);
+  const { queue, held, undoing } = state;
+  const onReleased = (lease: HeldLease): void => {
+    held.delete(lease);
+    queue.leave(name);
+  };
 
   for (;;) {
     signal?.throwIfAborted();
     const session = await connection.session({ signal });
-    const { queue, ledger } = stateOf(connection, session);
-    // A cleanup is no holder, so even a caller that does not wait lets it finish.
-    const turnMs = Math.max(waitLeftMs(), ledger.cleanups.has(name) ? RESPONSE_TIMEOUT_MS : 0);
+    // An abandoned request is no holder, so even a caller that does not wait lets its turn end.
+    const turnMs = Math.max(waitLeftMs(), undoing.has(name) ? RESPONSE_TIMEOUT_MS : 0);
     if (!(await waitForTurn(queue, name, turnMs, [signal, session.signal]))) {
       if (waitLeftMs() || signal?.aborted || session.signal.aborted) continue;
       const message = `lease ${JSON.stringify(name)} is in use within this agent. Even a lost lease needs release()`;
@@ -112,12 +93,20 @@ export async function acquireLease(connection: Connection, given: string, option
     }
     const waitMs = waitLeftMs();
     const call = { timeoutMs: waitMs + RESPONSE_TIMEOUT_MS, signal };
-    let lease: Lease;
+    let lease: HeldLease;
     try {
-      lease = ledger.claim(name, await session.call("acquireLease", { ...request, waitMs: BigInt(waitMs) }, call));
+      lease = await requestLease(session, { ...request, waitMs: BigInt(waitMs) }, call, onReleased);
+      held.add(lease);
     } catch (error) {
-      if (signal?.aborted || error instanceof Indefinite || !(error instanceof TenureError)) ledger.abandon(name);
-      else queue.leave(name);
+      if (signal?.aborted || error instanceof Indefinite) {
+        undoing.add(name);
+        void untilUndone(session, name).then(() => {
+          undoing.delete(name);
+          queue.leave(name);
+        });
+      } else {
+        queue.leave(name);
+      }
       if (waitLeftMs() && (error instanceof SessionLost || (error instanceof LeaseHeld && waitMs === WAIT_MAX_MS))) {
         continue;
       }

@@ -89,7 +89,7 @@ test("replicas share a definition, and keep an operator's change unless they rep
   assert.equal(kept.timeoutMs, 120_000n);
   assert.match(kept.log, /not as this program defines it.*timeout/);
   assert.equal((await deploy({ ...options, replace: true })).timeoutMs, 60_000n);
-  assert.match((await deploy({ ...options, free: true })).log, /is served, but its definition was rejected/);
+  assert.match((await deploy({ ...options, free: true })).log, /only an operator can set the option free/);
   await assert.rejects(deploy({ ...options, priority: 101 }), { name: "InvalidArgument" });
 });
 

@@ -8,7 +8,7 @@ import { SwitchMode, SwitchScope, SwitchService } from "../src/generated/tenure/
 import { openGuard } from "../src/guards.js";
 import { Agent } from "../src/index.js";
 import { applyJob } from "../src/jobs/calls.js";
-import { acquireLease } from "../src/leases.js";
+import { acquireLease, type Lease } from "../src/leases.js";
 import { acquireLimit } from "../src/limits.js";
 import { connect } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
@@ -25,6 +25,11 @@ const operator = (t: TestContext): Connection => connect(t, sidecar.operatorAddr
 async function counts(connection: Connection, name: string): Promise<string> {
   const { lease } = await connection.unary(LeaseService.method.getLease, { name });
   return `${lease?.holderCount} holding, ${lease?.waiterCount} waiting`;
+}
+
+async function transfer(from: Connection, { name, token }: Lease, to: Connection) {
+  const [sessionId, toSessionId] = [(await from.session()).id, (await to.session()).id];
+  return from.unary(LeaseService.method.transferLease, { name, token, sessionId, toSessionId });
 }
 
 /** Sets a switch, and returns the function that clears it. */
@@ -97,14 +102,22 @@ test("a cancellation that races with the grant leaves no lease, and spares the n
 
 test("a transferred lease is lost to its holder, and released by an agent that does not want it", async (t) => {
   const one = agent(t);
-  const { connection, lines } = connect(t, sidecar.address);
-  const receiver = await connection.session();
+  const receiver = agent(t);
   const lease = await acquireLease(one, "gift");
-  await (await one.session()).call("transferLease", { name: "gift", token: lease.token, toSessionId: receiver.id });
+  await transfer(one, lease, receiver);
   await eventually(() => lease.signal.aborted);
   assert.deepEqual([lease.signal.reason.facts.cause, await lease.release()], ["transferred", false]);
   await eventually(async () => (await counts(one, "gift")) === "0 holding, 0 waiting");
-  assert.match(lines.join("\n"), /"gift".*is released/);
+});
+
+test("a waiter keeps a lease that is transferred to it", async (t) => {
+  const [one, two] = [agent(t), agent(t)];
+  const lease = await acquireLease(one, "wanted");
+  const waiting = acquireLease(two, "wanted", { wait: "60s" });
+  await eventually(async () => (await counts(one, "wanted")) === "1 holding, 1 waiting");
+  const { token } = await transfer(one, lease, two);
+  const received = await waiting;
+  assert.deepEqual([received.token, await received.release()], [token, true]);
 });
 
 test("a killed lease keeps its slot until its holder has stopped", async (t) => {
@@ -151,7 +164,7 @@ test("a pause keeps a guard from opening, and only a kill of its job stops it", 
 
 test("a limit is shared, and a hold reaches every agent", async (t) => {
   const [one, two] = [agent(t), agent(t)];
-  await sidecar.cli("limit", "set", "default/model", "--tokens", "100", "--reason", "a test");
+  await sidecar.cli("limit", "set", "model", "--tokens", "100", "--reason", "a test");
   await using slot = await acquireLimit(one, "model", { tokens: 90 });
   await assert.rejects(acquireLimit(two, "model", { tokens: 90, wait: 0 }), { name: "LimitReached" });
   await acquireLimit(two, "model", { wait: 0 });
@@ -168,8 +181,8 @@ test("a lease survives a restart of the sidecar", async (t) => {
 });
 
 test("a lease and a guard end for good when the sidecar hangs, also while the event loop is blocked", async (t) => {
-  const one = connect(t, sidecar.address, { ttl: "2s" }).connection;
-  const blocked = connect(t, sidecar.address, { ttl: "3s" }).connection;
+  const one = connect(t, sidecar.address, { ttl: "3s" }).connection;
+  const blocked = connect(t, sidecar.address, { ttl: "4s" }).connection;
   const [lease, guard, unwatched] = [
     await acquireLease(one, "hang"),
     await openGuard(one),

@@ -160,7 +160,7 @@ const OPTION_OF_FIELD = new Map([
   ...["cron", "interval.every_ms", "once_wall_ms"].map((kind) => [`schedule.${kind}`, "schedule"] as const),
   ["schedule.dst", "dstPolicy"],
   ["approval.within_ms", "approval.within"],
-  ["start_wall_ms", "start"],
+  ["start_ms", "start"],
   ["attempts_max", "attemptsMax"],
 ]);
 

@@ -1,6 +1,7 @@
 /** The handle of a lease. */
 
 import { setTimeout as sleep } from "node:timers/promises";
+import { now } from "../clock.js";
 import type { Session } from "../connection/types.js";
 import { Indefinite, LeaseLost, TenureError, Unavailable } from "../errors.js";
 
@@ -21,6 +22,9 @@ export interface Lease extends AsyncDisposable {
 }
 
 export const MARGIN_MAX_MS = 2_000;
+/** A disconnect can cut the session to a grace period of a second. Half of that is left for reconnecting. */
+const MARGIN_AFTER_CUT_MS = 500;
+const CHECK_MS = 200;
 const RETRY_DELAY_MS = 200;
 
 /** Repeats `call` until it has an answer. Returns undefined after a final refusal, or when the session has ended. */
@@ -43,9 +47,11 @@ export class HeldLease implements Lease {
   readonly #stopped = new AbortController();
   readonly #marginMs: number;
   readonly #onReleased: () => void;
+  #renewedUntil = 0;
   #timer: NodeJS.Timeout | undefined;
   #release: Promise<boolean> | undefined;
   readonly signal: AbortSignal = this.#stopped.signal;
+  readonly #onSessionEnd = (): void => this.lose("session_ended");
 
   constructor(
     readonly name: string,
@@ -57,23 +63,28 @@ export class HeldLease implements Lease {
     this.#session = session;
     this.#marginMs = Math.min(ttlMs / 5, MARGIN_MAX_MS);
     this.#onReleased = onReleased;
+    session.signal.addEventListener("abort", this.#onSessionEnd);
     this.#watchExpiry();
   }
 
   get valid(): boolean {
-    if (this.#session.signal.aborted || this.#session.remainingMs() <= 0) this.lose("expired");
+    if (this.#session.remainingMs() <= 0) this.#onSessionEnd();
     return !this.signal.aborted;
   }
 
   #watchExpiry(): void {
-    const leftMs = this.#session.remainingMs() - this.#marginMs;
+    const remainingMs = this.#session.remainingMs();
+    this.#renewedUntil = Math.max(this.#renewedUntil, now() + remainingMs);
+    const beforeCutMs = remainingMs - Math.min(this.#marginMs, MARGIN_AFTER_CUT_MS);
+    const leftMs = Math.min(this.#renewedUntil - this.#marginMs - now(), beforeCutMs);
     if (leftMs <= 0) this.lose("expiring");
-    else this.#timer = setTimeout(() => this.#watchExpiry(), leftMs).unref();
+    else this.#timer = setTimeout(() => this.#watchExpiry(), Math.min(leftMs, CHECK_MS)).unref();
   }
 
   /** Tells the holder to stop. The handle never becomes valid again. */
   lose(cause: string): void {
     clearTimeout(this.#timer);
+    this.#session.signal.removeEventListener("abort", this.#onSessionEnd);
     const message = `lease ${JSON.stringify(this.name)} (token ${this.token}) must not be used any more: ${cause}`;
     this.#stopped.abort(new LeaseLost(message, { reason: "LEASE_LOST", facts: { cause, token: `${this.token}` } }));
   }
@@ -83,9 +94,12 @@ export class HeldLease implements Lease {
       const { name, token } = this;
       const message = `the release of lease ${JSON.stringify(name)} is not confirmed yet, and is being retried`;
       const onDelay = (): void => reject(new Indefinite(message, { reason: "CLIENT_TIMEOUT" }));
-      void persist(this.#session, () => this.#session.call("releaseLease", { name, token }), onDelay).then((answer) => {
+      // The holder hears of the release before the sidecar does.
+      void Promise.resolve().then(async () => {
+        const answer = await persist(this.#session, () => this.#session.call("releaseLease", { name, token }), onDelay);
         // The cluster also confirms the release of a lease that a kill has ended.
-        const wasHeld = answer !== undefined && ["released", "expiring", "closing"].includes(this.#cause);
+        const { cause = "" } = (this.signal.reason as LeaseLost).facts;
+        const wasHeld = answer !== undefined && ["released", "expiring", "closing"].includes(cause);
         this.#release = Promise.resolve(wasHeld);
         this.#onReleased();
         resolve(wasHeld);
@@ -93,10 +107,6 @@ export class HeldLease implements Lease {
     });
     this.lose("released");
     return this.#release;
-  }
-
-  get #cause(): string {
-    return (this.signal.reason as LeaseLost).facts.cause ?? "";
   }
 
   /** Does not throw for an unconfirmed release, because the work is done and the release goes on. */

@@ -2,14 +2,13 @@
 
 import type { TestContext } from "node:test";
 import { createConnection } from "../../src/connection/connection.js";
-import { withLeases } from "../../src/leases.js";
 import type { Logger } from "../../src/log.js";
 
 export function connect(t: TestContext, address: string, options: Parameters<typeof createConnection>[1] = {}) {
   const lines: string[] = [];
   const write = (line: string): void => void lines.push(line);
   const log: Logger = { info: write, warn: write, error: write };
-  const connection = withLeases(createConnection("tests", { address, timeout: "60s", ...options }, log), log);
+  const connection = createConnection("tests", { address, timeout: "60s", ...options }, log);
   t.after(() => connection.close());
   return { connection, log, lines };
 }
