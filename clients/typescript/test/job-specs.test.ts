@@ -8,8 +8,8 @@ import { type JobOptions, toJobSpec } from "../src/jobs/definitions.js";
 import { buildSpec } from "../src/jobs/spec.js";
 
 const vectors: { name: string; typescript: JobOptions; spec: JsonValue }[] = JSON.parse(
-  readFileSync(resolve(__dirname, "../../../conformance/job_vectors.json"), "utf8"),
-  (_, value) => (value?.$date ? new Date(value.$date) : value?.$number ? Number(value.$number) : value),
+  readFileSync(resolve(__dirname, "../../../conformance/vectors.json"), "utf8"),
+  (_, value) => (value?.["@"] === "time" ? new Date(value.of) : value?.["@"] === "infinity" ? Infinity : value),
 ).jobs;
 
 for (const { name, typescript, spec } of vectors) {

@@ -14,12 +14,12 @@ from tenure.v1 import job_pb2
 
 
 def revive(value: dict[str, Any]) -> object:
-    if "$date" in value:
-        return datetime.fromisoformat(value["$date"])
-    return float(value["$number"]) if "$number" in value else value
+    if value.get("@") == "time":
+        return datetime.fromisoformat(value["of"])
+    return float("inf") if value.get("@") == "infinity" else value
 
 
-FILE = Path(__file__).parents[3] / "clients/conformance/job_vectors.json"
+FILE = Path(__file__).parents[3] / "clients/conformance/vectors.json"
 VECTORS = json.loads(FILE.read_bytes(), object_hook=revive)["jobs"]
 
 

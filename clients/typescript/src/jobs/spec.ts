@@ -164,12 +164,12 @@ const OPTION_OF_FIELD = new Map([
   ["attempts_max", "attemptsMax"],
 ]);
 
-/** Replaces the API's field paths and enum names with those of the options. Quoted text stays as it is. */
+const ENUM_NAME = /'?\b(?:[A-Z_]+_POLICY|DELIVERY|JOB_MODE|APPROVAL_REQUIRED)_([A-Z_]+)\b'?/g;
+const QUOTED_OR_PATH = /(?<!\w)'[^']*'|"[^"]*"|(?:jobs\[0\]\.(?:spec\.)?)?(\w+(?:\.\w+)*)/g;
+
+/** Replaces the API's field paths and enum names with those of the options. Other quoted text stays as it is. */
 export function inOptionTerms(message: string): string {
-  return message.replace(/(?<!\w)'[^']*'|"[^"]*"|(?:jobs\[0\]\.(?:spec\.)?)?(\w+(?:\.\w+)*)/g, (all, path?: string) => {
-    if (path === undefined) return all;
-    const chosen = /^(?:[A-Z_]+_POLICY|DELIVERY|JOB_MODE|APPROVAL_REQUIRED)_([A-Z_]+)$/.exec(path)?.[1];
-    if (chosen) return `"${chosen.toLowerCase()}"`;
-    return OPTION_OF_FIELD.get(path) ?? path;
-  });
+  return message
+    .replace(ENUM_NAME, (_, chosen: string) => `"${chosen.toLowerCase()}"`)
+    .replace(QUOTED_OR_PATH, (all, path?: string) => (path ? (OPTION_OF_FIELD.get(path) ?? path) : all));
 }
