@@ -19,7 +19,7 @@ type Fields = Record<string, unknown>;
 async function serve(t: TestContext, handler: Handler, errors: Error[] = []) {
   const listeners = new Set<(event: SessionEvent) => void>();
   const calls: [string, Fields][] = [];
-  const call = async (name: string, request: Fields) => {
+  const call = async (name: string, request: Fields): Promise<unknown> => {
     if (name === "serveJobs") return {};
     calls.push([name, request]);
     if (errors.length) throw errors.shift();

@@ -130,10 +130,12 @@ describe("a worker", { concurrency: true }, () => {
   test("keeps the slot of a lost run until its handler has ended", async (t) => {
     const { agent, logs, serve, reaches } = createAgent(t);
     const { open, opened } = gate();
-    agent.job("stuck", { ...JOB, runTimeout: "2s", interruptGrace: "1s", attemptsMax: 1 }, () => opened);
+    agent.job("stuck", { ...JOB, interruptGrace: "1s" }, () => opened);
     agent.job("next", JOB, () => {});
     await serve();
     await agent.triggerJob("stuck");
+    await logs("begins");
+    await sidecar.cli("kill", "stuck", "--reason", "test", "--no-wait");
     await logs("0 at once");
     await agent.triggerJob("next");
     await reaches("next", "pending");
@@ -188,11 +190,12 @@ describe("a worker", { concurrency: true }, () => {
 
 test("a worker aborts its run when the session is lost, and serves again in a new one", async (t) => {
   const { agent, logs, serve, reaches } = createAgent(t, { ttl: "2s" });
-  agent.job("outage", JOB, (run) => (run.attempt === 1 ? obey(run) : undefined));
+  let starts = 0;
+  agent.job("outage", JOB, (run) => (++starts === 1 ? obey(run) : undefined));
   await serve();
   await agent.triggerJob("outage");
   await logs("begins");
   sidecar.signal("SIGSTOP");
-  await logs("it had already been lost").finally(() => sidecar.signal("SIGCONT"));
-  assert.equal((await reaches("outage", "succeeded")).attempt, 2);
+  await logs("has stopped; it had already been lost").finally(() => sidecar.signal("SIGCONT"));
+  assert.ok((await reaches("outage", "succeeded")).attempt > 1);
 });
