@@ -9,7 +9,7 @@ import { buildSpec } from "../src/jobs/spec.js";
 
 const vectors: { name: string; typescript: JobOptions; spec: JsonValue }[] = JSON.parse(
   readFileSync(resolve(__dirname, "../../../conformance/vectors.json"), "utf8"),
-  (_, value) => (value?.["@"] === "time" ? new Date(value.of) : value?.["@"] === "infinity" ? Infinity : value),
+  (_, value) => (value?.["@"] === "time" ? new Date(value.of) : value?.["@"] === "float" ? Number(value.of) : value),
 ).jobs;
 
 for (const { name, typescript, spec } of vectors) {

@@ -67,7 +67,6 @@ test("the sidecar's rejections name the options", async (t) => {
   ];
   for (const [options, field] of cases) {
     const error = await applyJob(connection, "bad", { ...REQUIRED, ...options }).catch((error) => error);
-    if (process.env.SHOW) console.log(error.message);
     assert.deepEqual([error.name, error.facts.field], ["InvalidArgument", field]);
     assert.ok(error.message.includes(field), error.message);
     assert.doesNotMatch(error.message.replace(/at_most_once|hold_for_person/g, ""), /jobs\[0\]|\w_\w/);

@@ -16,7 +16,7 @@ from tenure.v1 import job_pb2
 def revive(value: dict[str, Any]) -> object:
     if value.get("@") == "time":
         return datetime.fromisoformat(value["of"])
-    return float("inf") if value.get("@") == "infinity" else value
+    return float(value["of"]) if value.get("@") == "float" else value
 
 
 FILE = Path(__file__).parents[3] / "clients/conformance/vectors.json"
