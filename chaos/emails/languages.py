@@ -14,6 +14,7 @@ from sidecar.dev.cluster import NODES, agent_of
 from sidecar.dev.errors import DevError
 
 COMPILED = Path(__file__).resolve().parents[2] / "clients" / "typescript" / "build" / "test" / "chaos"
+NODE = shutil.which("node") or ""
 PYTHON, TYPESCRIPT = "Python", "TypeScript"
 # For each value of --agents, the language of the agent beside each sidecar.
 FLEETS = {
@@ -32,13 +33,13 @@ class Program(Enum):
 
 def require_installed(fleet: str) -> None:
     compiled = all((COMPILED / program.value[1]).exists() for program in Program)
-    if TYPESCRIPT in FLEETS[fleet] and not (compiled and shutil.which("node")):
+    if TYPESCRIPT in FLEETS[fleet] and not (compiled and NODE):
         raise DevError(f"--agents {fleet} needs Node 20 and the compiled TypeScript agents. Run 'make typescript'")
 
 
 def agent_commands(program: Program, fleet: str) -> list[list[str]]:
     module, script = program.value
-    commands = {PYTHON: [sys.executable, "-m", module], TYPESCRIPT: ["node", str(COMPILED / script)]}
+    commands = {PYTHON: [sys.executable, "-m", module], TYPESCRIPT: [NODE, str(COMPILED / script)]}
     return [commands[language] for language in FLEETS[fleet]]
 
 

@@ -5,7 +5,8 @@ import { type Duration, toMs } from "../durations.js";
 import { SessionLost } from "../errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../log.js";
-import { checkFunction, checkOptions, ERROR_RULES, invalid } from "./checks.js";
+import { checkOptions } from "../options.js";
+import { checkFunction, checkChoice, ERROR_RULES, invalid } from "./checks.js";
 import { isPlainObject } from "./json.js";
 import { identify } from "./keys.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "./records.js";
@@ -36,16 +37,17 @@ export function idempotent<A extends unknown[], T>(
   options: IdempotentOptions<A>,
 ): (...args: A) => Promise<T> {
   checkFunction(fn, USAGE);
-  checkOptions(options ?? {}, {
-    key: ["function"],
-    payload: ["function"],
+  checkOptions(options ?? {}, "idempotent", {
+    key: "function",
+    payload: "function",
     retention: "any",
-    onOwnerLoss: ["retry", "unknown"],
+    onOwnerLoss: "string",
     wait: "any",
-    isFinal: ["function"],
+    isFinal: "function",
     ...ERROR_RULES,
   });
   if (!options?.key) throw invalid("key", `the option key is missing: ${USAGE}`);
+  checkChoice(options.onOwnerLoss, "onOwnerLoss", ["retry", "unknown"]);
   const policy = { ...options, repeat: options.onOwnerLoss !== "unknown" };
   checkPolicy(policy, 'Use them with onOwnerLoss: "unknown"');
   const waitMs = toMs(options.wait ?? 0, "wait");

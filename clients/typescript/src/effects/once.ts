@@ -2,8 +2,9 @@
 
 import { AgentClosed, RunEnded, SessionLost } from "../errors.js";
 import { BeginOutcome, type BeginRecordResponse, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
+import { checkOptions } from "../options.js";
 import type { RunContext } from "../worker/context.js";
-import { checkFunction, checkName, checkOptions, ERROR_RULES } from "./checks.js";
+import { checkFunction, checkName, checkChoice, ERROR_RULES } from "./checks.js";
 import { describeCall } from "./descriptions.js";
 import { effectSuffix, runKey } from "./keys.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "./records.js";
@@ -31,8 +32,9 @@ export async function runOnce<I, T>(
 ): Promise<T> {
   checkFunction(fn, USAGE);
   checkName(name, USAGE);
-  checkOptions(options, { key: ["string"], inDoubt: ["throw", "repeat", "function"], ...ERROR_RULES });
+  checkOptions(options, "run.once", { key: "string", inDoubt: "any", ...ERROR_RULES });
   const { inDoubt = "throw" } = options;
+  if (typeof inDoubt !== "function") checkChoice(inDoubt, "inDoubt", ["throw", "repeat"], " or a function");
   const policy = { ...options, repeat: inDoubt !== "throw" };
   checkPolicy(policy, "Remove them, or remove inDoubt");
   const { session, message } = context;

@@ -15,7 +15,7 @@ import {
 } from "../errors.js";
 import { BeginOutcome, type BeginRecordResponse, RecordState } from "../generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../log.js";
-import { invalid } from "./checks.js";
+import { checkChoice, invalid } from "./checks.js";
 import { errorText, quoted, shorten } from "./descriptions.js";
 import { classifyError, type ErrorOutcome, mayHideRetries } from "./outcomes.js";
 import { RequestLog } from "./requests.js";
@@ -42,6 +42,7 @@ interface Policy extends ErrorRules {
 }
 
 export function checkPolicy(policy: Policy, remedy: string): void {
+  checkChoice(policy.otherErrors, "otherErrors", ["notDone", "inDoubt"]);
   if (policy.repeat && (policy.classify || policy.otherErrors === "inDoubt")) {
     throw invalid("classify", `classify and otherErrors have no effect when every error frees the key. ${remedy}`);
   }

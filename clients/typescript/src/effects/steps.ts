@@ -2,8 +2,9 @@
 
 import { NotFound, RunEnded } from "../errors.js";
 import { BeginOutcome, RecordState } from "../generated/tenure/v1/dedup_pb.js";
+import { checkOptions } from "../options.js";
 import type { RunContext } from "../worker/context.js";
-import { checkFunction, checkName, checkOptions, invalid } from "./checks.js";
+import { checkFunction, checkName, invalid } from "./checks.js";
 import { describeCall, errorText, quoted, shorten } from "./descriptions.js";
 import { runKey, stepSuffix } from "./keys.js";
 import { throwAsRunEnded } from "./once.js";
@@ -38,7 +39,7 @@ export async function runStep<I, T>(
 ): Promise<T> {
   checkFunction(fn, USAGE);
   checkName(name, USAGE);
-  checkOptions(options, { key: "any" });
+  checkOptions(options, "run.step", { key: "any" });
   context.throwIfEnded();
   const { message, log } = context;
   const key = runKey(message, stepSuffix(name, input, options.key));
