@@ -48,7 +48,12 @@ const timeOut = () => Promise.reject(new DOMException("no answer", "TimeoutError
 
 for (const level of [3, 2]) {
   test(`a later attempt gets the same results without the calls, at feature level ${level}`, async (t) => {
-    const values = [undefined, null, "text", { at: new Date(5), id: 2n ** 63n, file: Buffer.of(1), seen: new Set([1]) }];
+    const values = [
+      undefined,
+      null,
+      "text",
+      { at: new Date(5), id: 2n ** 63n, file: Buffer.of(1), seen: new Set([1]) },
+    ];
     let calls = 0;
     const work = (index: number) => ++calls && values[index];
     const handler = async (run: Run) => {

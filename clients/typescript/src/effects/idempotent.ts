@@ -6,7 +6,7 @@ import { SessionLost } from "../errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../log.js";
 import { checkOptions } from "../options.js";
-import { checkFunction, checkChoice, ERROR_RULES, invalid } from "./checks.js";
+import { checkChoice, checkFunction, ERROR_RULES, invalid } from "./checks.js";
 import { isPlainObject } from "./json.js";
 import { identify } from "./keys.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "./records.js";

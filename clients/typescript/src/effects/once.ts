@@ -4,7 +4,7 @@ import { AgentClosed, RunEnded, SessionLost } from "../errors.js";
 import { BeginOutcome, type BeginRecordResponse, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
 import { checkOptions } from "../options.js";
 import type { RunContext } from "../worker/context.js";
-import { checkFunction, checkName, checkChoice, ERROR_RULES } from "./checks.js";
+import { checkChoice, checkFunction, checkName, ERROR_RULES } from "./checks.js";
 import { describeCall } from "./descriptions.js";
 import { effectSuffix, runKey } from "./keys.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "./records.js";
