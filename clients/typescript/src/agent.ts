@@ -4,7 +4,7 @@ import { jobName } from "./arguments.js";
 import { type ConnectionOptions, createConnection } from "./connection/connection.js";
 import type { Connection } from "./connection/types.js";
 import { type Duration, toMs } from "./durations.js";
-import { type IdempotentOptions, idempotent } from "./effects/idempotent.js";
+import { finishCalls, type IdempotentOptions, idempotent } from "./effects/idempotent.js";
 import { AgentClosed, InvalidArgument } from "./errors.js";
 import { type Guard, type GuardOptions, openGuard } from "./guards.js";
 import * as calls from "./jobs/calls.js";
@@ -134,7 +134,7 @@ export class Agent implements AsyncDisposable {
     }
   }
 
-  /** Aborts the handlers, waits up to 25 s for them, and releases everything that the agent holds. Never rejects. */
+  /** Aborts the handlers, waits up to 25 s for them and for idempotent calls, and releases everything. Never rejects. */
   close(): Promise<void> {
     const closed = this.#close();
     // A handler must not wait for its own end.
@@ -198,7 +198,7 @@ export class Agent implements AsyncDisposable {
   }
 
   #close(): Promise<void> {
-    this.#closed ??= Promise.allSettled([this.#served])
+    this.#closed ??= Promise.allSettled([this.#served, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])
       .then(() => stopLeases(this.#connection))
       .then(() => this.#connection.close());
     this.#worker?.abortAll(CLOSE_CLEAN_UP_MS);

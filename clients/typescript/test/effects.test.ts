@@ -125,14 +125,16 @@ test("mistakes are refused before the function is called", async (t) => {
 
 test("an idempotent function takes effect once for all agents, and closing waits for it", async (t) => {
   const [first, second] = [newAgent(t).agent, newAgent(t).agent];
-  const key = (order: { id: string; cents: number }) => order.id;
+  type Order = { id: string; cents: number };
+  const key = (order: Order) => order.id;
+  const unused = (_: Order) => timeOut();
   let finish: ((receipt: string) => void) | undefined;
-  const slow = () => new Promise<string>((done) => (finish = done));
+  const slow = (_: Order) => new Promise<string>((done) => (finish = done));
   const charged = first.idempotent(slow, { key })({ id: "o1", cents: 5 });
   await eventually(() => finish);
   const closed = first.close();
-  await assert.rejects(second.idempotent(timeOut, { key })({ id: "o1", cents: 5 }), RecordInProgress);
-  const patient = second.idempotent(timeOut, { key, wait: "60s" });
+  await assert.rejects(second.idempotent(unused, { key })({ id: "o1", cents: 5 }), RecordInProgress);
+  const patient = second.idempotent(unused, { key, wait: "60s" });
   const waiting = patient({ cents: 5, id: "o1" });
   finish?.("receipt");
   assert.deepEqual(await Promise.all([charged, waiting, closed]), ["receipt", "receipt", undefined]);

@@ -2,10 +2,11 @@
 
 import type { Connection } from "../connection/types.js";
 import { type Duration, toMs } from "../durations.js";
-import { SessionLost } from "../errors.js";
+import { AgentClosed, SessionLost } from "../errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../log.js";
 import { checkOptions } from "../options.js";
+import { currentRun } from "../worker/current.js";
 import { checkChoice, checkFunction, ERROR_RULES, invalid } from "./checks.js";
 import { isPlainObject } from "./json.js";
 import { identify } from "./keys.js";
@@ -14,6 +15,10 @@ import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "./reco
 const USAGE = "agent.idempotent(fn, { key: (...args) => string })";
 /** The longest wait that the cluster accepts in one request. */
 const WAIT_MAX_MS = 86_400_000;
+
+/** For each connection, the calls outside runs whose function has started. The worker waits for those in runs. */
+const running = new WeakMap<Connection, Set<Promise<unknown>>>();
+const closing = new WeakSet<Connection>();
 
 export interface IdempotentOptions<A extends unknown[] = never> extends ErrorRules {
   /** Returns the idempotency key of a call. */
@@ -67,14 +72,33 @@ export function idempotent<A extends unknown[], T>(
       const begun = await session.call("beginRecord", request, wait ? { timeoutMs: wait + ANSWER_MS } : {});
       if (begun.outcome === BeginOutcome.NEW && begun.record) {
         const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt });
-        if (session.remainingMs() > 0) return attempt.perform(() => fn.apply(this, args), policy);
+        const closed = closing.has(connection) && !currentRun.getStore();
+        const work = () => fn.apply(this, args);
+        if (!closed && session.remainingMs() > 0) return track(connection, attempt.perform(work, policy));
         await attempt.fail("the caller gave up before it began", "notDone");
+        if (closed) throw new AgentClosed("the agent is being closed", { reason: "CLIENT_CLOSED" });
         throw new SessionLost("the session ended before the function was called", { reason: "SESSION_LOST" });
       }
       const waiting = begun.outcome === BeginOutcome.IN_PROGRESS && waitUntil - performance.now() > 10;
       if (!waiting) return replay(key, begun) as T;
     }
   };
+}
+
+function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
+  if (currentRun.getStore()) return call;
+  const calls = running.get(connection) ?? new Set();
+  running.set(connection, calls.add(call));
+  return call.finally(() => calls.delete(call));
+}
+
+/** Refuses new calls, and waits for the running ones. Closing the session under them would give their keys away. */
+export async function finishCalls(connection: Connection, timeoutMs: number): Promise<void> {
+  closing.add(connection);
+  let timer: NodeJS.Timeout | undefined;
+  const timeout = new Promise((done) => (timer = setTimeout(done, timeoutMs)));
+  await Promise.race([Promise.allSettled(running.get(connection) ?? []), timeout]);
+  clearTimeout(timer);
 }
 
 /** Python compares arguments by name, so `charge({ order, amount })` equals its `charge(order, amount)`. */
