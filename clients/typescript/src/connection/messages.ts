@@ -27,8 +27,8 @@ export type FromThread =
   /** Cluster time was at most `clusterMs` at `sentAt`. */
   | { type: "clock"; sentAt: number; clusterMs: bigint }
   | { type: "event"; event: SessionEvent }
-  /** A result can follow the failure of its call. */
-  | { type: "result"; call: number; outcome: OperationResult["outcome"] }
+  /** A result can follow the failure of its call. `lease` is the name in an acquire. */
+  | { type: "result"; call: number; outcome: OperationResult["outcome"]; lease?: string }
   | { type: "failure"; call: number; failure: Failure }
   | { type: "log"; level: "info" | "warn"; message: string }
   /** `abandoned` is true if the cluster may still have the session, so that it should be closed. */

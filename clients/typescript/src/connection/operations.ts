@@ -116,7 +116,8 @@ export class Operations {
     if (outcome.case !== "error") {
       this.forget(call);
       this.stopWaiting(call);
-      this.post({ type: "result", call: call.number, outcome });
+      const lease = call.body.case === "acquireLease" ? call.body.value.name : undefined;
+      this.post({ type: "result", call: call.number, outcome, lease });
       return true;
     }
     const { code, message, detail } = outcome.value;

@@ -6,13 +6,14 @@ import { MessageChannel, type MessagePort, Worker } from "node:worker_threads";
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { now } from "../clock.js";
 import { AgentClosed, Indefinite, SessionLost, TenureError, Unavailable } from "../errors.js";
-import { BeginOutcome, type BeginRecordResponse } from "../generated/tenure/v1/dedup_pb.js";
+import { BeginOutcome } from "../generated/tenure/v1/dedup_pb.js";
 import { OperationSchema, SwitchesChangedSchema } from "../generated/tenure/v1/session_pb.js";
 import type { Logger } from "../log.js";
 import { type Failure, isReadOnly, toError } from "./failures.js";
 import type { FromThread, ThreadData, ToThread } from "./messages.js";
 import type { Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
+import { StrayLeases } from "./strays.js";
 import type {
   CallOptions,
   OperationName,
@@ -32,6 +33,7 @@ interface Caller {
   reject(reason: unknown): void;
   /** The operation's name, or "open" for a caller that waits for the session itself. */
   readonly name: OperationName | "open";
+  readonly lease?: string;
 }
 
 export interface SessionHost {
@@ -53,6 +55,10 @@ export class ThreadSession implements Session {
   private readonly port: MessagePort;
   private readonly callers = new Map<number, Caller>();
   private readonly listeners = new Set<(event: SessionEvent) => void>();
+  private readonly leases = new StrayLeases(
+    (name) => [...this.callers.values()].some((caller) => caller.lease === name),
+    (name, token) => this.undo("releaseLease", { name, token }),
+  );
   private lastCall = 0;
   private problem: Failure | undefined;
   private switches = create(SwitchesChangedSchema);
@@ -86,7 +92,7 @@ export class ThreadSession implements Session {
     };
     // After a blocked loop, timers run before the thread's messages are read.
     const timer = setTimeout(() => setImmediate(giveUp), timeoutMs);
-    await this.wait(call, "open", options.signal).finally(() => clearTimeout(timer));
+    await this.wait(call, { name: "open" }, options.signal).finally(() => clearTimeout(timer));
   }
 
   remainingMs(): number {
@@ -107,10 +113,13 @@ export class ThreadSession implements Session {
     if (!this.remainingMs()) throw this.signal.reason;
     const init = { body: { case: name, value: request } } as MessageInitShape<typeof OperationSchema>;
     const operation = encodeRequest(name, OperationSchema, init);
+    const { name: lease = "", token } = request as { name?: string; token?: bigint };
+    if (name === "releaseLease") this.leases.disown(lease.normalize("NFC"), token);
     const timeoutMs = timeoutOf(options, this.host.settings);
     const call = ++this.lastCall;
     this.send({ type: "call", call, operation, timeoutMs, expiresAt: now() + timeoutMs });
-    return this.wait(call, name, options.signal) as Promise<OperationResponse<N>>;
+    const caller = { name, lease: name === "acquireLease" ? lease.normalize("NFC") : undefined };
+    return this.wait(call, caller, options.signal) as Promise<OperationResponse<N>>;
   }
 
   subscribe(listener: (event: SessionEvent) => void): () => void {
@@ -129,14 +138,19 @@ export class ThreadSession implements Session {
   }
 
   /** Registers a caller. The process stays alive for as long as there is one. */
-  private wait(call: number, name: Caller["name"], signal: AbortSignal | undefined): Promise<unknown> {
+  private wait(
+    call: number,
+    caller: Pick<Caller, "name" | "lease">,
+    signal: AbortSignal | undefined,
+  ): Promise<unknown> {
     const abort = () => {
       this.send({ type: "abandon", call });
       this.take(call)?.reject(signal?.reason);
+      this.leases.sweep();
     };
     signal?.addEventListener("abort", abort);
     this.port.ref();
-    return new Promise((resolve, reject) => this.callers.set(call, { name, resolve, reject })).finally(() =>
+    return new Promise((resolve, reject) => this.callers.set(call, { ...caller, resolve, reject })).finally(() =>
       signal?.removeEventListener("abort", abort),
     );
   }
@@ -172,6 +186,7 @@ export class ThreadSession implements Session {
         break;
       case "failure":
         this.take(message.call)?.reject(toError(message.failure));
+        this.leases.sweep();
         break;
       case "log":
         this.host.log[message.level](message.message);
@@ -184,6 +199,7 @@ export class ThreadSession implements Session {
   private dispatch(event: SessionEvent): void {
     if (event.case === "switches") this.switches = event.value;
     if (event.case === "attached") this.switches = event.value.switches ?? this.switches;
+    this.leases.observe(event);
     for (const listener of [...this.listeners]) {
       try {
         if (this.listeners.has(listener)) listener(event);
@@ -193,18 +209,23 @@ export class ThreadSession implements Session {
     }
   }
 
-  private deliver({ call, outcome }: FromThread & { type: "result" }): void {
+  private deliver({ call, outcome, lease = "" }: FromThread & { type: "result" }): void {
     const caller = this.take(call);
-    if (caller) caller.resolve(outcome.value);
-    else if (outcome.case === "beginRecord" && outcome.value.outcome === BeginOutcome.NEW) this.free(outcome.value);
+    caller?.resolve(outcome.value);
+    if (outcome.case === "acquireLease") {
+      if (caller) this.leases.own(lease.normalize("NFC"), outcome.value.token);
+      this.leases.add(lease.normalize("NFC"), outcome.value.token);
+    } else if (outcome.case === "beginRecord" && !caller && outcome.value.outcome === BeginOutcome.NEW) {
+      const { key, attempt } = outcome.value.record ?? {};
+      this.undo("failRecord", { key, attempt, retryable: true, error: "the caller left before the work began" });
+    }
   }
 
-  /** Frees a key that was begun after its caller had left. */
-  private free(begun: BeginRecordResponse): void {
-    const { key, attempt } = begun.record ?? {};
-    const request = { key, attempt, retryable: true, error: "the caller left before the work began" };
-    this.call("failRecord", request).catch((error) => {
-      if (!this.signal.aborted && (error instanceof Indefinite || error instanceof Unavailable)) this.free(begun);
+  /** Repeats a call until the sidecar has answered it or the session has ended. */
+  private undo<N extends "releaseLease" | "failRecord">(name: N, request: OperationRequest<N>): void {
+    this.call(name, request).catch((error: TenureError) => {
+      if (!this.signal.aborted && (error instanceof Indefinite || error instanceof Unavailable))
+        this.undo(name, request);
     });
   }
 

@@ -31,7 +31,8 @@ export interface Session {
   /**
    * Sends an operation, and repeats it while that is safe. Rejects with a `TenureError` or the signal's reason.
    *
-   * A record that is begun after its caller has left is failed again, so that its key stays free.
+   * The session itself releases every lease that no caller received, and fails a record that was begun too late for
+   * its caller.
    */
   call<N extends OperationName>(
     name: N,
