@@ -86,7 +86,7 @@ class SidecarStream:
         self._session, self._connection = session, connection
         self._send, self._unsent = send, 0
         proposer = SimpleNamespace(machine=process.machine, cluster_now_ms=process.proposer.cluster_now_ms)
-        runtime = SimpleNamespace(clock=process.clock, proposer=proposer, settings=_SETTINGS)
+        runtime = SimpleNamespace(clock=process.clock, proposer=proposer, settings=_SETTINGS, spans=None)
         self._views = Views(cast(Any, runtime))
         self._proposer = process.proposer
         self._feed = RunFeed(
