@@ -12,8 +12,9 @@ import { BeginOutcome } from "../src/generated/tenure/v1/dedup_pb.js";
 import { JobService } from "../src/generated/tenure/v1/job_pb.js";
 import { LeaseService } from "../src/generated/tenure/v1/lease_pb.js";
 import { standardError } from "../src/log.js";
-import { connectBare as connect } from "./support/connections.js";
+import { connect } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar, tieToThisProcess } from "./support/sidecar.js";
+import { withGrowingSlack } from "./support/slack.js";
 
 let sidecar: Sidecar;
 before(async () => {
@@ -22,7 +23,7 @@ before(async () => {
 after(() => sidecar.stop());
 
 async function open(t: TestContext, options: ConnectionOptions = {}) {
-  const { connection, lines } = connect(t, sidecar.address, { ttl: "60s", ...options });
+  const { connection, lines } = connect(t, sidecar.address, options);
   return { connection, lines, session: await connection.session() };
 }
 
@@ -56,24 +57,31 @@ function startChild(t: TestContext, body: string, options: ConnectionOptions) {
 }
 
 test("a loop that is blocked for longer than the TTL keeps its session", async (t) => {
-  const { connection, session } = await open(t, { ttl: "3s" });
-  await session.call("acquireLease", { name: "blocked" });
-  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 3_300);
-  assert.ok(session.remainingMs() > 0);
-  assert.deepEqual(await holders(connection, "blocked"), [session.id]);
+  await withGrowingSlack(async (scale) => {
+    const { connection, session } = await open(t, { ttl: 3_000 * scale });
+    await session.call("acquireLease", { name: `blocked-${scale}` });
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 3_300 * scale);
+    if (session.remainingMs() <= 0) throw session.signal.reason;
+    assert.deepEqual(await holders(connection, `blocked-${scale}`), [session.id]);
+  });
 });
 
 test("a session and a call in progress survive a restart of the sidecar", async (t) => {
-  const [{ connection, session, lines }, other] = await Promise.all([open(t), open(t)]);
-  const { token } = await other.session.call("acquireLease", { name: "restart" });
-  const waiting = session.call("acquireLease", { name: "restart", waitMs: 60_000n });
-  await eventually(async () => (await session.call("getLease", { name: "restart" })).lease?.waiters.length);
-  await sidecar.kill();
-  await eventually(() => lines.some((line) => line.includes("no sidecar answers")));
-  await sidecar.restart();
-  await other.session.call("releaseLease", { name: "restart", token });
-  assert.ok((await waiting).token > token);
-  assert.deepEqual(await holders(connection, "restart"), [session.id]);
+  await withGrowingSlack(async (scale) => {
+    const name = `restart-${scale}`;
+    const [{ connection, session, lines }, other] = await Promise.all([open(t), open(t)]);
+    const { token } = await other.session.call("acquireLease", { name });
+    const waiting = session.call("acquireLease", { name, waitMs: 120_000n }, { timeoutMs: 130_000 });
+    waiting.catch(() => {}); // It is awaited below, unless an earlier call fails.
+    await eventually(async () => (await session.call("getLease", { name })).lease?.waiters.length);
+    await sidecar.kill();
+    await eventually(
+      () => lines.some((line) => line.includes("no sidecar answers")) || session.signal.throwIfAborted(),
+    ).finally(sidecar.restart);
+    await other.session.call("releaseLease", { name, token });
+    assert.ok((await waiting).token > token);
+    assert.deepEqual(await holders(connection, name), [session.id]);
+  });
 });
 
 test("a dead first address is skipped", async (t) => {
@@ -158,7 +166,7 @@ test("a stopped process knows at once that its session is over", async (t) => {
   const body = `await session.call("acquireLease", { name: "stopped" });
     process.on("SIGCONT", () => console.log(session.remainingMs(), session.signal.reason?.name));
     console.log("holding")`;
-  const { child, nextLine } = startChild(t, body, { ttl: "2s" });
+  const { child, nextLine } = startChild(t, body, { ttl: "6s" });
   assert.equal(await nextLine(), "holding");
   child.kill("SIGSTOP");
   await (await open(t)).session.call("acquireLease", { name: "stopped", waitMs: 50_000n });

@@ -14,6 +14,7 @@ import { BudgetService, BudgetUnit, BudgetWindow } from "../src/generated/tenure
 import { JobService } from "../src/generated/tenure/v1/job_pb.js";
 import { LimitService } from "../src/generated/tenure/v1/limit_pb.js";
 import { Agent, InvalidArgument, type JobOptions, meteredFetch, OverBudget, patient, type Run } from "../src/index.js";
+import { PATIENT } from "./support/connections.js";
 import { type Fault, type ModelServer, PRICE, startModelServer } from "./support/models.js";
 import { eventually, freePort, type Sidecar, startSidecar } from "./support/sidecar.js";
 
@@ -29,8 +30,8 @@ let serving: Promise<void>;
 
 before(async () => {
   [sidecar, server] = await Promise.all([startSidecar(), startModelServer()]);
-  operator = createConnection("operator", { address: sidecar.operatorAddress }, quiet);
-  agent = new Agent("spender", { address: sidecar.operatorAddress, slots: 8, logger: quiet });
+  operator = createConnection("operator", { ...PATIENT, address: sidecar.operatorAddress }, quiet);
+  agent = new Agent("spender", { ...PATIENT, address: sidecar.operatorAddress, slots: 8, logger: quiet });
   agent.job("paid-*", (run) => handlers.get(run.job)?.(run));
   serving = agent.run({ handleSignals: false });
 });

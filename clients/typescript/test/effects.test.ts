@@ -11,6 +11,7 @@ import {
   Retry,
   type Run,
 } from "../src/index.js";
+import { PATIENT } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
 const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/a", after: 0, retryInitial: "100ms" };
@@ -25,7 +26,7 @@ after(() => Promise.all([sidecar.stop(), released.stop()]));
 function newAgent(t: TestContext, { address } = sidecar) {
   const lines: string[] = [];
   const write = (line: string): void => void lines.push(line);
-  const agent = new Agent("tests", { address, timeout: "60s", logger: { info: write, warn: write, error: write } });
+  const agent = new Agent("tests", { address, ...PATIENT, logger: { info: write, warn: write, error: write } });
   t.after(() => agent.close());
   return { agent, lines };
 }
@@ -155,4 +156,28 @@ test("the options of an idempotent function decide what an error leaves behind",
   }
   assert.throws(() => agent.idempotent(timeOut, {} as never), /key is missing/);
   await assert.rejects(agent.idempotent(timeOut, { key: () => undefined as never })(), InvalidArgument);
+});
+
+test("a failed run is reported only after the idempotent calls that it has left running", async (t) => {
+  const [{ agent }, events] = [newAgent(t), [] as string[]];
+  await agent.applyJob("leaving", { ...JOB, removeWhenOver: false });
+  agent.job("leaving", (run) => {
+    events.push(`attempt ${run.attempt}`);
+    if (run.attempt > 1) return;
+    return new Promise((_, fail) => {
+      const charge = async () => {
+        fail(new Retry());
+        // These round trips give a premature report the time to end the run.
+        for (let round = 0; round < 5; round++) await agent.applyJob("unrelated", { ...JOB, after: "1h" });
+        events.push(run.valid ? "charged" : "charged after the run");
+      };
+      agent
+        .idempotent(charge, { key: () => "left running" })()
+        .catch(fail);
+    });
+  });
+  const served = agent.run({ handleSignals: false });
+  await eventually(() => events.length === 3);
+  await Promise.all([agent.close(), served]);
+  assert.deepEqual(events, ["attempt 1", "charged", "attempt 2"]);
 });

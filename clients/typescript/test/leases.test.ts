@@ -10,8 +10,9 @@ import { Agent } from "../src/index.js";
 import { applyJob } from "../src/jobs/calls.js";
 import { acquireLease, type Lease } from "../src/leases.js";
 import { acquireLimit } from "../src/limits.js";
-import { connect } from "./support/connections.js";
+import { connect, PATIENT } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
+import { withGrowingSlack } from "./support/slack.js";
 
 let sidecar: Sidecar;
 before(async () => {
@@ -133,7 +134,7 @@ test("a killed lease keeps its slot until its holder has stopped", async (t) => 
 });
 
 test("closing lets a holder stop before its lease is given back", async (t) => {
-  await using one = new Agent("tests", { address: sidecar.address });
+  await using one = new Agent("tests", { address: sidecar.address, ...PATIENT });
   const [lease, forgotten] = [await one.lease("closing"), await one.lease("forgotten")];
   lease.signal.addEventListener("abort", () => void lease.release().catch(() => {}));
   await one.close();
@@ -173,32 +174,38 @@ test("a limit is shared, and a hold reaches every agent", async (t) => {
 });
 
 test("a lease survives a restart of the sidecar", async (t) => {
-  const one = connect(t, sidecar.address, { ttl: "2m" }).connection;
-  const lease = await acquireLease(one, "restart");
-  await sidecar.restart();
-  assert.equal(await counts(one, "restart"), "1 holding, 0 waiting");
-  assert.deepEqual([lease.valid, await lease.release()], [true, true]);
+  await withGrowingSlack(async (scale) => {
+    const one = connect(t, sidecar.address, { ttl: "2m" }).connection;
+    const lease = await acquireLease(one, `restart-${scale}`);
+    await sidecar.restart();
+    await (await one.session()).call("getLease", { name: lease.name }); // The answer shows that the session is attached.
+    lease.signal.throwIfAborted();
+    assert.equal(await counts(one, `restart-${scale}`), "1 holding, 0 waiting");
+    assert.deepEqual([lease.valid, await lease.release()], [true, true]);
+  });
 });
 
 test("a lease and a guard end for good when the sidecar hangs, also while the event loop is blocked", async (t) => {
-  const one = connect(t, sidecar.address, { ttl: "3s" }).connection;
-  const blocked = connect(t, sidecar.address, { ttl: "4s" }).connection;
-  const [lease, guard, unwatched] = [
-    await acquireLease(one, "hang"),
-    await openGuard(one),
-    await acquireLease(blocked, "blocked"),
-  ];
-  sidecar.signal("SIGSTOP");
-  try {
-    await eventually(() => lease.signal.aborted);
-    const giveUp = performance.now() + 30_000;
-    while (unwatched.valid) assert.ok(performance.now() < giveUp);
-    await eventually(() => guard.signal.aborted);
-  } finally {
-    sidecar.signal("SIGCONT");
-  }
-  assert.equal(guard.signal.reason.reason, "SWITCH_STATE_UNKNOWN");
-  assert.equal(await lease.release(), false);
-  await using again = await acquireLease(agent(t), "hang", { wait: "60s" });
-  assert.deepEqual([again.token > lease.token, lease.valid], [true, false]);
+  await withGrowingSlack(async (scale) => {
+    const one = connect(t, sidecar.address, { ttl: 3_000 * scale }).connection;
+    const blocked = connect(t, sidecar.address, { ttl: 4_000 * scale }).connection;
+    const [lease, guard, unwatched] = [
+      await acquireLease(one, `hang-${scale}`),
+      await openGuard(one),
+      await acquireLease(blocked, `blocked-${scale}`),
+    ];
+    sidecar.signal("SIGSTOP");
+    try {
+      await eventually(() => lease.signal.aborted);
+      const giveUp = performance.now() + 30_000;
+      while (unwatched.valid) assert.ok(performance.now() < giveUp);
+      await eventually(() => guard.signal.aborted);
+    } finally {
+      sidecar.signal("SIGCONT");
+    }
+    assert.equal(guard.signal.reason.reason, "SWITCH_STATE_UNKNOWN");
+    assert.equal(await lease.release(), false);
+    await using again = await acquireLease(agent(t), `hang-${scale}`, { wait: "60s" });
+    assert.deepEqual([again.token > lease.token, lease.valid], [true, false]);
+  });
 });

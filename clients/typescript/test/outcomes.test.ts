@@ -201,3 +201,10 @@ test("classify and otherErrors change the rules, and a faulty classify means dou
     assert.equal(await recorded(fail, { classify } as ErrorRules), "inDoubt");
   }
 });
+
+test("a doubt inside a nested effect is also a doubt of the enclosing one", async () => {
+  for (const [answer, outcome] of Object.entries({ 500: "inDoubt", 429: "notDone" })) {
+    const inner = () => recorded(() => CLIENTS.fetch?.(`${base}/${answer}`), { repeat: true } as ErrorRules);
+    assert.equal(await recorded(() => inner().then(() => Promise.reject(new Error("failed")))), outcome);
+  }
+});

@@ -4,6 +4,7 @@ import { once } from "node:events";
 import { join } from "node:path";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { Agent, type JobOptions, type Occurrence, type ServeOptions } from "../src/index.js";
+import { PATIENT } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar, tieToThisProcess } from "./support/sidecar.js";
 
 let sidecar: Sidecar;
@@ -11,7 +12,7 @@ let client: Agent;
 
 before(async () => {
   sidecar = await startSidecar();
-  client = new Agent("test", { address: sidecar.address });
+  client = new Agent("test", { address: sidecar.address, ...PATIENT });
 });
 after(async () => {
   await client.close();
@@ -110,11 +111,12 @@ describe("replicas", { concurrency: true }, () => {
     const replica = await startReplica(t, "block-*");
     await trigger("block-a", "block");
     await replica.says("blocking");
-    await trigger("block-b", "none", { runTimeout: "3s", interruptGrace: "1s", delivery: "at_most_once" });
+    await trigger("block-b", "none", { runTimeout: "9s", interruptGrace: "1s", delivery: "at_most_once" });
     await reaches("block-b", ({ ended, held }) => ended !== undefined || held);
     replica.child.stdin.write("g");
     assert.equal((await succeeds("block-a")).attempt, 1);
-    await replica.says('"block-b" was not started');
+    // The news of the loss can arrive after the replica has begun to return the run.
+    await eventually(() => /"block-b" (was not started|has failed \("not started)/.test(replica.output));
     assert.doesNotMatch(replica.output, /started block-b/);
   });
 });

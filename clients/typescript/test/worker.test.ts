@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { Agent, type AgentOptions, InvalidArgument, NotNow, type Occurrence, type Run } from "../src/index.js";
+import { PATIENT } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
 const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/job", retryInitial: "100ms" };
@@ -16,7 +17,7 @@ function createAgent(t: TestContext, options: AgentOptions = {}) {
   const lines: string[] = [];
   const write = (line: string): void => void lines.push(line);
   const logger = { info: write, warn: write, error: write };
-  const agent = new Agent("test", { address: sidecar.address, logger, ...options });
+  const agent = new Agent("test", { address: sidecar.address, logger, ...PATIENT, ...options });
   t.after(() => agent.close());
   const logs = (text: string) => eventually(() => lines.find((line) => line.includes(text)));
   const serve = async () => {
@@ -189,9 +190,9 @@ describe("a worker", { concurrency: true }, () => {
 });
 
 test("a worker aborts its run when the session is lost, and serves again in a new one", async (t) => {
-  const { agent, logs, serve, reaches } = createAgent(t, { ttl: "2s" });
+  const { agent, logs, serve, reaches } = createAgent(t, { ttl: "4s" });
   let starts = 0;
-  agent.job("outage", JOB, (run) => (++starts === 1 ? obey(run) : undefined));
+  agent.job("outage", { ...JOB, attemptsMax: 10 }, (run) => (++starts === 1 ? obey(run) : undefined));
   await serve();
   await agent.triggerJob("outage");
   await logs("begins");

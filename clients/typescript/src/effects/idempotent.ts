@@ -86,7 +86,9 @@ export function idempotent<A extends unknown[], T>(
 }
 
 function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
-  if (currentRun.getStore()) return call;
+  const run = currentRun.getStore()?.context;
+  // The caller can also be left over from a run that has ended, or belong to a run of another agent.
+  if (run?.connection === connection && run.remainingMs() > 0) return run.track(call);
   const calls = running.get(connection) ?? new Set();
   running.set(connection, calls.add(call));
   return call.finally(() => calls.delete(call));

@@ -14,8 +14,9 @@ interface Message {
   error: unknown;
 }
 
-const current = new AsyncLocalStorage<RequestLog>();
-const logs = new WeakMap<object, RequestLog>();
+/** Effects can be nested, and a request belongs to all that enclose it. */
+const current = new AsyncLocalStorage<RequestLog[]>();
+const logs = new WeakMap<object, RequestLog[]>();
 let subscribed = false;
 
 export class RequestLog {
@@ -30,7 +31,7 @@ export class RequestLog {
 
   observe<T>(work: () => T): T {
     if (!subscribed) RequestLog.subscribe();
-    return current.run(this, work);
+    return current.run([...(current.getStore() ?? []), this], work);
   }
 
   private static subscribe(): void {
@@ -38,22 +39,22 @@ export class RequestLog {
     const on = (name: string, listener: (message: Message) => void): void =>
       subscribe(name, (message) => listener(message as Message));
     const settle = (request: object, certain: boolean): void => {
-      const log = logs.get(request);
-      if (log && certain) log.unsettled--;
+      if (certain) for (const log of logs.get(request) ?? []) log.unsettled--;
       logs.delete(request);
     };
     const started = ({ request }: Message): void => {
-      const log = current.getStore();
-      if (!log) return;
-      logs.set(request, log);
-      log.count++;
-      log.unsettled += log.redirected ? 2 : 1; // any failure after a followed redirect is in doubt
+      const enclosing = current.getStore();
+      if (!enclosing) return;
+      logs.set(request, enclosing);
+      for (const log of enclosing) {
+        log.count++;
+        log.unsettled += log.redirected ? 2 : 1; // any failure after a followed redirect is in doubt
+      }
       request.once?.(errorMonitor, (error) => settle(request, classifyError(error) === "notDone"));
     };
     const answered = ({ request, response: { statusCode } }: Message): void => {
-      const log = logs.get(request);
-      if (!log || statusCode < 200) return;
-      log.redirected ||= statusCode === 307 || statusCode === 308;
+      if (statusCode < 200) return;
+      for (const log of logs.get(request) ?? []) log.redirected ||= statusCode === 307 || statusCode === 308;
       settle(request, statusCode < 300 || outcomeOfStatus(statusCode) === "notDone");
     };
     on("undici:request:create", started);

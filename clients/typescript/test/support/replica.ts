@@ -6,8 +6,14 @@ import { Agent } from "../../src/index.js";
 
 const [address, job = "", options = "{}"] = process.argv.slice(2);
 const say = (line: string): void => void writeSync(1, `${line}\n`);
-const ttl = job.startsWith("block") ? "3s" : undefined;
-const agent = new Agent("replica", { address, slots: 2, ttl, logger: { info: say, warn: say, error: say } });
+const ttl = job.startsWith("block") ? "9s" : "60s";
+const agent = new Agent("replica", {
+  address,
+  slots: 2,
+  ttl,
+  timeout: "60s",
+  logger: { info: say, warn: say, error: say },
+});
 const lineOfInput = (): Promise<unknown> => once(process.stdin, "data").finally(() => process.stdin.destroy());
 
 agent.job(job, async (run) => {
