@@ -14,7 +14,6 @@ import { LeaseService } from "../src/generated/tenure/v1/lease_pb.js";
 import { standardError } from "../src/log.js";
 import { connect } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar, tieToThisProcess } from "./support/sidecar.js";
-import { withGrowingSlack } from "./support/slack.js";
 
 let sidecar: Sidecar;
 before(async () => {
@@ -57,31 +56,27 @@ function startChild(t: TestContext, body: string, options: ConnectionOptions) {
 }
 
 test("a loop that is blocked for longer than the TTL keeps its session", async (t) => {
-  await withGrowingSlack(async (scale) => {
-    const { connection, session } = await open(t, { ttl: 3_000 * scale });
-    await session.call("acquireLease", { name: `blocked-${scale}` });
-    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 3_300 * scale);
-    if (session.remainingMs() <= 0) throw session.signal.reason;
-    assert.deepEqual(await holders(connection, `blocked-${scale}`), [session.id]);
-  });
+  const { connection, session } = await open(t, { ttl: 6_000 });
+  await session.call("acquireLease", { name: "blocked" });
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 6_600);
+  if (session.remainingMs() <= 0) throw session.signal.reason;
+  assert.deepEqual(await holders(connection, "blocked"), [session.id]);
 });
 
 test("a session and a call in progress survive a restart of the sidecar", async (t) => {
-  await withGrowingSlack(async (scale) => {
-    const name = `restart-${scale}`;
-    const [{ connection, session, lines }, other] = await Promise.all([open(t), open(t)]);
-    const { token } = await other.session.call("acquireLease", { name });
-    const waiting = session.call("acquireLease", { name, waitMs: 120_000n }, { timeoutMs: 130_000 });
-    waiting.catch(() => {}); // It is awaited below, unless an earlier call fails.
-    await eventually(async () => (await session.call("getLease", { name })).lease?.waiters.length);
-    await sidecar.kill();
-    await eventually(
-      () => lines.some((line) => line.includes("no sidecar answers")) || session.signal.throwIfAborted(),
-    ).finally(sidecar.restart);
-    await other.session.call("releaseLease", { name, token });
-    assert.ok((await waiting).token > token);
-    assert.deepEqual(await holders(connection, name), [session.id]);
-  });
+  const name = "restart";
+  const [{ connection, session, lines }, other] = await Promise.all([open(t), open(t)]);
+  const { token } = await other.session.call("acquireLease", { name });
+  const waiting = session.call("acquireLease", { name, waitMs: 120_000n }, { timeoutMs: 130_000 });
+  waiting.catch(() => {}); // It is awaited below, unless an earlier call fails.
+  await eventually(async () => (await session.call("getLease", { name })).lease?.waiters.length);
+  await sidecar.kill();
+  await eventually(
+    () => lines.some((line) => line.includes("no sidecar answers")) || session.signal.throwIfAborted(),
+  ).finally(sidecar.restart);
+  await other.session.call("releaseLease", { name, token });
+  assert.ok((await waiting).token > token);
+  assert.deepEqual(await holders(connection, name), [session.id]);
 });
 
 test("a dead first address is skipped", async (t) => {

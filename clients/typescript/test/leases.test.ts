@@ -12,7 +12,6 @@ import { acquireLease, type Lease } from "../src/leases.js";
 import { acquireLimit } from "../src/limits.js";
 import { connect, PATIENT } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
-import { withGrowingSlack } from "./support/slack.js";
 
 let sidecar: Sidecar;
 before(async () => {
@@ -174,38 +173,34 @@ test("a limit is shared, and a hold reaches every agent", async (t) => {
 });
 
 test("a lease survives a restart of the sidecar", async (t) => {
-  await withGrowingSlack(async (scale) => {
-    const one = connect(t, sidecar.address, { ttl: "2m" }).connection;
-    const lease = await acquireLease(one, `restart-${scale}`);
-    await sidecar.restart();
-    await (await one.session()).call("getLease", { name: lease.name }); // The answer shows that the session is attached.
-    lease.signal.throwIfAborted();
-    assert.equal(await counts(one, `restart-${scale}`), "1 holding, 0 waiting");
-    assert.deepEqual([lease.valid, await lease.release()], [true, true]);
-  });
+  const one = connect(t, sidecar.address, { ttl: "2m" }).connection;
+  const lease = await acquireLease(one, "restart");
+  await sidecar.restart();
+  await (await one.session()).call("getLease", { name: lease.name }); // The answer shows that the session is attached.
+  lease.signal.throwIfAborted();
+  assert.equal(await counts(one, "restart"), "1 holding, 0 waiting");
+  assert.deepEqual([lease.valid, await lease.release()], [true, true]);
 });
 
 test("a lease and a guard end for good when the sidecar hangs, also while the event loop is blocked", async (t) => {
-  await withGrowingSlack(async (scale) => {
-    const one = connect(t, sidecar.address, { ttl: 3_000 * scale }).connection;
-    const blocked = connect(t, sidecar.address, { ttl: 4_000 * scale }).connection;
-    const [lease, guard, unwatched] = [
-      await acquireLease(one, `hang-${scale}`),
-      await openGuard(one),
-      await acquireLease(blocked, `blocked-${scale}`),
-    ];
-    sidecar.signal("SIGSTOP");
-    try {
-      await eventually(() => lease.signal.aborted);
-      const giveUp = performance.now() + 30_000;
-      while (unwatched.valid) assert.ok(performance.now() < giveUp);
-      await eventually(() => guard.signal.aborted);
-    } finally {
-      sidecar.signal("SIGCONT");
-    }
-    assert.equal(guard.signal.reason.reason, "SWITCH_STATE_UNKNOWN");
-    assert.equal(await lease.release(), false);
-    await using again = await acquireLease(agent(t), `hang-${scale}`, { wait: "60s" });
-    assert.deepEqual([again.token > lease.token, lease.valid], [true, false]);
-  });
+  const one = connect(t, sidecar.address, { ttl: 6_000 }).connection;
+  const blocked = connect(t, sidecar.address, { ttl: 8_000 }).connection;
+  const [lease, guard, unwatched] = [
+    await acquireLease(one, "hang"),
+    await openGuard(one),
+    await acquireLease(blocked, "blocked"),
+  ];
+  sidecar.signal("SIGSTOP");
+  try {
+    await eventually(() => lease.signal.aborted);
+    const giveUp = performance.now() + 30_000;
+    while (unwatched.valid) assert.ok(performance.now() < giveUp);
+    await eventually(() => guard.signal.aborted);
+  } finally {
+    sidecar.signal("SIGCONT");
+  }
+  assert.equal(guard.signal.reason.reason, "SWITCH_STATE_UNKNOWN");
+  assert.equal(await lease.release(), false);
+  await using again = await acquireLease(agent(t), "hang", { wait: "60s" });
+  assert.deepEqual([again.token > lease.token, lease.valid], [true, false]);
 });

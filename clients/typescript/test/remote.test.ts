@@ -8,7 +8,6 @@ import { JobService } from "../src/generated/tenure/v1/job_pb.js";
 import { SessionService } from "../src/generated/tenure/v1/session_pb.js";
 import { connect } from "./support/connections.js";
 import { eventually, freePort, type Sidecar, startSidecar, TENURE } from "./support/sidecar.js";
-import { withGrowingSlack } from "./support/slack.js";
 
 const certs = mkdtempSync(join(tmpdir(), "tenure-"));
 const tls = { ca: join(certs, "ca.pem"), cert: join(certs, "billing.pem"), key: join(certs, "billing.key") };
@@ -68,27 +67,24 @@ test("a session moves on from a relay that hangs or drains", async (t) => {
   const relay = await startSidecar({ node_id: "relay", join: address, ...credentials });
   t.after(() => relay.stop());
   for (const [signal, ttl] of [
-    ["SIGSTOP", 6_000],
+    ["SIGSTOP", 12_000],
     ["SIGTERM", 300_000],
   ] as const) {
-    await withGrowingSlack(async (scale) => {
-      const name = `${signal}-${scale}`;
-      if (scale > 1) await relay.restart();
-      // The relay must be ready, or the session would start at the second address.
-      await (await connect(t, relay.address).connection.session()).close();
-      const { connection } = connect(t, `${relay.address},${address}`, { tls, ttl: ttl * scale });
-      const session = await connection.session();
-      const { token } = await session.call("acquireLease", { name });
-      let moved = false;
-      session.subscribe((event) => {
-        moved ||= event.case === "attached" && event.value.resumed;
-      });
-      relay.signal(signal);
-      await eventually(() => moved || session.signal.throwIfAborted());
-      assert.equal((await session.call("acquireLease", { name })).token, token);
-      const state = await connection.unary(SessionService.method.getSession, { sessionId: session.id });
-      assert.equal(state.session?.nodeId, "n1");
-      relay.signal("SIGCONT");
+    const name = signal;
+    // The relay must be ready, or the session would start at the second address.
+    await (await connect(t, relay.address).connection.session()).close();
+    const { connection } = connect(t, `${relay.address},${address}`, { tls, ttl });
+    const session = await connection.session();
+    const { token } = await session.call("acquireLease", { name });
+    let moved = false;
+    session.subscribe((event) => {
+      moved ||= event.case === "attached" && event.value.resumed;
     });
+    relay.signal(signal);
+    await eventually(() => moved || session.signal.throwIfAborted());
+    assert.equal((await session.call("acquireLease", { name })).token, token);
+    const state = await connection.unary(SessionService.method.getSession, { sessionId: session.id });
+    assert.equal(state.session?.nodeId, "n1");
+    relay.signal("SIGCONT");
   }
 });

@@ -19,7 +19,7 @@ import { checkChoice, invalid } from "./checks.js";
 import { errorText, quoted, shorten } from "./descriptions.js";
 import { classifyError, type ErrorOutcome, mayHideRetries } from "./outcomes.js";
 import { RequestLog } from "./requests.js";
-import { readResult, storeResult } from "./results.js";
+import { isResponse, readResult, storeResult } from "./results.js";
 
 const RETRY_DELAY_MS = 200;
 const ERROR_BYTES_MAX = 4096;
@@ -87,7 +87,7 @@ export function replay(key: string, { outcome, record }: BeginRecordResponse): u
   }
   const which = record?.name ? `${record.name}${record.detail && ` (${record.detail})`}, ${where},` : where;
   const message =
-    `${which} is in doubt: it timed out, was interrupted or was lost in a restore, so it may have happened. ` +
+    `${which} is in doubt: it ended without a clear answer or was lost in a restore, so it may have happened. ` +
     "It is not repeated until someone has checked that, and has recorded it with `tenure dedup resolve`";
   throw new RecordUnknown(message, { reason: "RECORD_UNKNOWN", facts });
 }
@@ -116,6 +116,9 @@ export class Attempt {
   /** Records that the work is done, with its result if that can be stored. */
   async keep<T>(value: T): Promise<T> {
     const stored = storeResult(value, "effect");
+    if (isResponse(value)) {
+      this.log.warn(`${this} returned a Response, of which later calls get only the status. Return the data instead`);
+    }
     const withoutResult = (whyNot: string): Promise<unknown> => {
       const error = shorten(`it was done, but its result cannot be stored: ${whyNot}`, ERROR_BYTES_MAX);
       this.log.warn(`${this}: ${quoted(error)}`);

@@ -31,7 +31,7 @@ export function storeResult<T>(value: T, kind: "step" | "effect"): Stored<T> {
   }
 }
 
-function isResponse(value: unknown): value is Response {
+export function isResponse(value: unknown): value is Response {
   return Object.prototype.toString.call(value) === "[object Response]";
 }
 

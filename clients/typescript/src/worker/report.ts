@@ -131,7 +131,8 @@ export class Report {
   #fail(text: string, failure: Failure): Promise<void> {
     const request = { error: truncate(text, ERROR_BYTES_MAX), retryable: true, ...failure };
     if (!this.attempt.message.featureLevel) Object.assign(request, { nothingDone: undefined, delaySource: undefined });
-    const how = `${failure.notNow ? "is deferred" : "has failed"} (${JSON.stringify(truncate(text, 200))})`;
+    const ending = failure.notNow ? "is deferred" : failure.workerStopped ? "is handed back" : "has failed";
+    const how = `${ending} (${JSON.stringify(truncate(text, 500))})`;
     return this.#send("failRun", request, how);
   }
 

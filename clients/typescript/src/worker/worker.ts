@@ -86,6 +86,7 @@ export class Worker {
   async #announceUntilStopped(): Promise<void> {
     const { signal } = this.#stop;
     let warnedAt = Number.NEGATIVE_INFINITY;
+    this.log.info("connecting to a sidecar");
     while (!signal.aborted) {
       try {
         await this.#announce(await this.connection.session({ signal }));
@@ -201,7 +202,7 @@ export class Worker {
     const idle = (): boolean => !this.#runs.size;
     if (!idle() && !this.#aborted) {
       this.log.info(
-        `stopping: ${this.#runs.size} runs have ${finishMs / 1000} s to finish; a second signal aborts them`,
+        `stopping: active runs (${this.#runs.size}) have ${finishMs / 1000} s to finish; a second signal aborts them`,
       );
     }
     // A run that was assigned before this request has arrived by the time of its answer.
