@@ -1,4 +1,4 @@
-"""For each supported driver, a context manager that yields a connection and a function that executes a statement."""
+"""One context manager per supported driver. Each yields a connection and a function that executes a statement."""
 
 from contextlib import asynccontextmanager
 

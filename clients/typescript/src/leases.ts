@@ -1,4 +1,4 @@
-/** Acquiring leases. Within one agent, one handle at a time holds a name, and further callers wait in line. */
+/** Acquiring leases. Within one agent, one handle at a time holds a name, and further callers are queued. */
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { text, whole } from "./arguments.js";
@@ -14,7 +14,7 @@ import { checkOptions } from "./options.js";
 export type { Lease };
 
 export interface LeaseOptions {
-  /** The time to wait in line, after which the call throws `LeaseHeld`. Defaults to 0. `Infinity` sets no limit. */
+  /** The time to wait in the queue, after which the call throws `LeaseHeld`. Defaults to 0. `Infinity` sets no limit. */
   wait?: Duration;
   /** The number of agents that can hold the lease at once. Defaults to 1. */
   capacity?: number;
@@ -24,7 +24,7 @@ export interface LeaseOptions {
   lockDelay?: Duration;
   /** Text that operators see with the lease. */
   metadata?: string;
-  /** Stops waiting, and leaves neither a lease nor a place in line behind. */
+  /** Stops waiting, and leaves neither a lease nor a queue entry behind. */
   signal?: AbortSignal;
 }
 

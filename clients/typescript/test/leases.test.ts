@@ -72,7 +72,7 @@ test("callers in one agent hold a name one after another", async (t) => {
   assert.equal(tokens.size, 15);
 });
 
-test("a cancelled wait leaves no place in line", async (t) => {
+test("a cancelled wait leaves no queue entry", async (t) => {
   const [one, two] = [agent(t), agent(t)];
   const held = await acquireLease(one, "line");
   const cancel = new AbortController();

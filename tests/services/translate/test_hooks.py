@@ -29,7 +29,7 @@ Request = tuple[str, dict[str, str], bytes]
 
 
 def verified(headers: dict[str, str], body: bytes, key: str) -> bool:
-    """With the lines that docs/NOTIFICATIONS.md shows."""
+    """Verify a signature with the code from docs/NOTIFICATIONS.md."""
     (shown,) = re.findall(r"```python\n(import base64.*?)```", (ROOT / "docs/NOTIFICATIONS.md").read_text(), re.DOTALL)
     names: dict[str, Any] = {}
     exec(shown, names)
