@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 from sidecar.core.notifications import Told
 from sidecar.duties.formats.escaping import escape_markdown
-from sidecar.duties.formats.wording import Sender, describe, links
+from sidecar.duties.formats.wording import Sender, describe, join_fitting, links
 
 CONTENT_MAX = 2_000
 LINKS_MAX = 1_200
@@ -15,11 +15,8 @@ SUPPRESS_EMBEDS = 1 << 2
 
 
 def body(rows: Sequence[Told], sender: Sender) -> object:
-    footer = ""
-    for label, url in links(rows, sender).items():
-        link = f" [{label}](<{url}>)"
-        if len(footer + link) <= LINKS_MAX:
-            footer += link
+    linked = (f" [{label}](<{url}>)" for label, url in links(rows, sender).items())
+    footer = join_fitting(linked, LINKS_MAX)
     first, *rest = describe(rows, escape_markdown, CONTENT_MAX - len(footer))
     return {"content": "\n".join([first + footer, *rest]), "allowed_mentions": {"parse": []}, "flags": SUPPRESS_EMBEDS}
 

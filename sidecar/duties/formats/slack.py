@@ -6,17 +6,14 @@ from collections.abc import Sequence
 
 from sidecar.core.notifications import Told
 from sidecar.duties.formats.escaping import escape_slack
-from sidecar.duties.formats.wording import Sender, describe, links
+from sidecar.duties.formats.wording import Sender, describe, join_fitting, links
 
 TEXT_MAX = 4_000
 LINKS_MAX = 2_500
 
 
 def body(rows: Sequence[Told], sender: Sender) -> object:
-    footer = ""
-    for label, url in links(rows, sender).items():
-        link = f" <{url.replace('&', '&amp;')}|{label}>"
-        if len(footer + link) <= LINKS_MAX:
-            footer += link
+    linked = (f" <{url.replace('&', '&amp;')}|{label}>" for label, url in links(rows, sender).items())
+    footer = join_fitting(linked, LINKS_MAX)
     first, *rest = describe(rows, escape_slack, TEXT_MAX - len(footer))
     return {"text": "\n".join([first + footer, *rest]), "unfurl_links": False, "unfurl_media": False}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
@@ -187,3 +187,12 @@ def _encode_url(url: str) -> str:
     # Brackets stay only around an IPv6 address.
     safe = "%/:?#&=+,;$!" + ("[]" if host.startswith("[") else "")
     return f"{scheme}://{quote(host, safe=safe)}{slash}{quote(path, safe=safe.rstrip('[]'))}"
+
+
+def join_fitting(parts: Iterable[str], length_max: int) -> str:
+    """Join the parts that fit into ``length_max`` characters. A part is never cut, because a cut link is broken."""
+    text = ""
+    for part in parts:
+        if len(text + part) <= length_max:
+            text += part
+    return text
