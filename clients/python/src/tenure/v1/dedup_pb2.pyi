@@ -152,6 +152,49 @@ class Fence(_message.Message):
 Global___Fence: _TypeAlias = Fence  # noqa: Y015
 
 @_typing.final
+class Placement(_message.Message):
+    """The place of an effect in its handler. Later attempts use it to follow the recorded path (requirement 17 in
+    docs/guide/other-languages.md).
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DECORATED_FIELD_NUMBER: _builtins.int
+    KEY_DEFINITION_FIELD_NUMBER: _builtins.int
+    INSIDE_FIELD_NUMBER: _builtins.int
+    STANDS_FOR_FIELD_NUMBER: _builtins.int
+    decorated: _builtins.bool
+    """True if the effect puts its occurrence under that requirement. Only sessions that have set
+    `ServeJobsRequest.follows_paths` then continue the occurrence.
+    """
+    key_definition: _builtins.str
+    """Identifies how the effect's key is derived from its arguments, in at most 64 bytes. Empty if later attempts must
+    reach the effect.
+    """
+    inside: _builtins.str
+    """The ids of the steps and effects that enclose this one, outermost first, separated by "/". At most 1,024 bytes."""
+    stands_for: _builtins.str
+    """Set on an effect that is put in doubt without being tried, because the attempt has left the recorded path: the key
+    of the earlier effect that it may repeat. Resolving the record as completed without a result gives it the result
+    of that effect. Resolving it for a retry empties this field, and sets `Record.cleared`.
+    """
+    def __init__(
+        self,
+        *,
+        decorated: _builtins.bool = ...,
+        key_definition: _builtins.str = ...,
+        inside: _builtins.str = ...,
+        stands_for: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decorated", b"decorated", "inside", b"inside", "key_definition", b"key_definition", "stands_for", b"stands_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Placement: _TypeAlias = Placement  # noqa: Y015
+
+@_typing.final
 class Record(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -174,6 +217,11 @@ class Record(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
+    PLACEMENT_FIELD_NUMBER: _builtins.int
+    RUN_TOKEN_FIELD_NUMBER: _builtins.int
+    ENDED_REVISION_FIELD_NUMBER: _builtins.int
+    REJECTED_FIELD_NUMBER: _builtins.int
+    CLEARED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     state: Global___RecordState.ValueType
@@ -199,8 +247,18 @@ class Record(_message.Message):
     name: _builtins.str
     """The values from BeginRecordRequest. `detail` is hidden from viewers."""
     detail: _builtins.str
+    run_token: _builtins.int
+    """The fencing token of the last run that began this effect, or that tried to while the effect had no outcome."""
+    ended_revision: _builtins.int
+    """The revision at which the owner's last attempt at this effect ended. 0 while it runs, and below feature level 4."""
+    rejected: _builtins.bool
+    """The value from FailRecordRequest, until the record is begun again or resolved."""
+    cleared: _builtins.bool
+    """True if an operator has let this effect start although the attempt had left the recorded path."""
     @_builtins.property
     def fence(self) -> Global___Fence: ...
+    @_builtins.property
+    def placement(self) -> Global___Placement: ...
     def __init__(
         self,
         *,
@@ -223,10 +281,15 @@ class Record(_message.Message):
         sequence: _builtins.int = ...,
         name: _builtins.str = ...,
         detail: _builtins.str = ...,
+        placement: Global___Placement | None = ...,
+        run_token: _builtins.int = ...,
+        ended_revision: _builtins.int = ...,
+        rejected: _builtins.bool = ...,
+        cleared: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "placement", b"placement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_ms", b"begun_ms", "detail", b"detail", "due_wall_ms", b"due_wall_ms", "ended_ms", b"ended_ms", "error", b"error", "expires_ms", b"expires_ms", "fence", b"fence", "fingerprint", b"fingerprint", "job", b"job", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "owner_session_id", b"owner_session_id", "result", b"result", "retention_ms", b"retention_ms", "sequence", b"sequence", "state", b"state", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_ms", b"begun_ms", "cleared", b"cleared", "detail", b"detail", "due_wall_ms", b"due_wall_ms", "ended_ms", b"ended_ms", "ended_revision", b"ended_revision", "error", b"error", "expires_ms", b"expires_ms", "fence", b"fence", "fingerprint", b"fingerprint", "job", b"job", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "owner_session_id", b"owner_session_id", "placement", b"placement", "rejected", b"rejected", "result", b"result", "retention_ms", b"retention_ms", "run_token", b"run_token", "sequence", b"sequence", "state", b"state", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -247,6 +310,7 @@ class BeginRecordRequest(_message.Message):
     FENCE_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
+    PLACEMENT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     """The idempotency key: 1 to 512 bytes of UTF-8, not only whitespace.
@@ -277,6 +341,10 @@ class BeginRecordRequest(_message.Message):
     detail: _builtins.str
     @_builtins.property
     def fence(self) -> Global___Fence: ...
+    @_builtins.property
+    def placement(self) -> Global___Placement:
+        """Set this field only if `Run.feature_level` is at least 4."""
+
     def __init__(
         self,
         *,
@@ -291,10 +359,11 @@ class BeginRecordRequest(_message.Message):
         fence: Global___Fence | None = ...,
         name: _builtins.str = ...,
         detail: _builtins.str = ...,
+        placement: Global___Placement | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_retention_ms", b"_retention_ms", "_wait_ms", b"_wait_ms", "fence", b"fence", "retention_ms", b"retention_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_retention_ms", b"_retention_ms", "_wait_ms", b"_wait_ms", "fence", b"fence", "placement", b"placement", "retention_ms", b"retention_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retention_ms", b"_retention_ms", "_wait_ms", b"_wait_ms", "detail", b"detail", "fence", b"fence", "fingerprint", b"fingerprint", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "request_id", b"request_id", "retention_ms", b"retention_ms", "session_id", b"session_id", "tenant", b"tenant", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retention_ms", b"_retention_ms", "_wait_ms", b"_wait_ms", "detail", b"detail", "fence", b"fence", "fingerprint", b"fingerprint", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "placement", b"placement", "request_id", b"request_id", "retention_ms", b"retention_ms", "session_id", b"session_id", "tenant", b"tenant", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retention_ms: _TypeAlias = _typing.Literal["retention_ms"]  # noqa: Y015
     _WhichOneofArgType__retention_ms: _TypeAlias = _typing.Literal["_retention_ms", b"_retention_ms"]  # noqa: Y015
@@ -413,6 +482,7 @@ class FailRecordRequest(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     TOOK_EFFECT_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
+    REJECTED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     session_id: _builtins.str
@@ -430,6 +500,10 @@ class FailRecordRequest(_message.Message):
     `retryable` false when you set this field. A cluster below feature level 3 then marks the record as permanently
     failed, which also keeps the effect from being repeated.
     """
+    rejected: _builtins.bool
+    """Set together with `retryable` if no attempt at this effect can have happened. Set this field only if
+    `Run.feature_level` is at least 4.
+    """
     def __init__(
         self,
         *,
@@ -442,10 +516,11 @@ class FailRecordRequest(_message.Message):
         error: _builtins.str = ...,
         took_effect: _builtins.bool = ...,
         in_doubt: _builtins.bool = ...,
+        rejected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "in_doubt", b"in_doubt", "key", b"key", "request_id", b"request_id", "retryable", b"retryable", "session_id", b"session_id", "tenant", b"tenant", "took_effect", b"took_effect"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "in_doubt", b"in_doubt", "key", b"key", "rejected", b"rejected", "request_id", b"request_id", "retryable", b"retryable", "session_id", b"session_id", "tenant", b"tenant", "took_effect", b"took_effect"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

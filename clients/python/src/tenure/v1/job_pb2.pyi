@@ -1256,6 +1256,7 @@ class ProgressEntry(_message.Message):
     STARTED_WALL_MS_FIELD_NUMBER: _builtins.int
     DURATION_MS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    STANDS_FOR_FIELD_NUMBER: _builtins.int
     kind: Global___ProgressKind.ValueType
     state: Global___ProgressState.ValueType
     name: _builtins.str
@@ -1269,6 +1270,10 @@ class ProgressEntry(_message.Message):
     """For a running effect, this is the time elapsed so far."""
     error: _builtins.str
     """Truncated to 200 characters. Hidden from viewers."""
+    @_builtins.property
+    def stands_for(self) -> Global___ProgressEntry:
+        """Set if this effect has not started because it may repeat an earlier one (Placement.stands_for): that effect."""
+
     def __init__(
         self,
         *,
@@ -1281,10 +1286,11 @@ class ProgressEntry(_message.Message):
         started_wall_ms: _builtins.int = ...,
         duration_ms: _builtins.int = ...,
         error: _builtins.str = ...,
+        stands_for: Global___ProgressEntry | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["stands_for", b"stands_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "key", b"key", "kind", b"kind", "name", b"name", "record_attempt", b"record_attempt", "started_wall_ms", b"started_wall_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "key", b"key", "kind", b"kind", "name", b"name", "record_attempt", b"record_attempt", "stands_for", b"stands_for", "started_wall_ms", b"started_wall_ms", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1494,6 +1500,10 @@ class Run(_message.Message):
     MAY_HAVE_STEPS_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     RETRIES_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
+    HAS_EFFECTS_FIELD_NUMBER: _builtins.int
+    HAS_PATH_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_REVISION_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     tenant: _builtins.str
     job: _builtins.str
@@ -1548,6 +1558,15 @@ class Run(_message.Message):
     """An earlier attempt may have stored steps. If false, the holder need not call GetStep."""
     retries: _builtins.int
     """The number of times that RetryOccurrence has continued the occurrence. Automatic attempts do not count."""
+    restored: _builtins.bool
+    """True if the occurrence may have run before this cluster was restored from a backup. An effect may then have
+    happened although its record is new.
+    """
+    has_effects: _builtins.bool
+    """True if the occurrence has effects, and true if one of them is `Placement.decorated` (requirement 17)."""
+    has_path: _builtins.bool
+    checkpoint_revision: _builtins.int
+    """The revision at which `checkpoint` got its present content. 0 below feature level 4."""
     @_builtins.property
     def share(self) -> Global___Share:
         """The run's allowance. Unset if no budget has ever covered the run. Request more with BudgetService.ExtendShare."""
@@ -1600,10 +1619,14 @@ class Run(_message.Message):
         may_have_steps: _builtins.bool = ...,
         limits: _abc.Iterable[_builtins.str] | None = ...,
         retries: _builtins.int = ...,
+        restored: _builtins.bool = ...,
+        has_effects: _builtins.bool = ...,
+        has_path: _builtins.bool = ...,
+        checkpoint_revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["share", b"share", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "deadline_ms", b"deadline_ms", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2693,6 +2716,7 @@ class ServeJobsRequest(_message.Message):
     SLOTS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     PLAIN_KEYS_FIELD_NUMBER: _builtins.int
+    FOLLOWS_PATHS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     slots: _builtins.int
@@ -2700,6 +2724,10 @@ class ServeJobsRequest(_message.Message):
     request_id: _builtins.str
     plain_keys: _builtins.bool
     """Set if the client honours `Run.slash_keys`."""
+    follows_paths: _builtins.bool
+    """Set if the client meets requirement 17, and `SwitchesChanged.feature_level` is at least 4. This also covers the
+    runs that the session obtains with ClaimRun.
+    """
     @_builtins.property
     def jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 1,000 job names, or prefixes that end with "*". Replaces the session's previous list."""
@@ -2713,10 +2741,11 @@ class ServeJobsRequest(_message.Message):
         slots: _builtins.int = ...,
         request_id: _builtins.str = ...,
         plain_keys: _builtins.bool = ...,
+        follows_paths: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["jobs", b"jobs", "plain_keys", b"plain_keys", "request_id", b"request_id", "session_id", b"session_id", "slots", b"slots", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["follows_paths", b"follows_paths", "jobs", b"jobs", "plain_keys", b"plain_keys", "request_id", b"request_id", "session_id", b"session_id", "slots", b"slots", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2968,8 +2997,14 @@ class GetStepResponse(_message.Message):
 
     RESULT_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
+    SAVED_MS_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     result: _builtins.bytes
     """Unset if no result is stored under the key."""
+    saved_ms: _builtins.int
+    """When the step was saved, in milliseconds of cluster time, even if its result is not kept. 0 if it was never saved."""
+    position: _builtins.int
+    """The number of steps that the occurrence had saved before this one. 0 below feature level 4."""
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...
     def __init__(
@@ -2977,10 +3012,12 @@ class GetStepResponse(_message.Message):
         *,
         result: _builtins.bytes | None = ...,
         read: _lease_pb2.ReadInfo | None = ...,
+        saved_ms: _builtins.int = ...,
+        position: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "read", b"read", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "read", b"read", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "position", b"position", "read", b"read", "result", b"result", "saved_ms", b"saved_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__result: _TypeAlias = _typing.Literal["result"]  # noqa: Y015
     _WhichOneofArgType__result: _TypeAlias = _typing.Literal["_result", b"_result"]  # noqa: Y015

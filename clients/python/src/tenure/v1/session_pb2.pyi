@@ -1129,7 +1129,10 @@ class SwitchesChanged(_message.Message):
 
     SWITCHES_FIELD_NUMBER: _builtins.int
     KILL_EPOCH_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     kill_epoch: _builtins.int
+    feature_level: _builtins.int
+    """The cluster's feature level, or 0 if the sidecar is older than 0.4.0. The message is also sent when the level rises."""
     @_builtins.property
     def switches(self) -> _containers.RepeatedCompositeFieldContainer[_switch_pb2.Switch]: ...
     def __init__(
@@ -1137,10 +1140,11 @@ class SwitchesChanged(_message.Message):
         *,
         switches: _abc.Iterable[_switch_pb2.Switch] | None = ...,
         kill_epoch: _builtins.int = ...,
+        feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kill_epoch", b"kill_epoch", "switches", b"switches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "kill_epoch", b"kill_epoch", "switches", b"switches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

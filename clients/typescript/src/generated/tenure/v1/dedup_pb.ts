@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/dedup.proto.
  */
 export const file_tenure_v1_dedup: GenFile = /*@__PURE__*/
-  fileDesc("ChV0ZW51cmUvdjEvZGVkdXAucHJvdG8SCXRlbnVyZS52MSIqCgVGZW5jZRISCgpsZWFzZV9uYW1lGAEgASgJEg0KBXRva2VuGAIgASgDIpwDCgZSZWNvcmQSDgoGdGVuYW50GAEgASgJEgsKA2tleRgCIAEoCRIlCgVzdGF0ZRgDIAEoDjIWLnRlbnVyZS52MS5SZWNvcmRTdGF0ZRIPCgdhdHRlbXB0GAQgASgFEhgKEG93bmVyX3Nlc3Npb25faWQYBSABKAkSEwoLZmluZ2VycHJpbnQYBiABKAwSDgoGcmVzdWx0GAcgASgMEg0KBWVycm9yGAggASgJEh8KBWZlbmNlGAkgASgLMhAudGVudXJlLnYxLkZlbmNlEhAKCGJlZ3VuX21zGAogASgDEhAKCGVuZGVkX21zGAsgASgDEhIKCmV4cGlyZXNfbXMYDCABKAMSFAoMcmV0ZW50aW9uX21zGA0gASgDEi4KCm93bmVyX2xvc3MYDiABKA4yGi50ZW51cmUudjEuT3duZXJMb3NzUG9saWN5EgsKA2pvYhgPIAEoCRITCgtkdWVfd2FsbF9tcxgQIAEoAxIQCghzZXF1ZW5jZRgRIAEoAxIMCgRuYW1lGBIgASgJEg4KBmRldGFpbBgTIAEoCSKrAgoSQmVnaW5SZWNvcmRSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRILCgNrZXkYAiABKAkSEgoKc2Vzc2lvbl9pZBgDIAEoCRISCgpyZXF1ZXN0X2lkGAQgASgJEhMKC2ZpbmdlcnByaW50GAUgASgMEi4KCm93bmVyX2xvc3MYBiABKA4yGi50ZW51cmUudjEuT3duZXJMb3NzUG9saWN5EhkKDHJldGVudGlvbl9tcxgHIAEoA0gAiAEBEhQKB3dhaXRfbXMYCCABKANIAYgBARIfCgVmZW5jZRgJIAEoCzIQLnRlbnVyZS52MS5GZW5jZRIMCgRuYW1lGAogASgJEg4KBmRldGFpbBgLIAEoCUIPCg1fcmV0ZW50aW9uX21zQgoKCF93YWl0X21zIoMBChNCZWdpblJlY29yZFJlc3BvbnNlEigKB291dGNvbWUYASABKA4yFy50ZW51cmUudjEuQmVnaW5PdXRjb21lEiEKBnJlY29yZBgCIAEoCzIRLnRlbnVyZS52MS5SZWNvcmQSEAoIcmV2aXNpb24YAyABKAMSDQoFeW91cnMYBCABKAgifQoVQ29tcGxldGVSZWNvcmRSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRILCgNrZXkYAiABKAkSEgoKc2Vzc2lvbl9pZBgDIAEoCRISCgpyZXF1ZXN0X2lkGAQgASgJEg8KB2F0dGVtcHQYBSABKAUSDgoGcmVzdWx0GAYgASgMIkUKFkNvbXBsZXRlUmVjb3JkUmVzcG9uc2USGQoRYWxyZWFkeV9jb21wbGV0ZWQYASABKAgSEAoIcmV2aXNpb24YAiABKAMisgEKEUZhaWxSZWNvcmRSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRILCgNrZXkYAiABKAkSEgoKc2Vzc2lvbl9pZBgDIAEoCRISCgpyZXF1ZXN0X2lkGAQgASgJEg8KB2F0dGVtcHQYBSABKAUSEQoJcmV0cnlhYmxlGAYgASgIEg0KBWVycm9yGAcgASgJEhMKC3Rvb2tfZWZmZWN0GAggASgIEhAKCGluX2RvdWJ0GAkgASgIIiYKEkZhaWxSZWNvcmRSZXNwb25zZRIQCghyZXZpc2lvbhgBIAEoAyLBAQoUUmVzb2x2ZVJlY29yZFJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgsKA2tleRgCIAEoCRISCgpyZXF1ZXN0X2lkGAMgASgJEg8KB2F0dGVtcHQYBCABKAUSKQoKcmVzb2x1dGlvbhgFIAEoDjIVLnRlbnVyZS52MS5SZXNvbHV0aW9uEg4KBnJlc3VsdBgGIAEoDBINCgVlcnJvchgHIAEoCRINCgVhY3RvchgIIAEoCRIOCgZyZWFzb24YCSABKAkiTAoVUmVzb2x2ZVJlY29yZFJlc3BvbnNlEiEKBnJlY29yZBgBIAEoCzIRLnRlbnVyZS52MS5SZWNvcmQSEAoIcmV2aXNpb24YAiABKAMiXAoQR2V0UmVjb3JkUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSCwoDa2V5GAIgASgJEisKC2NvbnNpc3RlbmN5GAMgASgOMhYudGVudXJlLnYxLkNvbnNpc3RlbmN5IlkKEUdldFJlY29yZFJlc3BvbnNlEiEKBnJlY29yZBgBIAEoCzIRLnRlbnVyZS52MS5SZWNvcmQSIQoEcmVhZBgCIAEoCzITLnRlbnVyZS52MS5SZWFkSW5mbyKvAQoSTGlzdFJlY29yZHNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIOCgZwcmVmaXgYAiABKAkSEQoJcGFnZV9zaXplGAMgASgFEhIKCnBhZ2VfdG9rZW4YBCABKAkSJQoFc3RhdGUYBSABKA4yFi50ZW51cmUudjEuUmVjb3JkU3RhdGUSKwoLY29uc2lzdGVuY3kYBiABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kidQoTTGlzdFJlY29yZHNSZXNwb25zZRIiCgdyZWNvcmRzGAEgAygLMhEudGVudXJlLnYxLlJlY29yZBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkSIQoEcmVhZBgDIAEoCzITLnRlbnVyZS52MS5SZWFkSW5mbyq0AQoLUmVjb3JkU3RhdGUSHAoYUkVDT1JEX1NUQVRFX1VOU1BFQ0lGSUVEEAASHAoYUkVDT1JEX1NUQVRFX0lOX1BST0dSRVNTEAESGgoWUkVDT1JEX1NUQVRFX0NPTVBMRVRFRBACEhcKE1JFQ09SRF9TVEFURV9GQUlMRUQQAxIYChRSRUNPUkRfU1RBVEVfVU5LTk9XThAEEhoKFlJFQ09SRF9TVEFURV9SRVRSWUFCTEUQBSpwCg9Pd25lckxvc3NQb2xpY3kSIQodT1dORVJfTE9TU19QT0xJQ1lfVU5TUEVDSUZJRUQQABIbChdPV05FUl9MT1NTX1BPTElDWV9SRVRSWRABEh0KGU9XTkVSX0xPU1NfUE9MSUNZX1VOS05PV04QAiq1AQoMQmVnaW5PdXRjb21lEh0KGUJFR0lOX09VVENPTUVfVU5TUEVDSUZJRUQQABIVChFCRUdJTl9PVVRDT01FX05FVxABEh0KGUJFR0lOX09VVENPTUVfSU5fUFJPR1JFU1MQAhIbChdCRUdJTl9PVVRDT01FX0NPTVBMRVRFRBADEhgKFEJFR0lOX09VVENPTUVfRkFJTEVEEAQSGQoVQkVHSU5fT1VUQ09NRV9VTktOT1dOEAUqhgEKClJlc29sdXRpb24SGgoWUkVTT0xVVElPTl9VTlNQRUNJRklFRBAAEhgKFFJFU09MVVRJT05fQ09NUExFVEVEEAESFQoRUkVTT0xVVElPTl9GQUlMRUQQAhIUChBSRVNPTFVUSU9OX1JFVFJZEAMSFQoRUkVTT0xVVElPTl9GT1JHRVQQBDLoAwoMRGVkdXBTZXJ2aWNlEkwKC0JlZ2luUmVjb3JkEh0udGVudXJlLnYxLkJlZ2luUmVjb3JkUmVxdWVzdBoeLnRlbnVyZS52MS5CZWdpblJlY29yZFJlc3BvbnNlElUKDkNvbXBsZXRlUmVjb3JkEiAudGVudXJlLnYxLkNvbXBsZXRlUmVjb3JkUmVxdWVzdBohLnRlbnVyZS52MS5Db21wbGV0ZVJlY29yZFJlc3BvbnNlEkkKCkZhaWxSZWNvcmQSHC50ZW51cmUudjEuRmFpbFJlY29yZFJlcXVlc3QaHS50ZW51cmUudjEuRmFpbFJlY29yZFJlc3BvbnNlElIKDVJlc29sdmVSZWNvcmQSHy50ZW51cmUudjEuUmVzb2x2ZVJlY29yZFJlcXVlc3QaIC50ZW51cmUudjEuUmVzb2x2ZVJlY29yZFJlc3BvbnNlEkYKCUdldFJlY29yZBIbLnRlbnVyZS52MS5HZXRSZWNvcmRSZXF1ZXN0GhwudGVudXJlLnYxLkdldFJlY29yZFJlc3BvbnNlEkwKC0xpc3RSZWNvcmRzEh0udGVudXJlLnYxLkxpc3RSZWNvcmRzUmVxdWVzdBoeLnRlbnVyZS52MS5MaXN0UmVjb3Jkc1Jlc3BvbnNlQmcKCXRlbnVyZS52MUIKRGVkdXBQcm90b1ABWhJ0ZW51cmUvdjE7dGVudXJldjGqAglUZW51cmUuVjHKAglUZW51cmVcVjHiAhJUZW51cmVcVjFcTWV0YWRhdGHqAgpUZW51cmU6OlYxYgZwcm90bzM", [file_tenure_v1_lease]);
+  fileDesc("ChV0ZW51cmUvdjEvZGVkdXAucHJvdG8SCXRlbnVyZS52MSIqCgVGZW5jZRISCgpsZWFzZV9uYW1lGAEgASgJEg0KBXRva2VuGAIgASgDIloKCVBsYWNlbWVudBIRCglkZWNvcmF0ZWQYASABKAgSFgoOa2V5X2RlZmluaXRpb24YAiABKAkSDgoGaW5zaWRlGAMgASgJEhIKCnN0YW5kc19mb3IYBCABKAkikwQKBlJlY29yZBIOCgZ0ZW5hbnQYASABKAkSCwoDa2V5GAIgASgJEiUKBXN0YXRlGAMgASgOMhYudGVudXJlLnYxLlJlY29yZFN0YXRlEg8KB2F0dGVtcHQYBCABKAUSGAoQb3duZXJfc2Vzc2lvbl9pZBgFIAEoCRITCgtmaW5nZXJwcmludBgGIAEoDBIOCgZyZXN1bHQYByABKAwSDQoFZXJyb3IYCCABKAkSHwoFZmVuY2UYCSABKAsyEC50ZW51cmUudjEuRmVuY2USEAoIYmVndW5fbXMYCiABKAMSEAoIZW5kZWRfbXMYCyABKAMSEgoKZXhwaXJlc19tcxgMIAEoAxIUCgxyZXRlbnRpb25fbXMYDSABKAMSLgoKb3duZXJfbG9zcxgOIAEoDjIaLnRlbnVyZS52MS5Pd25lckxvc3NQb2xpY3kSCwoDam9iGA8gASgJEhMKC2R1ZV93YWxsX21zGBAgASgDEhAKCHNlcXVlbmNlGBEgASgDEgwKBG5hbWUYEiABKAkSDgoGZGV0YWlsGBMgASgJEicKCXBsYWNlbWVudBgUIAEoCzIULnRlbnVyZS52MS5QbGFjZW1lbnQSEQoJcnVuX3Rva2VuGBUgASgDEhYKDmVuZGVkX3JldmlzaW9uGBYgASgDEhAKCHJlamVjdGVkGBcgASgIEg8KB2NsZWFyZWQYGCABKAgi1AIKEkJlZ2luUmVjb3JkUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSCwoDa2V5GAIgASgJEhIKCnNlc3Npb25faWQYAyABKAkSEgoKcmVxdWVzdF9pZBgEIAEoCRITCgtmaW5nZXJwcmludBgFIAEoDBIuCgpvd25lcl9sb3NzGAYgASgOMhoudGVudXJlLnYxLk93bmVyTG9zc1BvbGljeRIZCgxyZXRlbnRpb25fbXMYByABKANIAIgBARIUCgd3YWl0X21zGAggASgDSAGIAQESHwoFZmVuY2UYCSABKAsyEC50ZW51cmUudjEuRmVuY2USDAoEbmFtZRgKIAEoCRIOCgZkZXRhaWwYCyABKAkSJwoJcGxhY2VtZW50GAwgASgLMhQudGVudXJlLnYxLlBsYWNlbWVudEIPCg1fcmV0ZW50aW9uX21zQgoKCF93YWl0X21zIoMBChNCZWdpblJlY29yZFJlc3BvbnNlEigKB291dGNvbWUYASABKA4yFy50ZW51cmUudjEuQmVnaW5PdXRjb21lEiEKBnJlY29yZBgCIAEoCzIRLnRlbnVyZS52MS5SZWNvcmQSEAoIcmV2aXNpb24YAyABKAMSDQoFeW91cnMYBCABKAgifQoVQ29tcGxldGVSZWNvcmRSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRILCgNrZXkYAiABKAkSEgoKc2Vzc2lvbl9pZBgDIAEoCRISCgpyZXF1ZXN0X2lkGAQgASgJEg8KB2F0dGVtcHQYBSABKAUSDgoGcmVzdWx0GAYgASgMIkUKFkNvbXBsZXRlUmVjb3JkUmVzcG9uc2USGQoRYWxyZWFkeV9jb21wbGV0ZWQYASABKAgSEAoIcmV2aXNpb24YAiABKAMixAEKEUZhaWxSZWNvcmRSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRILCgNrZXkYAiABKAkSEgoKc2Vzc2lvbl9pZBgDIAEoCRISCgpyZXF1ZXN0X2lkGAQgASgJEg8KB2F0dGVtcHQYBSABKAUSEQoJcmV0cnlhYmxlGAYgASgIEg0KBWVycm9yGAcgASgJEhMKC3Rvb2tfZWZmZWN0GAggASgIEhAKCGluX2RvdWJ0GAkgASgIEhAKCHJlamVjdGVkGAogASgIIiYKEkZhaWxSZWNvcmRSZXNwb25zZRIQCghyZXZpc2lvbhgBIAEoAyLBAQoUUmVzb2x2ZVJlY29yZFJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgsKA2tleRgCIAEoCRISCgpyZXF1ZXN0X2lkGAMgASgJEg8KB2F0dGVtcHQYBCABKAUSKQoKcmVzb2x1dGlvbhgFIAEoDjIVLnRlbnVyZS52MS5SZXNvbHV0aW9uEg4KBnJlc3VsdBgGIAEoDBINCgVlcnJvchgHIAEoCRINCgVhY3RvchgIIAEoCRIOCgZyZWFzb24YCSABKAkiTAoVUmVzb2x2ZVJlY29yZFJlc3BvbnNlEiEKBnJlY29yZBgBIAEoCzIRLnRlbnVyZS52MS5SZWNvcmQSEAoIcmV2aXNpb24YAiABKAMiXAoQR2V0UmVjb3JkUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSCwoDa2V5GAIgASgJEisKC2NvbnNpc3RlbmN5GAMgASgOMhYudGVudXJlLnYxLkNvbnNpc3RlbmN5IlkKEUdldFJlY29yZFJlc3BvbnNlEiEKBnJlY29yZBgBIAEoCzIRLnRlbnVyZS52MS5SZWNvcmQSIQoEcmVhZBgCIAEoCzITLnRlbnVyZS52MS5SZWFkSW5mbyKvAQoSTGlzdFJlY29yZHNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIOCgZwcmVmaXgYAiABKAkSEQoJcGFnZV9zaXplGAMgASgFEhIKCnBhZ2VfdG9rZW4YBCABKAkSJQoFc3RhdGUYBSABKA4yFi50ZW51cmUudjEuUmVjb3JkU3RhdGUSKwoLY29uc2lzdGVuY3kYBiABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kidQoTTGlzdFJlY29yZHNSZXNwb25zZRIiCgdyZWNvcmRzGAEgAygLMhEudGVudXJlLnYxLlJlY29yZBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkSIQoEcmVhZBgDIAEoCzITLnRlbnVyZS52MS5SZWFkSW5mbyq0AQoLUmVjb3JkU3RhdGUSHAoYUkVDT1JEX1NUQVRFX1VOU1BFQ0lGSUVEEAASHAoYUkVDT1JEX1NUQVRFX0lOX1BST0dSRVNTEAESGgoWUkVDT1JEX1NUQVRFX0NPTVBMRVRFRBACEhcKE1JFQ09SRF9TVEFURV9GQUlMRUQQAxIYChRSRUNPUkRfU1RBVEVfVU5LTk9XThAEEhoKFlJFQ09SRF9TVEFURV9SRVRSWUFCTEUQBSpwCg9Pd25lckxvc3NQb2xpY3kSIQodT1dORVJfTE9TU19QT0xJQ1lfVU5TUEVDSUZJRUQQABIbChdPV05FUl9MT1NTX1BPTElDWV9SRVRSWRABEh0KGU9XTkVSX0xPU1NfUE9MSUNZX1VOS05PV04QAiq1AQoMQmVnaW5PdXRjb21lEh0KGUJFR0lOX09VVENPTUVfVU5TUEVDSUZJRUQQABIVChFCRUdJTl9PVVRDT01FX05FVxABEh0KGUJFR0lOX09VVENPTUVfSU5fUFJPR1JFU1MQAhIbChdCRUdJTl9PVVRDT01FX0NPTVBMRVRFRBADEhgKFEJFR0lOX09VVENPTUVfRkFJTEVEEAQSGQoVQkVHSU5fT1VUQ09NRV9VTktOT1dOEAUqhgEKClJlc29sdXRpb24SGgoWUkVTT0xVVElPTl9VTlNQRUNJRklFRBAAEhgKFFJFU09MVVRJT05fQ09NUExFVEVEEAESFQoRUkVTT0xVVElPTl9GQUlMRUQQAhIUChBSRVNPTFVUSU9OX1JFVFJZEAMSFQoRUkVTT0xVVElPTl9GT1JHRVQQBDLoAwoMRGVkdXBTZXJ2aWNlEkwKC0JlZ2luUmVjb3JkEh0udGVudXJlLnYxLkJlZ2luUmVjb3JkUmVxdWVzdBoeLnRlbnVyZS52MS5CZWdpblJlY29yZFJlc3BvbnNlElUKDkNvbXBsZXRlUmVjb3JkEiAudGVudXJlLnYxLkNvbXBsZXRlUmVjb3JkUmVxdWVzdBohLnRlbnVyZS52MS5Db21wbGV0ZVJlY29yZFJlc3BvbnNlEkkKCkZhaWxSZWNvcmQSHC50ZW51cmUudjEuRmFpbFJlY29yZFJlcXVlc3QaHS50ZW51cmUudjEuRmFpbFJlY29yZFJlc3BvbnNlElIKDVJlc29sdmVSZWNvcmQSHy50ZW51cmUudjEuUmVzb2x2ZVJlY29yZFJlcXVlc3QaIC50ZW51cmUudjEuUmVzb2x2ZVJlY29yZFJlc3BvbnNlEkYKCUdldFJlY29yZBIbLnRlbnVyZS52MS5HZXRSZWNvcmRSZXF1ZXN0GhwudGVudXJlLnYxLkdldFJlY29yZFJlc3BvbnNlEkwKC0xpc3RSZWNvcmRzEh0udGVudXJlLnYxLkxpc3RSZWNvcmRzUmVxdWVzdBoeLnRlbnVyZS52MS5MaXN0UmVjb3Jkc1Jlc3BvbnNlQmcKCXRlbnVyZS52MUIKRGVkdXBQcm90b1ABWhJ0ZW51cmUvdjE7dGVudXJldjGqAglUZW51cmUuVjHKAglUZW51cmVcVjHiAhJUZW51cmVcVjFcTWV0YWRhdGHqAgpUZW51cmU6OlYxYgZwcm90bzM", [file_tenure_v1_lease]);
 
 /**
  * Ties a record to a lease. CompleteRecord is rejected if the fencing token is no longer current.
@@ -37,6 +37,53 @@ export type Fence = Message<"tenure.v1.Fence"> & {
  */
 export const FenceSchema: GenMessage<Fence> = /*@__PURE__*/
   messageDesc(file_tenure_v1_dedup, 0);
+
+/**
+ * The place of an effect in its handler. Later attempts use it to follow the recorded path (requirement 17 in
+ * docs/guide/other-languages.md).
+ *
+ * @generated from message tenure.v1.Placement
+ */
+export type Placement = Message<"tenure.v1.Placement"> & {
+  /**
+   * True if the effect puts its occurrence under that requirement. Only sessions that have set
+   * `ServeJobsRequest.follows_paths` then continue the occurrence.
+   *
+   * @generated from field: bool decorated = 1;
+   */
+  decorated: boolean;
+
+  /**
+   * Identifies how the effect's key is derived from its arguments, in at most 64 bytes. Empty if later attempts must
+   * reach the effect.
+   *
+   * @generated from field: string key_definition = 2;
+   */
+  keyDefinition: string;
+
+  /**
+   * The ids of the steps and effects that enclose this one, outermost first, separated by "/". At most 1,024 bytes.
+   *
+   * @generated from field: string inside = 3;
+   */
+  inside: string;
+
+  /**
+   * Set on an effect that is put in doubt without being tried, because the attempt has left the recorded path: the key
+   * of the earlier effect that it may repeat. Resolving the record as completed without a result gives it the result
+   * of that effect. Resolving it for a retry empties this field, and sets `Record.cleared`.
+   *
+   * @generated from field: string stands_for = 4;
+   */
+  standsFor: string;
+};
+
+/**
+ * Describes the message tenure.v1.Placement.
+ * Use `create(PlacementSchema)` to create a new message.
+ */
+export const PlacementSchema: GenMessage<Placement> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_dedup, 1);
 
 /**
  * @generated from message tenure.v1.Record
@@ -144,6 +191,39 @@ export type Record = Message<"tenure.v1.Record"> & {
    * @generated from field: string detail = 19;
    */
   detail: string;
+
+  /**
+   * @generated from field: tenure.v1.Placement placement = 20;
+   */
+  placement?: Placement | undefined;
+
+  /**
+   * The fencing token of the last run that began this effect, or that tried to while the effect had no outcome.
+   *
+   * @generated from field: int64 run_token = 21;
+   */
+  runToken: bigint;
+
+  /**
+   * The revision at which the owner's last attempt at this effect ended. 0 while it runs, and below feature level 4.
+   *
+   * @generated from field: int64 ended_revision = 22;
+   */
+  endedRevision: bigint;
+
+  /**
+   * The value from FailRecordRequest, until the record is begun again or resolved.
+   *
+   * @generated from field: bool rejected = 23;
+   */
+  rejected: boolean;
+
+  /**
+   * True if an operator has let this effect start although the attempt had left the recorded path.
+   *
+   * @generated from field: bool cleared = 24;
+   */
+  cleared: boolean;
 };
 
 /**
@@ -151,7 +231,7 @@ export type Record = Message<"tenure.v1.Record"> & {
  * Use `create(RecordSchema)` to create a new message.
  */
 export const RecordSchema: GenMessage<Record> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 1);
+  messageDesc(file_tenure_v1_dedup, 2);
 
 /**
  * @generated from message tenure.v1.BeginRecordRequest
@@ -231,6 +311,13 @@ export type BeginRecordRequest = Message<"tenure.v1.BeginRecordRequest"> & {
    * @generated from field: string detail = 11;
    */
   detail: string;
+
+  /**
+   * Set this field only if `Run.feature_level` is at least 4.
+   *
+   * @generated from field: tenure.v1.Placement placement = 12;
+   */
+  placement?: Placement | undefined;
 };
 
 /**
@@ -238,7 +325,7 @@ export type BeginRecordRequest = Message<"tenure.v1.BeginRecordRequest"> & {
  * Use `create(BeginRecordRequestSchema)` to create a new message.
  */
 export const BeginRecordRequestSchema: GenMessage<BeginRecordRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 2);
+  messageDesc(file_tenure_v1_dedup, 3);
 
 /**
  * @generated from message tenure.v1.BeginRecordResponse
@@ -276,7 +363,7 @@ export type BeginRecordResponse = Message<"tenure.v1.BeginRecordResponse"> & {
  * Use `create(BeginRecordResponseSchema)` to create a new message.
  */
 export const BeginRecordResponseSchema: GenMessage<BeginRecordResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 3);
+  messageDesc(file_tenure_v1_dedup, 4);
 
 /**
  * @generated from message tenure.v1.CompleteRecordRequest
@@ -320,7 +407,7 @@ export type CompleteRecordRequest = Message<"tenure.v1.CompleteRecordRequest"> &
  * Use `create(CompleteRecordRequestSchema)` to create a new message.
  */
 export const CompleteRecordRequestSchema: GenMessage<CompleteRecordRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 4);
+  messageDesc(file_tenure_v1_dedup, 5);
 
 /**
  * @generated from message tenure.v1.CompleteRecordResponse
@@ -344,7 +431,7 @@ export type CompleteRecordResponse = Message<"tenure.v1.CompleteRecordResponse">
  * Use `create(CompleteRecordResponseSchema)` to create a new message.
  */
 export const CompleteRecordResponseSchema: GenMessage<CompleteRecordResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 5);
+  messageDesc(file_tenure_v1_dedup, 6);
 
 /**
  * @generated from message tenure.v1.FailRecordRequest
@@ -403,6 +490,14 @@ export type FailRecordRequest = Message<"tenure.v1.FailRecordRequest"> & {
    * @generated from field: bool in_doubt = 9;
    */
   inDoubt: boolean;
+
+  /**
+   * Set together with `retryable` if no attempt at this effect can have happened. Set this field only if
+   * `Run.feature_level` is at least 4.
+   *
+   * @generated from field: bool rejected = 10;
+   */
+  rejected: boolean;
 };
 
 /**
@@ -410,7 +505,7 @@ export type FailRecordRequest = Message<"tenure.v1.FailRecordRequest"> & {
  * Use `create(FailRecordRequestSchema)` to create a new message.
  */
 export const FailRecordRequestSchema: GenMessage<FailRecordRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 6);
+  messageDesc(file_tenure_v1_dedup, 7);
 
 /**
  * @generated from message tenure.v1.FailRecordResponse
@@ -427,7 +522,7 @@ export type FailRecordResponse = Message<"tenure.v1.FailRecordResponse"> & {
  * Use `create(FailRecordResponseSchema)` to create a new message.
  */
 export const FailRecordResponseSchema: GenMessage<FailRecordResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 7);
+  messageDesc(file_tenure_v1_dedup, 8);
 
 /**
  * @generated from message tenure.v1.ResolveRecordRequest
@@ -486,7 +581,7 @@ export type ResolveRecordRequest = Message<"tenure.v1.ResolveRecordRequest"> & {
  * Use `create(ResolveRecordRequestSchema)` to create a new message.
  */
 export const ResolveRecordRequestSchema: GenMessage<ResolveRecordRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 8);
+  messageDesc(file_tenure_v1_dedup, 9);
 
 /**
  * @generated from message tenure.v1.ResolveRecordResponse
@@ -508,7 +603,7 @@ export type ResolveRecordResponse = Message<"tenure.v1.ResolveRecordResponse"> &
  * Use `create(ResolveRecordResponseSchema)` to create a new message.
  */
 export const ResolveRecordResponseSchema: GenMessage<ResolveRecordResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 9);
+  messageDesc(file_tenure_v1_dedup, 10);
 
 /**
  * @generated from message tenure.v1.GetRecordRequest
@@ -535,7 +630,7 @@ export type GetRecordRequest = Message<"tenure.v1.GetRecordRequest"> & {
  * Use `create(GetRecordRequestSchema)` to create a new message.
  */
 export const GetRecordRequestSchema: GenMessage<GetRecordRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 10);
+  messageDesc(file_tenure_v1_dedup, 11);
 
 /**
  * @generated from message tenure.v1.GetRecordResponse
@@ -557,7 +652,7 @@ export type GetRecordResponse = Message<"tenure.v1.GetRecordResponse"> & {
  * Use `create(GetRecordResponseSchema)` to create a new message.
  */
 export const GetRecordResponseSchema: GenMessage<GetRecordResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 11);
+  messageDesc(file_tenure_v1_dedup, 12);
 
 /**
  * @generated from message tenure.v1.ListRecordsRequest
@@ -605,7 +700,7 @@ export type ListRecordsRequest = Message<"tenure.v1.ListRecordsRequest"> & {
  * Use `create(ListRecordsRequestSchema)` to create a new message.
  */
 export const ListRecordsRequestSchema: GenMessage<ListRecordsRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 12);
+  messageDesc(file_tenure_v1_dedup, 13);
 
 /**
  * @generated from message tenure.v1.ListRecordsResponse
@@ -634,7 +729,7 @@ export type ListRecordsResponse = Message<"tenure.v1.ListRecordsResponse"> & {
  * Use `create(ListRecordsResponseSchema)` to create a new message.
  */
 export const ListRecordsResponseSchema: GenMessage<ListRecordsResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_dedup, 13);
+  messageDesc(file_tenure_v1_dedup, 14);
 
 /**
  * @generated from enum tenure.v1.RecordState
