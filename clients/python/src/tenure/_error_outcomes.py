@@ -14,7 +14,7 @@ from traceback import walk_tb
 from types import FrameType
 from typing import Any, Final, Literal
 
-__all__ = ["IN_DOUBT", "NOT_DONE", "Outcome", "outcome_of", "outcome_of_status"]
+__all__ = ["IN_DOUBT", "NOT_DONE", "Outcome", "outcome_of", "outcome_of_response", "outcome_of_status"]
 
 Outcome = Literal["in_doubt", "not_done"]
 IN_DOUBT: Final = "in_doubt"
@@ -182,7 +182,7 @@ SQLSTATES_IN_DOUBT = ("08", "40003", "57P", "58", "XX")
 
 
 def outcome_of(
-    error: BaseException, *, handled: BaseException | None = None, retries_known: bool = False
+    error: BaseException, *, handled: BaseException | None = None, retries_known: bool = False, strict: bool = False
 ) -> Outcome | None:
     """Return what ``error`` means for the effect that raised it, or None for an unknown kind of error.
 
@@ -307,6 +307,14 @@ def outcome_of_status(status: int) -> Outcome:
     """Return what an HTTP status other than success means for the request that it answers."""
     rejected = status in (307, 308, 501, 503, 505, 529) or (400 <= status < 500 and status not in (408, 499))
     return NOT_DONE if rejected else IN_DOUBT
+
+
+def outcome_of_response(response: object, *, strict: bool) -> Outcome:
+    """Return what the response of any HTTP library means for its request. Anything but a rejection is in doubt."""
+    status = _get(response, "status_code") or _get(response, "status")
+    if not isinstance(status, int) or (strict and status == 503 and not _get(response, "headers", "Retry-After")):
+        return IN_DOUBT
+    return outcome_of_status(status)
 
 
 def _classify_grpc(error: Any) -> Outcome:
