@@ -25,6 +25,7 @@ from pathlib import Path
 RELEASES = {
     "0.1.0": "bc82817ce8c647ef900f6281410baa129fe70168",
     "0.2.0": "9ecced3f6d12f08b91461a136df1e9ac29b4aba0",
+    "0.3.0": "b06da115c587272a0cc10fdd447a3de0600c8795",
 }
 # Packages that the releases import but the current code does not. They are installed as test dependencies.
 PACKAGES = ("typer",)

@@ -31,9 +31,9 @@ from sidecar.core.specification import Canary, Mode
 # The sort key of a ready occurrence: negated priority, ready_ms, due_ms, tenant, job, sequence.
 Head = tuple[int, int, int, str, str, int]
 # What an occurrence requires of a worker: the job's selector, the job's canary rule, whether the worker must be a
-# canary, the names of the shared limits, and whether the worker's client must be newer than 0.1.0 ("plain keys" in
-# runs.py).
-Demand = tuple[tuple[tuple[str, tuple[str, ...]], ...], Canary | None, bool, tuple[str, ...], bool]
+# canary, the names of the shared limits, whether the worker's client must form plain keys, and whether it must follow
+# recorded paths ("Older clients" in runs.py).
+Demand = tuple[tuple[tuple[str, tuple[str, ...]], ...], Canary | None, bool, tuple[str, ...], bool, bool]
 # The sort key of a worker with a free slot: its load, the revision of its last assignment, and its session id. The
 # worker with the smallest key gets the next run.
 Free = tuple[int, int, str]
@@ -118,6 +118,7 @@ class Assignment:
         turn: Callable[[str], int],
         limits: SharedLimits,
         slash_workers: Container[str],
+        follows_paths: Callable[[str], bool],
     ) -> None:
         """Create an empty assignment that reads the state through the given functions.
 
@@ -125,7 +126,7 @@ class Assignment:
         tenants: the tenant with the lowest value starts the next run. ``slash_workers`` holds the sessions of 0.1.0
         clients, which can extend an idempotency key only with a slash (see runs.py).
         """
-        self._slash_workers = slash_workers
+        self._slash_workers, self._follows_paths = slash_workers, follows_paths
         self._occurrences = occurrences
         self._job, self._session, self._free, self._turn, self._limits = job, session, free, turn, limits
         self.groups = Groups()
@@ -214,8 +215,9 @@ class Assignment:
             positions = index.ready.get(lane)
             if positions and self._occurrences.may_start(index, lane[0]):
                 negated_priority, ready_ms, due_ms, sequence = positions[0]
-                plain_keys = self._occurrences.table[(*index.key, due_ms, sequence)].needs_plain_keys
-                yield (negated_priority, ready_ms, due_ms, *index.key, sequence), demand_of(job, lane[1], plain_keys)
+                row = self._occurrences.table[(*index.key, due_ms, sequence)]
+                demand = demand_of(job, lane[1], row.needs_plain_keys, row.needs_paths)
+                yield (negated_priority, ready_ms, due_ms, *index.key, sequence), demand
 
     def _of(self, head: Head) -> Occurrence:
         return self._occurrences.table[(head[3], head[4], head[2], head[5])]
@@ -238,7 +240,7 @@ class Assignment:
         if not positions or positions[0] != position or position[:2] != head[:2]:
             return None
         job = self._job(index.key)
-        if job is None or demand_of(job, row.canary, row.needs_plain_keys) != demand:
+        if job is None or demand_of(job, row.canary, row.needs_plain_keys, row.needs_paths) != demand:
             return None
         return row if self._occurrences.may_start(index, lane[0]) else None
 
@@ -257,9 +259,12 @@ class Assignment:
             head = self._head(group, demand)
             if head is None or self._limits.blocking_limit(group.key[0], demand[3]) is not None:
                 continue
-            if (best is None or head < best) and fits(session, demand):
+            if (best is None or head < best) and self._can_run(session, demand):
                 best = head
         return best
+
+    def _can_run(self, session: Session, demand: Demand) -> bool:
+        return fits(session, demand) and (not demand[5] or self._follows_paths(session.session))
 
     def _head(self, group: Group, demand: Demand) -> Head | None:
         """Return the first valid entry of a queue, and discard the stale entries before it."""
@@ -389,7 +394,7 @@ class Assignment:
             session = self._session(free[2])
             if session is None or free[2] not in group.members or self._free(free[2]) != free:
                 heapq.heappop(group.free)
-            elif fits(session, demand) and not (demand[4] and session.session in self._slash_workers):
+            elif self._can_run(session, demand) and not (demand[4] and session.session in self._slash_workers):
                 found = free
             else:
                 passed.append(heapq.heappop(group.free))
@@ -435,8 +440,8 @@ def needed_limits(job: Job) -> tuple[str, ...]:
     return () if limits and job.spec.mode is Mode.SHADOW else limits
 
 
-def demand_of(job: Job, canary: bool, plain_keys: bool = False) -> Demand:
-    return (job.spec.selector, job.spec.canary, canary, needed_limits(job), plain_keys)
+def demand_of(job: Job, canary: bool, plain_keys: bool = False, paths: bool = False) -> Demand:
+    return (job.spec.selector, job.spec.canary, canary, needed_limits(job), plain_keys, paths)
 
 
 def fits(session: Session, demand: Demand) -> bool:
@@ -444,7 +449,7 @@ def fits(session: Session, demand: Demand) -> bool:
 
     If the job has a canary rollout, canary occurrences need a canary worker, and the others need a non-canary worker.
     """
-    selector, canary, wanted, _, _ = demand
+    selector, canary, wanted = demand[:3]
     if canary is not None and ((canary.label, canary.value) in session.labels) != wanted:
         return False
     return not selector or all(_attribute(session, key) in values for key, values in selector)

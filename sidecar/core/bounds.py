@@ -120,6 +120,13 @@ def _renew_problem(command: c.RenewSessions) -> str | None:
     return None if matched else "connections must be empty or as many as sessions"
 
 
+_PLACEMENT: tuple[_Check, ...] = (
+    ("key_definition", 0, field_bounds.KEY_DEFINITION_BYTES_MAX),
+    ("inside", 0, field_bounds.INSIDE_BYTES_MAX),
+    ("stands_for", 0, field_bounds.KEY_BYTES_MAX),
+)
+
+
 def _limits_problem(command: c.SetLimits) -> str | None:
     return None if all(value >= 1 for value in msgspec.structs.astuple(command.limits)) else "limits must be over 0"
 
@@ -278,6 +285,7 @@ _ACROSS_FIELDS: dict[type, Callable[[Any], str | None]] = {
     c.AcquireLease: _acquire_problem,
     c.ReleaseLease: _operator_problem,
     c.TransferLease: _operator_problem,
+    c.BeginRecord: lambda command: _texts_problem(command.placement, "placement.", _PLACEMENT),
     c.ApplyJobs: _apply_problem,
     c.DefineJob: lambda command: job_name_problem(command.name) or specification_problem(command.spec),
     c.SettleDue: _settle_problem,

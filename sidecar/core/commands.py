@@ -306,6 +306,19 @@ class OwnerLoss(IntEnum):
     UNKNOWN = 2
 
 
+class Placement(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """The place of an effect in its handler (progress.py). Only clients interpret ``key_definition`` and ``inside``."""
+
+    decorated: bool = False
+    key_definition: str = ""
+    inside: str = ""
+    # If the effect is held without having started, the key of the earlier effect that it may repeat.
+    stands_for: str = ""
+
+
+NO_PLACEMENT = Placement()
+
+
 class BeginRecord(_Command, frozen=True, tag=30):
     GROWS = True
     REQUIRED = ("tenant", "key")
@@ -325,6 +338,7 @@ class BeginRecord(_Command, frozen=True, tag=30):
     # A readable name for the work. Operators see it if a run of a job began the record (see progress.py).
     name: Annotated[str, Since(3), Bound(0, INFO_FIELD_BYTES_MAX)] = ""
     detail: Annotated[str, Since(3), Bound(0, NAME_BYTES_MAX)] = ""
+    placement: Annotated[Placement, Since(4)] = NO_PLACEMENT
 
 
 class CompleteRecord(_Command, frozen=True, tag=31):
@@ -346,6 +360,8 @@ class FailRecord(_Command, frozen=True, tag=32):
     took_effect: Annotated[bool, Since(2)] = False
     # True if the caller does not know whether the effect happened.
     in_doubt: Annotated[bool, Since(3)] = False
+    # True if no attempt at the effect can have happened. It counts only if the record becomes retryable.
+    rejected: Annotated[bool, Since(4)] = False
 
 
 class Resolution(IntEnum):
@@ -563,6 +579,7 @@ class ServeJobs(_Command, frozen=True, tag=50):
     jobs: tuple[str, ...]
     slots: Annotated[int, Bound(0, SLOTS_MAX)]
     plain_keys: Annotated[bool, Since(2)] = False
+    follows_paths: Annotated[bool, Since(4)] = False
 
 
 class ClaimRun(_Command, frozen=True, tag=51):

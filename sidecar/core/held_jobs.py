@@ -147,7 +147,8 @@ class HeldJobs(Part):
         if cause.rstrip(":") in (BUDGET, LIMIT):
             self._hold(job, cause.rstrip(":"), detail, row)
         elif cause == KEY_FORMAT:
-            self._hold(job, KEY_FORMAT, "the next attempt needs a client newer than 0.1.0", row)
+            too_old = "0.3.0" if row.needs_paths else "0.1.0"
+            self._hold(job, KEY_FORMAT, f"the next attempt needs a client newer than {too_old}", row)
         elif watch.dropped:
             why = waits_for or ("it is deferred" if row.is_deferred else "it has not got a worker")
             self._hold(job, OVERLAP, f"occurrences are dropped while another one only waits ({why})", row)

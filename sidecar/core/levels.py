@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 import msgspec
 
 # The release that introduced each feature level. LEVEL is the highest level that this version supports.
-RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0"}
+RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0"}
 LEVEL = max(RELEASES)
 
 

@@ -26,6 +26,7 @@ from sidecar.core.waits import Question, Wait
 TIMELINE_MAX, TIMELINE_HEAD_KEPT = 64, 8
 TIMELINE_TEXT_MAX = 1_024
 NOT_KEPT = "result_not_kept"
+NOT_DONE = "effects_not_done"
 # The maximum number of characters of the job's name in an idempotency key. The name only makes the key readable.
 KEY_NAME_MAX = 40
 _LETTERS_OR_DASHES = bytes(code if chr(code).isalnum() else ord("-") for code in range(256))
@@ -182,6 +183,14 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     by_operator: Annotated[bool, Since(3)] = False
     # True if the worker of a finished attempt has reported a cost. Unlike ``cost``, it ignores corrections.
     reports_costs: Annotated[bool, Since(3)] = False
+    # The revision at which ``checkpoint`` got its content.
+    checkpoint_revision: Annotated[int, Since(4)] = 0
+    # True while the occurrence waits for a client that follows its recorded path ("Older clients" in runs.py).
+    needs_paths: Annotated[bool, Since(4)] = False
+
+    @property
+    def needs_newer_client(self) -> bool:
+        return self.needs_plain_keys or self.needs_paths
 
     @property
     def disturbed_in_a_row(self) -> int:
@@ -202,7 +211,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
         """True if ``start_by_ms`` is currently enforced."""
         if self.parked:
             return self.question is not None
-        return self.state is OccurrenceState.PENDING or self.waited or self.is_deferred or self.needs_plain_keys
+        return self.state is OccurrenceState.PENDING or self.waited or self.is_deferred or self.needs_newer_client
 
     @property
     def attempts_counted(self) -> int:

@@ -617,6 +617,7 @@ class Occurrences(OccurrenceTable):
             waited=False,
             may_exceed=(),
             needs_plain_keys=False,
+            needs_paths=False,
         )
         self.put(ended)
         self._jobs.count(key, state.name.lower(), 1)
@@ -694,7 +695,7 @@ class Occurrences(OccurrenceTable):
         if self.table[key].question is not None:
             self._callbacks.on_approval_timeout(self.table[key])
             return
-        if self.table[key].needs_plain_keys:
+        if self.table[key].needs_newer_client:
             self.end(self.table[key], OccurrenceState.UNKNOWN, KEY_FORMAT, held=True)
             return
         if self.table[key].awaits_report:

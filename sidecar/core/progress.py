@@ -8,12 +8,17 @@ Rules
     decides how the occurrence continues when the last such effect is resolved.
   * A run skips any effect that is in doubt. If the effect is resolved before that run ends, another attempt follows, so
     that the effect is not left out.
+  * An occurrence with a decorated effect has a *recorded path*, which later attempts must follow. The client checks
+    that, from the placements that the cluster stores. If an attempt leaves the path, the client puts the new effect in
+    doubt without starting it, and names the earlier effect that it *stands for*. Only workers that follow paths get
+    such an occurrence (runs.py).
   * An interrupted run can still store a step, because the result has already been paid for.
   * After a restore, an effect may have happened although the backup does not record it as done. Such an effect is put
     in doubt when a run begins it (restored.py).
 
 Older feature levels
   * Below level 3 there are no steps, and records are not linked to occurrences.
+  * Below level 4, effects have no placement.
 """
 
 from __future__ import annotations
@@ -61,6 +66,7 @@ class Progress(Part):
             name=command.name,
             detail=command.detail,
             begun_wall_ms=self._context.stamp.wall_ms,
+            placement=command.placement,
         )
         begun = self._records.link(command.tenant, command.key, effect, begun)
         if begun.outcome is BeginOutcome.NEW and self._may_be_lost_by_restore(command, run, before):

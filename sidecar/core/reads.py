@@ -322,9 +322,17 @@ class Reads:
     def effects_of(self, row: Occurrence) -> list[Record]:
         return self._records.effects(progress_key(row))
 
-    def effect_counts(self, row: Occurrence) -> tuple[int, int]:
+    def effect_counts(self, row: Occurrence | Run) -> tuple[int, int]:
         """Return how many effects the occurrence has, and how many of them are in doubt."""
         return self._records.effect_count(progress_key(row)), self._records.doubts(progress_key(row))
+
+    def has_path(self, row: Occurrence | Run) -> bool:
+        """Return whether the occurrence has a decorated effect, so that its attempts must follow the recorded path."""
+        return self._records.has_path(progress_key(row))
+
+    def stood_for(self, record: Record) -> Record | None:
+        """Return the earlier effect that a held effect may repeat."""
+        return self._records.stood_for(record)
 
     def waits_for(self, row: Occurrence) -> str:
         """Return what keeps an occurrence from starting, or "" if it is running or has ended.

@@ -21,6 +21,8 @@ Rules
   * An expired record is invisible to all requests and reads from the exact millisecond of its expiry. If many records
     expire together, their rows are removed gradually, so that no apply takes long.
   * The record of an occurrence's effect (progress.py) is kept past its retention while the occurrence can continue.
+  * An effect can stand for an earlier one (progress.py). If an operator resolves it as completed without a result, it
+    gets the result of that effect. If the operator resolves it for a retry, it is *cleared*, and stands for nothing.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
     still complete.
 
@@ -28,6 +30,7 @@ Older feature levels
   * At level 1, the default retention is always a day.
   * Below level 3, and with clients of release 0.2.0, an effect in doubt is reported as a final failure with a special
     error text. ``_is_legacy_doubt`` recognizes that text.
+  * Below level 4, an effect does not record the revision at which it ended.
 """
 
 from __future__ import annotations
@@ -40,7 +43,16 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import BeginRecord, CompleteRecord, FailRecord, OwnerLoss, Resolution, ResolveRecord
+from sidecar.core.commands import (
+    NO_PLACEMENT,
+    BeginRecord,
+    CompleteRecord,
+    FailRecord,
+    OwnerLoss,
+    Placement,
+    Resolution,
+    ResolveRecord,
+)
 from sidecar.core.context import Context
 from sidecar.core.deadlines import Deadlines
 from sidecar.core.events import Kind
@@ -95,6 +107,13 @@ class Effect(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     # When the effect's outcome became unknown. The record's ``ended_ms`` cannot be used for this, because it is
     # overwritten when the outcome is resolved.
     stopped_ms: int = 0
+    placement: Annotated[Placement, Since(4)] = NO_PLACEMENT
+    # The revision at which the last attempt stopped running. Clients compare it with that of the checkpoint.
+    ended_revision: Annotated[int, Since(4)] = 0
+    # True if the effect is retryable, and its owner has stated that no attempt can have happened.
+    rejected: Annotated[bool, Since(4)] = False
+    # True if an operator has let the effect start, although it stood for an earlier one.
+    cleared: Annotated[bool, Since(4)] = False
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -141,11 +160,12 @@ class Records(Part):
         self._rows, self._bytes = usages["records"], usages["record_bytes"]
         keys_by_state: dict[RecordState, list[RecordKey]] = {state: [] for state in RecordState}
         self._running: dict[str, dict[RecordKey, None]] = {}
-        # ``_effects`` holds the record keys of each occurrence's effects, and ``_doubts`` holds those with an unknown
-        # outcome. ``retained`` counts, per occurrence, the rows that may run again and therefore still need these
-        # records.
+        # ``_effects`` holds the record keys of each occurrence's effects, ``_doubts`` those with an unknown outcome,
+        # and ``_decorated`` the decorated ones. ``retained`` counts, per occurrence, the rows that may run again and
+        # therefore still need these records.
         self._effects: dict[ProgressKey, dict[RecordKey, None]] = {}
         self._doubts: dict[ProgressKey, dict[RecordKey, None]] = {}
+        self._decorated: dict[ProgressKey, dict[RecordKey, None]] = {}
         self.retained: dict[ProgressKey, int] = {}
         self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
         for key, row in self.table.items():
@@ -195,6 +215,7 @@ class Records(Part):
         if refusal is not None:
             return refusal
         keep_long = command.keep_long and self._has_ample_capacity()
+        effect = None if before is None else before.effect
         record = Record(
             tenant=command.tenant,
             key=command.key,
@@ -207,9 +228,9 @@ class Records(Part):
             begun_ms=self._context.now_ms,
             fence_lease=command.fence_lease,
             fence_token=command.fence_token,
-            effect=replace(before.effect, stopped_ms=0) if before is not None and before.effect else None,
+            effect=effect and replace(effect, stopped_ms=0, ended_revision=0, rejected=False),
         )
-        refusal = self._check_capacity(record)
+        refusal = self._check_capacity(record, extra=_placement_size(command.placement))
         if refusal is not None:
             return refusal
         self._put(record)
@@ -226,6 +247,8 @@ class Records(Part):
             if record.state not in _AWAITING_OUTCOME:
                 return begun
             effect = replace(record.effect, run=effect.run)
+        elif record.effect is not None and record.effect.cleared and not effect.placement.stands_for:
+            effect = replace(effect, cleared=True)
         record = replace(record, effect=effect)
         if record.state is RecordState.FAILED and _is_legacy_doubt(record.error):
             record = self._with_outcome(record, RecordState.UNKNOWN, error=record.error)
@@ -278,6 +301,8 @@ class Records(Part):
             self._put(ended)
             return Done(revision=self._emit(Kind.RECORD_FAILED, ended, cause="in doubt"))
         state = RecordState.RETRYABLE if command.retryable else RecordState.FAILED
+        if command.retryable and command.rejected and record.effect is not None:
+            record = replace(record, effect=replace(record.effect, rejected=True))
         ended = self._with_outcome(record, state, error=command.error)
         self._put(ended)
         return Done(revision=self._emit(Kind.RECORD_FAILED, ended, cause="retryable" if command.retryable else "final"))
@@ -300,10 +325,15 @@ class Records(Part):
             Resolution.FAILED: RecordState.FAILED,
             Resolution.RETRY: RecordState.RETRYABLE,
         }[command.resolution]
-        completed = state is RecordState.COMPLETED
-        ended = self._with_outcome(
-            record, state, result=command.result if completed else b"", error="" if completed else command.error
-        )
+        result, error = (command.result, "") if state is RecordState.COMPLETED else (b"", command.error)
+        if (effect := record.effect) is not None:
+            if state is RecordState.RETRYABLE and effect.placement.stands_for:
+                effect = replace(effect, placement=replace(effect.placement, stands_for=""), cleared=True)
+            record = replace(record, effect=replace(effect, rejected=False))
+        earlier = self.stood_for(record)
+        if earlier is not None and not result and state is earlier.state is RecordState.COMPLETED:
+            result, error = earlier.result, earlier.error
+        ended = self._with_outcome(record, state, result=result, error=error)
         refusal = self._check_capacity(ended)
         if refusal is not None:
             return refusal
@@ -386,6 +416,17 @@ class Records(Part):
         """Return how many effects of an occurrence are in doubt."""
         return len(self._doubts.get(occurrence, ()))
 
+    def has_path(self, occurrence: ProgressKey) -> bool:
+        """Return whether an occurrence has a decorated effect."""
+        return occurrence in self._decorated
+
+    def stood_for(self, record: Record) -> Record | None:
+        """Return the earlier effect that a record stands for. It must belong to the same occurrence."""
+        if record.effect is None:
+            return None
+        key = (record.tenant, record.effect.placement.stands_for)
+        return self.table[key] if key in self._effects.get(record.effect.occurrence, ()) else None
+
     def page(self, tenant: str, prefix: str, after: str, limit: int, state: RecordState | None) -> list[Record]:
         states = tuple(RecordState) if state is None else (state,)
         keys = heapq.merge(*(self._order[each].after(tenant, prefix, after) for each in states))
@@ -440,15 +481,17 @@ class Records(Part):
         expires_ms = 0 if state is RecordState.UNKNOWN else now_ms + record.retention_ms
         if state is RecordState.UNKNOWN and record.effect is not None:
             record = replace(record, effect=replace(record.effect, stopped_ms=record.ended_ms or now_ms))
+        if record.state is RecordState.IN_PROGRESS and record.effect is not None and self._context.level >= 4:
+            record = replace(record, effect=replace(record.effect, ended_revision=self._context.revision + 1))
         return replace(record, state=state, ended_ms=now_ms, expires_ms=expires_ms, result=result, error=error)
 
     def _has_ample_capacity(self) -> bool:
         return all(usage.total < usage.limit // 4 for usage in (self._rows, self._bytes))
 
-    def _check_capacity(self, record: Record) -> Refused | None:
+    def _check_capacity(self, record: Record, extra: int = 0) -> Refused | None:
         """Return a rejection if storing the record would exceed the byte limit, even after removing expired records."""
         before = self.table.get((record.tenant, record.key))
-        growth = _size(record) - (_size(before) if before is not None else 0)
+        growth = _size(record) + extra - (_size(before) if before is not None else 0)
         while (refusal := self._bytes.refusal(record.tenant, growth)) is not None:
             if not self._forget_first():
                 return refusal
@@ -477,6 +520,8 @@ class Records(Part):
             self._effects.setdefault(record.effect.occurrence, {})[key] = None
             if record.state is RecordState.UNKNOWN:
                 self._doubts.setdefault(record.effect.occurrence, {})[key] = None
+            if record.effect.placement.decorated:
+                self._decorated.setdefault(record.effect.occurrence, {})[key] = None
 
     def _remove(self, record: Record) -> None:
         key = (record.tenant, record.key)
@@ -489,7 +534,7 @@ class Records(Part):
         self._order[record.state].remove(key)
         self.expiries.disarm(key)
         if record.effect is not None:
-            for index in (self._effects, self._doubts):
+            for index in (self._effects, self._doubts, self._decorated):
                 keys = index.get(record.effect.occurrence, {})
                 keys.pop(key, None)
                 if not keys:
@@ -525,8 +570,12 @@ def _size(record: Record) -> int:
     reserve = OUTCOME_RESERVE_BYTES if record.state in _AWAITING_OUTCOME else 0
     texts = len(record.key.encode()) + len(record.error.encode())
     if record.effect is not None:
-        texts += len((record.effect.name + record.effect.detail).encode())
+        texts += len((record.effect.name + record.effect.detail).encode()) + _placement_size(record.effect.placement)
     return RECORD_OVERHEAD_BYTES + texts + len(record.fingerprint) + len(record.result) + reserve
+
+
+def _placement_size(placement: Placement) -> int:
+    return len((placement.key_definition + placement.inside + placement.stands_for).encode())
 
 
 def _not_found(key: str) -> Refused:

@@ -38,15 +38,19 @@ Ending a run
     starts as usual and can do the work that is not in doubt.
   * An at-most-once occurrence starts again after a deferral or a shutdown only if the holder states that it has done
     nothing yet. Otherwise its outcome is unknown, and an operator can continue it.
+  * A success that leaves retryable or failed effects counts them in its reason.
 
-Clients of release 0.1.0
+Older clients
   * All attempts of an occurrence must derive the same keys for their effects. Clients of 0.1.0 can only join the
     idempotency key and a suffix with a slash ("slash keys"). Newer clients normally use a dash ("plain keys").
   * An occurrence uses slash keys if such an old client serves the job at its first attempt. An occurrence that started
     with plain keys is never assigned to an old client. It waits for a newer client until its starting deadline, and is
     then held.
+  * Likewise, an occurrence with a recorded path (progress.py) goes only to a session that has declared that it follows
+    paths. This also applies to sessions that poll.
 
 Older feature levels
+  * Below level 4, a checkpoint has no revision, and a success does not count the effects that are not done.
   * Below level 3, a deferred at-most-once run starts again unless a budget stopped it midway. An occurrence switches to
     slash keys whenever it is assigned to an old client. The timeline records a stopped worker's attempt as "failed".
   * At level 1, disturbed attempts count against ``attempts_max``, runs are not marked as delivered, a timeout is
@@ -92,6 +96,7 @@ from sidecar.core.levels import Since
 from sidecar.core.occurrence_rows import (
     IN_DOUBT,
     KEY_FORMAT,
+    NOT_DONE,
     NOT_KEPT,
     NOT_NOW,
     SETTLED,
@@ -150,6 +155,7 @@ class Worker(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     slots: int
     assigned: int = 0
     plain_keys: Annotated[bool, Since(2)] = False
+    follows_paths: Annotated[bool, Since(4)] = False
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -233,6 +239,7 @@ class Runs(Part):
             self._tenants.turn,
             self._shared_limits,
             self._slash_workers,
+            self._follows_paths,
         )
         # True if the start rate is keeping an occurrence from starting.
         self.held_back = False
@@ -271,6 +278,7 @@ class Runs(Part):
             slots=command.slots,
             assigned=0 if before is None else before.assigned,
             plain_keys=command.plain_keys,
+            follows_paths=command.follows_paths,
         )
         if command.plain_keys:
             self._slash_workers.pop(session.session, None)
@@ -290,6 +298,9 @@ class Runs(Part):
             if self._sessions.table[session].node in back:
                 self._assignment.on_slot_freed(session)
         return Done(revision=self._context.revision)
+
+    def _follows_paths(self, session: str) -> bool:
+        return session in self.workers and self.workers[session].follows_paths
 
     def _free_rank(self, session: str) -> Free | None:
         worker = self.workers.get(session)
@@ -322,15 +333,23 @@ class Runs(Part):
             return
         if job.spec.mode is Mode.SHADOW:
             self._record_shadow(row, session)
+        elif self._would_ignore_path(row, session):
+            self._wait_for_newer_client(replace(row, needs_paths=True), job)
+            return
         elif session.session in self._slash_workers and self._began_with_plain_keys(row):
-            start_by_ms = self._context.now_ms + job.spec.starting_deadline_ms
-            self._occurrences.put(replace(row, needs_plain_keys=True, start_by_ms=start_by_ms))
+            self._wait_for_newer_client(replace(row, needs_plain_keys=True), job)
             return
         elif self._start(row, job, session, claimed=False) is None:
             return
         worker = self.workers[session.session]
         self.workers[session.session] = replace(worker, assigned=self._context.revision)
         self._assignment.on_assigned(session.session)
+
+    def _would_ignore_path(self, row: Occurrence, session: Session) -> bool:
+        return self._records.has_path(progress_key(row)) and not self._follows_paths(session.session)
+
+    def _wait_for_newer_client(self, row: Occurrence, job: Job) -> None:
+        self._occurrences.put(replace(row, start_by_ms=self._context.now_ms + job.spec.starting_deadline_ms))
 
     def _began_with_plain_keys(self, row: Occurrence) -> bool:
         if self._legacy_may_change_key_format() or "/" in self._occurrences.key_of(row):
@@ -365,6 +384,9 @@ class Runs(Part):
                 continue
             if shadow:
                 self._record_shadow(row, session)
+                continue
+            if self._would_ignore_path(row, session):
+                self._wait_for_newer_client(replace(row, needs_paths=True), job)
                 continue
             run = self._start(row, job, session, claimed=True)
             if run is not None:
@@ -446,7 +468,8 @@ class Runs(Part):
         self._shared_limits.record_start(run.tenant, run.limits)
         slash_keys = self._uses_slash_keys(row, session, claimed=claimed)
         row = replace(row, state=OccurrenceState.RUNNING, attempt=run.attempt, run=run.run, shadow=False, reason="")
-        row = replace(row, waited=False, needed=NOTHING, may_exceed=(), slash_keys=slash_keys, needs_plain_keys=False)
+        row = replace(row, waited=False, needed=NOTHING, may_exceed=(), slash_keys=slash_keys)
+        row = replace(row, needs_plain_keys=False, needs_paths=False)
         self._occurrences.put(
             self._occurrences.with_timeline_entry(
                 row, "assigned", run=run.run, session=session.session, agent=session.agent, host=session.host
@@ -479,6 +502,8 @@ class Runs(Part):
             return refusal
         updated = self._occurrences.with_timeline_entry(row, "checkpointed", run=run.run, session=run.session)
         in_a_row = row.deferrals_in_a_row if command.state == row.checkpoint else 0
+        if self._context.level >= 4 and (command.state != row.checkpoint or not row.checkpoint_revision):
+            updated = replace(updated, checkpoint_revision=self._context.revision + 1)
         self._occurrences.put(replace(updated, checkpoint=command.state, deferrals_in_a_row=in_a_row))
         return Done(revision=self._emit(Kind.RUN_CHECKPOINTED, run))
 
@@ -534,6 +559,8 @@ class Runs(Part):
             result, not_kept = b"", f"it has {len(result)} bytes, and there is no room"
         if not_kept:
             reason = f"{NOT_KEPT}: {not_kept}"
+        if not_done := self._count_not_done(run):
+            reason += f"{'; ' if reason else ''}{NOT_DONE}: {not_done}"
         revision = self._occurrences.end(
             self._occurrence(run),
             OccurrenceState.SUCCEEDED,
@@ -543,6 +570,10 @@ class Runs(Part):
             session=run.session,
         )
         return Done(revision=revision)
+
+    def _count_not_done(self, run: Run) -> int:
+        effects = self._records.effects(progress_key(run)) if self._context.level >= 4 else ()
+        return sum(record.state in (RecordState.RETRYABLE, RecordState.FAILED) for record in effects)
 
     def fail(self, command: FailRun) -> RunFailed | Refused:
         run = self.held_by(command)
@@ -981,7 +1012,7 @@ class Runs(Part):
             return switch.why
         if not self._occurrences.may_start(index, retrying):
             return "overlap"
-        if row.needs_plain_keys:
+        if row.needs_newer_client:
             return KEY_FORMAT
         if not self.capacity(job, row.canary)[0]:
             return "no worker"

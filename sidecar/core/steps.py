@@ -5,14 +5,20 @@ Rules
   * Results are kept while the occurrence can continue. After that, only names and durations remain, until the
     occurrence leaves the history or new steps need the space.
   * Steps have their own size limit, so they never take space from records. At the limit, new results are rejected.
+
+Older feature levels
+  * Below level 4, every step has position 0.
 """
 
 from __future__ import annotations
+
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.context import Context
+from sidecar.core.levels import Since
 from sidecar.core.ordering import Sorted
 from sidecar.core.part import Part
 from sidecar.core.records import ProgressKey
@@ -35,6 +41,8 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     # None if the result could not be stored, or if the occurrence no longer needs it.
     result: bytes | None
     not_stored: str = ""
+    # The number of steps that the occurrence had when this one was first saved.
+    position: Annotated[int, Since(4)] = 0
 
 
 STEPS = Table(29, list[StoredStep], since=3)
@@ -65,6 +73,8 @@ class Steps(Part):
         before = self.of(step.occurrence).get(step.key)
         if before is not None and before.result is not None:
             return None
+        if self._context.level >= 4:
+            step = replace(step, position=len(self.of(step.occurrence)) if before is None else before.position)
         tenant, growth = step.occurrence[0], _size(step) - (0 if before is None else _size(before))
         while largest_user := self._bytes.tenant_to_evict(tenant, growth):
             evictable = self._evictable.get(largest_user) or self._evictable.get(tenant)

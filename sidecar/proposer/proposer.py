@@ -202,6 +202,9 @@ class Proposer:
         self._held_back = ""
         self.halted = ""  # why this node accepts no requests at all, or empty
         self.on_halt: list[Callable[[], None]] = []
+        # Called when the feature level has risen, for which there is no event.
+        self.on_level: list[Callable[[], None]] = []
+        self._published_level = 1
         # Replicated state.
         self._window = AppliedWindow()
         # Callers that are waiting on this node.
@@ -962,6 +965,10 @@ class Proposer:
     # ---- publishing events and finishing proposals ---------------------------------------------------------------
 
     def _publish(self) -> None:
+        if self._published_level != self.machine.level:
+            self._published_level = self.machine.level
+            for risen in self.on_level:
+                risen()
         if not (self._events or self._restored):
             return
         events: Sequence[Event] = self._events

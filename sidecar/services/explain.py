@@ -222,6 +222,8 @@ class Explainer:
         if what == "no worker":
             return self.explain_no_worker(job)
         if what == KEY_FORMAT:
+            if row.needs_paths:
+                return "it waits for a client of release 0.4.0 or later: an older one would ignore its recorded path"
             return "it waits for a client of release 0.2.0 or later: an older one would form different keys"
         if what == "start rate":
             most = self._machine.limits.starts_per_second_max

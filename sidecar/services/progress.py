@@ -58,11 +58,13 @@ class Steps(Resource):
                 raise error_from_rejection(run_not_found(run_id))
             step = self._machine.steps_of(run).get(key)
             if step is not None:
-                return job_pb2.GetStepResponse(result=step.result, read=info)
+                return job_pb2.GetStepResponse(
+                    result=step.result, saved_ms=step.ended_ms, position=step.position, read=info
+                )
             # Below feature level 3, clients store a step as a dedup record whose key is the step's key.
             record = self._machine.record(run.tenant, key)
             if record is not None and record.state is RecordState.COMPLETED and not record.error:
-                return job_pb2.GetStepResponse(result=record.result, read=info)
+                return job_pb2.GetStepResponse(result=record.result, saved_ms=record.ended_ms, read=info)
             return job_pb2.GetStepResponse(read=info)
 
         self._read(request, caller, answer, produce)
@@ -80,7 +82,10 @@ def list_progress(machine: Machine, row: Occurrence, now_ms: int) -> list[job_pb
     if len(items) > ENTRIES_MAX:
         items = heapq.nlargest(ENTRIES_MAX, items, key=lambda item: (_is_in_doubt(item), _start(item)))
     items.sort(key=_start)
-    return [_step_entry(item) if isinstance(item, StoredStep) else _effect_entry(item, now_ms) for item in items]
+    return [
+        _step_entry(item) if isinstance(item, StoredStep) else _effect_entry(item, now_ms, machine.stood_for(item))
+        for item in items
+    ]
 
 
 def _is_in_doubt(item: StoredStep | Record) -> bool:
@@ -104,7 +109,7 @@ def _step_entry(step: StoredStep) -> job_pb2.ProgressEntry:
     )
 
 
-def _effect_entry(record: Record, now_ms: int) -> job_pb2.ProgressEntry:
+def _effect_entry(record: Record, now_ms: int, earlier: Record | None = None) -> job_pb2.ProgressEntry:
     effect = record.effect
     assert effect is not None, f"{record.key} is listed as an effect"
     return job_pb2.ProgressEntry(
@@ -117,4 +122,5 @@ def _effect_entry(record: Record, now_ms: int) -> job_pb2.ProgressEntry:
         started_wall_ms=effect.begun_wall_ms,
         duration_ms=max(0, (effect.stopped_ms or record.ended_ms or now_ms) - record.begun_ms),
         error=shorten(record.error),
+        stands_for=earlier and _effect_entry(earlier, now_ms),
     )

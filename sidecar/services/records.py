@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
+from msgspec.structs import asdict
 from tenure.v1 import dedup_pb2, lease_pb2
 
 from sidecar.core import commands, field_bounds, results
@@ -66,6 +67,8 @@ class Records(Resource):
             fence_token=fence_token,
             name=check.text(request.name, "name", field_bounds.INFO_FIELD_BYTES_MAX),
             detail=check.text(request.detail, "detail", field_bounds.NAME_BYTES_MAX),
+            # Below feature level 4, the proposer rejects a placement. Dropping it would leave the effect unprotected.
+            placement=_parse_placement(request.placement),
         )
         key = caller.key(request.request_id)
         return BeginCall(
@@ -106,6 +109,7 @@ class Records(Resource):
             error=check.text(request.error, "error", field_bounds.ERROR_BYTES_MAX),
             took_effect=request.took_effect and self._machine.level >= 2,
             in_doubt=request.in_doubt and self._machine.level >= 3,
+            rejected=request.rejected and self._machine.level >= 4,
         )
         self._change(command, request, caller, answer, revision_response(dedup_pb2.FailRecordResponse))
 
@@ -163,6 +167,17 @@ class Records(Resource):
         self._read(request, caller, answer, produce)
 
 
+def _parse_placement(given: dedup_pb2.Placement) -> commands.Placement:
+    return commands.Placement(
+        decorated=given.decorated,
+        key_definition=check.text(
+            given.key_definition, "placement.key_definition", field_bounds.KEY_DEFINITION_BYTES_MAX
+        ),
+        inside=check.text(given.inside, "placement.inside", field_bounds.INSIDE_BYTES_MAX),
+        stands_for=check.text(given.stands_for, "placement.stands_for", field_bounds.KEY_BYTES_MAX),
+    )
+
+
 def _record_message(row: Record, *, with_result: bool = True) -> dedup_pb2.Record:
     fence = dedup_pb2.Fence(lease_name=row.fence_lease, token=row.fence_token) if row.fence_lease else None
     record = dedup_pb2.Record(
@@ -181,9 +196,12 @@ def _record_message(row: Record, *, with_result: bool = True) -> dedup_pb2.Recor
         retention_ms=row.retention_ms,
         owner_loss=dedup_pb2.OwnerLossPolicy.ValueType(row.owner_loss),
     )
-    if row.effect is not None:
-        _, record.job, record.due_wall_ms, record.sequence = row.effect.occurrence
-        record.name, record.detail = row.effect.name, row.effect.detail
+    if (effect := row.effect) is not None:
+        _, record.job, record.due_wall_ms, record.sequence = effect.occurrence
+        record.name, record.detail, record.run_token = effect.name, effect.detail, int(effect.run.removeprefix("r"))
+        record.ended_revision, record.rejected, record.cleared = effect.ended_revision, effect.rejected, effect.cleared
+        if effect.placement != commands.NO_PLACEMENT:
+            record.placement.CopyFrom(dedup_pb2.Placement(**asdict(effect.placement)))
     return record
 
 

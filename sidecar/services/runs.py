@@ -65,6 +65,7 @@ class Runs(Resource):
             jobs=check.job_patterns(request.jobs),
             slots=check.number(request.slots, "slots", 0, field_bounds.SLOTS_MAX),
             plain_keys=request.plain_keys and self._machine.level >= 2,
+            follows_paths=request.follows_paths and self._machine.level >= 4,
         )
         self._change(command, request, caller, answer, revision_response(job_pb2.ServeJobsResponse))
 

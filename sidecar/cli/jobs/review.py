@@ -37,7 +37,7 @@ _CONTINUABLE = {
         "checked that it is safe to continue",
     ),
     "key_format": (
-        "Only 0.1.0 clients serve the job. They would use other keys and repeat its effects. Upgrade an agent first.",
+        "Only older clients serve the job, and they could repeat its effects. Upgrade an agent first.",
         "an upgraded agent serves the job",
     ),
 }

@@ -149,7 +149,7 @@ UNRESTRICTED: Mapping[str, str] = {
         AcquireLease: name capacity wait_ms priority lock_delay_ms metadata
         ReleaseLease: name token
         TransferLease: name token to_session_id
-        ServeJobs: jobs slots plain_keys
+        ServeJobs: jobs slots plain_keys follows_paths
         ClaimRun: jobs wait_ms
     """,
     "Queues work, which then passes switches, approvals, limits and budgets.": """
@@ -157,10 +157,11 @@ UNRESTRICTED: Mapping[str, str] = {
         RetryOccurrence: attempt
     """,
     "Changes only the session's running attempt. A record that an operator resolved has none.": """
-        BeginRecord: key fingerprint owner_loss retention_ms wait_ms fence name detail
+        BeginRecord: key fingerprint owner_loss retention_ms wait_ms fence name detail placement
+        Placement: decorated key_definition inside stands_for
         Fence: lease_name token
         CompleteRecord: key attempt result
-        FailRecord: key attempt retryable error took_effect in_doubt
+        FailRecord: key attempt retryable error took_effect in_doubt rejected
     """,
     "Reports on the session's own run. No report restarts an interrupted run or undoes an operator's correction.": """
         CheckpointRun: run_id token state

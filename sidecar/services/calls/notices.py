@@ -41,6 +41,7 @@ class StreamSink(Protocol):
     """The part of an agent stream that receives events."""
 
     def on_event(self, event: Event | None) -> None: ...
+    def push_switches(self) -> None: ...
 
 
 class Registry(Generic[K]):

@@ -32,6 +32,7 @@ _TABLE: Mapping[Visibility, str] = {
         Limit held_reason
         Occurrence error result
         OperatorHold reason
+        Placement key_definition inside
         ProgressEntry detail error
         Record fingerprint result error detail
         Run payload checkpoint
@@ -102,6 +103,7 @@ _TABLE: Mapping[Visibility, str] = {
         OccurrenceStep what run_id session_id agent host actor identity
         OperatorHold identity actor
         PeerStatus node_id address
+        Placement stands_for
         PreviewJobResponse schedule_text tzdata_version
         ProgressEntry name key
         Record tenant key owner_session_id job name
@@ -138,6 +140,8 @@ def visibility_of(field: FieldDescriptor) -> Visibility:
 def text_fields(kind: Descriptor) -> Iterator[FieldDescriptor]:
     """Yield the string, bytes and map fields of a message type and of the types that it contains."""
     for field in kind.fields:
+        if field.message_type == kind:  # a type that contains itself adds no fields
+            continue
         if field.message_type is not None and not field.message_type.GetOptions().map_entry:
             yield from text_fields(field.message_type)
         elif field.type in (field.TYPE_STRING, field.TYPE_BYTES, field.TYPE_MESSAGE):

@@ -16,8 +16,8 @@ Rules:
    * The session keeps its full TTL if the agent had stopped responding, or if this sidecar ends the stream.
 5. Pending operations, unacknowledged keepalives and the send buffer are all bounded.
 6. The cluster, not the stream, records which jobs the session serves. If the stream breaks, runs continue, and new runs
-   arrive on the next stream. The tenant's switches are sent on attach and on every change. A change to the switches is
-   sent before anything that was committed after it.
+   arrive on the next stream. The tenant's switches and the feature level are sent on attach and on every change. A
+   change is sent before anything that was committed after it.
 7. An operation that was rejected with a retry delay may be resent with the same id after that delay. Only the stream
    that sent the rejection treats the resent operation as a new attempt. On another stream, the operation could be a
    stale duplicate, and no agent would handle its result.
@@ -101,6 +101,11 @@ class Streams:
             if operation.method.input_type == body.message_type
         }
         runtime.proposer.on_halt.append(self._on_halt)
+        runtime.proposer.on_level.append(self._on_level)
+
+    def _on_level(self) -> None:
+        for stream in list(self.notices.streams.values()):
+            stream.push_switches()
 
     def _on_halt(self) -> None:
         for stream in list(self.notices.streams.values()):
@@ -457,9 +462,12 @@ class AgentStream:
             if len(self._rejected) > REJECTED_MAX:
                 self._rejected.popitem(last=False)
 
+    def push_switches(self) -> None:
+        self._push(session_pb2.Push(switches=self._streams.views.switches_changed(self._tenant)))
+
     def _on_switch_event(self, event: Event | None) -> None:
         """Push the current switches after a fleet or tenant switch changed. None means that this node missed events."""
-        self._push(session_pb2.Push(switches=self._streams.views.switches_changed(self._tenant)))
+        self.push_switches()
         if event is None or event.cause == "kill":
             for push in self._list_killed_leases():
                 self._push(push)

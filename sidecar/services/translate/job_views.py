@@ -243,6 +243,10 @@ class Views:
             limits=row.limits,
             retries=occurrence.retries if occurrence is not None else 0,
             may_have_steps=row.attempt > 1 or row.origin is Origin.BACKFILL or bool(self._machine.steps_of(row)),
+            restored=occurrence is not None and self._machine.is_restored(occurrence),
+            has_effects=self._machine.effect_counts(row)[0] > 0,
+            has_path=self._machine.has_path(row),
+            checkpoint_revision=occurrence.checkpoint_revision if occurrence is not None else 0,
         )
 
     # ---- switches ---------------------------------------------------------------------------------------------------
@@ -256,7 +260,9 @@ class Views:
             if index >= SWITCHES_SENT_IN_FULL_MAX:
                 switch.reason = switch.actor = ""
             shown.append(switch)
-        return session_pb2.SwitchesChanged(switches=shown, kill_epoch=self._machine.kill_epoch)
+        return session_pb2.SwitchesChanged(
+            switches=shown, kill_epoch=self._machine.kill_epoch, feature_level=self._machine.level
+        )
 
     def switch(self, row: Switch, *, counted: bool = True) -> switch_pb2.Switch:
         """Build a switch's message. With ``counted``, include the number of runs still in progress."""

@@ -36,7 +36,7 @@ WORDS: Mapping[str, str] = {
     "restored": "it was unfinished in the backup that this cluster was restored from, and may have run since",
     "effect_in_doubt": "an effect is in doubt",
     "effects_settled": "its doubts are settled, but it does not continue automatically",
-    "key_format": "its keys need a client of release 0.2.0 or later, and only older clients served the job",
+    "key_format": "it needs a newer client than those that served the job, which could repeat its effects",
     "holder_lost": "the session of its run ended before the outcome was known",
     "job_deleted": "the job was deleted",
     "timeout": "its run timed out",

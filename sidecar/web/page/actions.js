@@ -163,7 +163,7 @@ export async function settle(job, reload, one) {
       if (resolution !== 'RETRY') return [about, 'This cannot be undone.', row.canRetry && 'To continue the occurrence instead, cancel and use Retry.']
       const { spec } = (await call('JobService.GetJob', { tenant: job.tenant, name: job.name })).job
       return [about, 'The occurrence continues with the same keys as soon as an agent is free.',
-        row.reason === 'key_format' && 'Upgrade an agent first: clients of release 0.1.0 cannot continue it.',
+        row.reason === 'key_format' && 'Upgrade an agent first: older clients could repeat its effects.',
         spec.delivery === 'DELIVERY_AT_MOST_ONCE' && h('b', { class: 'warning' }, AT_MOST_ONCE)]
     },
     perform: async (by, { resolution }) => {

@@ -40,7 +40,7 @@ export async function retry(job, about, reload) {
       return [h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${SAME_WORK}`),
         repeats && warning(`this job is at_most_once. ${AT_MOST_ONCE}`),
         row.restored && warning(`this cluster was restored from a backup, and the occurrence may have run since. ${values.nothingSince ? NOTHING_SINCE : RESTORED}`),
-        row.reason === 'key_format' && 'Upgrade an agent first: clients of release 0.1.0 cannot continue it.',
+        row.reason === 'key_format' && 'Upgrade an agent first: older clients could repeat its effects.',
         now.switchId ? `It stays queued until switch ${now.switchId} ends.` : !now.workers && 'No agent serves this job. The occurrence will wait for one.']
     },
     perform: async (by, values) => {
