@@ -39,7 +39,8 @@ def parse_release(release: str) -> dict[str, ast.Module]:
     found = {}
     for path in sorted(package.rglob("*.py")):
         parts = [part for part in path.relative_to(package).with_suffix("").parts if part != "__init__"]
-        found[".".join(parts)] = ast.parse(path.read_text())
+        if not any(part.startswith("_") and part not in ("__main__", "_exports") for part in parts):  # private
+            found[".".join(parts)] = ast.parse(path.read_text())
     return found
 
 
@@ -112,7 +113,7 @@ def test_exported_classes_keep_their_public_methods(release: str) -> None:
 
     exported = [
         (node.module.removeprefix("tenure."), alias.name)
-        for package in ("", "exports", "testing", "postgres", "redis")
+        for package in ("", "exports", "_exports", "testing", "postgres", "redis")
         for node in (trees[package].body if package in trees else ())
         if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("tenure.")
         for alias in node.names

@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 from tenure._codec import codec
+from tenure._effects.arguments import step_identity
+from tenure._effects.released import effect_options, once_effect
+from tenure._effects.unawaited import Unawaited
 from tenure._error_outcomes import NOT_DONE, outcome_of_status
 from tenure._serialization import JsonSerializer
-from tenure._steps import Step
-from tenure.effects import Effect
 from tenure.fingerprint import fingerprint
 from tenure.run import Run, encode_value
 from tenure.v1 import job_pb2
@@ -31,12 +32,13 @@ VECTORS = json.loads(
     (Path(__file__).resolve().parents[2] / "clients" / "conformance" / "vectors.json").read_text(),
     object_hook=lambda fields: NOTATION[fields["@"]](fields["of"]) if "@" in fields else fields,
 )
-RUN: Any = SimpleNamespace(key=str, raise_if_cancelled=lambda: None, _unawaited={})
+RUN: Any = SimpleNamespace(key=str, _state=SimpleNamespace(unawaited=Unawaited()))
+RAISE = effect_options("raise")
 FORMS: dict[str, Callable[[Any], str]] = {
     "fingerprint": lambda value: fingerprint(value).hex(),
-    "effect": lambda value: Effect(RUN, "email", value, None, "raise")._key,
-    "step": lambda value: Step(RUN, "draft", print, (value,), {}, None)._key,
-    "step_by_key": lambda value: Step(RUN, "draft", print, (), {}, value)._key,
+    "effect": lambda value: once_effect(RUN, "email", value, print, None, None, "raise", RAISE)._call.key,
+    "step": lambda value: "step-" + step_identity("draft", [(value,), {}], None),
+    "step_by_key": lambda value: "step-" + step_identity("draft", [(), {}], value),
     "step_result": lambda value: codec.encode(value).decode(),
     "effect_result": lambda value: JsonSerializer().dumps(value).decode(),
     "payload": lambda value: encode_value(value, "payload").decode(),

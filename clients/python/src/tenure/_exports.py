@@ -1,6 +1,6 @@
 """All public names of the package. ``tenure`` imports this module when one of them is first used."""
 
-from tenure._doubts import EffectInDoubt
+from tenure._effects.doubts import EffectInDoubt
 from tenure.agent import Agent, IdempotentOptions, LeaseOptions
 from tenure.budgets import Reservation
 from tenure.client import Client, ConnectOptions, connect
@@ -15,7 +15,7 @@ from tenure.dedup import (
     Serializer,
     UnknownOutcome,
 )
-from tenure.effects import once
+from tenure.effects import effect, once, step
 from tenure.errors import (
     AttemptStale,
     ClientClosed,
@@ -29,6 +29,7 @@ from tenure.errors import (
     LeaseHeld,
     LeaseLost,
     LimitReached,
+    NotDone,
     NotFound,
     OperationTimeout,
     OverBudget,
@@ -98,6 +99,7 @@ __all__ = [
     "LeaseWaiter",
     "Limit",
     "LimitReached",
+    "NotDone",
     "NotFound",
     "NotNow",
     "OccurrenceInfo",
@@ -141,7 +143,9 @@ __all__ = [
     "Watch",
     "connect",
     "connect_sync",
+    "effect",
     "fingerprint",
     "now",
     "once",
+    "step",
 ]

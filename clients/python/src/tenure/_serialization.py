@@ -6,11 +6,14 @@ import inspect
 import json
 import types
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Annotated, Any, Literal, Protocol, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 from tenure import errors
+from tenure._codec import codec
+from tenure._stored_response import summarize_response
 
-__all__ = ["JsonSerializer", "Serializer", "serializer_for", "type_hints", "yields"]
+__all__ = ["JsonSerializer", "ResultSerializer", "Serializer", "serializer_for", "type_hints", "yields"]
 
 # Types that are stored as plain JSON, without pydantic. `Any` is listed because it is a class since Python 3.11.
 _PLAIN = (str, int, float, bool, dict, list, tuple, type(None), object, Any)
@@ -60,6 +63,29 @@ class TypedSerializer:
     def loads(self, data: bytes, /) -> Any:
         # The data is empty if an operator marked the effect as done without giving a result.
         return self._pydantic().validate_json(data) if data else None
+
+
+class ResultSerializer:
+    """The default serializer of effects. It stores every result that a step can store.
+
+    It prefers the formats that older clients can read, although they lose some types. With ``exact``, it does not.
+    """
+
+    def __init__(self, function: Callable[..., Any], *, exact: bool) -> None:
+        self._released, self._hint, self._exact = serializer_for(function), return_hint(function), exact
+
+    def dumps(self, value: Any, /) -> bytes:
+        if not self._exact:
+            with suppress(Exception):  # pydantic raises many kinds
+                self._released.loads(data := self._released.dumps(value))
+                return data
+        return codec.encode(summarize_response(value) or value)
+
+    def loads(self, data: bytes, /) -> Any:
+        try:
+            return codec.decode(data, self._hint) if codec.is_tagged(data) else self._released.loads(data)
+        except (ValueError, TypeError):
+            return codec.decode(data)  # The result does not fit the function's annotation.
 
 
 def serializer_for(function: Callable[..., Any]) -> Serializer:

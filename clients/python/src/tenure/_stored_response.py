@@ -1,4 +1,4 @@
-"""A storable stand-in for an HTTP response that an effect has returned."""
+"""The HTTP responses that effects return: their status, their errors, and a stand-in that can be stored."""
 
 from __future__ import annotations
 
@@ -6,10 +6,21 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["StoredResponse", "summarize_response"]
+__all__ = ["ErrorResponse", "StoredResponse", "error_for", "status_of", "summarize_response"]
 
 BODY_BYTES_MAX = 65_536
-_LIBRARIES = ("requests", "httpx", "aiohttp", "urllib3", "http")
+_LIBRARIES = ("requests", "httpx", "httpx2", "aiohttp", "urllib3", "http")
+
+
+class ErrorResponse(Exception):
+    """An HTTP response whose status is an error. It is raised if the response's library has no error of its own."""
+
+    def __init__(self, response: Any) -> None:
+        super().__init__(response)
+        self.response, self.status_code = response, status_of(response)
+
+    def __str__(self) -> str:
+        return f"the response has the HTTP status {self.status_code}"
 
 
 @dataclass(frozen=True)
@@ -36,14 +47,34 @@ class StoredResponse:
     def json(self) -> Any:
         return json.loads(self.text)
 
+    def raise_for_status(self) -> StoredResponse:
+        if not self.ok:
+            raise ErrorResponse(self)
+        return self
+
+
+def status_of(value: object) -> int:
+    """Return the status of an HTTP response, or 0 if the value is not a response."""
+    packages = {kind.__module__.partition(".")[0] for kind in type(value).__mro__ if kind.__name__.endswith("Response")}
+    if packages.isdisjoint(_LIBRARIES) and not isinstance(value, StoredResponse):
+        return 0
+    status = getattr(value, "status_code", None) or getattr(value, "status", None)
+    return status if isinstance(status, int) else 0
+
+
+def error_for(response: Any) -> Exception:
+    """Return the error that the response's library raises for its status, so that the caller can catch it as usual."""
+    try:
+        getattr(response, "raise_for_status", lambda: None)()
+    except Exception as error:  # noqa: BLE001  each library has its own
+        if not isinstance(error, RuntimeError):  # httpx raises that for a response without a request
+            return error
+    return ErrorResponse(response)
+
 
 def summarize_response(value: object) -> StoredResponse | None:
     """Return the storable part of an HTTP response, or None if the value is not a response."""
-    kind = type(value)
-    if kind.__module__.partition(".")[0] not in _LIBRARIES or not kind.__name__.endswith("Response"):
-        return None
-    status = getattr(value, "status_code", None) or getattr(value, "status", None)
-    if not isinstance(status, int):
+    if not (status := status_of(value)) or isinstance(value, StoredResponse):
         return None
     # Read the body from private attributes. The public ones would consume a streamed body before the caller can read
     # it.

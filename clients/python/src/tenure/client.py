@@ -23,7 +23,7 @@ from tenure._compat import forward_old_names
 from tenure._connection import addresses
 from tenure._connection.connection import CALL_MAX, Connection, Options
 from tenure._connection.session import ACQUIRE, CHECK, GET_LEASE, GET_RECORD, Session, Timing
-from tenure._doubts import EffectInDoubt, list_doubts, settle
+from tenure._effects.doubts import EffectInDoubt, list_doubts, settle
 from tenure._job_calls import JobCalls, resolve_actor
 from tenure._names import normalize_name
 from tenure._runtime import forks, loop
@@ -699,7 +699,7 @@ class Client(JobCalls):
         return record_info(response.record)
 
     async def effects_in_doubt(self, job: str | None = None, *, timeout: Seconds | None = None) -> list[EffectInDoubt]:
-        """Return the tenant's effects that may or may not have happened, or those of one job."""
+        """Return the tenant's effects that may or may not have happened, or those of a job or a pattern."""
         name = None if job is None else job_name(job, self.tenant)
         return await list_doubts(self._connection, self.tenant, name, self._timeout(timeout))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import functools
 import inspect
 import logging
@@ -17,13 +16,19 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast
 
 from tenure import errors
 from tenure._codec.codec import is_tagged
+from tenure._compat import forward_old_names
 from tenure._connection.session import BEGIN, COMPLETE, FAIL, Kind, Session
+from tenure._effects.calls import Call
+from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
+from tenure._effects.path import Admission
+from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, owner_of
 from tenure._error_outcomes import outcome_of
+from tenure._metering.notices import warn_once
 from tenure._names import normalize_name
 from tenure._runtime.loop import IOThread
-from tenure._runtime.scopes import wait_uninterrupted
 from tenure._runtime.spawned import SpawnTracker
-from tenure._serialization import JsonSerializer, Serializer, serializer_for, yields
+from tenure._serialization import JsonSerializer, ResultSerializer, Serializer, yields
+from tenure._stored_response import ErrorResponse, error_for, status_of
 from tenure.durations import Seconds, parse_milliseconds, resolve_timeout, seconds
 from tenure.fingerprint import fingerprint as fingerprint_of
 from tenure.fingerprint import incomparable
@@ -58,9 +63,6 @@ ERROR_BYTES_MAX = 4_096
 INTERRUPTED = "interrupted"
 CANCELLED = tuple(f"{INTERRUPTED} ({name}" for name in ("CancelledError", "KeyboardInterrupt", "SystemExit"))
 RESULT_BYTES_MAX = 900_000
-# Errors after which the outcome of an attempt is sent to the cluster again.
-UNANSWERED = (errors.Indefinite, errors.Unavailable, errors.Overloaded)
-RETRY_DELAY_S = 0.2
 # The longest wait, in seconds, that the cluster accepts in one request.
 WAIT_MAX = 86_400.0
 RETENTION_MAX_MS = 90 * 86_400_000
@@ -147,6 +149,8 @@ class Attempt:
         self._ending = False
         # If true, the outcome is resent until the cluster responds or the session ends. Otherwise it is sent once.
         self._persistent = False
+        # True if the cluster records the path of this effect's run, and true if an earlier try may have happened.
+        self._on_path = self._may_repeat = False
         self._connection = connection
         self._session = session
         self._key = key
@@ -194,7 +198,14 @@ class Attempt:
 
     async def _report_failure(self, failure: Failure) -> None:
         if not failure.in_doubt:
-            await self.fail(failure.text, retryable=failure.retryable)
+            request = dedup_pb2.FailRecordRequest(
+                key=self._key,
+                attempt=self._number,
+                retryable=failure.retryable,
+                error=_truncate_error(failure.text),
+                rejected=failure.rejected and self._on_path and not self._may_repeat,
+            )
+            await self._send_outcome(FAIL, request, None)
             return
         log.warning("%r is in doubt, and is not repeated until that is settled: %s", self, failure.text)
         # An older cluster ignores `in_doubt` and stores a permanent failure. The prefix of the error text lets clients
@@ -240,20 +251,6 @@ class Attempt:
             await asyncio.sleep(RETRY_DELAY_S)
         connection.io_thread.post(connection.attempts.discard, self)
 
-    def _end(self, end: End, tracker: SpawnTracker | None) -> asyncio.Future[None]:
-        """Call ``end`` once the threads in ``tracker`` have finished, even if the calling task is cancelled."""
-        self._ending = True
-
-        async def end_it() -> None:
-            try:
-                if tracker is not None:
-                    await tracker.wait_for_calls(self._connection.too_late)
-                await end(self)
-            finally:
-                self._ending = False
-
-        return self._connection.io_thread.submit(end_it)[0]
-
     def begun_by(self, owner: object) -> bool:
         """Return whether this task or thread began the attempt, and has not started to end it."""
         return self._owner is owner and not self._ending
@@ -269,7 +266,8 @@ class Attempt:
     def _give_up(self) -> None:
         """Free the key of an attempt whose caller will not do the work."""
         self._connection.attempts.discard(self)
-        self._connection.spawn(self.fail("the caller gave up before it began", retryable=True))
+        failure = Failure("the caller gave up before it began", retryable=True, rejected=self._number == 1)
+        self._connection.spawn(self._report_failure(failure))
 
     def __repr__(self) -> str:
         return f"<Attempt {self._number} at {self._key!r}>"
@@ -301,23 +299,15 @@ class SyncAttempt:
         """End the attempt without a result. See `Attempt.fail`."""
         self._io_thread.run(lambda: self._attempt.fail(error, retryable=retryable, timeout=timeout))
 
-    def _report_failure(self, failure: Failure) -> None:
-        self._io_thread.run(lambda: self._attempt._report_failure(failure))
-
-    def _keep(self, result: bytes | None, why_not: str) -> None:
-        try:
-            self._io_thread.run(lambda: self._attempt._keep(result, why_not))
-        except errors.TenureError as error:
-            log.error("%r succeeded but was not recorded, so it may be repeated or be in doubt: %s", self, error)
-
     def __repr__(self) -> str:
         return repr(self._attempt)
 
 
 # ---- beginning an attempt --------------------------------------------------------------------------------------
 
-BeginResult = Attempt | InProgress | Completed | Failed | UnknownOutcome
-SyncBeginResult = SyncAttempt | InProgress | Completed | Failed | UnknownOutcome
+Known = InProgress | Completed | Failed | UnknownOutcome
+BeginResult = Attempt | Known
+SyncBeginResult = SyncAttempt | Known
 
 
 def begin_result(
@@ -355,8 +345,13 @@ async def begin_record(
     timeout: Seconds | None = None,
     name: str = "",
     detail: str = "",
+    admission: Admission | None = None,
 ) -> BeginResult:
-    """Implement `Client.begin`. ``name`` and ``detail`` describe an effect of a run to operators."""
+    """Implement `Client.begin`. ``name`` and ``detail`` describe an effect of a run to operators.
+
+    A key that belongs to a run is an effect of that run. It needs the ``admission`` of the run's path, and gets it here
+    if the caller has none.
+    """
     if connection.closing:
         raise errors.ClientClosed("the client is being closed", reason="CLIENT_CLOSED")
     if on_owner_loss not in OWNER_LOSS:
@@ -373,6 +368,11 @@ async def begin_record(
     if retention_ms is not None:
         kept_ms = parse_milliseconds(retention_ms, "retention_ms", RETENTION_MAX_MS)
 
+    if admission is None and (run := owner_of(connection, key)) is not None:
+        admission = await run._state.admit(run, IN_LOOP, Call(key))
+    admitted = admission or Admission(key)
+    key = normalize_name(admitted.key, "key")
+
     def wait_left() -> float:
         return max(wait_until - time.monotonic(), 0.0)
 
@@ -380,19 +380,39 @@ async def begin_record(
         return dedup_pb2.BeginRecordRequest(
             key=key,
             fingerprint=digest,
-            owner_loss=OWNER_LOSS[on_owner_loss],
+            owner_loss=OWNER_LOSS["unknown" if admitted.hold else on_owner_loss],
             retention_ms=kept_ms,
             wait_ms=round(min(wait_left(), WAIT_MAX) * 1000),
             fence=dedup_pb2.Fence(lease_name=fence.name, token=fence.token) if fence is not None else None,
             name=name,
             detail=detail,
+            placement=admitted.placement,
         )
 
     owner = current_owner()
     while True:
         result = await _begin_once(connection, key, request, min(wait_left(), WAIT_MAX) + response_timeout, owner)
         if not isinstance(result, InProgress) or wait_left() <= 0.01:
-            return result
+            break
+    if isinstance(result, Attempt):
+        result._on_path = admitted.placement is not None
+        result._may_repeat = on_owner_loss == "retry" and result.number > 1
+        if admitted.hold:
+            return await _hold(result, admitted.hold)
+    return result
+
+
+async def _hold(attempt: Attempt, why: str) -> UnknownOutcome:
+    """Put an effect in doubt without trying it, even if the caller is cancelled."""
+    log.warning("%s. The occurrence is held for review", why)
+    request = dedup_pb2.FailRecordRequest(key=attempt.key, attempt=attempt.number, error=why, in_doubt=True)
+    attempt._persistent = True
+    try:
+        await attempt._send_outcome(FAIL, request, None)
+    except asyncio.CancelledError:
+        attempt._connection.spawn(attempt._send_outcome(FAIL, request, None))
+        raise
+    return UnknownOutcome(attempt.key, attempt.number, why)
 
 
 async def _begin_once(
@@ -401,21 +421,17 @@ async def _begin_once(
     def accept(session: Session, response: dedup_pb2.BeginRecordResponse) -> BeginResult:
         return begin_result(connection, session, key, owner, response)
 
-    def undo(result: BeginResult | None) -> None:
-        if isinstance(result, Attempt):
-            result._give_up()
-
-    return cast(BeginResult, await connection.call(BEGIN, request, timeout=timeout, accept=accept, undo=undo))
+    return cast(BeginResult, await connection.call(BEGIN, request, timeout=timeout, accept=accept, undo=give_up))
 
 
-def _give_up(result: BeginResult) -> None:
+def give_up(result: BeginResult | None) -> None:
     if isinstance(result, Attempt):
         result._give_up()
 
 
 def begin_in_thread(io_thread: IOThread, begin: Callable[[], Coroutine[Any, Any, BeginResult]]) -> SyncBeginResult:
     """Run ``begin`` on the I/O thread, and make the calling thread the owner of a new attempt."""
-    result = io_thread.run(begin, undo=_give_up)
+    result = io_thread.run(begin, undo=give_up)
     if not isinstance(result, Attempt):
         return result
     result._owner = threading.current_thread()
@@ -437,6 +453,7 @@ class Failure:
     text: str
     retryable: bool = False
     in_doubt: bool = False
+    rejected: bool = False  # True if there is proof that this try did not happen
 
 
 @dataclass(frozen=True, slots=True)
@@ -450,6 +467,8 @@ class Idempotency:
     final_errors: tuple[type[BaseException], ...]
     classify: Classify | None = None
     other_errors: ErrorOutcome = "not_done"
+    # True for `tenure.effect`, which needs proof that an effect did not happen.
+    strict: bool = False
 
     def __post_init__(self) -> None:
         if self.other_errors not in ("in_doubt", "not_done"):
@@ -476,7 +495,7 @@ class Idempotency:
             message = f"{function.__qualname__}: calls cannot be compared by {', '.join(found)}"
             raise errors.UnsupportedType(f"{message}; pass payload=lambda ...: to select the arguments to compare")
         plain = type(self.serializer) is JsonSerializer
-        return replace(self, serializer=serializer_for(function)) if plain else self
+        return replace(self, serializer=ResultSerializer(function, exact=self.strict)) if plain else self
 
     def identify(
         self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -497,7 +516,7 @@ class Idempotency:
             message = f"{error}; pass payload=lambda ...: to select the arguments to compare"
             raise errors.UnsupportedType(message) from None
 
-    def replay(self, begun: InProgress | Completed | Failed | UnknownOutcome) -> Any:
+    def replay(self, begun: Known) -> Any:
         """Return the stored result of an earlier attempt, or raise the error that explains why there is none."""
         facts = {"key": begun.key, "attempt": str(begun.attempt)}
         where = f"attempt {begun.attempt} at {begun.key!r}"
@@ -538,7 +557,7 @@ class Idempotency:
         except Exception as error:  # noqa: BLE001  the effect has happened, so no serializer error may escape
             return value, None, unstorable(error)
 
-    def failure(self, error: BaseException, handled: BaseException | None) -> Failure:
+    def failure(self, error: BaseException, handled: BaseException | None, call: Call | None = None) -> Failure:
         """Decide how an error of the function ends the attempt.
 
         ``handled`` is the exception that the caller was already handling when the call started. It is ignored, because
@@ -548,11 +567,35 @@ class Idempotency:
         stopped = not isinstance(error, Exception)
         if not stopped and any(isinstance(each, self.final_errors) for each in (error, *errors.flatten_group(error))):
             return Failure(text)
+        proved = _is_proof(error, handled, call if self.strict else None)
         if self.owner_loss == "retry":
-            return Failure(f"{INTERRUPTED} ({text})" if stopped else text, retryable=True)
-        outcome = self._callers_outcome(error) or ("in_doubt" if stopped else outcome_of(error, handled=handled))
-        in_doubt = (outcome or self.other_errors) == "in_doubt"
-        return Failure(text, retryable=not in_doubt, in_doubt=in_doubt)
+            return Failure(f"{INTERRUPTED} ({text})" if stopped else text, retryable=True, rejected=proved)
+        chosen = self._callers_outcome(error)
+        if proved or self.strict or stopped:
+            outcome = chosen or ("not_done" if proved else "in_doubt")
+        else:
+            outcome = chosen or outcome_of(error, handled=handled) or self.other_errors
+            if outcome == "not_done" and chosen is None:
+                warn_once(
+                    "an effect that raised %s counts as not done and may be repeated, although it may have happened. "
+                    "@tenure.effect would hold it for review",
+                    type(error).__name__,
+                )
+        return Failure(text, in_doubt=True) if outcome == "in_doubt" else Failure(text, retryable=True, rejected=True)
+
+    def error_in(self, value: object, call: Call | None) -> Exception | None:
+        """Return the error that a function has returned, or has ignored, instead of raising it."""
+        status = status_of(value)
+        if self.strict and (status >= 400 or status in (307, 308)):
+            return error_for(value)
+        if self.strict and call is not None and call.all_requests_failed:
+            message = f"{call.name} returned although none of its HTTP requests succeeded, so it is in doubt"
+            return errors.Indefinite(f"{message}. Return the response, or raise an error for its status")
+        if 400 <= status < 500 and status != 429:
+            warn_once(
+                "an effect has returned the HTTP status %s, and counts as done. @tenure.effect raises it", str(status)
+            )
+        return ErrorResponse(value) if status == 429 or status >= 500 else None
 
     def _callers_outcome(self, error: BaseException) -> ErrorOutcome | None:
         """Call the user's ``classify`` function. If that function fails, the effect is in doubt."""
@@ -568,8 +611,81 @@ class Idempotency:
         return None if outcome is None else "not_done" if outcome == "not_done" else "in_doubt"
 
 
+def _is_proof(error: BaseException, handled: BaseException | None, call: Call | None) -> bool:
+    """Return whether ``error`` proves that an effect did not happen. ``call`` has the effect's observed requests."""
+    if isinstance(error, errors.NotDone) and not error._used:
+        error._used = True
+        return True
+    if call is not None and call.may_have_acted:
+        return False
+    retries_known = call is not None and call.requests > 0
+    return outcome_of(error, handled=handled, retries_known=retries_known, strict=True) == "not_done"
+
+
 def unstorable(error: object) -> str:
     return f"it was done, but its result cannot be stored: {error}"
+
+
+async def perform(
+    driver: Driver, idempotency: Idempotency, attempt: Attempt, function: Callable[[], Any], call: Call | None = None
+) -> Any:
+    """Call the function of an attempt, and record its outcome. Return or raise what the function did."""
+    tracker, handled = SpawnTracker(), sys.exception()
+    leave = tracker.enter()
+    if call is not None and idempotency.strict:
+        call.observe_requests()
+    value, error, cancelled = await driver.call(function)
+    leave()
+    failed = error or idempotency.error_in(value, call)
+    if failed is None:
+        return await keep(driver, idempotency, attempt, value, cancelled)
+    if idempotency.strict:
+        error = failed
+    if call is not None:
+        call.own_error = error
+    failure = idempotency.failure(failed, handled, call)
+
+    async def end(attempt: Attempt) -> None:
+        await tracker.wait_for_calls(attempt._connection.too_late)
+        await attempt._report_failure(failure)
+
+    if error is not None and tracker.calls():
+        # A thread that the function started is still running. Raise the error now, but keep the key until it has ended.
+        driver.detach(attempt._connection.io_thread, _ending(attempt, end))
+        raise error
+    _, report_error, cancelled_later = await driver.finish(attempt._connection.io_thread, _ending(attempt, end))
+    if (raised := cancelled_later or cancelled or error) is None:
+        return value
+    if report_error is not None:
+        raised.add_note(f"and {attempt!r} could not be ended: {report_error}")
+    raise raised
+
+
+async def keep(
+    driver: Driver, idempotency: Idempotency, attempt: Attempt, value: Any, cancelled: BaseException | None = None
+) -> Any:
+    """Record that an attempt's work is done, and return its result."""
+    value, stored, why_not = idempotency.store(value)
+    end = functools.partial(Attempt._keep, result=stored, why_not=why_not)
+    _, error, cancelled_later = await driver.finish(attempt._connection.io_thread, _ending(attempt, end))
+    if error is not None:
+        log.error("%r succeeded but was not recorded, so it may be repeated or be in doubt: %s", attempt, error)
+    if raised := cancelled_later or cancelled:
+        raise raised
+    return value
+
+
+def _ending(attempt: Attempt, end: End) -> Callable[[], Coroutine[Any, Any, None]]:
+    """Mark an attempt as being ended, and return the work that ends it."""
+    attempt._ending = True
+
+    async def work() -> None:
+        try:
+            await end(attempt)
+        finally:
+            attempt._ending = False
+
+    return work
 
 
 def decorate(
@@ -582,64 +698,12 @@ def decorate(
 
     @functools.wraps(function)
     async def once(*args: P.args, **kwargs: P.kwargs) -> Any:
-        key, digest = idempotency.identify(function, args, kwargs)
-        begun = await begin(key, digest)
+        begun = await begin(*idempotency.identify(function, args, kwargs))
         if not isinstance(begun, Attempt):
             return idempotency.replay(begun)
-        tracker = SpawnTracker()
-        leave = tracker.enter()
-        handled = sys.exception()
-        value, error, cancelled = await call_off_loop(function, args, kwargs)
-        leave()
-        if error is None:
-            value, stored, why_not = idempotency.store(value)
-            end = functools.partial(Attempt._keep, result=stored, why_not=why_not)
-        else:
-            end = functools.partial(Attempt._report_failure, failure=idempotency.failure(error, handled))
-        recorded = begun._end(end, None if error is None else tracker)
-        if error is not None and tracker.calls():
-            # The function failed, but a thread that it started is still running. Raise the error now. `recorded` keeps
-            # the key taken until that thread has finished. The callback retrieves any exception of `recorded`, so that
-            # asyncio does not log it.
-            recorded.add_done_callback(lambda recorded: recorded.cancelled() or recorded.exception())
-            raise error
-        cancelled = await wait_uninterrupted(recorded, lambda: None) or cancelled
-        report_error = recorded.exception()
-        # If recording the outcome failed too, raise the cancellation or the function's own error rather than
-        # `report_error`.
-        outcome = cancelled or error
-        if outcome is None:
-            if report_error is not None:
-                log.error(
-                    "%r succeeded but was not recorded, so it may be repeated or be in doubt: %s", begun, report_error
-                )
-            return value
-        if report_error is not None:
-            outcome.add_note(f"and {begun!r} could not be ended: {report_error}")
-        raise outcome
+        return await perform(IN_LOOP, idempotency, begun, functools.partial(function, *args, **kwargs))
 
     return once
-
-
-async def call_off_loop(
-    function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[Any, BaseException | None, asyncio.CancelledError | None]:
-    """Call a function without blocking the event loop. Return its value, its exception, and any cancellation.
-
-    A plain function runs in a thread, which cannot be cancelled. A cancellation is therefore returned, so that the
-    caller can record the function's outcome before raising it.
-    """
-    cancelled: asyncio.CancelledError | None = None
-    try:
-        if inspect.iscoroutinefunction(function):
-            return await function(*args, **kwargs), None, None
-        call = functools.partial(contextvars.copy_context().run, function, *args, **kwargs)
-        work = asyncio.get_running_loop().run_in_executor(None, call)
-        cancelled = await wait_uninterrupted(work, lambda: None)
-        value = work.result()
-        return await value if inspect.isawaitable(value) else value, None, cancelled
-    except BaseException as error:  # noqa: BLE001  the caller records the error and then raises it
-        return None, error, cancelled
 
 
 def decorate_sync(
@@ -660,15 +724,7 @@ def decorate_sync(
 
 def run_once(idempotency: Idempotency, attempt: SyncAttempt, run: Callable[[], T]) -> T:
     """Call ``run`` and record its outcome. It runs in the caller's thread, because it may use thread-local state."""
-    handled = sys.exception()
-    try:
-        value = run()
-    except BaseException as error:
-        try:
-            attempt._report_failure(idempotency.failure(error, handled))
-        except errors.TenureError as report_error:
-            error.add_note(f"and {attempt!r} could not be ended: {report_error}")
-        raise
-    value, stored, why_not = idempotency.store(value)
-    attempt._keep(stored, why_not)
-    return value
+    return cast(T, run_blocking(perform(IN_THREAD, idempotency, attempt._attempt, run)))
+
+
+forward_old_names(__name__)

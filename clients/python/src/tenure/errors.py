@@ -30,6 +30,7 @@ __all__ = [
     "LeaseHeld",
     "LeaseLost",
     "LimitReached",
+    "NotDone",
     "NotFound",
     "OperationTimeout",
     "OverBudget",
@@ -97,6 +98,13 @@ class Definite(TenureError):
 
 class Indefinite(TenureError):
     """The call may have taken effect. Repeating it is safe with the same idempotency key or fencing token."""
+
+
+class NotDone(Exception):
+    """Raise this in an effect to state that it has certainly not happened, so that it can be tried again."""
+
+    # True once an effect has relied on this statement. It does not vouch for the effects around that one.
+    _used = False
 
 
 def flatten_group(error: BaseException) -> list[BaseException]:

@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import threading
 from collections.abc import Awaitable, Callable, Mapping
@@ -20,19 +21,22 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from tenure import durations, errors
 from tenure._compat import forward_old_names
 from tenure._connection.session import CHECKPOINT, Session
+from tenure._effects.arguments import captured_by
+from tenure._effects.definitions import Caller
+from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
+from tenure._effects.effects import Effect
+from tenure._effects.released import InDoubt, bind_arguments, effect_options, once_effect, run_step
+from tenure._effects.state import RunState
+from tenure._effects.unawaited import must_be_awaited
 from tenure._metering.account import Account
 from tenure._metering.notices import warn_once
 from tenure._names import file_name
 from tenure._provider_errors import Verdict, find_delay, has_left_limit, mark_left_limit
 from tenure._retry_after import Answer
-from tenure._runtime.loop import on_io_thread
 from tenure._serialization import JsonSerializer
-from tenure._steps import Step, StepsOfAttempt
-from tenure._unawaited import Unawaited, must_be_awaited
 from tenure.budgets import Reservation, amounts, warn_unreadable
-from tenure.dedup import Attempt, Classify, ErrorOutcome
+from tenure.dedup import Classify, ErrorOutcome
 from tenure.durations import Seconds
-from tenure.effects import Effect, InDoubt, bind_arguments
 from tenure.switches import enum_name
 from tenure.usage import Cost, Dollars, Price
 from tenure.v1 import job_pb2, session_pb2
@@ -146,9 +150,7 @@ class Run:
         self._over = False
         self._checkpoint = message.checkpoint
         self._account = Account(connection, session, message)
-        self._steps = StepsOfAttempt()
-        self._open_effects: set[Attempt] = set()
-        self._unawaited: Unawaited = {}
+        self._state = RunState(connection, session, message, self._account)
         self.interrupt_cause: str | None = None
         """The cause of the interrupt that cancelled the handler, or None if there was none."""
         self.interrupt_reason = ""
@@ -368,10 +370,10 @@ class Run:
     @property
     def last_checkpoint(self) -> bytes | None:
         """The last state that this or an earlier attempt stored with `checkpoint`, or None."""
+        self._state.path.note_checkpoint_loaded()
         return self._checkpoint or None
 
     @must_be_awaited
-    @on_io_thread
     async def checkpoint(self, state: object, *, timeout: Seconds | None = None) -> None:
         """Store a state that the next attempt finds in `last_checkpoint`.
 
@@ -381,6 +383,11 @@ class Run:
         the state cannot be stored. Unless the handler catches those two, the occurrence fails without a retry, because
         every attempt would fail the same way.
         """
+        await self._save_checkpoint(IN_LOOP, state, timeout)
+
+    async def _save_checkpoint(self, driver: Driver, state: object, timeout: Seconds | None) -> None:
+        connection = self._connection
+        connection.owner.check()
         if self._over:
             raise errors.RunEnded(f"run {self.run_id} of {self.job} has ended", reason="RUN_NOT_FOUND")
         data = encode_value(state, "state")
@@ -388,10 +395,11 @@ class Run:
             message = f"the state has {len(data)} bytes; at most {CHECKPOINT_BYTES_MAX} are stored"
             raise errors.TooLarge(message, facts={"field": "state", "limit": str(CHECKPOINT_BYTES_MAX)})
         request = job_pb2.CheckpointRunRequest(run_id=self.run_id, token=self.token, state=data)
-        time = durations.resolve_timeout(timeout, self._connection.options.timeout)
+        time = durations.resolve_timeout(timeout, connection.options.timeout)
+        save = functools.partial(connection.call, CHECKPOINT, lambda: request, timeout=time, session=self._session)
         try:
-            await self._connection.call(CHECKPOINT, lambda: request, timeout=time, session=self._session)
-        except errors.SessionLost as error:
+            await driver.io(connection.io_thread, save)
+        except (errors.SessionLost, errors.ClientClosed) as error:
             raise errors.RunEnded(f"run {self.run_id}: {error.message}", reason=error.reason) from error
         self._checkpoint = data
         self._account.checkpointed = self.spent
@@ -467,15 +475,14 @@ class Run:
     ) -> Any:
         """Call ``function(*args, **kwargs)`` and store its result. Later attempts get the result without the call.
 
-        Use this for work that is safe to repeat but expensive, such as a model call. The result is durable when this
-        returns. The name and the arguments identify the step. If you pass ``key``, it is used instead of the arguments.
-        A plain function runs in a thread.
+        Prefer `tenure.step`, with which every call counts. Here, identical calls are one step. The result is durable
+        when this returns. The name and the arguments identify the step. If you pass ``key``, it is used instead of the
+        arguments. A plain function runs in a thread.
 
         An exception is not stored. If a result exceeds 900,000 bytes or cannot be stored, it is still returned and a
         warning is logged. A later attempt then repeats the step.
         """
-        with self._account.saving():
-            return await Step(self, name, function, args, kwargs, key).run()
+        return await run_step(self, IN_LOOP, name, function, args, kwargs, key)
 
     @must_be_awaited
     async def once(
@@ -491,12 +498,14 @@ class Run:
     ) -> Any:
         """Call ``function`` with ``arguments`` once across all attempts at this occurrence. Later calls get its result.
 
+        Prefer `tenure.effect`, which needs proof before it repeats an effect, and notices a changed handler.
+
         The name and the arguments identify the effect. Pass ``key`` if the arguments may differ in the next attempt.
 
         The function's exception always propagates. After a clear rejection, the effect can be tried again. After a
         timeout, a broken connection, a server error, a cancellation or a crash, the effect is in doubt. For any other
         exception, ``other_errors`` decides. ``classify(error)`` overrides these rules by returning "in_doubt" or
-        "not_done", or returns None to keep them.
+        "not_done", or returns None to keep them. A returned response is judged likewise if its status is 429 or 5xx.
 
         ``in_doubt`` decides what happens to an effect in doubt:
 
@@ -506,9 +515,19 @@ class Run:
         * A function: it is called with the arguments before each further try. It returns the effect's result, or None
           if the effect has not happened.
         """
-        call = bind_arguments(function, arguments)
-        with self._account.saving():
-            return await Effect(self, name, arguments, key, in_doubt, classify, other_errors).happen(call)
+        return await self._once(name, arguments, function, key, in_doubt, classify, other_errors).run(IN_LOOP)
+
+    def _once(
+        self,
+        name: str,
+        arguments: object,
+        function: Callable[..., Any],
+        key: str | None,
+        in_doubt: InDoubt,
+        *rules: Any,
+    ) -> Effect:
+        bound, caller = bind_arguments(function, arguments), Caller(function, captured_by(function))
+        return once_effect(self, name, arguments, bound, caller, key, in_doubt, effect_options(in_doubt, *rules))
 
     # ---- notifications from the worker ---------------------------------------------------------------------------
 
@@ -537,8 +556,7 @@ class Run:
 
     def _end(self) -> None:
         self._over = True
-        self._steps.captured.clear()
-        self._open_effects.clear()
+        self._state.end()
         self._stop = None  # break the reference cycle, which would keep the payload and result in memory
 
 
@@ -554,16 +572,11 @@ class SyncRun(Run):
 
     def checkpoint(self, state: object, *, timeout: Seconds | None = None) -> None:  # type: ignore[override]
         """Store a state for the next attempt, and block until it is stored. See `Run.checkpoint`."""
-        self._connection.owner.check()
-        try:
-            self._connection.io_thread.run(lambda: Run.checkpoint(self, state, timeout=timeout))
-        except errors.ClientClosed as error:
-            raise errors.RunEnded(f"run {self.run_id}: {error.message}", reason=error.reason) from None
+        run_blocking(self._save_checkpoint(IN_THREAD, state, timeout))
 
     def step(self, name: str, function: Callable[..., T], /, *args: Any, key: object = None, **kwargs: Any) -> T:  # type: ignore[override]
         """Call a function in this thread, and store its result for later attempts. See `Run.step`."""
-        with self._account.saving():
-            value: T = Step(self, name, function, args, kwargs, key).run_in_thread()
+        value: T = run_blocking(run_step(self, IN_THREAD, name, function, args, kwargs, key))
         return value
 
     def once(
@@ -578,9 +591,7 @@ class SyncRun(Run):
         other_errors: ErrorOutcome = "not_done",
     ) -> Any:
         """Call a function in this thread, once across all attempts at this occurrence. See `Run.once`."""
-        call = bind_arguments(function, arguments)
-        with self._account.saving():
-            return Effect(self, name, arguments, key, in_doubt, classify, other_errors).happen_in_thread(call)
+        return run_blocking(self._once(name, arguments, function, key, in_doubt, classify, other_errors).run(IN_THREAD))
 
     def wait_cancelled(self, seconds: Seconds | None) -> bool:
         """Sleep for ``seconds``, or until the run is cancelled. Return True if the handler must stop."""

@@ -104,6 +104,10 @@ class OpenAttempt(Protocol):
 class Connection:
     """A client's connection to its sidecar. The module docstring lists the rules."""
 
+    # How long a new effect waits for earlier ones to be reached while nothing moves: in a handler that has no other
+    # task or thread, and in any other (_effects/path.py). The test doubles shorten these times.
+    replay_quiet_s = (1.0, 15.0)
+
     def __init__(self, options: Options, opened_in: asyncio.AbstractEventLoop | None = None) -> None:
         """Create a connection. If ``opened_in`` is given, the client closes when that user event loop closes."""
         self.options = options

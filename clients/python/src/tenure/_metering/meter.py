@@ -16,7 +16,6 @@ from tenure._metering.request_log import current_logs
 from tenure._metering.requests import Assumptions, ModelRequest, read_request
 from tenure._metering.responses import stored_sizes
 from tenure._provider_errors import classify_response
-from tenure._runtime.host_process import pass_to_thread_pools
 from tenure.durations import Seconds, seconds
 from tenure.effects import current
 from tenure.limits import Limit
@@ -55,13 +54,12 @@ class Meter:
         self._warned: set[str] = set()
         # The API URLs that reject `stream_options`.
         self.without_stream_options: set[str] = set()
-        self._find_run, self._find_logs = pass_to_thread_pools(current), pass_to_thread_pools(current_logs)
 
     def prepare(self, url: str, path: str, content: bytes) -> Call | None:
         """Return the call to account for, or None if the request is allowed to go uncounted."""
-        run = self._find_run()
+        run = current.get(None)
         if run is not None:
-            if any(each.is_open for each in (*current_logs.get(), *(self._find_logs() or ()))):
+            if any(each.is_open for each in current_logs.get()):
                 raise errors.InvalidArgument(
                     f"a metered client was asked to call {path} inside a run.reserve block. Both would count the cost, "
                     "so the request was not sent. Remove the reservation, or move this call out of its block"

@@ -1,4 +1,4 @@
-"""Warnings about costs that cannot be counted exactly. Each is logged once per process."""
+"""Warnings that are logged once per process, such as those about costs that cannot be counted exactly."""
 
 from __future__ import annotations
 

@@ -9,14 +9,15 @@ from __future__ import annotations
 from contextvars import ContextVar
 
 from tenure import errors
-from tenure._error_outcomes import IN_DOUBT, NOT_DONE, outcome_of, outcome_of_status
+from tenure._error_outcomes import IN_DOUBT, NOT_DONE, outcome_of, outcome_of_response, outcome_of_status
 from tenure._metering.rejections import rejection_in
 from tenure._retry_after import attribute, status_of
-from tenure._runtime.host_process import OnRequestEnd, watch_requests
+from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
 
 __all__ = ["RequestLog", "current_logs", "was_rejected"]
 
 current_logs: ContextVar[tuple[RequestLog, ...]] = ContextVar("tenure_request_logs", default=())
+pass_to_thread_pools(current_logs)
 
 
 class RequestLog:
@@ -42,9 +43,12 @@ def _record_request() -> OnRequestEnd | None:
         log.saw_request = True
         log.billable.add(request)
 
-    def finish(result: int | BaseException) -> None:
-        outcome = outcome_of_status(result) if isinstance(result, int) else outcome_of(result, retries_known=True)
-        if outcome == NOT_DONE or (isinstance(result, BaseException) and rejection_in(result)):
+    def finish(result: object) -> None:
+        if isinstance(result, BaseException):
+            rejected = outcome_of(result, retries_known=True) == NOT_DONE or bool(rejection_in(result))
+        else:
+            rejected = outcome_of_response(result, strict=False) == NOT_DONE
+        if rejected:
             for log in logs:
                 log.billable.discard(request)
 

@@ -4,8 +4,9 @@ No other module patches a class, reads another thread's stack, calls ctypes or e
 serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (comma-separated, or ``all``):
 
 * ``executors``: wraps ``submit`` of the standard executors, to find calls that outlive a cancelled ``await``, and
-  to charge metered requests in a thread pool to the run that submitted them.
-* ``requests``: wraps the methods of HTTP libraries that send a request, to learn whether a reservation was billed.
+  to give the calls of a thread pool the run that submitted them.
+* ``requests``: wraps the methods of HTTP libraries that send a request, to learn whether a reservation was billed,
+  and whether an effect that raised may have happened.
 * ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
   of a task.
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
@@ -56,15 +57,15 @@ log = logging.getLogger("tenure")
 VARIABLE = "TENURE_DISABLE_PATCHES"
 Technique = Literal["executors", "requests", "inspection", "forks", "exit"]
 OnSubmit = Callable[[Future[Any], Callable[..., Any]], None]
-# Receives the status of a request's response, or the error that ended the request.
-OnRequestEnd = Callable[[int | BaseException], None]
+# Receives a request's response, or the error that ended the request.
+OnRequestEnd = Callable[[object], None]
 OnRequest = Callable[[], OnRequestEnd | None]
 
 _wrapping = threading.Lock()
 _wrapped: set[type] = set()
-# The variables that calls in thread pools inherit from their submitter, and the variable in which they receive them.
+# The variables that calls in thread pools inherit from their submitter.
 _passed: frozenset[ContextVar[Any]] = frozenset()
-_received: ContextVar[dict[ContextVar[Any], Any]] = ContextVar("tenure_received")
+_request_observers: frozenset[OnRequest] = frozenset()
 # For each HTTP library that is not wrapped yet: the classes and methods that wait for the response to one request.
 # urllib and requests use http.client. So does boto3, but its retries of a refused connection never get that far.
 _unwrapped_senders = {
@@ -110,7 +111,7 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
     def submit(self: Executor, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         # The pool of interpreters is a subclass of the thread pool, but cannot share objects with its calls.
         in_thread = executor is ThreadPoolExecutor and type(self).__name__ != "InterpreterPoolExecutor"
-        values = {variable: value for variable in _passed if in_thread and (value := _find_passed(variable))}
+        values = {variable: value for variable in _passed if in_thread and (value := variable.get(None))}
         call = original(self, functools.partial(_call_with, fn, values) if values else fn, *args, **kwargs)
         on_submit(call, fn)
         return call
@@ -118,24 +119,20 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
     executor.submit = submit
 
 
-def pass_to_thread_pools(variable: ContextVar[Any]) -> Callable[[], Any]:
-    """Return a function that reads ``variable``, also in a thread pool's call, which inherits no context."""
+def pass_to_thread_pools(variable: ContextVar[Any]) -> None:
+    """Set ``variable`` in the calls of thread pools, which inherit no context, to its value in their submitter."""
     global _passed
     with _wrapping:
         _passed |= {variable}
-    return functools.partial(_find_passed, variable)
-
-
-def _find_passed(variable: ContextVar[Any]) -> Any:
-    return _received.get({}).get(variable) or variable.get(None)
 
 
 def _call_with(function: Callable[..., Any], values: dict[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
-    token = _received.set(values)
+    tokens = [variable.set(value) for variable, value in values.items()]
     try:
         return function(*args, **kwargs)
     finally:
-        _received.reset(token)
+        for token in tokens:
+            token.var.reset(token)
 
 
 # ---- requests --------------------------------------------------------------------------------------------------
@@ -143,6 +140,10 @@ def _call_with(function: Callable[..., Any], values: dict[Any, Any], /, *args: A
 
 def watch_requests(on_request: OnRequest) -> None:
     """Call ``on_request`` for each request of the HTTP libraries that are loaded. Each is wrapped only once."""
+    global _request_observers
+    if on_request not in _request_observers:
+        with _wrapping:
+            _request_observers |= {on_request}
     if sys.modules.keys().isdisjoint(_unwrapped_senders) or not enabled("requests"):
         return
     with _wrapping:
@@ -151,42 +152,43 @@ def watch_requests(on_request: OnRequest) -> None:
             if all(classes):  # Another thread may still be importing the library.
                 del _unwrapped_senders[library]
                 for sender, (_, method) in zip(classes, methods, strict=True):
-                    setattr(sender, method, _wrap_sender(getattr(sender, method), on_request))
+                    setattr(sender, method, _wrap_sender(getattr(sender, method)))
 
 
-def _wrap_sender(original: Callable[..., Any], on_request: OnRequest) -> Callable[..., Any]:
+def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def send(*args: Any, **kwargs: Any) -> Any:
-        finish = on_request() or _ignore
+        finish = _start_request()
         try:
             response = original(*args, **kwargs)
         except BaseException as error:
             finish(error)
             raise
-        finish(_status_of(response))
+        finish(response)
         return response
 
     @functools.wraps(original)
     async def send_async(*args: Any, **kwargs: Any) -> Any:
-        finish = on_request() or _ignore
+        finish = _start_request()
         try:
             response = await original(*args, **kwargs)
         except BaseException as error:
             finish(error)
             raise
-        finish(_status_of(response))
+        finish(response)
         return response
 
     return send_async if inspect.iscoroutinefunction(original) else send
 
 
-def _status_of(response: object) -> int:
-    status = getattr(response, "status_code", None) or getattr(response, "status", None)
-    return status if isinstance(status, int) else 0
+def _start_request() -> OnRequestEnd:
+    ends = [end for observer in _request_observers if (end := observer()) is not None]
 
+    def finish(result: object) -> None:
+        for end in ends:
+            end(result)
 
-def _ignore(_: object) -> None:
-    pass
+    return finish
 
 
 # ---- inspection ------------------------------------------------------------------------------------------------

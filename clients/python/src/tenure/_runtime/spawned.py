@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary
 
 from tenure._runtime.host_process import anyio_calls, task_context, watch_executors
 
-__all__ = ["SpawnTracker"]
+__all__ = ["SpawnTracker", "runs_alone"]
 
 log = logging.getLogger("tenure")
 
@@ -122,6 +122,15 @@ class SpawnTracker:
         while each is not None:
             yield each
             each = each._parent
+
+
+def runs_alone() -> bool:
+    """Return whether the calling task or thread is known to be all that its handler has running."""
+    if (tracker := _current.get()) is None:
+        return False
+    *_, handler = tracker._with_parents()
+    own = [asyncio.current_task()] if asyncio._get_running_loop() is not None else []
+    return not handler.calls() and handler.tasks() == own
 
 
 def _owners(context: Context | None) -> Iterable[SpawnTracker]:

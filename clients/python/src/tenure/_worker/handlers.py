@@ -14,6 +14,7 @@ from types import FunctionType
 from typing import Any
 
 from tenure import errors
+from tenure._effects.state import enter
 from tenure._names import normalize_name
 from tenure._runtime import forks
 from tenure._runtime.mailbox import Mailbox
@@ -21,7 +22,6 @@ from tenure._runtime.spawned import SpawnTracker
 from tenure._serialization import yields
 from tenure._worker import deadlines
 from tenure._worker.tracing import in_span
-from tenure.effects import current
 from tenure.run import Permanent, Run, SyncRun
 
 __all__ = ["Handler", "Handlers", "check_handler", "is_async", "job_name", "returns_awaitable"]
@@ -253,7 +253,7 @@ def _is_redefinition(old: Handler, new: Handler) -> bool:
 
 async def _run_async(handler: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
     try:
-        current.set(run)
+        enter(run)
         while deadlines.needs_confirmation(run):
             await run._connection.io_thread.run_async(lambda: deadlines.confirm(run))
         with in_span(run):
@@ -271,7 +271,7 @@ async def _run_async(handler: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
 
 def _run_sync(handler: Handler, run: SyncRun) -> Any:
     try:
-        current.set(run)
+        enter(run)
         while deadlines.needs_confirmation(run):
             run._connection.io_thread.run(lambda: deadlines.confirm(run))
         with in_span(run):

@@ -4,6 +4,8 @@ Rules:
 
 * A handler that returns is reported as successful, even after an interrupt, because its work is done. If its result
   cannot be stored, the run still succeeds and the report gives the reason.
+* If Tenure refused one of the handler's steps or effects, the work is not done. The handler is then reported as if it
+  had not caught that error.
 * An error that every attempt would repeat, such as an exceeded size limit or an invalid argument, fails the run
   permanently.
 * A handler that the sidecar interrupted, and that did not return, is reported as stopped. A handler that was cancelled
@@ -34,6 +36,7 @@ from tenure import errors
 from tenure._connection.connection import Connection
 from tenure._connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
 from tenure._deferrals import delay_source, find_hold
+from tenure._metering.notices import warn_once
 from tenure._worker.handler_errors import is_deferral, unwrap
 from tenure.limits import Limit
 from tenure.run import Permanent, Retry, Run, encode_value
@@ -57,6 +60,10 @@ OUTCOME_TEXTS = {
 }
 # Cancellation causes that are not the handler's fault.
 EXTERNAL_CAUSES = ("stopped", "client_closed", "session_in_danger", "switch_state_unknown")
+ONLY_REPLAYED = (
+    "an attempt at job %s only replayed stored steps, and was deferred again. If it polls with a step, it will get the "
+    "same result forever: poll with a plain function"
+)
 NOT_ANSWERED = (errors.Unavailable, errors.Indefinite, errors.SessionLost, errors.SwitchStateUnknown)
 
 
@@ -74,10 +81,11 @@ class Reports:
             cause = run.interrupt_cause or "by its own code"
             await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
             return
-        error = outcome.exception()
+        state = run._state
+        error = outcome.exception() or state.refusal
         # A call that was never awaited fails the run, because its work did not happen. `run.checkpoint` is exempt,
         # because it only saves progress.
-        skipped = [call for call in list(run._unawaited.values()) if not call.startswith("run.checkpoint")]
+        skipped = [call for call in state.unawaited.list().values() if not call.startswith("run.checkpoint")]
         if error is None and skipped:
             error = Permanent(f"{skipped[0]} was never awaited, so it did not run. Write `await` before it")
             log.error("the handler of run %s of %s failed: %s", run.run_id, run.job, error)
@@ -111,6 +119,8 @@ class Reports:
             if not_now and retries:
                 source = delay_source(max(retries, key=lambda each: each.after))
                 await self._hold_limits(run, retries)
+                if state.replayed_step and not state.did_work:
+                    warn_once(ONLY_REPLAYED, run.job)
             await self.report_failure(
                 run,
                 text,
@@ -136,7 +146,7 @@ class Reports:
             await Limit(reach, name, 0, 0, None)._try_hold(after, reason)
 
     async def _wait_for_effects(self, run: Run) -> None:
-        while any(effect in self._connection.attempts and effect.at_work for effect in list(run._open_effects)):
+        while any(effect in self._connection.attempts and effect.at_work for effect in list(run._state.open_effects)):
             if run.remaining() < EFFECTS_MARGIN_S or run._session.ended is not None:
                 return
             await asyncio.sleep(EFFECTS_POLL_S)

@@ -29,6 +29,7 @@ from typing import Any
 from tenure import errors
 from tenure._connection.connection import Connection
 from tenure._connection.session import SERVE, Session
+from tenure._effects import path
 from tenure._runtime import host_process
 from tenure._runtime.loop import wait
 from tenure._runtime.scopes import wait_uninterrupted
@@ -117,8 +118,9 @@ class Worker:
         self._stopping: asyncio.Event | None = None  # exists only while `work` is running
         self._slots = 0  # 0 once shutdown has started
         self._taking = False
-        # The last announcement that the cluster accepted: session id, job names and slots.
-        self._announced: tuple[str, tuple[str, ...], int] | None = None
+        # The last announcement that the cluster accepted: session id, job names, slots and ``_follows_paths``.
+        self._announced: tuple[str, tuple[str, ...], int, bool] | None = None
+        self._follows_paths = False  # True if the cluster can record that this client does
         self._announcing: asyncio.Task[None] | None = None
         self._checked_jobs: set[str] = set()  # job names that were already checked for existence
         self._rejection: BaseException | None = None
@@ -374,9 +376,9 @@ class Worker:
 
     # ---- announcing jobs ---------------------------------------------------------------------------------------
 
-    def _build_announcement(self, session: Session) -> tuple[str, tuple[str, ...], int]:
+    def _build_announcement(self, session: Session) -> tuple[str, tuple[str, ...], int, bool]:
         stuck = sum(each.lost for each in self._runs.values())
-        return session.id, self.handlers.names, max(self._slots - stuck, 0)
+        return session.id, self.handlers.names, max(self._slots - stuck, 0), self._follows_paths
 
     def _announce(self) -> None:
         """Start a background task that creates the defined jobs and announces the served jobs to the cluster."""
@@ -408,7 +410,7 @@ class Worker:
                     return
                 # A request without an answer may still take effect, so the previous announcement no longer counts.
                 self._announced = None
-                await self._serve(session, wanted[1], wanted[2])
+                await self._serve(session, *wanted[1:])
                 self._announced = wanted
                 self._log_served(wanted[1], wanted[2])
             except errors.SessionLost:
@@ -429,14 +431,15 @@ class Worker:
         if new and slots:
             self._connection.spawn(log_unknown(self._connection, new))
 
-    async def _serve(self, session: Session, jobs: tuple[str, ...], slots: int) -> None:
-        request = job_pb2.ServeJobsRequest(jobs=jobs, slots=slots, plain_keys=True)
+    async def _serve(self, session: Session, jobs: tuple[str, ...], slots: int, follows_paths: bool) -> None:
+        request = job_pb2.ServeJobsRequest(jobs=jobs, slots=slots, plain_keys=True, follows_paths=follows_paths)
         await self._connection.call(SERVE, lambda: request, timeout=self._connection.options.timeout, session=session)
 
     # ---- session events ----------------------------------------------------------------------------------------
 
     def on_attach(self, session: Session, attached: session_pb2.Attached) -> None:
         self._switches.update(session, attached.switches if attached.HasField("switches") else None)
+        self._follows_paths = attached.switches.feature_level >= path.LEVEL
         self._adjust_keepalives(session)
         listed = {message.run_id for message in attached.runs}
         for run_id, running in list(self._runs.items()):
@@ -459,6 +462,9 @@ class Worker:
             self._on_assigned(session, push.run_assigned.run)
         elif kind == "switches":
             self._switches.update(session, push.switches)
+            self._follows_paths = push.switches.feature_level >= path.LEVEL
+            if self._slots:
+                self._announce()
         elif kind == "run_interrupted":
             running = self._runs.get(push.run_interrupted.run_id)
             if running is not None:
@@ -642,5 +648,5 @@ def _was_refused(run: Run, outcome: asyncio.Future[Any]) -> bool:
 
 def _ran_out_of_time(run: Run, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler failed after its deadline, without choosing an outcome itself."""
-    error = None if outcome.cancelled() else outcome.exception()
+    error = None if outcome.cancelled() else outcome.exception() or run._state.refusal
     return error is not None and not isinstance(error, (Retry, Permanent)) and not run.cancelled and not run.remaining()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 from tenure import errors
@@ -14,7 +15,7 @@ from tenure.v1 import dedup_pb2, dedup_pb2_grpc
 if TYPE_CHECKING:
     from tenure._connection.connection import Connection
 
-__all__ = ["EffectInDoubt", "list_doubts", "settle"]
+__all__ = ["EffectInDoubt", "list_doubts", "list_records", "settle"]
 
 PAGE_SIZE = 1_000
 
@@ -23,8 +24,11 @@ PAGE_SIZE = 1_000
 class EffectInDoubt:
     """An effect that may or may not have happened.
 
-    ``name`` is the name given to `Run.once`. ``detail`` is its ``key=``, or else a summary of its arguments. For a
-    function under `idempotent`, only ``key``, ``attempt`` and ``error`` are set.
+    ``name`` is the effect's name. ``detail`` is its ``key=``, or else a summary of its arguments. For a function under
+    `idempotent`, only ``key``, ``attempt`` and ``error`` are set.
+
+    ``stands_for`` is set if the effect has not started, because its attempt left the recorded path. It is the key of
+    the earlier effect that this one may repeat, and ``error`` shows both calls.
     """
 
     key: str
@@ -34,25 +38,38 @@ class EffectInDoubt:
     name: str
     detail: str
     error: str
+    stands_for: str = ""
 
 
-async def list_doubts(connection: Connection, tenant: str, job: str | None, timeout: float) -> list[EffectInDoubt]:
-    request = dedup_pb2.ListRecordsRequest(tenant=tenant, state=dedup_pb2.RECORD_STATE_UNKNOWN, page_size=PAGE_SIZE)
-    found: list[EffectInDoubt] = []
+async def list_records(
+    connection: Connection, request: dedup_pb2.ListRecordsRequest, timeout: float
+) -> list[dedup_pb2.Record]:
+    """Return the records of all pages."""
+    request.page_size, request.page_token = PAGE_SIZE, ""
+    found: list[dedup_pb2.Record] = []
     while True:
         page: dedup_pb2.ListRecordsResponse = await connection.unary(
             lambda channel: dedup_pb2_grpc.DedupServiceStub(channel).ListRecords(request, timeout=timeout),
             timeout=timeout,
         )
-        found += [_effect(record) for record in page.records if job in (None, record.job)]
+        found += page.records
         if not page.next_page_token:
             return found
         request.page_token = page.next_page_token
 
 
+async def list_doubts(connection: Connection, tenant: str, job: str | None, timeout: float) -> list[EffectInDoubt]:
+    request = dedup_pb2.ListRecordsRequest(tenant=tenant, state=dedup_pb2.RECORD_STATE_UNKNOWN)
+    records = await list_records(connection, request, timeout)
+    return [
+        _effect(each) for each in records if job in (None, each.job) or (each.job and fnmatchcase(each.job, job or ""))
+    ]
+
+
 def _effect(record: dedup_pb2.Record) -> EffectInDoubt:
     due = datetime.fromtimestamp(record.due_wall_ms / 1000, UTC) if record.job else None
-    return EffectInDoubt(record.key, record.attempt, record.job, due, record.name, record.detail, record.error)
+    described = (record.name, record.detail, record.error, record.placement.stands_for)
+    return EffectInDoubt(record.key, record.attempt, record.job, due, *described)
 
 
 async def settle(

@@ -1,4 +1,4 @@
-"""Identifies a step by its arguments, and summarizes the arguments of steps and effects for operators."""
+"""Identifies steps and effects by their arguments, and summarizes those arguments for operators."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import inspect
 import json
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Container, Mapping, Sequence, Set
 from contextlib import suppress
 from typing import Any
 
 from tenure import errors
 from tenure.fingerprint import fingerprint
 
-__all__ = ["NAME_BYTES_MAX", "captured_by", "shorten", "step_identity", "summarize"]
+__all__ = ["NAME_BYTES_MAX", "captured_by", "comparable_fields", "digest", "fields_of", "shorten", "summarize"]
 
 NAME_BYTES_MAX, DETAIL_BYTES_MAX = 128, 256
 TEXT_SHOWN_MAX, ITEMS_SHOWN_MAX, DEPTH_SHOWN_MAX = 80, 12, 3
@@ -40,7 +40,7 @@ def summarize(arguments: object, key: object = None) -> str:
 def _summary(value: object, depth: int) -> object:
     if value is None or isinstance(value, (bool, float)) or (isinstance(value, int) and value.bit_length() < 128):
         return value
-    fields = value if isinstance(value, Mapping) else _fields(value)
+    fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is not None and depth:
         items = list(fields.items())[:ITEMS_SHOWN_MAX]
         return {str(name): "***" if _SECRET.search(str(name)) else _summary(each, depth - 1) for name, each in items}
@@ -52,7 +52,7 @@ def _summary(value: object, depth: int) -> object:
     return text if len(text) <= TEXT_SHOWN_MAX else f"{text[:TEXT_SHOWN_MAX]}..."
 
 
-def _fields(value: object) -> dict[str, object] | None:
+def fields_of(value: object) -> dict[str, object] | None:
     """Return the fields of a dataclass or pydantic model, and None for any other value."""
     if isinstance(value, type):
         return None
@@ -64,11 +64,26 @@ def _fields(value: object) -> dict[str, object] | None:
     return {name: getattr(value, name, None) for name in names} | (getattr(value, "__pydantic_extra__", None) or {})
 
 
+def comparable_fields(instance: object) -> dict[str, object]:
+    """Return the fields of a dataclass or pydantic model that can identify it. A client among them cannot."""
+    declared = dataclasses.fields(instance) if dataclasses.is_dataclass(instance) else ()
+    ignored, found = {field.name for field in declared if not field.compare}, {}
+    for name, value in (fields_of(instance) or {}).items():
+        with suppress(TypeError, ValueError, RecursionError):
+            if name not in ignored and digest(value):
+                found[name] = value
+    return found
+
+
+def digest(value: object) -> str:
+    """Return a hash that is equal for equal values in every process. Raises TypeError for other values."""
+    return fingerprint(_comparable(value)).hex()
+
+
 def step_identity(name: str, arguments: object, key: object) -> str:
     """Return an ID that is equal for calls of the same step in every process. Raises UnsupportedType."""
     try:
-        which = ["arguments", _comparable(arguments)] if key is None else ["key", _comparable(key)]
-        return fingerprint([name, which]).hex()[:32]
+        return digest([name, ["arguments", arguments] if key is None else ["key", key]])[:32]
     except (TypeError, RecursionError) as error:
         message = f"the arguments of step {name!r} cannot identify it ({error}). Pass key=... to identify the step"
         raise errors.UnsupportedType(message, facts={"field": "key"}) from None
@@ -87,11 +102,13 @@ def _comparable(value: object) -> object:
         return {"$bytes": hashlib.sha256(value).hexdigest()}
     if isinstance(value, type) or (inspect.isfunction(value) and "<" not in value.__qualname__):
         return {"$name": value.__qualname__}
+    if type(value).__module__ == "tenure.run":  # a run differs in every attempt, and does not distinguish calls
+        return {"$name": "Run"}
     if isinstance(value, Set):
         return {"$set": sorted(fingerprint(_comparable(each)).hex() for each in value)}
     if isinstance(value, Sequence):
         return [_comparable(each) for each in value]
-    fields = value if isinstance(value, Mapping) else _fields(value)
+    fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is None:
         return value
     return {
@@ -100,12 +117,13 @@ def _comparable(value: object) -> object:
     }
 
 
-def captured_by(function: Callable[..., Any]) -> list[object]:
+def captured_by(function: Callable[..., Any], without: Container[str] = ()) -> list[object]:
     """Return the values that a function carries besides its arguments: closure, defaults and bound object."""
     if isinstance(function, functools.partial):
         return [*captured_by(function.func), *function.args, *function.keywords.values()]
     values: list[object] = [getattr(function, "__self__", None), *(getattr(function, "__defaults__", None) or ())]
-    for cell in getattr(function, "__closure__", None) or ():
+    for at, cell in enumerate(getattr(function, "__closure__", None) or ()):
         with suppress(ValueError):  # the variable is not assigned yet
-            values.append(cell.cell_contents)
+            if function.__code__.co_freevars[at] not in without:
+                values.append(cell.cell_contents)
     return values

@@ -1,0 +1,108 @@
+"""One call of a step or an effect: its place among the enclosing calls, and the HTTP requests that it has made."""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import threading
+from collections.abc import Iterator
+from contextvars import ContextVar
+
+from tenure._error_outcomes import NOT_DONE, outcome_of, outcome_of_response
+from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
+from tenure._stored_response import status_of
+
+__all__ = ["Call", "Numbers", "call_id", "current_call"]
+
+# `Placement.inside` has space for this many ids.
+DEPTH_MAX = 60
+# A function that returns after one of these statuses has usually found that its work was done already.
+ALREADY_DONE = (404, 409, 410)
+
+# The innermost step or effect that is executing in this context.
+current_call: ContextVar[Call | None] = ContextVar("tenure_call", default=None)
+pass_to_thread_pools(current_call)
+_counting = threading.Lock()
+
+
+def call_id(key: str) -> str:
+    return hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()[:16]
+
+
+class Numbers:
+    """Numbers the identical calls of steps inside one enclosing call."""
+
+    def __init__(self) -> None:
+        # A heap of free numbers for each step. All numbers above its highest one are free too.
+        self._free: dict[str, list[int]] = {}
+
+    def take(self, step: str) -> int:
+        with _counting:
+            free = self._free.setdefault(step, [0])
+            return heapq.heappop(free) if len(free) > 1 else heapq.heapreplace(free, free[0] + 1)
+
+    def release(self, step: str, number: int) -> None:
+        with _counting:
+            heapq.heappush(self._free[step], number)
+
+
+class Call:
+    def __init__(self, key: str, name: str = "", detail: str = "", *, decorated: bool = False) -> None:
+        self.key, self.name, self.detail, self.decorated = key, name, detail, decorated
+        self.parent = current_call.get()
+        # Identifies how the key is derived from the arguments. Empty unless this is a decorated effect with a key.
+        self.key_definition = ""
+        self.numbers = Numbers()
+        # The exception that the user's own function has raised, as opposed to an error of Tenure about this call.
+        self.own_error: BaseException | None = None
+        self.is_open, self.blocked = True, 0  # ``blocked`` counts the effects at or below it that wait in path.py
+        # The numbers of observed requests: all, those that were clearly rejected, and those that were accepted.
+        self.observed, self.requests, self._rejected, self._accepted = False, 0, 0, 0
+
+    def with_parents(self) -> Iterator[Call]:
+        each: Call | None = self
+        while each is not None:
+            yield each
+            each = each.parent
+
+    @property
+    def inside(self) -> str:
+        """The ids of the enclosing calls, outermost first."""
+        return "/".join(call_id(each.key) for each in list(self.with_parents())[:0:-1][:DEPTH_MAX])
+
+    def __str__(self) -> str:
+        return f"{self.name or self.key} ({self.detail})" if self.detail else self.name or self.key
+
+    # ---- HTTP requests -------------------------------------------------------------------------------------------
+
+    def observe_requests(self) -> None:
+        """Start to record the requests of this call. Those of steps and effects inside it are their own."""
+        watch_requests(_observe_request)
+        self.observed = True
+
+    @property
+    def may_have_acted(self) -> bool:
+        """True if one of the call's requests was not clearly rejected."""
+        return self._rejected < self.requests
+
+    @property
+    def all_requests_failed(self) -> bool:
+        return self.requests > 0 and not self._accepted
+
+    def _end_request(self, result: object) -> None:
+        if isinstance(result, BaseException):
+            outcome, status = outcome_of(result, retries_known=True, strict=True), 0
+        else:
+            outcome, status = outcome_of_response(result, strict=True), status_of(result)
+        with _counting:
+            self._rejected += outcome == NOT_DONE
+            self._accepted += (0 < status < 400 and outcome != NOT_DONE) or status in ALREADY_DONE
+
+
+def _observe_request() -> OnRequestEnd | None:
+    call = current_call.get()
+    if call is None or not call.observed:
+        return None
+    with _counting:
+        call.requests += 1
+    return call._end_request

@@ -1,0 +1,137 @@
+"""The protocol of an effect: an action that happens once across all attempts at an occurrence.
+
+Rules
+  * An effect starts only if path.py admits it, and only if the run is still valid at the last moment.
+  * A completed effect is recorded with its result, which every later call receives.
+  * An effect that is known not to have happened can be tried again. `Idempotency.failure` decides what proves that.
+  * Any other effect is in doubt. By default it is not repeated until someone records its real outcome.
+  * A lookup is called before each try that may not be the first, which includes every try after a restore.
+"""
+
+from __future__ import annotations
+
+import shlex
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from tenure import dedup, errors
+from tenure._effects.arguments import NAME_BYTES_MAX, shorten
+from tenure._effects.calls import Call
+from tenure._effects.definitions import Caller
+from tenure._effects.drivers import IN_THREAD, Driver
+from tenure._effects.path import Admission
+from tenure._effects.state import EffectRun
+from tenure._metering.notices import warn_once
+from tenure.dedup import Attempt, BeginResult, Completed, Idempotency
+
+__all__ = ["Effect"]
+
+
+class Effect:
+    """One call of an effect. ``function`` and ``lookup`` are bound to its arguments."""
+
+    def __init__(
+        self,
+        run: EffectRun,
+        call: Call,
+        caller: Caller,
+        idempotency: Idempotency,
+        function: Callable[[], Any],
+        lookup: Callable[[], Any] | None,
+    ) -> None:
+        self._run, self._state, self._call, self._caller = run, run._state, call, caller
+        self._idempotency, self._function, self._lookup = idempotency, function, lookup
+
+    async def run(self, driver: Driver) -> Any:
+        """Return the stored result, or perform the effect and record its outcome."""
+        state, call = self._state, self._call
+        with state.calling(self._run, call):
+            admission = await state.admit(self._run, driver, call)
+            beginning = driver.io(state.connection.io_thread, lambda: self._begin(admission), dedup.give_up)
+            begun = await state.path.begin(driver, admission.key, beginning)
+            if not isinstance(begun, Attempt):
+                return self._replay(begun, admission)
+            if driver is IN_THREAD:
+                begun._owner = threading.current_thread()
+            state.callers[call.key], state.did_work = self._caller, True
+            if (found := await self._look_up(driver, begun)) is not None:
+                state.path.note_replay(call.key)
+                return await dedup.keep(driver, self._idempotency, begun, found)
+            try:
+                self._run.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
+            except errors.RunEnded:
+                state.connection.io_thread.post(begun._give_up)
+                raise
+            if state.message.attempt > 1 and begun.number == 1 and not state.path.applies:
+                warn_once(
+                    "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
+                    "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
+                )
+            return await dedup.perform(driver, self._idempotency, begun, self._function, call)
+
+    async def _begin(self, admission: Admission) -> BeginResult:
+        """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""
+        state, described = self._state, self._state.message.feature_level >= 3
+        begun = await dedup.begin_record(
+            state.connection,
+            admission.key,
+            on_owner_loss=self._idempotency.owner_loss,
+            wait=self._run.remaining(),
+            name=shorten(self._call.name, NAME_BYTES_MAX) if described else "",
+            detail=self._call.detail if described else "",
+            admission=admission,
+        )
+        if isinstance(begun, Attempt):
+            begun._persistent = True
+            begun._may_repeat |= state.message.restored and self._idempotency.owner_loss == "retry"
+            unreported = state.connection.attempts
+            state.open_effects.difference_update([each for each in list(state.open_effects) if each not in unreported])
+            state.open_effects.add(begun)
+        return begun
+
+    async def _look_up(self, driver: Driver, attempt: Attempt) -> Any:
+        """Return the result of an earlier try, or None if the effect has not happened."""
+        if self._lookup is None or not attempt._may_repeat:
+            return None
+        found, self._call.own_error, cancelled = await driver.call(self._lookup)
+        if failure := cancelled or self._call.own_error:
+            text = "nobody could find out whether it has happened"
+            await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
+            raise failure
+        attempt._may_repeat = False
+        return found
+
+    def _replay(self, begun: dedup.Known, admission: Admission) -> Any:
+        state, call = self._state, self._call
+        state.path.note_replay(call.key)
+        finished = isinstance(begun, Completed) or (isinstance(begun, dedup.Failed) and begun.took_effect)
+        if finished and (difference := state.callers.setdefault(call.key, self._caller).difference(self._caller)):
+            if call.decorated:
+                message = f"effect {call} was not called, because {difference}"
+                raise state.refuse(errors.InvalidArgument(message, facts={"field": "key"}))
+            warn_once(
+                "different calls of the effect %r share one record, so only the first one was made. @tenure.effect "
+                "distinguishes them, or raises an error",
+                call.name,
+            )
+        try:
+            return self._idempotency.replay(begun)
+        except errors.RecordUnknown as error:
+            raise self._doubt(error, admission) from None
+
+    def _doubt(self, error: errors.RecordUnknown, admission: Admission) -> errors.RecordUnknown:
+        resolve = (
+            f"tenure dedup resolve {shlex.quote(admission.key)} --attempt {error.facts.get('attempt', '1')} "
+            f"--tenant {shlex.quote(self._state.message.tenant)} --reason checked --as"
+        )
+        which = f" ({self._call.detail})" if self._call.detail else ""
+        why = admission.hold or (
+            f"{self._call.name} is in doubt{which}: an earlier try timed out, was interrupted or was lost in a "
+            "restore, so it may have happened"
+        )
+        message = (
+            f"{why}. It is not repeated until an operator or a program has checked that and settled the doubt. If it "
+            f"happened, run `{resolve} completed`. If not, run `{resolve} retry`"
+        )
+        return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)

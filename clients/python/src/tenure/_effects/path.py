@@ -1,0 +1,308 @@
+"""Keeps a later attempt on the path that earlier attempts have recorded, or holds the occurrence.
+
+Rules
+  * These rules apply to all effects of an occurrence, once one of them is decorated.
+  * A new effect starts only when the attempt has reached every earlier effect that may have happened. Trying a
+    rejected effect again counts as new.
+  * A call reaches its own effect. Replaying a call reaches everything inside it. Loading the checkpoint reaches
+    everything that finished before it.
+  * A decorated effect with a key need not be reached. That ends if its function is gone, if the definition of its key
+    has changed, or if a step before it was lost, because the same work might then have another key.
+  * An effect that an operator or its own ``in_doubt`` allows to be tried again need not reach the effects of the
+    attempts that have already passed it.
+  * A new effect waits while other calls are running, and then for a quiet period, so that concurrent tasks can replay.
+    After that it is recorded as in doubt without being tried, which holds the occurrence. An attempt records at most
+    one such hold, which *stands for* the most similar effect that was not reached.
+  * A hold that is settled as completed is the earlier effect from then on. A hold that is settled for a retry is
+    *cleared*: calls of its function no longer need to reach the effects of the attempts before it.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import islice
+from typing import TypeVar
+
+from tenure import errors
+from tenure._effects.calls import Call, call_id
+from tenure._effects.definitions import is_current
+from tenure._effects.drivers import Driver
+from tenure._effects.replays import Position, ReplayOrder
+from tenure._runtime.spawned import runs_alone
+from tenure.v1 import dedup_pb2, job_pb2
+from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_IN_PROGRESS, RECORD_STATE_RETRYABLE, Record
+
+__all__ = ["LEVEL", "Admission", "Path"]
+
+T = TypeVar("T")
+
+# The feature level from which the cluster records paths.
+LEVEL = 4
+POLL_S = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The record that a call may begin."""
+
+    key: str
+    placement: dedup_pb2.Placement | None = None
+    # If set, the record is put in doubt with this explanation, and the effect is not tried.
+    hold: str = ""
+
+
+class Path:
+    """The earlier effects of one attempt's occurrence, and which of them the attempt has reached."""
+
+    def __init__(
+        self,
+        message: job_pb2.Run,
+        list_effects: Callable[[Driver], Awaitable[list[Record]]],
+        quiet_s: tuple[float, float],
+    ) -> None:
+        """Create a path. ``quiet_s`` is the quiet period of a handler without, and with, concurrent tasks."""
+        self._message, self._list_effects, self._quiet_s = message, list_effects, quiet_s
+        self._lock, self._order = threading.RLock(), ReplayOrder()
+        self._earlier: dict[str, Record] | None = None if message.has_effects else {}
+        self._listing: Future[None] | None = None
+        self._reached: set[str] = set()  # keys
+        self._replayed: set[str] = set()  # call ids
+        # For each name and key definition of a new effect: the earlier effects that it may still have to wait for.
+        self._blockers: dict[tuple[str, str], deque[Record]] = {}
+        self._working: set[Call] = set()  # the open calls that do not wait here
+        self._moves = 0
+        self._decorated = self._checkpoint_loaded = self._step_not_stored = False
+        self._lost_step_ms = math.inf
+        self._hold = ""
+        self.handler_thread: threading.Thread | None = None
+
+    @property
+    def applies(self) -> bool:
+        return self._message.has_path or self._decorated
+
+    # ---- what the attempt has done -------------------------------------------------------------------------------
+
+    def open(self, call: Call) -> None:
+        self._working.add(call)
+
+    def close(self, call: Call) -> None:
+        with self._lock:
+            call.is_open, self._moves = False, self._moves + 1
+            self._working.discard(call)
+
+    def note_replay(self, key: str) -> None:
+        self._replayed.add(call_id(key))
+
+    def note_checkpoint_loaded(self) -> None:
+        self._checkpoint_loaded = self._message.checkpoint_revision > 0
+
+    def note_step_lost(self, saved_ms: int) -> None:
+        with self._lock:
+            self._lost_step_ms = min(self._lost_step_ms, saved_ms)
+            self._blockers.clear()
+
+    def note_step_not_stored(self) -> None:
+        """Record that later attempts will lack a step's result, so they must reach the effects that follow."""
+        self._step_not_stored = True
+
+    # ---- replays -------------------------------------------------------------------------------------------------
+
+    async def load_step(
+        self, driver: Driver, load: Callable[[], Awaitable[job_pb2.GetStepResponse]]
+    ) -> job_pb2.GetStepResponse:
+        """Load a step. If it has a stored result, return when its turn has come."""
+
+        async def list_and_load() -> job_pb2.GetStepResponse:
+            if self._message.has_path:
+                await self._list(driver)
+            return await load()
+
+        def position_of(step: job_pb2.GetStepResponse) -> Position | None:
+            return (step.saved_ms, step.position) if step.HasField("result") and self._keeps_order() else None
+
+        return await self._order.load(driver, list_and_load(), position_of)
+
+    async def begin(self, driver: Driver, key: str, beginning: Awaitable[T]) -> T:
+        """Await the begin of a record. If that replays an earlier effect, return when its turn has come."""
+        record = (self._earlier or {}).get(key)
+        if record is None or record.state != RECORD_STATE_COMPLETED or not self._keeps_order():
+            return await beginning
+        return await self._order.load(driver, beginning, lambda _: (record.ended_ms, record.ended_revision))
+
+    def _keeps_order(self) -> bool:
+        return self._message.has_path and bool(self._unreached(Call("", "(any)"), 1))
+
+    async def _list(self, driver: Driver) -> dict[str, Record]:
+        while self._earlier is None:
+            with self._lock:
+                other, mine = self._listing, Future[None]()
+                self._listing = other or mine
+            if other is not None:
+                await driver.wait(other, 1.0)
+                continue
+            try:
+                records = await self._list_effects(driver)
+                self._earlier = {record.key: record for record in sorted(records, key=lambda each: each.begun_ms)}
+            finally:
+                self._listing = None
+                mine.set_result(None)
+        return self._earlier
+
+    # ---- new effects ---------------------------------------------------------------------------------------------
+
+    async def admit(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> Admission:
+        """Reach the call's effect. If the effect is new, wait until it may start, or decide to hold the occurrence.
+
+        ``remaining`` returns the run's remaining seconds, and raises if the run has ended.
+        """
+        with self._lock:
+            self._reached.add(call.key)
+            if call.decorated and not self._decorated:
+                self._decorated = True
+                self._blockers.clear()
+        if self._message.feature_level < LEVEL:
+            return Admission(call.key)
+        definition = "" if self._step_not_stored else call.key_definition
+        placement = dedup_pb2.Placement(decorated=call.decorated, key_definition=definition, inside=call.inside)
+        if not self.applies:
+            return Admission(call.key, placement)
+        record = (await self._order.load(driver, self._list(driver), lambda _: None)).get(call.key)
+        if record is not None and record.state != RECORD_STATE_RETRYABLE:
+            return Admission(self._reach(record), placement)
+        await self._wait_for_replays(driver, call, remaining)
+        with self._lock:
+            unreached = self._unreached(call)
+            if not unreached:
+                return Admission(call.key, placement)
+            if (settled := self._find_settled(call, unreached)) is not None:
+                return Admission(self._reach(settled), placement)
+            if self._hold:
+                raise errors.RecordUnknown(f"{call} did not start either: {self._hold}", reason="RECORD_UNKNOWN")
+            earlier = max(unreached, key=lambda each: _likeness(call, each))
+            placement.stands_for, self._hold = earlier.key, _explain(call, earlier, len(unreached))
+            return Admission(call.key, placement, self._hold)
+
+    def _reach(self, record: Record) -> str:
+        """Reach a record, and the effect that it stands for. Return its key."""
+        self._reached.add(record.key)
+        if record.placement.stands_for and record.state == RECORD_STATE_COMPLETED:
+            self._reached.add(record.placement.stands_for)
+            self.note_replay(record.placement.stands_for)
+        elif record.placement.stands_for and record.state == dedup_pb2.RECORD_STATE_UNKNOWN:
+            self._hold = self._hold or record.error
+        return record.key
+
+    def _find_settled(self, call: Call, unreached: list[Record]) -> Record | None:
+        """Return the settled hold that covers a call whose arguments change in every attempt, as a clock's would.
+
+        The call must have all the arguments that the hold and its earlier effect have in common.
+        """
+        by_key = {record.key: record for record in unreached}
+        for hold in (self._earlier or {}).values():
+            earlier = by_key.get(hold.placement.stands_for)
+            settled = hold.state == RECORD_STATE_COMPLETED and hold.name == call.name
+            if settled and earlier is not None and _parts(hold) & _parts(earlier) <= _parts(call):
+                return hold
+        return None
+
+    async def _wait_for_replays(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> None:
+        if not self._unreached(call, 1):
+            return
+        # Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
+        left, quiet, moves, alone = remaining() / 2, 0.0, self._moves, None
+        with self._blocked(call):
+            while left > 0 and not self._hold and self._unreached(call, 1):
+                if self._working or moves != self._moves:
+                    quiet, moves, alone = 0.0, self._moves, None
+                elif quiet >= self._quiet_s[0]:
+                    if alone is None:
+                        alone = threading.current_thread() is self.handler_thread and runs_alone()
+                    if alone or quiet >= self._quiet_s[1]:
+                        return
+                pause = min(POLL_S, self._quiet_s[0])
+                await driver.wait(Future(), pause)
+                left, quiet = min(left - pause, remaining()), quiet + pause
+
+    @contextmanager
+    def _blocked(self, call: Call) -> Iterator[None]:
+        """Keep a waiting call, and the calls around it, from counting as work that may still reach an effect."""
+        with self._lock:
+            for each in call.with_parents():
+                each.blocked += 1
+                self._working.discard(each)
+        try:
+            yield
+        finally:
+            with self._lock:
+                for each in call.with_parents():
+                    each.blocked -= 1
+                    if each.is_open and not each.blocked:
+                        self._working.add(each)
+
+    # ---- the rules -----------------------------------------------------------------------------------------------
+
+    def _unreached(self, call: Call, limit: int | None = None) -> list[Record]:
+        """Return up to ``limit`` earlier effects that the attempt must still reach before ``call`` may start."""
+        if not self._earlier:
+            return []
+        own, own_id = self._earlier.get(call.key), call_id(call.key)
+        passed = own.run_token if own is not None and not own.rejected else 0
+        with self._lock:
+            blockers = self._blockers.get((call.name, call.key_definition))
+            if blockers is None:
+                blockers = self._blockers[call.name, call.key_definition] = self._list_blockers(call, self._earlier)
+            while blockers and self._is_reached(blockers[0]):
+                blockers.popleft()
+            others = (each for each in blockers if each.run_token > passed and own_id not in each.placement.inside)
+            return list(islice((each for each in others if not self._is_reached(each)), limit))
+
+    def _list_blockers(self, call: Call, earlier: dict[str, Record]) -> deque[Record]:
+        records = earlier.values()
+        cleared = max((each.run_token for each in records if each.cleared and each.name == call.name), default=0)
+        later = (each for each in records if each.run_token >= cleared and _may_have_happened(each))
+        return deque(each for each in later if not self._is_known_by_key(each, call))
+
+    def _is_known_by_key(self, record: Record, call: Call) -> bool:
+        """Return whether the present code would give the record's work the same key, so that it cannot be repeated."""
+        definition = record.placement.key_definition
+        return (
+            self._decorated
+            and record.begun_ms < self._lost_step_ms
+            and is_current(record.name, definition)
+            and (record.name != call.name or definition == call.key_definition)
+        )
+
+    def _is_reached(self, record: Record) -> bool:
+        finished = record.state != RECORD_STATE_IN_PROGRESS
+        return (
+            record.key in self._reached
+            or not self._replayed.isdisjoint(record.placement.inside.split("/"))
+            or (self._checkpoint_loaded and finished and record.ended_revision <= self._message.checkpoint_revision)
+        )
+
+
+def _may_have_happened(record: Record) -> bool:
+    if record.state == RECORD_STATE_RETRYABLE:
+        return record.owner_loss == dedup_pb2.OWNER_LOSS_POLICY_RETRY and not record.rejected
+    return record.state != dedup_pb2.RECORD_STATE_FAILED and not record.placement.stands_for
+
+
+def _parts(call: Call | Record) -> set[str]:
+    """Return the summaries of a call's arguments."""
+    return {part.strip("[]{}") for part in call.detail.split(", ")}
+
+
+def _likeness(call: Call, record: Record) -> tuple[bool, int]:
+    return call.name == record.name, len(_parts(call) & _parts(record))
+
+
+def _explain(call: Call, earlier: Record, count: int) -> str:
+    shown = Call(earlier.key, earlier.name, earlier.detail)
+    missing = f"the earlier effect {shown}" if count == 1 else f"{count} earlier effects, such as {shown}"
+    return f"this attempt has not reached {missing}, so {call} did not start. It may be the same work in another form"

@@ -1,0 +1,161 @@
+"""The protocol of a step: work that is safe to repeat but expensive.
+
+Rules
+  * A result is committed before the call returns, with one commit. An exception is not stored.
+  * A result that cannot be stored still reaches the caller, with a warning. A later attempt repeats that step.
+  * Concurrent calls with one key wait for the first call.
+  * A cluster below feature level 3 cannot store steps. It stores the result as an idempotency record with the same key.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from tenure import dedup, errors
+from tenure._codec import codec
+from tenure._connection.session import GET_RECORD, GET_STEP, SAVE_STEP
+from tenure._effects.arguments import NAME_BYTES_MAX, shorten
+from tenure._effects.calls import Call
+from tenure._effects.drivers import Driver
+from tenure._effects.path import Admission
+from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, EffectRun, persist
+from tenure._serialization import return_hint
+from tenure.dedup import RESULT_BYTES_MAX, Attempt
+from tenure.v1 import dedup_pb2, job_pb2
+
+__all__ = ["Step"]
+
+log = logging.getLogger("tenure")
+
+T = TypeVar("T")
+NOT_STORED_BYTES_MAX = 256
+_MISSING = object()
+
+
+class Step:
+    """One call of a step. ``function`` is bound to its arguments."""
+
+    def __init__(self, run: EffectRun, call: Call, function: functools.partial[Any]) -> None:
+        self._run, self._state, self._call, self._function = run, run._state, call, function
+        self._key, self._message = call.key, run._state.message
+
+    async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
+        """Return the stored result, or call the function and store its result.
+
+        ``check`` is called once the earlier calls with this key have ended.
+        """
+        running, turn = self._state.running_steps, Future[None]()
+        with self._state.calling(self._run, self._call):
+            while (other := running.setdefault(self._key, turn)) is not turn:
+                await driver.wait(other, RETRY_DELAY_S)
+                self._run.raise_if_cancelled()
+            try:
+                check()
+                value = await self._replay(driver)
+                return await self._perform(driver) if value is _MISSING else value
+            finally:
+                del running[self._key]
+                turn.set_result(None)
+
+    async def _replay(self, driver: Driver) -> Any:
+        state, message = self._state, self._message
+        if not (message.may_have_steps or message.feature_level < 3 or self._key in state.saved_steps):
+            return _MISSING
+        step = await state.path.load_step(driver, lambda: driver.io(state.connection.io_thread, self._load))
+        if step.HasField("result"):
+            try:
+                value = codec.decode(step.result, return_hint(self._function.func))
+            except Exception as error:  # noqa: BLE001  the code may have changed since; the step is safe to repeat
+                name = self._call.name
+                log.warning("the stored result of step %r cannot be read, so the step runs again: %s", name, error)
+            else:
+                state.saved_steps.add(self._key)
+                state.replayed_step = True
+                state.path.note_replay(self._key)
+                return value
+        if step.saved_ms:
+            state.path.note_step_lost(step.saved_ms)
+        return _MISSING
+
+    async def _perform(self, driver: Driver) -> Any:
+        self._run.raise_if_cancelled()
+        self._state.did_work, started = True, time.monotonic()
+        value, self._call.own_error, cancelled = await driver.call(self._function)
+        if self._call.own_error is not None:
+            raise cancelled or self._call.own_error
+        request = self._request(value, started)
+        # Finish saving even if the caller is cancelled, because the result was expensive to compute.
+        _, error, cancelled_later = await driver.finish(self._state.connection.io_thread, lambda: self._save(request))
+        if failure := cancelled_later or cancelled or error:
+            raise failure
+        return value
+
+    def _request(self, value: object, started: float) -> job_pb2.SaveStepRequest:
+        request = job_pb2.SaveStepRequest(
+            run_id=self._message.run_id,
+            token=self._message.token,
+            key=self._key,
+            name=shorten(self._call.name, NAME_BYTES_MAX),
+            detail=self._call.detail,
+            duration_ms=round((time.monotonic() - started) * 1000),
+        )
+        try:
+            request.result = codec.encode(value)
+        except Exception as error:  # noqa: BLE001  the caller gets the value even if encoding it fails
+            self._drop_result(request, errors.format_error(error))
+        if len(request.result) > RESULT_BYTES_MAX:
+            self._drop_result(request, f"it has {len(request.result):,} bytes, and the limit is {RESULT_BYTES_MAX:,}")
+        return request
+
+    def _drop_result(self, request: job_pb2.SaveStepRequest, why: str) -> None:
+        log.warning("the result of step %r is not stored, so a later attempt repeats the step: %s", request.name, why)
+        request.result, request.not_stored = b"", shorten(why, NOT_STORED_BYTES_MAX)
+        self._state.path.note_step_not_stored()
+
+    # ---- on the I/O thread ---------------------------------------------------------------------------------------
+
+    async def _load(self) -> job_pb2.GetStepResponse:
+        request = job_pb2.GetStepRequest(run_id=self._message.run_id, key=self._key)
+        get_step = functools.partial(self._ask, GET_STEP, request)
+        return await self._persist(get_step if self._message.feature_level >= 3 else self._get_record)
+
+    async def _save(self, request: job_pb2.SaveStepRequest) -> None:
+        save = functools.partial(self._ask, SAVE_STEP) if self._message.feature_level >= 3 else self._save_record
+        try:
+            await self._persist(functools.partial(save, request))
+        except (errors.RunEnded, *UNANSWERED):
+            raise
+        except errors.TenureError as error:
+            if not request.not_stored:
+                self._drop_result(request, str(error))
+                await self._save(request)  # Saving the result failed, so try to record the step without its result.
+        else:
+            self._state.saved_steps.add(self._key)
+
+    async def _persist(self, request: Callable[[], Awaitable[T]]) -> T:
+        return await persist(self._message, self._run.remaining, request)
+
+    async def _ask(self, kind: Any, request: Any) -> Any:
+        connection = self._state.connection
+        timeout = connection.options.timeout
+        return await connection.call(kind, lambda: request, timeout=timeout, session=self._state.session)
+
+    async def _get_record(self) -> job_pb2.GetStepResponse:
+        try:
+            record: dedup_pb2.Record = (await self._ask(GET_RECORD, dedup_pb2.GetRecordRequest(key=self._key))).record
+        except errors.NotFound:
+            return job_pb2.GetStepResponse()
+        stored = record.state == dedup_pb2.RECORD_STATE_COMPLETED and not record.error
+        return job_pb2.GetStepResponse(result=record.result if stored else None)
+
+    async def _save_record(self, request: job_pb2.SaveStepRequest) -> None:
+        if not request.not_stored:
+            begun = await dedup.begin_record(self._state.connection, self._key, admission=Admission(self._key))
+            if isinstance(begun, Attempt):
+                begun._persistent = True
+                await begun._keep(request.result, "")
