@@ -95,8 +95,18 @@ async def get(target: Target, key: Key) -> None:
         output.line(f"error    {record.error}")
     if record.state == dedup_pb2.RECORD_STATE_COMPLETED:
         output.line(f"result   {display.content(record.result)}")
-    if record.job and record.state == dedup_pb2.RECORD_STATE_UNKNOWN:
-        output.lines(review.settle_lines(record.tenant, record.key, record.attempt, target.connection_flags))
+    if not record.job or record.state != dedup_pb2.RECORD_STATE_UNKNOWN:
+        return
+    subject = (record.tenant, record.key, record.attempt, target.connection_flags)
+    # List the earlier record instead of getting it, because an operator may have forgotten it.
+    prefix = record.placement.stands_for
+    listing = dedup_pb2.ListRecordsRequest(tenant=record.tenant, prefix=prefix, page_size=1)
+    listed = (await calls.send(target, listing)).records if prefix else ()
+    if earlier := next((each for each in listed if each.key == prefix), None):
+        known = f"{describe(earlier.name or prefix, earlier.detail)}: {display.enum(earlier, 'state')}"
+        output.lines(review.changed_path_lines(*subject, known))
+    else:
+        output.lines(review.settle_lines(*subject))
 
 
 @calling
@@ -141,6 +151,11 @@ async def resolve(
         target.print(calls.as_dict(response) | ({"occurrence": calls.as_dict(found[0])} if found else {}))
         return
     output.line(f"forgot {key}" if as_ is As.FORGET else f"{key} is {display.enum(response.record, 'state')}")
+    record = response.record
+    if as_ is As.COMPLETED and record.placement.stands_for and not result:
+        output.line(f"It is skipped, and returns the result that {record.placement.stands_for} has now.")
+    elif as_ is As.RETRY and record.cleared:
+        output.line(f"It may start. Later calls of {display.one_line(record.name)} need not reach the earlier effects.")
     if found:
         output.lines(continuation_lines(*found, target.connection_flags, key))
 

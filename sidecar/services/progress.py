@@ -122,5 +122,5 @@ def _effect_entry(record: Record, now_ms: int, earlier: Record | None = None) ->
         started_wall_ms=effect.begun_wall_ms,
         duration_ms=max(0, (effect.stopped_ms or record.ended_ms or now_ms) - record.begun_ms),
         error=shorten(record.error),
-        stands_for=earlier and _effect_entry(earlier, now_ms),
+        stands_for=None if earlier is None else _effect_entry(earlier, now_ms),
     )

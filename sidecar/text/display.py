@@ -66,6 +66,12 @@ def pasteable(text: str) -> str:
     return f"$'{''.join(escaped)}'"
 
 
+def reason(stored: str) -> str:
+    """Format an occurrence's reason. The count of effects that a success left undone is put into words."""
+    before, found, count = stored.rpartition("effects_not_done: ")
+    return f"{before}{pluralize(int(count), 'effect')} not done" if found and count.isdecimal() else stored
+
+
 def without_command(error: str) -> str:
     """Remove the suggested CLI commands from a client's error about an effect whose outcome is unknown.
 

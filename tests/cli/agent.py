@@ -55,6 +55,20 @@ class Agent:
         await self.dedup.FailRecord(fail, timeout=10)
         return key
 
+    async def change_path(self, run: job_pb2.Run) -> str:
+        """Complete the effect ``email (old)``, and hold ``email (new)`` as standing for it. Return the held key."""
+        old, new = (f"{run.idempotency_key}/email/{detail}" for detail in ("old", "new"))
+        owner: dict[str, Any] = {"tenant": self.tenant, "session_id": self.session}
+        for key, detail, stands_for in ((old, "old", ""), (new, "new", old)):
+            placement = dedup_pb2.Placement(stands_for=stands_for)
+            begin = dedup_pb2.BeginRecordRequest(**owner, key=key, name="email", detail=detail, placement=placement)
+            await self.dedup.BeginRecord(begin, timeout=10)
+        await self.dedup.CompleteRecord(
+            dedup_pb2.CompleteRecordRequest(**owner, key=old, attempt=1, result=b"7"), timeout=10
+        )
+        await self.dedup.FailRecord(dedup_pb2.FailRecordRequest(**owner, key=new, attempt=1, in_doubt=True), timeout=10)
+        return new
+
     async def acknowledge(self, run: job_pb2.Run) -> None:
         """When it has been interrupted."""
         wanted = job_pb2.GetRunRequest(tenant=self.tenant, run_id=run.run_id)

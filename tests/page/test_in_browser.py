@@ -208,6 +208,43 @@ async def test_doubts_are_settled_and_the_occurrence_continues(
     assert not (await explain(stubs, "mail", tenant="other")).occurrences[0].held
 
 
+@pytest.mark.parametrize(
+    ("answer", "consequence", "result", "cleared"),
+    [
+        ("Same work…", "returns the result of the earlier call", b"7", False),
+        ("New work…", "would be repeated", b"", True),
+    ],
+)
+async def test_a_changed_path_is_settled_either_way(
+    browser: Browser,
+    server: DashboardServer,
+    cluster: Cluster,
+    answer: str,
+    consequence: str,
+    result: bytes,
+    cleared: bool,
+) -> None:
+    stubs = cluster.stubs(local=True)
+    await apply(stubs, definition("mail", "other"))
+    await trigger(stubs, "mail", "other")
+    agent = Agent(stubs.job, await open_session(stubs, tenant="other", ttl_ms=600_000), "other", stubs.dedup)
+    run = await agent.claim("mail")
+    request = dedup_pb2.GetRecordRequest(tenant="other", key=await agent.change_path(run))
+    await agent.complete(run)
+    page = await open_dashboard(browser, server, TOKEN)
+    await page.get_by_role("button", name="Settle… other/mail").click()
+    await expect(page.locator(".doubts li")).to_contain_text("Not started")
+    await expect(page.locator(".doubts li")).to_contain_text("did not reach the earlier call email (old)")
+    await page.get_by_role("button", name=f"{answer} email (new)").click()
+    await expect(page.get_by_role("dialog")).to_contain_text(consequence)
+    await confirm(page, "Settle", "compared both")
+    await expect(page.locator("#notice")).to_contain_text("The occurrence continues.")
+    record = (await stubs.dedup.GetRecord(request, timeout=DEADLINE_S)).record
+    assert (record.result, record.cleared) == (result, cleared)
+    await agent.complete(await agent.claim("mail"))
+    await expect(page.locator(".due summary")).to_have_text("1 effect not done" if cleared else "Details")
+
+
 async def test_an_at_most_once_occurrence_continues_after_a_warning(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:

@@ -100,7 +100,9 @@ def as_json(response: job_pb2.ExplainOccurrenceResponse, flags: str) -> dict[str
         for entry in occurrence.get("progress", {}).get("entries", ()):
             if entry["state"] == "PROGRESS_STATE_IN_DOUBT":
                 tenant, key = occurrence["tenant"], entry["key"]
-                entry["commands"] = review.settle_commands(tenant, key, entry["record_attempt"], flags)
+                entry["commands"] = review.settle_commands(
+                    tenant, key, entry["record_attempt"], flags, changed_path="stands_for" in entry
+                )
     return value
 
 

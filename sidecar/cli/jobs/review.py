@@ -56,14 +56,20 @@ def needs_review(occurrence: job_pb2.Occurrence) -> bool:
     return occurrence.held or continuable or occurrence.progress.effects_in_doubt > 0
 
 
-def settle_commands(tenant: str, key: str, attempt: int, flags: str) -> dict[str, str]:
-    """Return two commands: one records that an effect happened, and the other that it did not."""
+def settle_commands(tenant: str, key: str, attempt: int, flags: str, *, changed_path: bool = False) -> dict[str, str]:
+    """Return two commands: one records that an effect happened, and the other that it did not.
+
+    After a changed path, the question is whether the earlier call has done the effect's work.
+    """
+    yes, no = (
+        ("the earlier call did this work", "it is new work") if changed_path else ("it happened", "it did not happen")
+    )
     # A key that looks like an option must follow "--".
     first, last = ("", f" -- {display.pasteable(key)}") if key.startswith("-") else (f" {display.pasteable(key)}", "")
     start = f"tenure dedup resolve{first} --tenant {display.quote(tenant)} --attempt {attempt}"
     return {
-        "happened": f"{start} --as completed --reason 'checked: it happened'{flags}{last}",
-        "not_happened": f"{start} --as retry --reason 'checked: it did not happen'{flags}{last}",
+        "happened": f"{start} --as completed --reason 'checked: {yes}'{flags}{last}",
+        "not_happened": f"{start} --as retry --reason 'checked: {no}'{flags}{last}",
     }
 
 
@@ -77,10 +83,34 @@ def settle_lines(tenant: str, key: str, attempt: int, flags: str) -> list[str]:
     ]
 
 
+def changed_path_lines(tenant: str, key: str, attempt: int, flags: str, earlier: str) -> list[str]:
+    """Explain an effect that is held because it may repeat the call ``earlier``, and return both ways to settle it."""
+    commands = settle_commands(tenant, key, attempt, flags, changed_path=True)
+    return [
+        f"{label('earlier')}{earlier}",
+        "  The new call has not started. Its attempt did not reach the earlier call, so it may be the same work.",
+        "  If the earlier call did this work, skip the new call and use the earlier result:",
+        commands["happened"],
+        "  If it is new work, run it. Later calls of this function then start too, although the earlier effects",
+        "  were not reached, so a changed call among them would be repeated:",
+        commands["not_happened"],
+    ]
+
+
 def doubt_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
     lines = []
     for entry in list_doubts(occurrence):
         what = describe(entry.name or entry.key, entry.detail)
+        if entry.HasField("stands_for"):
+            earlier = entry.stands_for
+            known = f"{describe(earlier.name, earlier.detail)}: {display.enum(earlier, 'state')}"
+            lines += ["", f"{label('new call')}{what}"]
+            lines += changed_path_lines(occurrence.tenant, entry.key, entry.record_attempt, flags, known)
+            if occurrence.restored:
+                lines.append(
+                    "  Warning: the new call may have run after the backup that this cluster was restored from."
+                )
+            continue
         lines += ["", f"{label('in doubt')}{what}, started {display.wall(entry.started_wall_ms)}"]
         lines.append(
             f"  {display.one_line(display.without_command(entry.error)) or 'Its agent was lost while it ran.'}"

@@ -95,7 +95,7 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
     """Format an occurrence's state and reason, such as ``skipped (overlap)``."""
     state = display.enum(occurrence, "state")
     count = f"{occurrence.count} times " if occurrence.count > 1 else ""
-    reason = f" ({occurrence.reason})" if occurrence.reason else ""
+    reason = f" ({display.reason(occurrence.reason)})" if occurrence.reason else ""
     held = ", HELD for review" if occurrence.held else ""
     return f"{count}{state}{reason}{held}"
 

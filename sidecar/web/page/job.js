@@ -9,7 +9,7 @@ import { button } from './dialog.js'
 import { differences } from './differences.js'
 import { author, condition, h, link, outcome, pluralize, recent, section, state } from './dom.js'
 import { doubts, explainOccurrence, loadDoubts } from './doubts.js'
-import { renderProgress, totals, withoutCommand } from './progress.js'
+import { describeReason, renderProgress, totals, withoutCommand } from './progress.js'
 import { retry } from './retry.js'
 import { duration, now, renderTime, renderTimes } from './time.js'
 
@@ -80,7 +80,7 @@ function due(job, row, held, reload) {
     if (!event.target.open || event.target.dataset.loaded) return
     event.target.dataset.loaded = 'yes'
     event.target.append(await loadDetails(row))
-  } }, h('summary', null, withoutCommand(row.error) || row.reason || 'Details'))
+  } }, h('summary', null, withoutCommand(row.error) || describeReason(row.reason) || 'Details'))
   const subject = `the occurrence due ${new Date(Number(row.dueWallMs)).toISOString()}${Number(row.sequence) ? `, sequence ${row.sequence}` : ''}`
   const canBackfill = !row.canRetry && BACKFILLABLE.includes(row.state.replace('OCCURRENCE_STATE_', '')) && !Number(row.sequence) && !held.some(each => each.dueWallMs === row.dueWallMs)
   const actions = [

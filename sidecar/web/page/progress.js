@@ -16,6 +16,8 @@ export const describe = entry => `${entry.name || entry.key}${entry.detail ? ` (
 // Strip the suggested command from a client's error about an effect in doubt, because it may be truncated or outdated.
 export const withoutCommand = text => text?.replace(/( is in doubt.*?) If it happened, run `.*/s, '$1').replace(/tenure dedup resolve.*/s, '…')
 
+export const describeReason = reason => reason?.replace(/effects_not_done: (\d+)$/, (_, count) => `${pluralize(Number(count), 'effect')} not done`)
+
 export function totals(progress) {
   const doubts = Number(progress.effectsInDoubt ?? 0)
   return `${pluralize(Number(progress.steps ?? 0), 'step')}, ${pluralize(Number(progress.effects ?? 0), 'effect')}${doubts ? `, ${doubts} in doubt` : ''}`

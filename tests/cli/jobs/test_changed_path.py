@@ -1,0 +1,66 @@
+"""An operator reads a changed path in the CLI, and pastes the command that settles it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.cli.agent import agent
+from tests.cli.jobs.conftest import Terminal
+
+pytestmark = pytest.mark.process
+
+
+def hold(terminal: Terminal, job: str) -> str:
+    """Create a job whose occurrence is held for a changed path. Return the key of the held effect."""
+    Path("jobs.yaml").write_text(f"jobs: [{{name: {job}, owner: a, runbook_url: 'https://a.test', schedule: manual}}]")
+    terminal.ok("job apply -f jobs.yaml")
+    terminal.ok(f"job trigger {job} --reason test")
+
+    async def run() -> str:
+        async with agent(terminal.address()) as one:
+            claimed = await one.claim(job)
+            key = await one.change_path(claimed)
+            await one.complete(claimed)
+            return key
+
+    return asyncio.run(run())
+
+
+def test_every_view_shows_both_calls(terminal: Terminal) -> None:
+    key = hold(terminal, "shown")
+    (_, entry) = sorted(
+        json.loads(terminal.ok("explain shown --json").out)["occurrences"][0]["progress"]["entries"],
+        key=lambda each: "commands" in each,
+    )
+    same, new = entry["commands"].values()
+    assert "--as completed --reason 'checked: the earlier call did this work'" in same
+    assert "--as retry --reason 'checked: it is new work'" in new
+    for command in ("explain shown", "job held shown", f"dedup get {key}"):
+        text = terminal.ok(command).out
+        assert "email (new)" in text and "earlier   email (old): " in text and "has not started" in text
+        assert f"use the earlier result:\n{same}\n" in text and f"would be repeated:\n{new}\n" in text
+        assert "If it happened" not in text
+
+
+def test_the_same_work_gets_the_earlier_result(terminal: Terminal) -> None:
+    key = hold(terminal, "same")
+    text = terminal.ok(f"dedup resolve {key} --attempt 1 --as completed --reason same").out
+    assert "It is skipped" in text and "continues" in text
+    assert "result   7" in terminal.ok(f"dedup get {key}").out
+
+
+def test_new_work_left_undone_is_counted(terminal: Terminal) -> None:
+    key = hold(terminal, "new")
+    assert "Later calls of email" in terminal.ok(f"dedup resolve {key} --attempt 1 --as retry --reason new").out
+
+    async def succeed() -> None:
+        async with agent(terminal.address()) as one:
+            await one.complete(await one.claim("new"))
+
+    asyncio.run(succeed())
+    for command in ("explain new", "job occurrences new"):
+        assert "succeeded (1 effect not done)" in terminal.ok(command).out
