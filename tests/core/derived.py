@@ -40,7 +40,8 @@ def derived(machine: Machine) -> dict[str, object]:
         "running": {session: sorted(running) for session, running in sorted(records._running.items())},
         "retained": records.retained,
         "effects": [
-            {key: sorted(found) for key, found in each.items()} for each in (records._effects, records._doubts)
+            {key: sorted(found) for key, found in each.items()}
+            for each in (records._effects, records._doubts, records._decorated)
         ],
         "evictable steps": {tenant: list(found) for tenant, found in machine._steps._evictable.items() if found},
         "agenda": sorted(machine._context.agenda._deadlines._armed),

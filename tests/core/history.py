@@ -1,9 +1,9 @@
 """Random histories of requests, and the recorded ones of each release.
 
-``python -m tests.core.history 0_2`` records four logs, each with a snapshot, in this version's encoding, and prints
-what test_history.py must expect of them: 0_2 (sessions, leases and records), 0_2_jobs (jobs, runs and switches),
-0_2_budgets and 0_2_limits. Run it once for each release, in a checkout of that release. The files never change
-afterwards, and every later version reads them.
+``python -m tests.core.history 0_3`` records five logs, each with a snapshot, in this version's encoding, and prints
+what test_history.py must expect of them: 0_3 (sessions, leases and records), 0_3_jobs (jobs, runs and switches),
+0_3_budgets, 0_3_limits and 0_3_effects. Run it once for each release, in a checkout of that release. The files never
+change afterwards, and every later version reads them.
 """
 
 from __future__ import annotations
@@ -281,6 +281,7 @@ def main(release: str) -> None:
     record(f"{release}_jobs", random_job_history(20_262, 4_000))
     record(f"{release}_budgets", simulated_history("jobs-budgets", 0))
     record(f"{release}_limits", simulated_history("jobs-limits", 0))
+    record(f"{release}_effects", simulated_history("jobs-effects", 0))
 
 
 def record(release: str, steps: list[Step]) -> None:

@@ -22,7 +22,7 @@ class World:
         self.do(c.SetLimits(limits=limits or c.Limits()))
         self.do(c.NameCluster(cluster="test"))
         self.define(**spec)
-        self.session = self.join(plain_keys=level >= 3)
+        self.session = self.join(plain_keys=level >= 3, follows_paths=level >= 4)
 
     def upgrade(self, level=3):
         self.do(c.SetLevel(level=level, release=RELEASES[level], actor="ann"))
@@ -53,12 +53,15 @@ class World:
         self.now_ms += ms
         self.do(c.Tick())
 
-    def join(self, plain_keys=True):
+    def join(self, plain_keys=True, **options):
         opened = self.do(
             c.OpenSession(tenant="t", suffix="x", ttl_ms=field_bounds.TTL_MAX_MS, connection="c", node="n1")
         )
-        self.do(c.ServeJobs(tenant="t", session=opened.session, jobs=("j",), slots=1, plain_keys=plain_keys))
+        self.serve(opened.session, plain_keys=plain_keys, **options)
         return opened.session
+
+    def serve(self, session, **options):
+        self.do(c.ServeJobs(**{"tenant": "t", "session": session, "jobs": ("j",), "slots": 1, **options}))
 
     def leave(self, session=None):
         self.do(c.CloseSession(tenant="t", session=session or self.session))
@@ -95,9 +98,9 @@ class World:
     def key(self, name):
         return f"{self.machine.idempotency_key(self.row)}-{name}"
 
-    def begin(self, name):
-        begin = c.BeginRecord(tenant="t", key=self.key(name), session=self.session, owner_loss=c.OwnerLoss.UNKNOWN)
-        return self.do(begin)
+    def begin(self, name, **placement):
+        about = {"tenant": "t", "key": self.key(name), "session": self.session}
+        return self.do(c.BeginRecord(**about, owner_loss=c.OwnerLoss.UNKNOWN, placement=c.Placement(**placement)))
 
     def effect(self, name, **failure):
         about = {"tenant": "t", "key": self.key(name), "session": self.session, "attempt": self.begin(name).attempt}

@@ -118,8 +118,11 @@ class Judge:
 
     def check_settled(self, events: Sequence[Event], unknown: set[tuple[str, str, int]]) -> None:
         assert unknown <= {(event.tenant, event.subject, event.due_ms) for event in events}
+        # A job that an agent redefined afterwards, in the same apply, may have had a shorter history.
+        redefined = {(event.tenant, event.subject) for event in events if event.kind is Kind.JOB_APPLIED}
         for due in unknown:
-            self.check_explained(*due)
+            if due[:2] not in redefined:
+                self.check_explained(*due)
 
     def check_explained(self, tenant: str, name: str, due_ms: int) -> None:
         rows = self.machine.occurrences_at(tenant, name, due_ms)

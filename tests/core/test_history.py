@@ -32,6 +32,11 @@ RELEASES = {
     "0_2_jobs": Expected("23903a42be71f8714c40c1b49f5def975c193628801ad9c5297e4276d42737b8", 3302, 234),
     "0_2_budgets": Expected("750050681e8099b5ec8d9e23322ddfe9aeef06ca4b9061a0912e3ad4e3726f57", 380, 55),
     "0_2_limits": Expected("fb7dff29c9704fe918b715701585b89ce04a66c173882383ae23a06b0ab8f640", 771, 97),
+    "0_3": Expected("571de0bd23a77e811e966b493d464ca5d58e5bc3b9159c12361c539e87dec97f", 1477, 240),
+    "0_3_jobs": Expected("aec38d6fbf05bc111c4b0979db283fff186cc52581c97555ad0394b1aadce407", 3223, 220),
+    "0_3_budgets": Expected("65e9061a2cf9ac8fb10e4b65d1bcfb516a357cdce4b434b5968040304b1ff9c4", 375, 49),
+    "0_3_limits": Expected("584845a0df32f4386fba5bec6e553d2c9a9b7562b3347eea5f0087309caf2aeb", 642, 69),
+    "0_3_effects": Expected("111447bfd0c50741c0c79022dc84ccb5e6453109d0db21231deda3e9c135abf5", 538, 53),
 }
 
 
@@ -41,7 +46,6 @@ UNRECORDED = {
     Reason.APPROVAL_NOT_FOUND,
     Reason.APPROVAL_PROTECTED,
     Reason.APPROVAL_TARGET_MISMATCH,
-    Reason.OCCURRENCE_NOT_RETRYABLE,
     Reason.OCCURRENCE_PROTECTED,
     Reason.JOB_DELETED,
     Reason.JOB_PROTECTED,
@@ -81,6 +85,6 @@ def test_the_logs_are_worth_replaying() -> None:
                 result, events = machine.apply(batch.stamp, request)
                 kinds.extend(event.kind for event in events)
                 reasons.append(getattr(result, "reason", None))
-    assert [kind for kind in Kind if kind not in kinds] == [Kind.RUN_SHARE_CHANGED]  # needs level 3
+    assert [kind for kind in Kind if kind not in kinds] == []
     never = {reason for reason in Reason if reason not in reasons and not reason.name.endswith("_FULL")}
     assert never == UNRECORDED

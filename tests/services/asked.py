@@ -26,6 +26,7 @@ class Noting:
         self.commands: list[Any] = []
         self.halted = ""
         self.on_halt: list[Any] = []
+        self.on_level: list[Any] = []
 
     def submit(self, command: Any, done: Any, **_: Any) -> int:
         self.commands.append(command)

@@ -45,6 +45,7 @@ from sidecar.core.commands import (
     FailRecord,
     FailRun,
     OwnerLoss,
+    Placement,
     RequestKey,
     SaveStep,
     ServeJobs,
@@ -175,6 +176,7 @@ class Worker(Agent):
         self._arrival_us = 0
         self._stream: SidecarStream | None = None
         self._plain_keys = False  # chosen at each restart; if False, the worker forms keys as release 0.1.0 does
+        self._follows_paths = False  # as announced with the served jobs
         self.leaving = False
 
     # ---- lifecycle -----------------------------------------------------------------------------------------------
@@ -189,6 +191,7 @@ class Worker(Agent):
         yield from self._open()
         slots = world.between(1, 3)
         polls = world.chance(200)
+        self._follows_paths = False
         # Imitate a rollback of the agents: after a third of the simulation, most workers form idempotency keys as
         # release 0.1.0 does.
         if world.shape.effects:
@@ -215,8 +218,11 @@ class Worker(Agent):
         yield from self._leave(polls=polls)
 
     def _serve(self, jobs: tuple[str, ...], slots: int) -> Step:
+        # In one life out of three, a worker with plain keys acts like a client of release 0.3.0.
+        self._follows_paths = self._plain_keys and self._level() >= 4 and self._life % 3 != 0
+        abilities = {"plain_keys": self._plain_keys, "follows_paths": self._follows_paths}
         yield from self._call(
-            ServeJobs(tenant=self._tenant, session=self._session, jobs=jobs, slots=slots, plain_keys=self._plain_keys)
+            ServeJobs(tenant=self._tenant, session=self._session, jobs=jobs, slots=slots, **abilities)
         )
 
     def _leave(self, *, polls: bool) -> Step:
@@ -531,9 +537,14 @@ class Worker(Agent):
             if not self._may_act(work):
                 return
             own["key"] = f"{run.idempotency_key}{separator}{name}"
-            begun = yield from self._call(
-                BeginRecord(**own, owner_loss=OwnerLoss.UNKNOWN, retention_ms=RETENTION_MIN_MS, detail=run.run_id)
+            begin = BeginRecord(
+                **own,
+                owner_loss=OwnerLoss.UNKNOWN,
+                retention_ms=RETENTION_MIN_MS,
+                detail=run.run_id,
+                placement=Placement(decorated=self._follows_paths),
             )
+            begun = yield from self._call(begin)
             if not isinstance(begun, RecordBegun) or begun.outcome is not BeginOutcome.NEW:
                 continue
             yield self._pause(work, world.between(5 * MILLISECOND, 150 * MILLISECOND))

@@ -264,6 +264,7 @@ class JobChecker:
             return
         if isinstance(command, ServeJobs):
             self._serving[command.session] = (command.jobs, command.slots)
+            self.progress.follows_paths[command.session] = command.follows_paths
         elif isinstance(command, OpenSession) and isinstance(result, SessionOpened):
             own = {"agent": command.agent, "version": command.version, "host": command.host}
             self._labels[result.session] = dict(command.labels) | own
@@ -526,6 +527,7 @@ class JobChecker:
         self._check_may_start(host, stamp, event, key, row)
         if not (self.fits(event.session, key) and (claimed or self.has_slot(event.session, key[1]))):
             self.violation("wrong-worker", host, f"{event.run} of {key} goes to {event.session}")
+        self.progress.on_run_assigned(host, key, event)
         self._check_start_rate(host, event)
         self._limits.on_run_started(host, event, self.jobs[key[:2]].spec.limits)
         if event.token <= self._last_token:

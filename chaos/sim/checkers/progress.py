@@ -53,6 +53,8 @@ class ProgressChecker:
         self._jobs = jobs
         self._occurrence_of: dict[str, OccurrenceKey] = {}  # effect key -> occurrence
         self._doubts: dict[str, None] = {}
+        self._decorated: dict[str, bool] = {}  # by effect key
+        self.follows_paths: dict[str, bool] = {}  # by session
 
     def in_doubt(self, key: OccurrenceKey) -> bool:
         """Return whether this occurrence has started an effect whose outcome is unknown."""
@@ -66,8 +68,16 @@ class ProgressChecker:
             self._jobs.reach(f"effect in doubt: {event.kind.name.lower()}")
         elif event.kind in (Kind.RECORD_RESOLVED, Kind.RECORD_COMPLETED):
             self._doubts.pop(event.subject, None)
+        elif event.kind is Kind.RECORD_FORGOTTEN:
+            self._decorated.pop(event.subject, None)
         if event.kind is Kind.RECORD_COMPLETED:
             self._jobs.occurrences[self._occurrence_of[event.subject]].progress.completed[event.subject] = None
+
+    def on_run_assigned(self, host: str, key: OccurrenceKey, event: Event) -> None:
+        if any(map(self._decorated.get, self._jobs.occurrences[key].progress.effects)):
+            self._jobs.reach("continued after a decorated effect")
+            if not self.follows_paths.get(event.session):
+                self._jobs.violation("path-ignored", host, f"{key} has a path, and goes to the older {event.session}")
 
     def on_occurrence_ended(self, host: str, key: OccurrenceKey, event: Event) -> None:
         if event.cause != "unknown" and self.in_doubt(key):
@@ -87,10 +97,13 @@ class ProgressChecker:
         key = self._occurrence_of[command.key] = self._jobs.runs[command.detail].key
         progress = self._jobs.occurrences[key].progress
         progress.effects[command.key] = None
+        begun = any(event.kind is Kind.RECORD_BEGUN and event.subject == command.key for event in events)
+        if begun:
+            self._decorated[command.key] = command.placement.decorated
         if command.key not in progress.completed:
             return
         self._jobs.reach("effect replayed")
-        if any(event.kind is Kind.RECORD_BEGUN and event.subject == command.key for event in events):
+        if begun:
             self._jobs.violation("progress-lost", host, f"{key} begins the completed effect {command.key} again")
 
     def _on_effect_resolved(self, host: str, effect: str, events: Sequence[Event]) -> None:

@@ -197,6 +197,12 @@ def give_any_client_a_later_attempt() -> Patches:
     yield Runs, "_began_with_plain_keys", lambda self, row: False
 
 
+@register_mutant("jobs-effects", breaks="path-ignored")
+def give_any_client_a_recorded_path() -> Patches:
+    """Give an occurrence with a decorated effect to a client that does not follow its recorded path."""
+    yield Runs, "_would_ignore_path", lambda self, row, session: False
+
+
 @register_mutant("jobs-effects", "jobs-agents", breaks="attempts")
 def restart_a_deferred_run_that_is_at_most_once() -> Patches:
     """Assume that a deferred run never had an effect, so that an at-most-once run starts again."""

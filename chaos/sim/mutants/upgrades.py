@@ -28,7 +28,7 @@ def write_a_new_field_too_early() -> Patches:
     yield snapshot, "has_added_fields", lambda kind: False
 
 
-@register_mutant("upgrade", breaks="code-crash")
+@register_mutant("upgrade-first", breaks="code-crash")
 def propose_what_some_do_not_know() -> Patches:
     """Propose a command that needs a higher feature level than the cluster has."""
     yield proposer, "level_of", lambda command: 1

@@ -83,6 +83,7 @@ _JOBS = {
     "doubt-stuck": "an occurrence continues once its last effect in doubt is resolved",
     "progress-lost": "steps and completed effects are kept while their occurrence can continue",
     "key-changed": "all attempts at an occurrence use the same keys, regardless of client version",
+    "path-ignored": "only a client that follows paths continues an occurrence with a decorated effect",
     "over-budget": "a run's allowance never exceeds the remaining budget without approval",
     "reservation": "a budget's reserved amount equals the allowances that its runs hold",
     "spent": "a budget counts each reported cost once, and counts a lost run's allowance until it is settled",
