@@ -73,7 +73,10 @@ class Handler(socketserver.BaseRequestHandler):
 
 
 class Http(Handler):
-    """Actions: a status, "303 URL", "not json", a failure, or "body" and a failure in the middle of a 200 response."""
+    """Actions: a status, "303 URL", "not json", a failure, or "body" and a failure in the middle of a 200 response.
+
+    "later" is a 503 with Retry-After, and "json BODY" is a 200 response.
+    """
 
     def converse(self) -> None:
         if not self.reader.readline():
@@ -85,13 +88,17 @@ class Http(Handler):
             self.fail(argument)
         elif action == "not":
             self.respond("200", b"<html>")
+        elif action == "json":
+            self.respond("200", argument.encode())
+        elif action == "later":
+            self.respond("503", b'{"error": {"message": "scripted"}}', header="retry-after: 0\r\n")
         elif not self.fail(action):
             body = {"error": {"message": "scripted", "type": "api_error"}} if action != "200" else {"id": "1"}
             self.respond(action, json.dumps(body).encode(), location=argument or "/next")
 
-    def respond(self, status: str, body: bytes, *, length: int = 0, location: str = "/") -> None:
+    def respond(self, status: str, body: bytes, *, length: int = 0, location: str = "/", header: str = "") -> None:
         head = f"HTTP/1.1 {status} Scripted\r\nContent-Type: application/json\r\nConnection: close\r\n"
-        head += f"Location: {location}\r\nContent-Length: {length or len(body)}\r\n\r\n"
+        head += f"{header}Location: {location}\r\nContent-Length: {length or len(body)}\r\n\r\n"
         self.request.sendall(head.encode() + body)
 
 

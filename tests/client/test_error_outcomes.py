@@ -18,7 +18,8 @@ from typing import Any
 import grpc
 import pytest
 from tenure import errors
-from tenure._error_outcomes import ERRORS_MAX, outcome_of
+from tenure._error_outcomes import ERRORS_MAX, outcome_of, outcome_of_response
+from tenure._stored_response import ErrorResponse, StoredResponse
 
 from sidecar.tls.issue import write_development_certificates
 from tests.client.failing_servers import (
@@ -67,6 +68,12 @@ def linked(error: BaseException, **links: BaseException) -> BaseException:
         (errors.RunEnded("replaced"), "in_doubt"),
         (errors.Unavailable("no leader"), None),
         (ConnectionRefusedError(), "not_done"),
+        (linked(errors.NotDone(), cause=TimeoutError()), "not_done"),
+        (linked(ValueError(), cause=errors.NotDone()), "not_done"),
+        (linked(ValueError(), context=errors.NotDone()), None),
+        (ErrorResponse(StoredResponse(429, b"")), "not_done"),
+        (ErrorResponse(StoredResponse(500, b"")), "in_doubt"),
+        (ErrorResponse(None), "in_doubt"),
         (linked(ValueError(), cause=TimeoutError()), "in_doubt"),
         (linked(ValueError(), cause=KeyError(), context=TimeoutError()), "in_doubt"),
         (linked(ValueError(), cause=ConnectionRefusedError()), "not_done"),
@@ -80,6 +87,13 @@ def linked(error: BaseException, **links: BaseException) -> BaseException:
 )
 def test_errors_and_their_chains(error: BaseException, expected: str | None) -> None:
     assert outcome_of(error) == expected
+
+
+def test_a_stopped_request_is_a_strict_rejection() -> None:
+    stopped = errors.Definite("over budget")
+    stopped._stopped_a_request = True
+    for error in (stopped, linked(ValueError(), cause=stopped)):
+        assert (outcome_of(error), outcome_of(error, strict=True)) == (None, "not_done")
 
 
 def test_the_error_that_the_caller_was_handling_is_ignored() -> None:
@@ -131,6 +145,14 @@ print(*sorted({"aiohttp", "httpx", "requests", "smtplib", "urllib3"} & set(sys.m
 def test_urllib(script: list[str], expected: str) -> None:
     with serving(Http, *script) as server:
         assert outcome_of(error_of(lambda: post(server.url, timeout_for(*script)))) == expected
+
+
+@pytest.mark.parametrize(("action", "expected"), [("503", "in_doubt"), ("later", "not_done")])
+def test_a_strict_503_needs_retry_after(action: str, expected: str) -> None:
+    with serving(Http, action) as server:
+        error: Any = error_of(lambda: post(server.url))
+    assert outcome_of(error, strict=True) == outcome_of_response(error.fp, strict=True) == expected
+    assert outcome_of(error) == outcome_of_response(error.fp, strict=False) == "not_done"
 
 
 def test_urllib_cannot_connect(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import cache, partial
+from traceback import clear_frames
 from typing import Any
 
 import pytest
 import tenure
 from tenure import testing
-from tenure._error_outcomes import outcome_of
+from tenure._error_outcomes import outcome_of, outcome_of_response
 
 from tests.client.failing_servers import (
     PATIENCE,
@@ -28,6 +31,7 @@ from tests.client.failing_servers import (
     serving,
     timeout_for,
 )
+from tests.client.test_error_outcomes import post
 from tests.client.test_once_and_steps import triggered
 
 
@@ -126,10 +130,28 @@ def with_boto3(url: str, timeout: float, *, retry: bool = False) -> None:
         client.close()
 
 
+def with_resend(url: str, timeout: float) -> None:
+    resend = package("resend")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(resend, "api_url", url)
+        patch.setattr(resend, "default_http_client", resend.RequestsClient(timeout=timeout))
+        resend.Emails.send({"from": "shop@example.com", "to": "ann@example.com", "subject": "Hi", "text": "Hi"})
+
+
+def with_slack(url: str, timeout: float, *, retry: bool = False) -> None:
+    client = package("slack_sdk").WebClient("dummy", url, timeout, retry_handlers=None if retry else [])
+    client.chat_postMessage(channel="C1", text="Hi")
+
+
+def with_async_slack(url: str, timeout: float) -> None:
+    client = package("slack_sdk.web.async_client").AsyncWebClient("dummy", url, timeout, retry_handlers=[])
+    asyncio.run(client.chat_postMessage(channel="C1", text="Hi"))
+
+
 Send = Callable[..., None]
 HTTP_CLIENTS = [with_httpx, with_async_httpx, with_requests, with_aiohttp]
 SDKS = [with_openai, with_anthropic, with_stripe, with_boto3]
-every_client = pytest.mark.parametrize("send", HTTP_CLIENTS + SDKS)
+every_client = pytest.mark.parametrize("send", [*HTTP_CLIENTS, *SDKS, with_resend, with_slack])
 
 
 def outcome(send: Send, url: str, timeout: float = PATIENCE) -> str | None:
@@ -151,6 +173,29 @@ def test_a_rejected_request_is_not_done(send: Send, status: str) -> None:
 
 
 @every_client
+@pytest.mark.parametrize(("action", "expected"), [("503", "in_doubt"), ("later", "not_done"), ("429", "not_done")])
+def test_a_strict_503_needs_retry_after(send: Send, action: str, expected: str) -> None:
+    with serving(Http, action) as server:
+        assert outcome_of(error_of(lambda: send(server.url, PATIENCE)), strict=True) == expected
+
+
+@pytest.mark.parametrize("library", ["httpx", "requests", "urllib3"])
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        *[([each], "not_done") for each in ("429", "later")],
+        *[(each, "in_doubt") for each in (["200"], ["500"], ["503"], ["303", "404"])],
+    ],
+    ids=str,
+)
+def test_a_returned_response_is_judged(library: str, script: list[str], expected: str) -> None:
+    options = {"follow_redirects": True} if library == "httpx" else {}
+    with serving(Http, *script) as server:
+        response = package(library).request("POST", server.url, **options)
+    assert outcome_of_response(response, strict=True) == expected
+
+
+@every_client
 def test_a_request_that_was_never_sent_is_not_done(send: Send, monkeypatch: pytest.MonkeyPatch) -> None:
     # An event loop on a busy machine can miss a short connect timeout, so only this test sets one.
     impatient = partial(send, connect=TIMEOUT) if send in (with_async_httpx, with_aiohttp) else send
@@ -165,7 +210,7 @@ def test_a_request_that_was_never_sent_is_not_done(send: Send, monkeypatch: pyte
         assert outcome(send, f"http://localhost:{port}") == "not_done"
 
 
-@pytest.mark.parametrize("send", [*HTTP_CLIENTS, with_openai, with_anthropic, with_stripe])
+@pytest.mark.parametrize("send", [*HTTP_CLIENTS, with_openai, with_anthropic, with_stripe, with_resend, with_slack])
 def test_an_unreadable_success_is_in_doubt(send: Send) -> None:
     with serving(Http, "not json") as server:
         assert outcome(send, server.url) == "in_doubt"
@@ -257,6 +302,13 @@ def test_every_try_of_a_urllib3_retry_counts(first: str, expected: str, raise_on
         assert (outcome(partial(with_requests, retries=retry), server.url), server.requests) == (expected, 3)
 
 
+def test_a_retried_503_is_strictly_in_doubt() -> None:
+    retry = package("urllib3").Retry(1, allowed_methods=None, status_forcelist=[503])
+    with serving(Http, "503", "429") as server:
+        error = error_of(lambda: with_requests(server.url, PATIENCE, retry))
+    assert (outcome_of(error), outcome_of(error, strict=True)) == ("not_done", "in_doubt")
+
+
 def test_a_urllib3_retry_that_never_connected_is_not_done() -> None:
     for unreachable, timeout in ((refusing, PATIENCE), (not_accepting, TIMEOUT)):
         with unreachable() as port:
@@ -269,6 +321,104 @@ def test_tenacity_does_not_hide_doubt_behind_a_429(reraise: bool) -> None:
     send = tenacity.retry(stop=tenacity.stop_after_attempt(2), reraise=reraise)(with_httpx)
     with serving(Http, "reset", "429") as server:
         assert (outcome(send, server.url), server.requests) == ("in_doubt", 2)
+
+
+def with_tenacity(url: str, timeout: float) -> None:
+    tenacity = package("tenacity")
+    tenacity.retry(stop=tenacity.stop_after_attempt(1), reraise=True)(post)(url, timeout)
+
+
+@pytest.mark.parametrize("send", [*HTTP_CLIENTS, *SDKS, with_resend, with_slack, with_tenacity])
+def test_missing_local_variables_mean_doubt(send: Send) -> None:
+    with refusing() as port:
+        error = each = error_of(lambda: send(f"http://127.0.0.1:{port}", PATIENCE))
+    assert outcome_of(error) == "not_done"
+    while each is not None:
+        clear_frames(each.__traceback__)
+        each = each.__cause__ or each.__context__
+    assert outcome_of(error) == "in_doubt"
+
+
+@pytest.mark.parametrize(
+    ("send", "path"),
+    [
+        (with_httpx, "response.status_code"),
+        (with_httpx, "response.history"),
+        (with_requests, "response.status_code"),
+        (with_requests, "response.history"),
+        (with_requests, "response.raw._retries"),
+        (with_requests, "response.raw._retries.history"),
+        (with_aiohttp, "status"),
+        (with_stripe, "http_status"),
+        (with_boto3, "response.ResponseMetadata.HTTPStatusCode"),
+        (with_boto3, "response.ResponseMetadata.RetryAttempts"),
+        (with_resend, "code"),
+        (with_slack, "response.status_code"),
+        (with_slack, "response._client.retry_handlers"),
+    ],
+)
+def test_a_missing_attribute_means_doubt(send: Send, path: str) -> None:
+    with serving(Http, "429") as server:
+        error = error_of(lambda: send(server.url, PATIENCE))
+    assert outcome_of(error) == "not_done"
+    *parents, name = path.split(".")
+    fields = vars(error)
+    for parent in parents:
+        fields = getattr(fields[parent], "__dict__", fields[parent])
+    fields["renamed"] = fields.pop(name)
+    assert outcome_of(error) == "in_doubt"
+
+
+@pytest.mark.parametrize("send", [with_slack, with_async_slack])
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        *[(each, "in_doubt") for each in ("internal_error", "fatal_error", "request_timeout", "service_unavailable")],
+        *[(each, "not_done") for each in ("ratelimited", "invalid_arguments", "channel_not_found", "not_authed")],
+        ("something_new", None),
+    ],
+)
+def test_slack_is_judged_by_its_error_code(send: Send, code: str, expected: str | None) -> None:
+    with serving(Http, f"json {json.dumps({'ok': False, 'error': code})}") as server:
+        assert outcome(send, server.url) == expected
+
+
+@pytest.mark.usefixtures("no_backoff")
+def test_slacks_default_retry_hides_no_doubt() -> None:
+    send = partial(with_slack, retry=True)
+    with serving(Http, "reset", "429") as server:
+        assert (outcome(send, server.url), server.requests) == ("in_doubt", 2)
+    with serving(Http, 'json {"ok": false, "error": "channel_not_found"}') as server:
+        assert outcome(send, server.url) == "not_done"
+
+
+MCP_SERVER = """
+import os
+from mcp import MCPError
+from mcp.server.mcpserver import MCPServer
+
+server = MCPServer("mail")
+
+@server.tool()
+def send(code: int) -> None:
+    if not code:
+        os._exit(1)
+    raise MCPError(code, "scripted")
+
+server.run()
+"""
+
+
+@pytest.mark.parametrize(("code", "expected"), [(0, "in_doubt"), (-32603, "in_doubt"), (-32602, "not_done")])
+def test_mcp_is_judged_by_its_error_code(code: int, expected: str) -> None:
+    mcp = package("mcp")
+
+    async def send() -> None:
+        server = mcp.StdioServerParameters(command=sys.executable, args=["-c", MCP_SERVER])
+        async with mcp.Client(mcp.stdio_client(server, errlog=sys.__stderr__)) as client:
+            await client.call_tool("send", {"code": code})
+
+    assert outcome_of(error_of(lambda: asyncio.run(send()))) == expected
 
 
 def insert(port: int) -> None:

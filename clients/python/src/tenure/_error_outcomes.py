@@ -2,7 +2,7 @@
 
 Libraries are recognized by class and module names, so this module imports none of them. If the exception alone does not
 show whether the request was sent, the frames of its traceback are examined. docs/reference/effect-errors.md lists the
-rules.
+rules. If a library's attribute or local variable is not where this module expects it, the effect is in doubt.
 """
 
 from __future__ import annotations
@@ -13,6 +13,9 @@ from collections.abc import Iterator
 from traceback import walk_tb
 from types import FrameType
 from typing import Any, Final, Literal
+
+from tenure._stored_response import ErrorResponse
+from tenure.errors import NotDone
 
 __all__ = ["IN_DOUBT", "NOT_DONE", "Outcome", "outcome_of", "outcome_of_response", "outcome_of_status"]
 
@@ -154,15 +157,30 @@ TRANSPORTS = {
 LOW_LEVEL = {"anyio", "asyncio", "builtins", "ssl"}
 # This module can detect the automatic retries of these packages. It can therefore tell whether a rejection answers the
 # first try, or follows a try that may have taken effect.
-HTTP_CLIENTS = {"aiohttp", "anthropic", "botocore", "httpx", "openai", "requests", "stripe", "urllib", "urllib3"}
-# For each library's retry loop: the name of its counter variable, and the counter's value during the first try.
-RETRY_COUNTERS = {
-    "anthropic": ("retries_taken", 0),
-    "botocore": ("attempts", 1),
-    "openai": ("retries_taken", 0),
-    "stripe": ("num_retries", 0),
+HTTP_CLIENTS = {
+    "aiohttp", "anthropic", "botocore", "httpx", "openai", "requests", "resend", "slack_sdk", "stripe", "urllib",
+    "urllib3",
+}  # fmt: skip
+# When their library raises these errors, they always have an HTTP status.
+STATUS_ERRORS = {
+    "aiohttp.ClientResponseError",
+    "anthropic.APIStatusError",
+    "botocore.ClientError",
+    "httpx.HTTPStatusError",
+    "openai.APIStatusError",
+    "requests.HTTPError",
+    "resend.ResendError",
+    "slack_sdk.SlackApiError",
+    "urllib.HTTPError",
 }
 
+# JSON-RPC codes for an unknown method, invalid parameters, and the preconditions of MCP. The codes for a parse error
+# and an invalid request are missing, because the SDK also uses them for a response that it cannot read.
+MCP_REJECTIONS = {-32601, -32602, -32020, -32021, -32022, -32042}
+SLACK_REJECTIONS = re.compile(
+    r"rate_?limited|(invalid|missing|no|not|too_many|token|restricted)_\w+|\w+_(not_found|too_long|denied)|is_archived"
+)
+SLACK_DOUBTS = {"internal_error", "fatal_error", "request_timeout", "service_unavailable"}
 GRPC_REJECTIONS = {
     "ABORTED",
     "ALREADY_EXISTS",
@@ -188,16 +206,17 @@ def outcome_of(
 
     ``handled`` is the exception that the caller was already handling when the effect started. It is not examined.
     With ``retries_known``, the caller has seen a library's earlier tries itself, so they cause no doubt here.
+    With ``strict``, a 503 needs a Retry-After header to be a rejection, and a request that Tenure stopped is one.
     """
     try:
-        if _has_doubt(error, handled, retries_known):
+        if _has_doubt(error, handled, retries_known, strict):
             return IN_DOUBT
-        return NOT_DONE if _is_not_done(error, handled, WRAPPERS_MAX) else None
+        return NOT_DONE if _is_not_done(error, handled, strict, WRAPPERS_MAX) else None
     except Exception:  # noqa: BLE001 - a malformed error must not replace the original one
         return IN_DOUBT
 
 
-def _has_doubt(first: BaseException, handled: BaseException | None, retries_known: bool) -> bool:
+def _has_doubt(first: BaseException, handled: BaseException | None, retries_known: bool, strict: bool) -> bool:
     """Return whether ``first``, or any error linked to it, suggests that the effect may have happened."""
     pending = [(first, False)]
     seen: set[tuple[int, bool]] = set()
@@ -213,31 +232,36 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
         if len(seen) > ERRORS_MAX:
             return True
         if not connecting:
-            outcome = _classify(error, handled)
+            outcome = _classify(error, handled, strict)
             # A budget or a limit can stop the retry of a request whose first try was processed.
             rejected = outcome == NOT_DONE or _get(error, "_stopped_a_request")
-            if outcome == IN_DOUBT or (rejected and not retries_known and _may_hide_earlier_request(error)):
+            if outcome == IN_DOUBT or (rejected and not retries_known and _may_hide_earlier_request(error, strict)):
                 return True
+            if _states_not_done(error):  # The function's statement overrides the errors behind it.
+                continue
             connecting = outcome == NOT_DONE and _failed_to_connect(error)
         pending += [(other, connecting) for other in _linked_errors(error) if other is not handled]
         pending += [(entry.error, False) for entry in _urllib3_history(error) if entry.error is not None]
     return False
 
 
-def _is_not_done(error: BaseException, handled: BaseException | None, depth: int) -> bool:
+def _is_not_done(error: BaseException, handled: BaseException | None, strict: bool, depth: int) -> bool:
     """Return whether ``error`` or its ``__cause__`` is a known rejection.
 
     ``__context__`` is ignored, because other code ran after that error was caught and may have had an effect.
     """
-    if _classify(error, handled) == NOT_DONE:
+    if _classify(error, handled, strict) == NOT_DONE:
         return True
     causes = error.exceptions if isinstance(error, BaseExceptionGroup) else (error.__cause__,)
     return depth > 0 and all(
-        cause is not None and cause is not handled and _is_not_done(cause, handled, depth - 1) for cause in causes
+        cause is not None and cause is not handled and _is_not_done(cause, handled, strict, depth - 1)
+        for cause in causes
     )
 
 
-def _classify(error: BaseException, handled: BaseException | None, depth: int = WRAPPERS_MAX) -> Outcome | None:
+def _classify(
+    error: BaseException, handled: BaseException | None, strict: bool, depth: int = WRAPPERS_MAX
+) -> Outcome | None:
     """Classify one error, without regard to earlier tries."""
     if isinstance(error, BaseExceptionGroup):
         return None
@@ -247,7 +271,7 @@ def _classify(error: BaseException, handled: BaseException | None, depth: int = 
     packages = {name.partition(".")[0] for name in classes}
     if functions & AFTER_RESPONSE_FUNCTIONS:
         return IN_DOUBT
-    if _failed_to_connect(error):
+    if _failed_to_connect(error) or _states_not_done(error) or (strict and _get(error, "_stopped_a_request")):
         return NOT_DONE
     if "grpc.RpcError" in classes:
         return _classify_grpc(error)
@@ -255,20 +279,36 @@ def _classify(error: BaseException, handled: BaseException | None, depth: int = 
         return _classify_postgres(error, classes)
     if classes & {"smtplib.SMTPResponseException", "smtplib.SMTPRecipientsRefused"}:
         return _classify_smtp(error)
-    if (status := _http_status(error, classes)) is not None:
-        outcome = outcome_of_status(status)
-        if packages & HTTP_CLIENTS:
+    if classes & {"mcp.MCPError", "mcp.McpError"}:
+        rejected = _get(error, "error", "code") in MCP_REJECTIONS or "mcp.SessionNotFoundError" in classes
+        return NOT_DONE if rejected else IN_DOUBT
+    if "resend.ResendError" in classes and _get(error, "error_type") == "HttpClientError":
+        # The SDK makes up status 500 for any error of its HTTP client.
+        inner = error.__context__
+        return NOT_DONE if inner and depth and _is_not_done(inner, handled, strict, depth - 1) else IN_DOUBT
+    status = _http_status(error, classes)
+    if status == 200 and "slack_sdk.SlackApiError" in classes:
+        return _classify_slack(error)
+    if status is not None:
+        outcome = _outcome_of_answer(status, error, strict)
+        if packages & HTTP_CLIENTS or isinstance(error, ErrorResponse):
             return outcome
         if status >= 400 and outcome == IN_DOUBT:
             return IN_DOUBT
+    elif isinstance(error, ErrorResponse) or _has_unreadable_status(error, classes):
+        return IN_DOUBT
     if classes & WRAPPERS:
         inner = next(_linked_errors(error), None)
         if inner is None or inner is handled or depth == 0:
             return IN_DOUBT
-        return _classify(inner, handled, depth - 1) or IN_DOUBT
+        return _classify(inner, handled, strict, depth - 1) or IN_DOUBT
     if classes & INTERRUPTIONS or any("Timeout" in name for name in classes):
         return IN_DOUBT
     return IN_DOUBT if isinstance(error, OSError) and error.errno in NETWORK_ERRNOS else None
+
+
+def _states_not_done(error: BaseException) -> bool:
+    return isinstance(error, NotDone) and not error._used
 
 
 def _failed_to_connect(error: BaseException) -> bool:
@@ -293,14 +333,24 @@ def _http_status(error: BaseException, classes: set[str]) -> int | None:
     if "urllib3.ResponseError" in classes:  # urllib3 keeps the last status only in the message
         found = re.search(r"too many (\d{3}) ", str(error))
         return int(found[1]) if found else None
+    if "resend.ResendError" in classes:
+        return int(code) if (code := str(_get(error, "code"))).isdigit() else None
     candidates = (
         _get(error, "status_code"),
         _get(error, "http_status"),
         _get(error, "status"),
         _get(error, "response", "status_code"),
+        _get(error, "response", "status"),
         _get(error, "response", "ResponseMetadata", "HTTPStatusCode"),
     )
     return next((each for each in candidates if isinstance(each, int) and 100 <= each < 600), None)
+
+
+def _has_unreadable_status(error: BaseException, classes: set[str]) -> bool:
+    """Return whether a library raised ``error`` for an HTTP status, given that no status was found."""
+    if "stripe.StripeError" in classes:  # The status is None if there was no response.
+        return not hasattr(error, "http_status")
+    return any(name.partition(".")[0] in _libraries(error) for name in classes & STATUS_ERRORS)
 
 
 def outcome_of_status(status: int) -> Outcome:
@@ -311,10 +361,24 @@ def outcome_of_status(status: int) -> Outcome:
 
 def outcome_of_response(response: object, *, strict: bool) -> Outcome:
     """Return what the response of any HTTP library means for its request. Anything but a rejection is in doubt."""
-    status = _get(response, "status_code") or _get(response, "status")
-    if not isinstance(status, int) or (strict and status == 503 and not _get(response, "headers", "Retry-After")):
-        return IN_DOUBT
+    return outcome_of(ErrorResponse(response), strict=strict) or IN_DOUBT
+
+
+def _outcome_of_answer(status: int, error: BaseException | None, strict: bool) -> Outcome:
+    """Judge a status together with the headers in ``error``. A proxy can answer 503 after forwarding the request."""
+    if strict and status == 503:
+        paths = (("headers",), ("response", "headers"), ("response", "ResponseMetadata", "HTTPHeaders"))
+        if not any(str(name).lower() == "retry-after" for path in paths for name in _get(error, *path) or ()):
+            return IN_DOUBT
     return outcome_of_status(status)
+
+
+def _classify_slack(error: BaseException) -> Outcome | None:
+    code = _get(error, "response", "data", "error")
+    # For a body that is not JSON, the SDK puts a sentence in place of the code.
+    if not isinstance(code, str) or not code.isidentifier() or code in SLACK_DOUBTS:
+        return IN_DOUBT
+    return NOT_DONE if SLACK_REJECTIONS.fullmatch(code) else None
 
 
 def _classify_grpc(error: Any) -> Outcome:
@@ -329,71 +393,108 @@ def _classify_grpc(error: Any) -> Outcome:
 def _classify_postgres(error: BaseException, classes: set[str]) -> Outcome | None:
     if sqlstate := _get(error, "sqlstate") or _get(error, "pgcode"):
         return IN_DOUBT if sqlstate.startswith(SQLSTATES_IN_DOUBT) else NOT_DONE
-    return IN_DOUBT if classes & {"psycopg.OperationalError", "psycopg.InterfaceError"} else None
+    readable = hasattr(error, "sqlstate") or hasattr(error, "pgcode")
+    return IN_DOUBT if not readable or classes & {"psycopg.OperationalError", "psycopg.InterfaceError"} else None
 
 
-def _classify_smtp(error: BaseException) -> Outcome:
-    code = _get(error, "smtp_code")
-    if code is None:
-        # An error without a code reports refused recipients. If smtplib raised it, no recipient got the message. If the
-        # application raised it, some recipients may have got the message.
+def _classify_smtp(error: Any) -> Outcome:
+    if "smtplib.SMTPRecipientsRefused" in _class_names(error):
+        # If smtplib raised this error, no recipient got the message. If the application raised it, some may have.
         return NOT_DONE if "smtplib.sendmail" in _function_names(error) else IN_DOUBT
     # smtplib itself makes up code 500 for an overlong reply. That code is not a rejection by the server.
     invented = "smtplib.getreply" in _function_names(error)
-    return NOT_DONE if 400 <= code < 600 and not invented else IN_DOUBT
+    return NOT_DONE if 400 <= error.smtp_code < 600 and not invented else IN_DOUBT
 
 
 # Retries and redirects
 
 
-def _may_hide_earlier_request(error: BaseException) -> bool:
-    """Return whether the library sent an earlier request that may have been processed."""
+def _may_hide_earlier_request(error: BaseException, strict: bool) -> bool:
+    """Return whether a library may have sent an earlier request that was processed."""
     if _get(error, "request", "headers", "x-stainless-retry-count") not in (None, "0"):
         return True
-    if _get(error, "response", "ResponseMetadata", "RetryAttempts"):
-        return True
     # A response history means that the library followed a redirect, so the server answered an earlier request.
-    if _get(error, "response", "history") or _get(error, "history"):
+    if _get(error, "response", "history") or _get(error, "response", "ResponseMetadata", "RetryAttempts"):
         return True
-    if any(entry.status and outcome_of_status(entry.status) == IN_DOUBT for entry in _urllib3_history(error)):
+    if any(
+        each.status and _outcome_of_answer(each.status, None, strict) == IN_DOUBT for each in _urllib3_history(error)
+    ):
         return True
-    if "stripe.StripeError" in _class_names(error) and _stripe_may_have_retried(error):
-        return True
-    return any(_is_later_request(frame) for frame in _frames(error))
+    # A library must show its tries in the errors that it raises. Two libraries raise the errors of others.
+    raisers = {name.partition(".")[0] for name in _class_names(error)} | {"slack_sdk", "tenacity"}
+    for library in _libraries(error) | (raisers & {"stripe"}):
+        signs = [sign for sign in _signs_of_earlier_tries(error, library) if sign is not None]
+        if any(signs) or (not signs and library in raisers):
+            return True
+    return False
 
 
-def _is_later_request(frame: FrameType) -> bool:
-    package = _frame_package(frame)
-    if package in RETRY_COUNTERS:
-        variable, first = RETRY_COUNTERS[package]
-        count = frame.f_locals.get(variable)
-        return isinstance(count, int) and count > first
-    if package == "tenacity":
-        return (_get(frame.f_locals.get("retry_state"), "attempt_number") or 1) > 1
-    return package in ("aiohttp", "httpx") and bool(frame.f_locals.get("history"))
+def _signs_of_earlier_tries(error: BaseException, library: str) -> list[object]:
+    """Return the library's counters and histories, which are false during the first try. None is an unreadable one."""
+    frames = [frame.f_locals for frame in _frames(error) if _frame_package(frame) == library]
+
+    def local(name: str, *path: str) -> list[Any]:
+        return [value for each in frames if (value := _get(each.get(name), *path)) is not None]
+
+    classes = _class_names(error)
+    match library:
+        case "anthropic" | "openai":
+            return local("retries_taken")
+        case "aiohttp" | "httpx":
+            return [_get(error, "history"), _get(error, "response", "history"), *local("history")]
+        case "botocore":
+            return [_get(error, "response", "ResponseMetadata", "RetryAttempts"), *(n > 1 for n in local("attempts"))]
+        case "requests" if "requests.HTTPError" in classes:
+            return [_get(error, "response", "history")]
+        case "slack_sdk" if "slack_sdk.SlackApiError" in classes:
+            return [_slack_may_have_retried(error)]
+        case "slack_sdk":
+            return local("retry_state", "current_attempt")
+        case "stripe" if _get(error, "http_status") is not None:
+            return [_stripe_may_have_retried(error)]
+        case "stripe" if frames:
+            return local("num_retries")
+        case "tenacity":
+            return [number > 1 for number in local("retry_state", "attempt_number")]
+        case "urllib3":  # The caller judges each entry of a history.
+            return [False for _ in local("retries", "history")]
+    return [False]
 
 
 def _urllib3_history(error: BaseException) -> list[Any]:
     """Return the earlier tries of a urllib3 ``Retry``, which records the error or status of each."""
-    policies = [_get(error, "response", "raw", "retries")]
-    policies += [frame.f_locals.get("retries") for frame in _frames(error) if _frame_package(frame) == "urllib3"]
-    return list(max((_get(policy, "history") or () for policy in policies), key=len))
+    responses = (_get(error, "response"), _get(error, "response", "raw"))
+    policies = [each.retries for each in responses if _package(type(each).__module__) == "urllib3"]
+    histories = [policy.history for policy in policies if policy is not None]
+    frames = (frame for frame in _frames(error) if _frame_package(frame) == "urllib3")
+    histories += [_get(frame.f_locals.get("retries"), "history") or () for frame in frames]
+    return list(max(histories, key=len, default=()))
 
 
-def _stripe_may_have_retried(error: BaseException) -> bool:
+def _slack_may_have_retried(error: Any) -> bool:
+    """Return whether Slack may have processed an earlier try of the request that it has now rejected.
+
+    The error does not record whether there was a retry. Only rate limits and overload reject one try and not another.
+    """
+    if error.response.status_code < 429 and "limited" not in error.response.data["error"]:
+        return False
+    return any("RateLimit" not in type(handler).__name__ for handler in error.response._client.retry_handlers)
+
+
+def _stripe_may_have_retried(error: Any) -> bool:
     """Return whether Stripe may have processed an earlier try of the request that it has now rejected.
 
     A retry by Stripe's library has the same idempotency key, so it normally receives the stored response of the first
     try. The exceptions are conflicts, rate limits and overload. The error does not record whether there was a retry, so
     assume one in these three cases, unless retries were disabled.
     """
-    status = _get(error, "http_status")
-    if status is None or (status < 500 and status not in (409, 429) and _get(error, "code") != "rate_limit"):
+    status = error.http_status
+    if status < 500 and status not in (409, 429) and error.code != "rate_limit":
         return False
     if status == 409:  # another request with this idempotency key is in progress
         return True
     for frame in _frames(error):
-        if frame.f_globals.get("__name__") == "stripe._api_requestor" and "options" in frame.f_locals:
+        if _frame_module(frame) == "stripe._api_requestor" and "options" in frame.f_locals:
             retries = _get(frame.f_locals["options"], "max_network_retries")
             if retries is None:
                 retries = getattr(_get(frame.f_locals.get("self"), "_options"), "max_network_retries", True)
@@ -439,8 +540,17 @@ def _frames(error: BaseException) -> Iterator[FrameType]:
     return (frame for frame, _ in walk_tb(error.__traceback__))
 
 
+def _frame_module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
 def _frame_package(frame: FrameType) -> str:
-    return _package(frame.f_globals.get("__name__"))
+    return _package(_frame_module(frame))
+
+
+def _libraries(error: BaseException) -> set[str]:
+    """Return the packages that ``error`` has passed through. A bare transport of httpx follows no redirect."""
+    return {_frame_package(frame) for frame in _frames(error) if "._transports" not in _frame_module(frame)}
 
 
 def _function_names(error: BaseException) -> set[str]:
