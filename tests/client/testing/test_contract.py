@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 import tenure
 from tenure import testing
+from tenure._effects.doubts import list_records
+from tenure.v1 import dedup_pb2
 
 from tests.client.sidecar_helpers import until_served, working
 from tests.support import sidecars
@@ -532,6 +534,91 @@ async def test_a_doubt_holds_the_occurrence_until_it_is_settled(
         ended = await outcome(client, name)
     assert (ended.state, ended.attempt, newsletter.tried) == ("succeeded", 2, tried)
     assert await client.effects_in_doubt(name) == []
+
+
+@pytest.fixture
+def brief_wait(client: tenure.Client) -> None:
+    client._connection.replay_quiet_s = (0.01, 0.01)
+
+
+@pytest.mark.usefixtures("brief_wait")
+@pytest.mark.parametrize(("happened", "sent"), [(True, ["old"]), (False, ["old", "new"])])
+async def test_a_changed_path_is_held_until_settled(
+    client: tenure.Client, name: str, happened: bool, sent: list[str]
+) -> None:
+    outbox: list[str] = []
+    results: list[str] = []
+
+    @tenure.effect
+    async def send(text: str) -> str:
+        outbox.append(text)
+        return text
+
+    async def handler(run: tenure.Run) -> None:
+        results.append(await send("old" if run.attempt == 1 else "new"))
+        if run.attempt == 1:
+            raise ValueError("no")
+
+    async with triggered(client, name, handler):
+        assert (await outcome(client, name)).held
+        (effect,) = await client.effects_in_doubt(name)
+        assert effect.stands_for and "old" in effect.error and outbox == ["old"]
+        await client.settle_effect(effect, happened=happened, reason="compared the calls")
+        ended = await outcome(client, name)
+    assert (ended.state, results, outbox) == ("succeeded", ["old", sent[-1]], sent)
+
+
+@pytest.mark.usefixtures("brief_wait")
+@pytest.mark.parametrize(("saved_first", "state"), [(False, "succeeded"), (True, "unknown")])
+async def test_a_checkpoint_reaches_only_earlier_effects(
+    client: tenure.Client, name: str, saved_first: bool, state: str
+) -> None:
+    @tenure.effect
+    async def send(to: str) -> None: ...
+
+    async def handler(run: tenure.Run) -> None:
+        if not run.last_checkpoint:
+            await run.checkpoint("ann" if saved_first else "")
+            await send("ann")
+            await run.checkpoint("ann")
+            raise ValueError("no")
+        await send("bob")
+
+    async with triggered(client, name, handler):
+        assert (await outcome(client, name)).state == state
+
+
+@pytest.mark.usefixtures("brief_wait")
+async def test_an_unstored_step_ends_trust_in_keys(client: tenure.Client, name: str) -> None:
+    @tenure.effect(key="to")
+    async def send(to: str) -> None: ...
+
+    async def handler(run: tenure.Run) -> None:
+        await run.step("choose", object)
+        await send("ann" if run.attempt == 1 else "bob")
+        if run.attempt == 1:
+            raise ValueError("no")
+
+    async with triggered(client, name, handler):
+        assert (await outcome(client, name)).held
+
+
+async def test_a_success_reports_its_rejected_effects(client: tenure.Client, name: str) -> None:
+    @tenure.effect(key="to")
+    async def send(to: str) -> None:
+        raise tenure.NotDone
+
+    async def handler(run: tenure.Run) -> None:
+        with suppress(tenure.NotDone):
+            await send("ann")
+
+    async with triggered(client, name, handler):
+        ended = await outcome(client, name)
+    assert (ended.state, ended.reason) == ("succeeded", "effects_not_done: 1")
+    request = dedup_pb2.ListRecordsRequest(tenant="default", prefix=name)
+    (record,) = await list_records(client._connection, request, 30)
+    assert record.rejected and record.placement.decorated and record.placement.key_definition
+    assert record.run_token and record.ended_revision
 
 
 async def test_an_at_most_once_occurrence_stays_held_when_its_doubt_is_settled(

@@ -199,8 +199,7 @@ async def test_results_need_no_pydantic(tenure_cluster: testing.Cluster, monkeyp
             once = client.idempotent(key=lambda value, of=function: f"{of.__name__}/{value}")(function)
             assert await once(1) == await once(1) == {"value": 1}
             assert (await once(datetime.min))["value"] is datetime.min
-            with pytest.raises(tenure.ResultNotKept, match="datetime is not JSON"):
-                await once(datetime.min)
+            assert await once(datetime.min) == {"value": datetime.min}
 
 
 async def test_a_shared_limit_has_room_in_the_pretend_cluster(tenure_cluster: testing.Cluster) -> None:

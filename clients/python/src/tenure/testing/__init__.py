@@ -8,7 +8,8 @@
         assert ended.checkpoints == (b"2", b"3")
 
 * `run` runs a handler as if its job were due. It starts a fake cluster if none is running.
-* `explore` interrupts a handler at every possible point, and reports duplicated, lost and partial effects.
+* `explore` interrupts a handler at every possible point, and reports duplicated, lost and partial effects, and
+  avoidable holds.
 * `cluster` starts a fake cluster in this process, for code that uses leases or idempotency keys. Your code uses the
   real client; only the sidecar is fake.
 * `sidecar` starts a real sidecar.

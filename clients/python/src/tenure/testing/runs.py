@@ -34,6 +34,8 @@ from tenure.v1 import job_pb2
 __all__ = ["Ended", "Given", "run"]
 
 DUE_WALL_MS = 1_700_000_000_000
+# How long a handler without other tasks or threads waits before it is held. Any other waits as long as in production.
+ALONE_QUIET_S = 0.05
 
 
 class Given(TypedDict, total=False):
@@ -80,7 +82,8 @@ class Ended:
     * ``not_now``: the run was deferred. A real cluster would start it again later without counting an attempt.
     * ``stopped``: the run was killed and has ended.
     * ``crashed``: the run ended in a simulated crash.
-    * ``held``: the run needs review, because an effect is in doubt or an at-most-once run was interrupted.
+    * ``held``: the run needs review, because an effect is in doubt, the attempt left the recorded path, or an
+      at-most-once run was interrupted.
     """
 
     state: State
@@ -170,6 +173,7 @@ class _Case:
         async with AsyncExitStack() as stack:
             cluster = present() or stack.enter_context(new_cluster())
             client = await stack.enter_async_context(connect(agent="test"))
+            client._connection.replay_quiet_s = (ALONE_QUIET_S, client._connection.replay_quiet_s[1])
             client.job(self._job)(self._wrap_handler())
             cluster.sidecar.manual_sessions.add(client.session_id)
             stack.callback(cluster.sidecar.manual_sessions.discard, client.session_id)
@@ -203,7 +207,7 @@ class _Case:
             if given.get(name) is not None and not 1 <= given[name] <= count:
                 raise AssertionError(
                     f"{name}={given[name]} never happened: it counts {what} from 1, and the run had {count} when it "
-                    f"ended as {ended.state}. Use crash_in_effect= to crash inside run.once, or "
+                    f"ended as {ended.state}. Use crash_in_effect= to crash inside an effect, or "
                     "tenure.testing.explore() to try every point"
                 ) from self.raised
 
@@ -239,17 +243,14 @@ class _Case:
 
     async def _run_attempts(self, sidecar: PretendSidecar, client: Client) -> Ended:
         await until(lambda: any(session == client.session_id for session, _, _ in sidecar.served))
-        first, checkpoint = (
-            self.given.get("attempt", 1),
-            encode_value(self.given.get("last_checkpoint"), "last_checkpoint"),
-        )
+        first = self.given.get("attempt", 1)
+        run = job_pb2.Run(checkpoint=encode_value(self.given.get("last_checkpoint"), "last_checkpoint"))
         self.cap.start_attempt(self.spec)
         for number in range(first, first + self.given.get("attempts", 1)):
             self.raised = None
-            run = self._assign(sidecar, client.session_id, number, checkpoint)
+            run = self._assign(sidecar, client.session_id, number, run)
             worker = client._worker
             await until(functools.partial(worker.has_ended, run.run_id))
-            checkpoint = run.checkpoint
             how, report = next(
                 (each for each in sidecar.reports if each[1].run_id == run.run_id), ("lost", job_pb2.FailRunRequest())
             )
@@ -267,9 +268,10 @@ class _Case:
                 return replace(self._build_outcome(sidecar, run, verdict, report), error=error)
         return self._build_outcome(sidecar, run, verdict, report)
 
-    def _assign(self, sidecar: PretendSidecar, session_id: str, number: int, checkpoint: bytes) -> job_pb2.Run:
+    def _assign(self, sidecar: PretendSidecar, session_id: str, number: int, previous: job_pb2.Run) -> job_pb2.Run:
         due_ms = wall_ms("due", self.given["due"], self.spec.schedule.zone) if "due" in self.given else DUE_WALL_MS
         fields = run_fields(self._job, self.spec, due_ms)
+        fields.update(checkpoint=previous.checkpoint, checkpoint_revision=previous.checkpoint_revision)
         if "timeout" in self.given:
             fields["remaining_ms"] = round(seconds(self.given["timeout"], "timeout") * 1000)
         budget = {}
@@ -280,9 +282,7 @@ class _Case:
         # Clear the holds on rate limits. A real cluster would start this attempt only after they had expired.
         sidecar.limit_holds.clear()
         self.older_records = {(record.key, record.attempt) for record in sidecar.records.values()}
-        run = sidecar.assign_capped(
-            session_id, self._job, self.cap, budget, attempt=number, checkpoint=checkpoint, **fields
-        )
+        run = sidecar.assign_capped(session_id, self._job, self.cap, budget, attempt=number, **fields)
         sidecar.on_checkpoint[run.run_id] = functools.partial(self._after_checkpoint, sidecar)
         sidecar.on_step[run.run_id] = functools.partial(self._after_save, sidecar)
         sidecar.on_effect[run.run_id] = functools.partial(self._after_effect, sidecar)

@@ -7,25 +7,16 @@ import itertools
 import operator
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
-from tenure.testing._explore.result import Problem, ProblemKind
-from tenure.testing._explore.scenario import Event, Scenario
+from tenure.testing._explore.result import Problem
+from tenure.testing._explore.scenario import Event, Finding, Scenario
 from tenure.testing._explore.world import Call
 
 FIELD_DEPTH_MAX = 4
 FULL_STORY_LINES_MAX = 12
 
 Keys = Mapping[str, Callable[..., object]]
-
-
-class Finding(NamedTuple):
-    """A problem found in one scenario. The problem's story (its printed sequence of events) must include ``events``."""
-
-    kind: ProblemKind
-    effect: str
-    summary: str
-    events: Collection[Event] = ()
 
 
 def _fields(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, str]]:
@@ -134,20 +125,17 @@ class Checker:
         self._may_repeat = may_repeat
         self._expectations = [Expectation(name, keys.get(name), baselines, scenarios) for name in baselines[0].events]
         self.failing = 0
-        self._found: dict[tuple[str, str], list[tuple[Scenario, Finding]]] = {}
+        self._found: dict[tuple[str, str, str], list[tuple[Scenario, Finding]]] = {}
         for scenario in scenarios:
             findings = self._check(scenario)
             self.failing += bool(findings)
             for finding in findings:
-                self._found.setdefault((finding.kind, finding.effect), []).append((scenario, finding))
+                self._found.setdefault((finding.kind, finding.effect, finding.hint), []).append((scenario, finding))
 
     def _check(self, scenario: Scenario) -> list[Finding]:
-        findings = []
-        for effect, expected in scenario.partial:
-            done = f"{len(effect.events)} of its {expected} real-world effects"
-            findings.append(Finding("partially", effect.name, f"{effect.label} stopped after {done}.", effect.events))
+        findings = list(scenario.findings.values())
         # Report missing effects only if the scenario should have completed. After a kill, missing effects are normal.
-        # After a partial effect, reporting them would duplicate that finding.
+        # After a partial effect or a hold, reporting them would duplicate that finding.
         complete = scenario.ending != "killed" and not findings
         for finding in itertools.chain.from_iterable(each.check(scenario) for each in self._expectations):
             if complete if finding.kind == "never" else finding.effect not in self._may_repeat:
@@ -161,7 +149,7 @@ class Checker:
         for cases in self._found.values():
             scenario, finding = min(cases, key=lambda case: (len(case[0].plan), _length(*case)))
             story = format_story(scenario, finding.events)
-            problems.append(Problem(finding.kind, finding.effect, finding.summary, story, len(cases)))
+            problems.append(Problem(finding.kind, finding.effect, finding.summary, story, len(cases), finding.hint))
         return tuple(sorted(problems, key=lambda problem: len(problem.story)))
 
     def notes(self) -> tuple[str, ...]:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import threading
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from tenure import clock, errors
 from tenure._connection.session import Kind
 from tenure._runtime import forks
-from tenure.testing._explore.scenario import EffectCall, Scenario, shorten
+from tenure.testing._explore.scenario import EffectCall, Finding, Scenario, shorten
+from tenure.testing._fake.runs import store_step
 from tenure.v1 import dedup_pb2, job_pb2
 
 T = TypeVar("T")
@@ -21,6 +24,7 @@ CALL_TIMEOUT_S = 10.0
 # How long a thread waits for another thread's effect to finish. It then proceeds, to avoid a possible deadlock.
 THREAD_TURN_S = 1.0
 RECORD_POLL_S = 0.05
+LET_REJECTIONS_PASS = "Let the rejection leave the effect, or raise your own error `from` it, or raise tenure.NotDone."
 
 _OUTCOMES = {
     dedup_pb2.RECORD_STATE_IN_PROGRESS: dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS,
@@ -36,16 +40,20 @@ class Store:
     def __init__(self) -> None:
         self.records: dict[str, dedup_pb2.Record] = {}
         self.latest_calls: dict[str, EffectCall] = {}
-        self.steps: dict[str, bytes] = {}
-        self.checkpoint = b""
+        self.steps: dict[str, job_pb2.GetStepResponse] = {}
+        self.checkpoint, self.checkpoint_revision = b"", 0
+        self.tick = itertools.count(1).__next__  # serves as both the cluster's time and its revision
+
+    def end(self, record: dedup_pb2.Record, state: Any) -> None:
+        record.state, record.ended_ms = state, self.tick()
+        record.ended_revision, self.latest_calls[record.key].running = record.ended_ms, False
 
     def abandon_running(self) -> None:
         """Apply the ``on_owner_loss`` policy of each effect that an attempt has left unfinished."""
-        for key, record in self.records.items():
+        for record in self.records.values():
             if record.state == dedup_pb2.RECORD_STATE_IN_PROGRESS:
                 in_doubt = record.owner_loss == dedup_pb2.OWNER_LOSS_POLICY_UNKNOWN
-                record.state = dedup_pb2.RECORD_STATE_UNKNOWN if in_doubt else dedup_pb2.RECORD_STATE_RETRYABLE
-                self.latest_calls[key].running = False
+                self.end(record, dedup_pb2.RECORD_STATE_UNKNOWN if in_doubt else dedup_pb2.RECORD_STATE_RETRYABLE)
 
     def in_doubt(self) -> list[dedup_pb2.Record]:
         return [record for record in self.records.values() if record.state == dedup_pb2.RECORD_STATE_UNKNOWN]
@@ -67,6 +75,10 @@ class InlineIOThread(threading.local):
     def submit(self, work: Callable[[], Coroutine[Any, Any, T]], undo: object = None) -> tuple[asyncio.Future[T], None]:
         return asyncio.get_running_loop().create_task(work()), None
 
+    def start(self, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        with suppress(NotImplementedError):  # An effect that has to wait for a thread ends with the attempt instead.
+            self.run(work)
+
     def run(self, work: Callable[[], Coroutine[Any, Any, T]], undo: object = None) -> T:
         coroutine, before, self.blocking = work(), self.blocking, True
         try:
@@ -87,7 +99,8 @@ class MemoryConnection:
     # A run sends no cost reports in the background of a closed connection. It still reports its cost at its end.
     closed = True
 
-    def __init__(self, store: Store, scenario: Scenario) -> None:
+    def __init__(self, store: Store, scenario: Scenario, run: job_pb2.Run, quiet_s: tuple[float, float]) -> None:
+        self.replay_quiet_s, self._run = quiet_s, run
         self.io_thread, self.owner = InlineIOThread(), forks.Owner()
         self.attempts: set[object] = set()
         self.options = SimpleNamespace(timeout=CALL_TIMEOUT_S, tenant="default", info=SimpleNamespace(agent="explore"))
@@ -108,8 +121,9 @@ class MemoryConnection:
     def spawn(self, work: Coroutine[Any, Any, object]) -> None:
         self.io_thread.run(lambda: work)
 
-    async def unary(self, call: object, **options: object) -> None:
-        """Ignore the hold that a deferral puts on a shared limit. It is the only unary call of a run."""
+    async def unary(self, call: object, **options: object) -> dedup_pb2.ListRecordsResponse:
+        """List the effects. A run's only other unary call holds a shared limit, and ignores the response."""
+        return dedup_pb2.ListRecordsResponse(records=list(self._store.records.values()))
 
     async def call(
         self,
@@ -131,7 +145,9 @@ class MemoryConnection:
         response = self._apply(kind.field, message)
         value = response if accept is None else accept(self.session, response)
         busy = kind.field == "begin_record" and response.outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
-        if not (busy or self._scenario.stopped_by or kind.field == "checkpoint_run"):
+        # Concurrent replays must overlap, as they do in a real cluster, so that the client can put them in order.
+        replays = self._run.has_path and kind.field in ("get_step", "begin_record")
+        if not (busy or replays or self._scenario.stopped_by or kind.field == "checkpoint_run"):
             # Skip the simulated delay below. Steps and effects already let other tasks run while they save their
             # results.
             return value
@@ -170,26 +186,27 @@ class MemoryConnection:
         self._scenario.reach("before checkpoint", f"before {label} is saved")
         if self._scenario.stopped_by == "kill":
             raise errors.RunEnded("the run was killed", reason="RUN_INTERRUPTED")
-        self._store.checkpoint = request.state
+        if request.state != self._store.checkpoint or not self._store.checkpoint_revision:
+            self._store.checkpoint, self._store.checkpoint_revision = request.state, self._store.tick()
         self._scenario.add_sentence(f"The {label} is saved.")
         self._scenario.reach("after checkpoint", f"after {label}", ("crash", "deferral", "shutdown", "kill"))
         return job_pb2.CheckpointRunResponse()
 
     def _get_step(self, request: job_pb2.GetStepRequest) -> job_pb2.GetStepResponse:
-        result = self._store.steps.get(request.key)
-        if result is None:
+        step = self._store.steps.get(request.key, job_pb2.GetStepResponse())
+        if not step.HasField("result"):
             self._scenario.reach("before step", "before the next step", ("crash", "deferral", "shutdown", "kill"))
         else:
             self._scenario.poll()
-        return job_pb2.GetStepResponse(result=result)
+        return step
 
     def _save_step(self, request: job_pb2.SaveStepRequest) -> job_pb2.SaveStepResponse:
         label = _label(request.name, request.detail)
         self._scenario.reach("inside step", f"inside step {label}, before its result is saved")
+        store_step(self._store.steps, request, self._store.tick())
         if request.not_stored:
             self._scenario.add_sentence(f"Step {label} finishes, but its result cannot be saved.", essential=True)
         else:
-            self._store.steps.setdefault(request.key, request.result)
             self._scenario.add_sentence(f"Step {label} is saved.")
         self._scenario.reach("after step", f"after step {label}")
         return job_pb2.SaveStepResponse()
@@ -198,6 +215,8 @@ class MemoryConnection:
         record = self._store.records.get(request.key)
         if record is not None and record.state in _OUTCOMES:
             self._scenario.poll()
+            if record.state in (dedup_pb2.RECORD_STATE_IN_PROGRESS, dedup_pb2.RECORD_STATE_UNKNOWN):
+                record.run_token = self._run.token
             result_lost = record.state == dedup_pb2.RECORD_STATE_COMPLETED and record.error
             outcome = dedup_pb2.BEGIN_OUTCOME_FAILED if result_lost else _OUTCOMES[record.state]
             return dedup_pb2.BeginRecordResponse(outcome=outcome, record=record)
@@ -208,10 +227,25 @@ class MemoryConnection:
             state=dedup_pb2.RECORD_STATE_IN_PROGRESS,
             attempt=1 if record is None else record.attempt + 1,
             owner_loss=request.owner_loss,
+            job=self._run.job,
+            due_wall_ms=self._run.due_wall_ms,
+            name=request.name,
+            detail=request.detail,
+            placement=request.placement,
+            run_token=self._run.token,
+            begun_ms=self._store.tick(),
         )
         self._store.latest_calls[request.key] = self._scenario.begin_effect(request.key, request.name, label)
+        if request.placement.stands_for:
+            self._report_path_hold(request, label)
         self._scenario.reach("inside effect", f"at the start of {label}")
         return dedup_pb2.BeginRecordResponse(outcome=dedup_pb2.BEGIN_OUTCOME_NEW, record=record)
+
+    def _report_path_hold(self, request: dedup_pb2.BeginRecordRequest, label: str) -> None:
+        earlier = self._store.latest_calls[request.placement.stands_for]
+        summary = f"{label} is held, because the attempt has not reached the earlier {earlier.label}."
+        self._scenario.report(Finding("held", request.name, summary, earlier.events))
+        self._scenario.path_hold = (request.name, self.io_thread.blocking)
 
     def _complete_record(self, request: dedup_pb2.CompleteRecordRequest) -> dedup_pb2.CompleteRecordResponse:
         self._scenario.poll()
@@ -221,7 +255,8 @@ class MemoryConnection:
         # Otherwise an equivalent point already follows its last effect.
         if not effect.events:
             self._scenario.reach("end of effect", f"at the end of {effect.label}, before it is recorded")
-        record.state, record.result, effect.running = dedup_pb2.RECORD_STATE_COMPLETED, request.result, False
+        record.result = request.result
+        self._store.end(record, dedup_pb2.RECORD_STATE_COMPLETED)
         self._scenario.add_sentence(f"Tenure records {effect.label} as done.")
         self._scenario.reach("after effect", f"after {effect.label}")
         return dedup_pb2.CompleteRecordResponse()
@@ -230,18 +265,22 @@ class MemoryConnection:
         self._scenario.poll()
         record, effect = self._store.records[request.key], self._store.latest_calls[request.key]
         if request.took_effect:
-            record.state, state = dedup_pb2.RECORD_STATE_COMPLETED, "done, without a result"
+            state, text = dedup_pb2.RECORD_STATE_COMPLETED, "done, without a result"
         elif request.in_doubt:
-            record.state, state = dedup_pb2.RECORD_STATE_UNKNOWN, "in doubt"
+            state, text = dedup_pb2.RECORD_STATE_UNKNOWN, "in doubt"
+            if record.placement.decorated and effect.rejected and not (effect.events or self._scenario.stopped_by):
+                summary = f"{effect.label} is in doubt, although the service has clearly rejected it."
+                self._scenario.report(Finding("held", effect.name, summary, hint=LET_REJECTIONS_PASS))
         elif request.retryable:
-            record.state, state = dedup_pb2.RECORD_STATE_RETRYABLE, "free to be tried again"
+            state, text = dedup_pb2.RECORD_STATE_RETRYABLE, "free to be tried again"
         else:
-            record.state, state = dedup_pb2.RECORD_STATE_FAILED, "failed"
+            state, text = dedup_pb2.RECORD_STATE_FAILED, "failed"
         # A mock without a return_value returns another mock, which cannot be stored. Ignore that error, so that it does
         # not fail the next attempt.
         mocked = request.took_effect and "unittest.mock." in request.error
-        record.error, effect.running = "" if mocked else request.error, False
-        self._scenario.add_sentence(f"Tenure records {effect.label} as {state}.", essential=True)
+        record.error, record.rejected = "" if mocked else request.error, request.rejected
+        self._store.end(record, state)
+        self._scenario.add_sentence(f"Tenure records {effect.label} as {text}.", essential=True)
         self._scenario.reach("after effect", f"after {effect.label}")
         return dedup_pb2.FailRecordResponse()
 

@@ -15,13 +15,16 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from tenure import errors
+from tenure._effects.definitions import Caller
+from tenure._effects.state import current, enter
+from tenure._runtime.spawned import SpawnTracker
 from tenure._worker.handlers import is_async
 from tenure._worker.reports import Reports
-from tenure.effects import current
 from tenure.run import Run, SyncRun
+from tenure.testing._explore import wall_clock
 from tenure.testing._explore.connection import MemoryConnection, Store
 from tenure.testing._explore.loop import SimulationLoop
-from tenure.testing._explore.scenario import Crash, EffectCall, Fault, Scenario, shorten
+from tenure.testing._explore.scenario import Crash, EffectCall, Fault, Finding, Scenario, shorten
 from tenure.v1 import dedup_pb2, job_pb2, session_pb2
 
 # The maximum number of runs per occurrence. Deferrals and crashes do not count as attempts, so without this limit a
@@ -37,14 +40,37 @@ class Job:
     handler: Callable[[Any], Any]
     template: job_pb2.Run
     attempts: int
+    # True if the operator settles effects without their results, as the command that Tenure prints does.
+    omits_results: bool
+
+
+class _Callers(dict[str, Caller]):
+    """The first caller of each record in an attempt. Reports different calls that no argument or key tells apart."""
+
+    def __init__(self, store: Store, scenario: Scenario) -> None:
+        self._records, self._scenario = store.records, scenario
+
+    def setdefault(self, key: str, caller: Caller) -> Caller:
+        first, record = super().setdefault(key, caller), self._records.get(key)
+        if record is not None and record.detail in ("", "{}", "[]") and first.difference(caller):
+            summary = f'Different calls of effect "{record.name}" share one record, so only the first one is made.'
+            self._scenario.report(Finding("never", record.name, summary, hint="Pass what differs as an argument."))
+        return first
 
 
 class Occurrence:
-    """Runs one scenario. ``reference`` holds the `once` calls from uninterrupted runs, for comparison."""
+    """Runs one scenario. ``reference`` holds the calls of effects from uninterrupted runs, for comparison."""
 
-    def __init__(self, job: Job, scenario: Scenario, loop: SimulationLoop, reference: Sequence[EffectCall]) -> None:
+    def __init__(
+        self,
+        job: Job,
+        scenario: Scenario,
+        loop: SimulationLoop,
+        reference: Sequence[EffectCall],
+        quiet_s: tuple[float, float],
+    ) -> None:
         self._job, self._scenario, self._loop, self._reference = job, scenario, loop, reference
-        self._store = Store()
+        self._store, self._quiet_s = Store(), quiet_s
         self._task: asyncio.Future[Any] | None = None
 
     def play(self) -> None:
@@ -55,11 +81,14 @@ class Occurrence:
             scenario.add_sentence(f"Attempt {number} starts.", essential=True)
             with scenario.tripwire.watch_thread():
                 report = contextvars.copy_context().run(self._attempt, number)
-            killed = scenario.stopped_by == "kill"
+            killed, rejected = scenario.stopped_by == "kill", scenario.rejected
             scenario.end_attempt()
             self._store.abandon_running()
             doubts = self._store.in_doubt()
             self._narrate_report(report, held=bool(doubts))
+            if scenario.path_hold is not None:
+                scenario.ending = "held"
+                return
             for record in doubts:
                 self._resolve_doubt(record)
             if killed:
@@ -70,7 +99,7 @@ class Occurrence:
             if isinstance(report, job_pb2.CompleteRunRequest):
                 scenario.ending = "succeeded"
                 return
-            failures += not (report.not_now or report.worker_stopped)
+            failures += not (report.not_now or report.worker_stopped or rejected)
             if not report.retryable or failures >= self._job.attempts:
                 break
         scenario.ending = "failed"
@@ -91,13 +120,15 @@ class Occurrence:
         if effect.result is None and not effect.events:
             record.state, finding = dedup_pb2.RECORD_STATE_RETRYABLE, "did not happen, and lets it be retried"
         else:
-            # The simulated operator supplies the call's result. If the call never returned, use the result of a similar
-            # call from an uninterrupted run.
+            # If the call never returned, the operator's result is that of a similar call from an uninterrupted run.
             results = (each.result for each in (effect, *similar) if each.result is not None)
             record.state, record.result, record.error = dedup_pb2.RECORD_STATE_COMPLETED, next(results, b""), ""
             finding = "happened, and marks it as done"
+            if self._job.omits_results:
+                record.result, finding = b"", f"{finding}, without a result"
             if effect.result is None and len(effect.events) < expected:
-                self._scenario.partial.append((effect, expected))
+                summary = f"{effect.label} stopped after {len(effect.events)} of its {expected} real-world effects."
+                self._scenario.report(Finding("partially", effect.name, summary, effect.events))
                 finding = 'happened in part. Neither "completed" nor "retry" is right'
         self._scenario.add_sentence(f"An operator finds that {effect.label} {finding}.", essential=True)
 
@@ -105,13 +136,25 @@ class Occurrence:
 
     def _attempt(self, number: int) -> Any:
         """Run one attempt. Return the report that the client sends to the cluster, or None after a crash."""
-        scenario, connection = self._scenario, MemoryConnection(self._store, self._scenario)
-        message = job_pb2.Run(run_id=f"r{number}", attempt=number, token=number, checkpoint=self._store.checkpoint)
+        scenario, store = self._scenario, self._store
+        message = job_pb2.Run(
+            run_id=f"r{number}",
+            attempt=number,
+            token=number,
+            checkpoint=store.checkpoint,
+            checkpoint_revision=store.checkpoint_revision,
+            has_effects=bool(store.records),
+            has_path=any(record.placement.decorated for record in store.records.values()),
+        )
         message.MergeFrom(self._job.template)
+        connection = MemoryConnection(store, scenario, message, self._quiet_s)
         run = Run(cast("Any", connection), connection.session, message)
         run._stop = lambda: self._in_loop(self._cancel_handler)
         scenario.stop, self._task = lambda fault: self._stop(run, fault), None
-        current.set(run if is_async(self._job.handler) else SyncRun.of(run))
+        run._state.callers = _Callers(store, scenario)
+        wall_clock.ahead_s.set((number - 1) * wall_clock.BETWEEN_ATTEMPTS_S)
+        SpawnTracker().enter()
+        enter(run if is_async(self._job.handler) else SyncRun.of(run))
         outcome: Future[Any] = Future()
         try:
             outcome.set_result(self._call_handler(run))
@@ -136,7 +179,7 @@ class Occurrence:
         return connection.report
 
     def _call_handler(self, run: Run) -> Any:
-        seen = current.get()
+        seen: Any = current.get()
         value = self._job.handler(seen)
         if not inspect.isawaitable(value):
             return value

@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-ProblemKind = Literal["twice", "never", "partially"]
+ProblemKind = Literal["twice", "never", "partially", "held"]
 
 _ADVICE = {
-    "twice": "Use run.once with arguments (or a key) that are equal in every attempt, and do not retry inside it.",
-    "never": "Record progress only after the effect, and let errors other than doubts end the attempt.",
-    "partially": "Give each real-world effect its own run.once.",
+    "twice": "Put @tenure.effect on the function that acts, and do not retry inside it.",
+    "never": "Record progress only after the effect, let errors end the attempt, and expect None as a settled result.",
+    "partially": "Give each real-world effect its own function with @tenure.effect.",
+    "held": "Compute changing arguments and lists in a @tenure.step, or identify the effect with key=.",
 }
 
 
@@ -20,7 +21,7 @@ class Problem:
 
     kind: ProblemKind
     effect: str
-    """The effect's name in ``effects``, or the name of the `once` call if ``kind`` is ``partially``.
+    """The effect's name in ``effects``, or the name that Tenure records if the problem is with a call.
 
     It is empty if the occurrence failed but no effect went wrong.
     """
@@ -28,11 +29,13 @@ class Problem:
     story: tuple[str, ...]
     scenarios: int
     """The number of scenarios that have this problem."""
+    hint: str = ""
+    """The remedy, if it differs from the usual one for this ``kind``."""
 
     def __str__(self) -> str:
         lines = [f"{self.kind.upper()}: {self.summary}"]
         lines += [f"  {number:2}. {sentence}" for number, sentence in enumerate(self.story, 1)]
-        return "\n".join([*lines, f"  Hint: {_ADVICE[self.kind]}"] if self.effect else lines)
+        return "\n".join([*lines, f"  Hint: {self.hint or _ADVICE[self.kind]}"] if self.effect else lines)
 
 
 @dataclass(frozen=True, repr=False)
@@ -62,11 +65,16 @@ class Exploration:
 
     @property
     def partially(self) -> list[str]:
-        """The names of the `once` calls that can stop between two real-world effects."""
+        """The names of the calls that can stop between two real-world effects."""
         return self._effects("partially")
 
+    @property
+    def held(self) -> list[str]:
+        """The names of the calls that can hold the occurrence for review, although the handler could avoid that."""
+        return self._effects("held")
+
     def _effects(self, kind: ProblemKind) -> list[str]:
-        return sorted(problem.effect for problem in self.problems if problem.kind == kind and problem.effect)
+        return sorted({problem.effect for problem in self.problems if problem.kind == kind and problem.effect})
 
     def assert_ok(self) -> None:
         """Raise AssertionError with the stories if there is a problem."""

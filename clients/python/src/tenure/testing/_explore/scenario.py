@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from http.client import IncompleteRead
 from typing import Any, Literal, NamedTuple, get_args
 
+from tenure._stored_response import ErrorResponse, StoredResponse
 from tenure.run import NotNow
+from tenure.testing._explore.result import ProblemKind
 from tenure.testing._explore.tripwire import Tripwire
 from tenure.testing._explore.world import Call, World
 
-Fault = Literal["crash", "timeout", "deferral", "shutdown", "kill"]
+Fault = Literal["crash", "timeout", "deferral", "shutdown", "kill", "rejection", "unreadable", "missing_result"]
 FAULTS: tuple[Fault, ...] = get_args(Fault)
 CRASH: tuple[Fault, ...] = ("crash",)
 TEXT_MAX = 80
@@ -24,6 +28,8 @@ _SENTENCES = {
     "deferral": "The run is deferred (NotNow) {}.",
     "shutdown": "The agent shuts down and cancels the run {}.",
     "kill": "An operator kills the run {}.",
+    "rejection": "The service answers 429 {}.",
+    "unreadable": "The response cannot be read {}.",
 }
 
 
@@ -44,13 +50,15 @@ class Point(NamedTuple):
 
 @dataclass(eq=False)
 class EffectCall:
-    """One call of a function under `once`."""
+    """One call of an effect's function."""
 
     key: str
     name: str
     label: str
     outer: EffectCall | None
     running: bool = True
+    # True if a rejection was injected into the call.
+    rejected: bool = False
     # The stored result, once the function has returned.
     result: bytes | None = None
     events: list[Event] = field(default_factory=list)
@@ -68,6 +76,16 @@ class Event:
         if isinstance(self.value, tuple) and text.startswith("("):
             text = text[1:-1].rstrip(",")
         return f"{self.source}({shorten(text)})"
+
+
+class Finding(NamedTuple):
+    """A problem found in one scenario. The problem's story (its printed sequence of events) must include ``events``."""
+
+    kind: ProblemKind
+    effect: str
+    summary: str
+    events: Collection[Event] = ()
+    hint: str = ""
 
 
 class Line(NamedTuple):
@@ -88,7 +106,7 @@ _current_effect: ContextVar[EffectCall | None] = ContextVar("tenure_explore_effe
 
 
 def running_effect() -> EffectCall | None:
-    """Return the innermost `once` call that the caller is running in, or None."""
+    """Return the innermost effect that the caller is running in, or None."""
     effect = _current_effect.get()
     while effect is not None and not effect.running:
         effect = effect.outer
@@ -111,13 +129,16 @@ class Scenario:
         self.story: list[Line] = []
         self.events: dict[str, list[Event]] = {name: [] for name in world.names}
         self.effects: list[EffectCall] = []
-        # `once` calls that were interrupted between two real-world effects, each with its expected number of effects.
-        self.partial: list[tuple[EffectCall, int]] = []
+        # The problems that show while the scenario runs, by kind and effect. The checker finds the others afterwards.
+        self.findings: dict[tuple[str, str], Finding] = {}
+        # If an attempt has left the recorded path: the effect that was held, and whether it waited in a thread.
+        self.path_hold: tuple[str, bool] | None = None
         self.ending = ""
         self.error: BaseException | None = None
         self.tripwire = Tripwire(world.lists, self.before_call, self._after_user_call)
         # State of the current attempt.
         self.stopped_by: Fault | None = None
+        self.rejected = False
         self.stop: Callable[[Fault], None] = lambda fault: None
         self._at_crash: list[tuple[Any, Any]] = []
         self._world, self._may_repeat, self._timeout_error = world, may_repeat, timeout_error
@@ -133,8 +154,11 @@ class Scenario:
     def add_sentence(self, text: str, *, essential: bool = False) -> None:
         self.story.append(Line(text, essential))
 
+    def report(self, finding: Finding) -> None:
+        self.findings.setdefault((finding.kind, finding.effect), finding)
+
     def begin_effect(self, key: str, name: str, label: str) -> EffectCall:
-        """Attribute the caller's next real-world effects to a `once` call."""
+        """Attribute the caller's next real-world effects to a call."""
         effect = EffectCall(key, name, label, running_effect())
         self.effects.append(effect)
         _current_effect.set(effect)
@@ -144,7 +168,7 @@ class Scenario:
         """Reset the attempt's state. If it crashed, undo the changes that the handler made after the crash."""
         if self.crashed:
             self._world.restore(self._at_crash)
-        self.stopped_by = None
+        self.stopped_by, self.rejected = None, False
 
     # ---- interruption points -----------------------------------------------------------------------------------
 
@@ -158,7 +182,7 @@ class Scenario:
 
     def _offer(self, site: str, visit: int, faults: tuple[Fault, ...]) -> None:
         if not self.pending:
-            possible = faults if self.stopped_by is None else CRASH
+            possible = [fault for fault in faults if self.stopped_by is None or fault == "crash"]
             self.further += [Point(fault, site, visit) for fault in possible]
 
     def _inject(self, site: str, visit: int, where: str, faults: Collection[Fault]) -> None:
@@ -171,6 +195,13 @@ class Scenario:
         self.add_sentence(_SENTENCES[fault].format(where), essential=True)
         if fault == "timeout":
             raise self._timeout_error()
+        if fault == "unreadable":
+            raise json.JSONDecodeError("simulated unreadable response", "", 0) from IncompleteRead(b"")
+        if fault == "rejection":
+            self.rejected = True
+            if (effect := running_effect()) is not None:
+                effect.rejected = True
+            raise ErrorResponse(StoredResponse(429, b""))
         if fault == "deferral":
             raise NotNow("simulated deferral")
         self.stopped_by = fault
@@ -199,7 +230,7 @@ class Scenario:
             self._read()
             if self.tripwire.armed:
                 # The tripwire should have injected the fault when the effect happened, but missed the effect. Inject
-                # the fault now. A timeout cannot be injected this late, because the call that would time out has
+                # the fault now. An error cannot be injected this late, because the call that would raise it has
                 # already returned.
                 self._inject_after(("crash", "shutdown", "kill"))
 
@@ -221,12 +252,12 @@ class Scenario:
         self.events[source].append(event)
         self.story.append(Line(event))
         effect, visit = running_effect(), len(self.events[source])
-        if effect is None:
-            if isinstance(value, Call) or source in self._world.lists.values():
-                self._offer(f"before:{source}", visit, CRASH)
-        elif source not in self._may_repeat:
+        # A rejection after an effect's first real-world effect would only show again that the effect can be partial.
+        if (isinstance(value, Call) or source in self._world.lists.values()) and not (effect and effect.events):
+            self._offer(f"before:{source}", visit, ("rejection",) if effect else ("crash", "rejection"))
+        if effect is not None and source not in self._may_repeat:
             effect.events.append(event)
-        self._offer(f"after:{source}", visit, ("crash", "timeout", "shutdown", "kill"))
+        self._offer(f"after:{source}", visit, ("crash", "timeout", "unreadable", "shutdown", "kill"))
 
     def _inject_after(self, faults: Collection[Fault] = FAULTS) -> None:
         if not self.pending:
@@ -245,7 +276,7 @@ class Scenario:
         with self._lock:
             self.poll()
             visit = len(self.events[source]) + 1
-            self._inject(f"before:{source}", visit, f"just before the next {source}", CRASH)
+            self._inject(f"before:{source}", visit, f"just before the next {source}", ("crash", "rejection"))
 
     def after_call(self, source: str, value: object) -> None:
         with self._lock:

@@ -13,14 +13,17 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+from tenure._connection.connection import Connection
 from tenure._worker.handlers import check_handler
 from tenure.jobs import wall_ms
+from tenure.testing._explore import wall_clock
 from tenure.testing._explore.checker import Checker, Keys, format_story
 from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.occurrence import Job, Occurrence
 from tenure.testing._explore.result import Exploration
 from tenure.testing._explore.scenario import FAULTS, EffectCall, Fault, Point, Scenario
 from tenure.testing._explore.world import Container, World
+from tenure.testing._fake.checks import FEATURE_LEVEL
 from tenure.testing._fake.occurrences import run_fields
 from tenure.testing.runs import Given, spec_of
 from tenure.v1 import job_pb2
@@ -30,6 +33,9 @@ ATTEMPT_TIMEOUT_MS = 3_600_000
 BASELINES = 2
 # The number of extra uninterrupted runs before a problem is reported. They rule out random variation in the handler.
 CONFIRMING_BASELINES = 24
+# How long a new effect waits for other tasks to replay (`Connection.replay_quiet_s`). A hold after the hurried wait is
+# confirmed with a longer one. That costs real time in a thread, but not in the simulated event loop.
+HURRIED_S, IN_THREAD_S = (0.002, 0.002), (0.05, 1.0)
 
 
 def _timeout_error() -> BaseException:
@@ -55,14 +61,14 @@ def explore(
     limit: int = 1_000,
     seed: int = 0,
 ) -> Exploration:
-    """Interrupt a handler at every possible point, and report what happened twice, never or partially.
+    """Interrupt a handler at every possible point, and report repeated, lost and partial effects, and avoidable holds.
 
     ::
 
         tenure.testing.explore(newsletter, effects={"email": outbox}).assert_ok()
 
     This function needs no cluster. Do not await it, even for an async handler. The handler runs hundreds of times, so
-    give it fakes and never real services.
+    give it fakes and never real services. Each attempt sees a wall clock that is a day, an hour and a minute later.
 
     Args:
         handler: The job's handler.
@@ -113,12 +119,19 @@ def explore(
         due_local=run_fields(job, spec, due_ms)["due_local"],
         idempotency_key=f"explore-{due_ms}",
         remaining_ms=ATTEMPT_TIMEOUT_MS,
-        feature_level=3,
+        feature_level=FEATURE_LEVEL,
         # This makes the client look up each step before running it, which provides an interruption point.
         may_have_steps=True,
     )
     world = World(effects, state, setup)
-    search = _Search(Job(handler, template, attempts), world, keys or {}, may_repeat, faults, timeout_error)
+    search = _Search(
+        Job(handler, template, attempts, "missing_result" in faults),
+        world,
+        keys or {},
+        may_repeat,
+        faults,
+        timeout_error,
+    )
     if asyncio._get_running_loop() is None:
         return search.run(interruptions, limit, seed)
     with ThreadPoolExecutor(1) as thread:  # the simulation needs an event loop of its own
@@ -153,9 +166,10 @@ class _Search:
     timeout_error: Callable[[], BaseException]
     baselines: list[Scenario] = field(default_factory=list)
     reference: list[EffectCall] = field(default_factory=list)
+    confirmed_holds: set[str] = field(default_factory=set)
 
     def run(self, interruptions: int, limit: int, seed: int) -> Exploration:
-        with closing(SimulationLoop()) as loop, self.world.intercept_mocks():
+        with closing(SimulationLoop()) as loop, self.world.intercept_mocks(), wall_clock.movable():
             self._add_baselines(loop, 1)
             with _mute_client_log():
                 self._add_baselines(loop, BASELINES - 1)
@@ -214,10 +228,18 @@ class _Search:
         return scenarios, sampled
 
     def _play(self, loop: SimulationLoop, plan: tuple[Point, ...]) -> Scenario:
+        scenario = self._play_once(loop, plan, HURRIED_S)
+        if scenario.path_hold is not None and scenario.path_hold[0] not in self.confirmed_holds:
+            scenario = self._play_once(loop, plan, IN_THREAD_S if scenario.path_hold[1] else Connection.replay_quiet_s)
+            if scenario.path_hold is not None:
+                self.confirmed_holds.add(scenario.path_hold[0])
+        return scenario
+
+    def _play_once(self, loop: SimulationLoop, plan: tuple[Point, ...], quiet_s: tuple[float, float]) -> Scenario:
         self.world.reset()
         scenario = self.world.observer = Scenario(self.world, plan, self.may_repeat, self.timeout_error)
         try:
-            Occurrence(self.job, scenario, loop, self.reference).play()
+            Occurrence(self.job, scenario, loop, self.reference, quiet_s).play()
         except (AssertionError, ExceptionGroup) as error:
             error.add_note("\n".join(["It happened in this scenario:", *format_story(scenario)]))
             raise

@@ -27,12 +27,12 @@ _ADDING = ("append", "extend", "insert")
 
 
 @functools.cache
-def _is_user_file(path: str) -> bool:
+def is_user_file(path: str) -> bool:
     return not path.startswith(_LIBRARIES)
 
 
 def _is_user_code(frame: FrameType | None) -> bool:
-    return frame is not None and _is_user_file(frame.f_code.co_filename)
+    return frame is not None and is_user_file(frame.f_code.co_filename)
 
 
 class Tripwire:

@@ -9,6 +9,7 @@ from tenure.v1 import error_pb2
 
 Code = grpc.StatusCode
 
+FEATURE_LEVEL = 4
 UNSUPPORTED = "NOT_IN_FAKE_CLUSTER"
 STORED_BYTES_MAX = 900_000
 DAY_MS = 86_400_000

@@ -47,6 +47,7 @@ _UNSUPPORTED_OPTIONS = (
 )  # fmt: skip
 _QUEUED = (OCCURRENCE_STATE_PENDING, OCCURRENCE_STATE_RETRYING)
 _UNFINISHED = (*_QUEUED, OCCURRENCE_STATE_RUNNING)
+_NOT_DONE = (dedup_pb2.RECORD_STATE_RETRYABLE, dedup_pb2.RECORD_STATE_FAILED)
 _FINAL = {
     "succeeded": OCCURRENCE_STATE_SUCCEEDED,
     "failed": OCCURRENCE_STATE_FAILED,
@@ -290,7 +291,7 @@ class FakeJobs(FakeRuns):
         super()._end_run(run, how, report)
         for each in self._triggered:
             if each.occurrence.run_id == run.run_id:
-                each.fields["checkpoint"] = run.checkpoint
+                each.fields.update(checkpoint=run.checkpoint, checkpoint_revision=run.checkpoint_revision)
                 self._conclude(each, run, how, report)
         self._dispatch()
 
@@ -315,6 +316,9 @@ class FakeJobs(FakeRuns):
             return
         occurrence.state, occurrence.ended_wall_ms = _FINAL.get(verdict.state, OCCURRENCE_STATE_UNKNOWN), self.wall_ms()
         occurrence.held, occurrence.reason = verdict.state == "held", verdict.reason or run.interrupt_cause
+        not_done = sum(record.state in _NOT_DONE for record in self.effects(run.idempotency_key))
+        if verdict.state == "succeeded" and not_done:
+            occurrence.reason = f"effects_not_done: {not_done}"
         self._continue_if_resolved(each)
 
     def _retry(self, each: _Triggered, wait_ms: float) -> None:

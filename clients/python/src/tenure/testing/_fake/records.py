@@ -43,13 +43,18 @@ class FakeRecords(FakeLeases):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self.records: dict[str, Record] = {}
+        self._revision = 0  # orders the ends of effects and the checkpoints
         self._waiting_begins: dict[tuple[Session, int], dedup_pb2.BeginRecordRequest] = {}
 
-    def _on_record_begun(self, record: Record) -> None:
-        """Handle the start of a new attempt for a record. Subclasses override this."""
+    def _on_record_begun(self, record: Record, session: Session, request: dedup_pb2.BeginRecordRequest) -> None:
+        """Handle a request to begin a record that has no outcome. Subclasses override this."""
 
     def _on_record_resolved(self, record: Record) -> None:
         """Handle a record that an operator has resolved. Subclasses override this."""
+
+    def _next_revision(self) -> int:
+        self._revision += 1
+        return self._revision
 
     def _record(self, key: str) -> Record | None:
         record = self.records.get(key)
@@ -81,6 +86,8 @@ class FakeRecords(FakeLeases):
             raise conflict("FENCE_STALE", message, current_token=str(self._current_token(fence.lease_name)))
 
     def _finish(self, record: Record, state: Any, *, result: bytes = b"", error: str = "") -> None:
+        if record.job and record.state == RECORD_STATE_IN_PROGRESS:
+            record.ended_revision = self._next_revision()
         record.state, record.result, record.error, record.ended_ms = state, result, error, self.wall_ms()
         record.expires_ms = 0 if state == RECORD_STATE_UNKNOWN else record.ended_ms + record.retention_ms
         self._wake_waiters(record.key)
@@ -121,6 +128,8 @@ class FakeRecords(FakeLeases):
         check_key(request.key)
         for name, maximum in (("fingerprint", 64), ("name", 128), ("detail", 256)):
             check_size(getattr(request, name), name, maximum)
+        for name, maximum in (("key_definition", 64), ("inside", 1_024), ("stands_for", 512)):
+            check_size(getattr(request.placement, name), f"placement.{name}", maximum)
         if request.HasField("retention_ms"):
             check_range(request.retention_ms, "retention_ms", 1_000, 90 * DAY_MS)
         self._claim(session.tenant, "key", request.key)
@@ -130,8 +139,10 @@ class FakeRecords(FakeLeases):
         if record is not None and record.fingerprint != request.fingerprint:
             raise conflict("RECORD_MISMATCH", "the key was used before, for another payload")
         if record is None or record.state == RECORD_STATE_RETRYABLE:
-            record = self._new_attempt(session, request, 1 if record is None else record.attempt + 1)
+            record = self._new_attempt(session, request, record or Record())
             return dedup_pb2.BeginRecordResponse(outcome=dedup_pb2.BEGIN_OUTCOME_NEW, record=record)
+        if record.job and record.state in (RECORD_STATE_IN_PROGRESS, RECORD_STATE_UNKNOWN):
+            self._on_record_begun(record, session, request)
         if record.state == RECORD_STATE_IN_PROGRESS and request.wait_ms:
             self._waiting_begins[session, number] = request
             self._schedule_after(request.wait_ms, lambda: self._stop_waiting(session, number))
@@ -140,12 +151,12 @@ class FakeRecords(FakeLeases):
         outcome = dedup_pb2.BEGIN_OUTCOME_FAILED if no_result else _OUTCOMES[record.state]
         return dedup_pb2.BeginRecordResponse(outcome=outcome, record=record)
 
-    def _new_attempt(self, session: Session, request: dedup_pb2.BeginRecordRequest, attempt: int) -> Record:
+    def _new_attempt(self, session: Session, request: dedup_pb2.BeginRecordRequest, before: Record) -> Record:
         record = self.records[request.key] = Record(
             tenant=session.tenant,
             key=request.key,
             state=RECORD_STATE_IN_PROGRESS,
-            attempt=attempt,
+            attempt=before.attempt + 1,
             fingerprint=request.fingerprint,
             owner_session_id=session.session_id,
             owner_loss=request.owner_loss or dedup_pb2.OWNER_LOSS_POLICY_RETRY,
@@ -154,8 +165,9 @@ class FakeRecords(FakeLeases):
             retention_ms=request.retention_ms or 30 * DAY_MS,
             name=request.name,
             detail=request.detail,
+            cleared=before.cleared and not request.placement.stands_for,
         )
-        self._on_record_begun(record)
+        self._on_record_begun(record, session, request)
         return record
 
     def _complete_record(self, session: Session, number: int, request: dedup_pb2.CompleteRecordRequest) -> Any:
@@ -178,6 +190,7 @@ class FakeRecords(FakeLeases):
             self._finish(record, RECORD_STATE_UNKNOWN, error=request.error)
         else:
             state = RECORD_STATE_RETRYABLE if request.retryable else RECORD_STATE_FAILED
+            record.rejected = bool(record.job) and request.retryable and request.rejected
             self._finish(record, state, error=request.error)
         return dedup_pb2.FailRecordResponse()
 
@@ -205,8 +218,14 @@ class FakeRecords(FakeLeases):
         elif record.state == RECORD_STATE_COMPLETED:
             raise conflict("RECORD_NOT_RUNNING", "the record is completed: it can only be forgotten")
         elif request.resolution == dedup_pb2.RESOLUTION_COMPLETED:
-            self._finish(record, RECORD_STATE_COMPLETED, result=request.result)
+            earlier = self.records.get(record.placement.stands_for)
+            if request.result or earlier is None or earlier.state != RECORD_STATE_COMPLETED:
+                earlier = Record(result=request.result)
+            self._finish(record, RECORD_STATE_COMPLETED, result=earlier.result, error=earlier.error)
         else:
+            if request.resolution == dedup_pb2.RESOLUTION_RETRY and record.placement.stands_for:
+                record.placement.stands_for, record.cleared = "", True
             self._finish(record, _RESOLVED[request.resolution], error=request.error)
+        record.rejected = False
         self._on_record_resolved(record)
         return dedup_pb2.ResolveRecordResponse(record=record)

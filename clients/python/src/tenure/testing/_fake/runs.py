@@ -6,13 +6,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from tenure.testing._fake.checks import STORED_BYTES_MAX, check_key, check_size, conflict, not_found
+from tenure.testing._fake.checks import FEATURE_LEVEL, STORED_BYTES_MAX, check_key, check_size, conflict, not_found
 from tenure.testing._fake.records import FakeRecords
 from tenure.testing._fake.run_caps import RunCap, describe
 from tenure.testing._fake.sessions import Session
 from tenure.v1 import budget_pb2, dedup_pb2, job_pb2, session_pb2
 
-FEATURE_LEVEL = 3
+
+def store_step(steps: dict[str, job_pb2.GetStepResponse], request: job_pb2.SaveStepRequest, now_ms: int) -> None:
+    """Save a step among those of its occurrence. The first stored result is kept."""
+    step = steps.setdefault(request.key, job_pb2.GetStepResponse(position=len(steps)))
+    if not step.HasField("result"):
+        step.MergeFrom(job_pb2.GetStepResponse(result=None if request.not_stored else request.result, saved_ms=now_ms))
 
 
 class FakeRuns(FakeRecords):
@@ -22,7 +27,8 @@ class FakeRuns(FakeRecords):
         # The ids of runs that an attach response lists only in summary, with just their id and fencing token.
         self.in_short: set[str] = set()
         self.reports: list[tuple[str, Any]] = []  # pairs of "complete", "fail" or "acknowledge" and the request
-        self.steps: dict[str, dict[str, bytes]] = {}  # step results, by the occurrence's idempotency key and step key
+        # The saved steps, by the occurrence's idempotency key and the step's key.
+        self.steps: dict[str, dict[str, job_pb2.GetStepResponse]] = {}
         # Test callbacks, by run id. If a callback ends the run, the operation that triggered it is rejected.
         self.on_checkpoint: dict[str, Callable[[job_pb2.Run], object]] = {}  # called after the checkpoint is stored
         self.on_step: dict[str, Callable[[job_pb2.Run], object]] = {}  # called after the step is stored
@@ -63,8 +69,11 @@ class FakeRuns(FakeRecords):
                 return run
         return None
 
-    def _on_record_begun(self, record: dedup_pb2.Record) -> None:
-        if (run := self._run_of_effect(record.owner_session_id, record.key)) is not None:
+    def _on_record_begun(self, record: dedup_pb2.Record, session: Session, request: Any) -> None:
+        if (run := self._run_of_effect(session.session_id, record.key)) is not None:
+            record.run_token = run.token
+            if not record.job and request.placement.ListFields():
+                record.placement.CopyFrom(request.placement)
             record.job, record.due_wall_ms, record.sequence = run.job, run.due_wall_ms, run.sequence
             self._effects[record.key] = run.idempotency_key
 
@@ -108,7 +117,8 @@ class FakeRuns(FakeRecords):
         run = self._own_run(session, request)
         if run.interrupted:
             raise conflict("RUN_INTERRUPTED", f"run {run.run_id} was interrupted")
-        run.checkpoint = request.state
+        if request.state != run.checkpoint or not run.checkpoint_revision:
+            run.checkpoint, run.checkpoint_revision = request.state, self._next_revision()
         self._call_hook(self.on_checkpoint, run)
         return job_pb2.CheckpointRunResponse()
 
@@ -117,15 +127,14 @@ class FakeRuns(FakeRecords):
         for name, maximum in (("name", 128), ("detail", 256), ("not_stored", 256), ("result", STORED_BYTES_MAX)):
             check_size(getattr(request, name), name, maximum)
         run = self._own_run(session, request)
-        if not request.not_stored:
-            self.steps.setdefault(run.idempotency_key, {}).setdefault(request.key, request.result)
+        store_step(self.steps.setdefault(run.idempotency_key, {}), request, self.wall_ms())
         self._call_hook(self.on_step, run)
         return job_pb2.SaveStepResponse()
 
     def _get_step(self, session: Session, number: int, request: job_pb2.GetStepRequest) -> Any:
         check_key(request.key)
         run = self._find_run(request.run_id)
-        return job_pb2.GetStepResponse(result=self.steps.get(run.idempotency_key, {}).get(request.key))
+        return self.steps.get(run.idempotency_key, {}).get(request.key, job_pb2.GetStepResponse())
 
     def _extend_share(self, session: Session, number: int, request: budget_pb2.ExtendShareRequest) -> Any:
         """Accept a report, and extend the allowance within the job's own cap and the budget of the test."""
@@ -183,6 +192,8 @@ class FakeRuns(FakeRecords):
         values.setdefault("feature_level", FEATURE_LEVEL)
         values.setdefault("may_have_steps", values["idempotency_key"] in self.steps)
         run = self.runs[values["run_id"]] = job_pb2.Run(**values)
+        effects = self.effects(run.idempotency_key)
+        run.MergeFrom(job_pb2.Run(has_effects=bool(effects), has_path=any(e.placement.decorated for e in effects)))
         if push:
             self.tell(session_id, run_assigned=session_pb2.RunAssigned(run=run))
         return run

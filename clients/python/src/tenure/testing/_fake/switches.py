@@ -5,7 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from tenure.testing._fake.checks import DAY_MS, check_range, check_required, conflict, not_found, unsupported_error
+from tenure.testing._fake.checks import (
+    DAY_MS,
+    FEATURE_LEVEL,
+    check_range,
+    check_required,
+    conflict,
+    not_found,
+    unsupported_error,
+)
 from tenure.testing._fake.sessions import FakeSessions, Session
 from tenure.v1 import session_pb2, switch_pb2
 
@@ -15,7 +23,7 @@ KILL = switch_pb2.SWITCH_MODE_KILL
 class FakeSwitches(FakeSessions):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.switches: session_pb2.SwitchesChanged | None = session_pb2.SwitchesChanged()
+        self.switches: session_pb2.SwitchesChanged | None = session_pb2.SwitchesChanged(feature_level=FEATURE_LEVEL)
         self._switch_count = 0
 
     def _fill_attached(self, session: Session, attached: session_pb2.Attached) -> None:
@@ -46,7 +54,7 @@ class FakeSwitches(FakeSessions):
         """Stop the work that a kill switch applies to. An empty ``job`` means the tenant. Subclasses extend this."""
 
     def _replace_switches(self, active: list[switch_pb2.Switch]) -> None:
-        self.switches = session_pb2.SwitchesChanged(switches=active)
+        self.switches = session_pb2.SwitchesChanged(switches=active, feature_level=FEATURE_LEVEL)
         self.push(session_pb2.Push(switches=self.switches))
 
     def _end_switch(self, switch_id: str) -> None:

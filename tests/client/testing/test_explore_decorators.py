@@ -1,0 +1,261 @@
+"""`explore` with the decorators: the moving clock, rejections, unreadable responses and avoidable holds."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+import time
+import uuid
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import UTC, date, datetime
+from time import strftime
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import tenure
+from tenure import testing
+from tenure.testing import Exploration, explore
+
+CUSTOMERS = ["ann", "bob", "cy"]
+
+
+@pytest.fixture
+def outbox() -> list[Any]:
+    return []
+
+
+def sender(outbox: list[Any], *, asynchronous: bool = False, **options: Any) -> Any:
+    def send(to: str, text: object = "") -> dict[str, str]:
+        outbox.append(to)
+        return {"id": to}
+
+    async def send_async(to: str, text: object = "") -> dict[str, str]:
+        await asyncio.sleep(1)
+        return send(to)
+
+    return tenure.effect(send_async if asynchronous else send, name="send", **options)
+
+
+def kinds(result: Exploration) -> set[str]:
+    return {problem.kind for problem in result.problems}
+
+
+@tenure.step
+def draft(customer: str) -> str:
+    return uuid.uuid4().hex
+
+
+@tenure.step
+async def draft_async(customer: str) -> str:
+    await asyncio.sleep(10 - 3 * CUSTOMERS.index(customer))
+    return uuid.uuid4().hex
+
+
+@pytest.mark.parametrize("workers", [0, 2, 3])
+def test_a_correct_plain_handler_passes(outbox: list[Any], workers: int) -> None:
+    send = sender(outbox)
+
+    def serve(customer: str) -> None:
+        text = draft(customer)
+        time.sleep(0.02 if workers == 3 and customer == "bob" else 0)
+        send(customer, text)
+
+    def handler(run: tenure.SyncRun) -> None:
+        with ThreadPoolExecutor(workers or 1) as pool:
+            list((pool.map if workers else map)(serve, CUSTOMERS))
+
+    explore(handler, effects={"email": outbox}).assert_ok()
+
+
+@pytest.mark.parametrize("slots", [1, 3])
+def test_a_correct_concurrent_handler_passes(outbox: list[Any], slots: int) -> None:
+    send = sender(outbox, asynchronous=True)
+
+    async def handler(run: tenure.Run) -> None:
+        semaphore = asyncio.Semaphore(slots)
+
+        async def serve(customer: str) -> None:
+            text = await draft_async(customer)
+            await asyncio.sleep(len(customer) if slots > 1 else 0)
+            async with semaphore:
+                await send(customer, text)
+
+        async with asyncio.TaskGroup() as group:
+            for customer in CUSTOMERS:
+                group.create_task(serve(customer))
+
+    explore(handler, effects={"email": outbox}, interruptions=2, limit=60).assert_ok()
+
+
+@pytest.mark.parametrize(("key", "found"), [(None, {"held"}), ("to", set())])
+def test_a_shrinking_list_needs_a_key(outbox: list[Any], key: str | None, found: set[str]) -> None:
+    send, waiting = sender(outbox, key=key), list(CUSTOMERS)
+
+    def handler(run: tenure.SyncRun) -> None:
+        for customer in list(waiting):
+            send(customer)
+            waiting.remove(customer)
+
+    assert kinds(explore(handler, effects={"email": outbox}, state=[waiting])) == found
+
+
+CLOCKS: dict[str, Callable[[], object]] = {
+    "time": lambda: time.time() // 3600,
+    "time_ns": lambda: time.time_ns() // (3600 * 10**9),
+    "minute": lambda: time.strftime("%M"),
+    "imported": lambda: strftime("%H"),
+    "gmtime": lambda: time.gmtime().tm_yday,
+    "now": lambda: datetime.now(UTC).hour,
+    "module": lambda: dt.datetime.now().day,
+    "today": lambda: date.today().day,
+}
+
+
+@pytest.mark.parametrize("clock", CLOCKS)
+def test_a_clock_in_the_arguments_is_held(outbox: list[Any], clock: str) -> None:
+    send = sender(outbox)
+    result = explore(lambda run: send("ann", CLOCKS[clock]()), effects={"email": outbox})
+    assert (result.held, kinds(result)) == (["send"], {"held"})
+    assert "has not reached the earlier" in str(result) and "key=" in str(result)
+
+
+def test_a_clock_makes_run_once_repeat(outbox: list[Any]) -> None:
+    def handler(run: tenure.SyncRun) -> None:
+        run.once("email", ("ann", time.strftime("%H:%M")), lambda to, subject: outbox.append(to))
+
+    assert explore(handler, effects={"email": outbox}).twice == ["email"]
+
+
+def test_a_hold_is_found_in_tasks_and_threads(outbox: list[Any]) -> None:
+    send, send_async = sender(outbox), sender(outbox, asynchronous=True)
+
+    async def in_tasks(run: tenure.Run) -> None:
+        await asyncio.gather(*(send_async(customer, date.today()) for customer in CUSTOMERS))
+
+    def in_threads(run: tenure.SyncRun) -> None:
+        with ThreadPoolExecutor(3) as pool:
+            list(pool.map(lambda customer: send(customer, date.today()), CUSTOMERS))
+
+    for handler in (in_tasks, in_threads):
+        assert kinds(explore(handler, effects={"email": outbox})) == {"held"}
+
+
+def test_the_clock_is_restored_and_spares_deadlines(outbox: list[Any]) -> None:
+    def clocks() -> list[object]:
+        return [time.time, time.strftime, strftime, vars(datetime)["now"], vars(date)["today"]]
+
+    before, send = clocks(), sender(outbox)
+
+    def handler(run: tenure.SyncRun) -> None:
+        assert run.remaining() > 0 and type(datetime.now()) is datetime
+        send("ann", run.due)
+
+    explore(handler, effects={"email": outbox}).assert_ok()
+    assert clocks() == before
+
+
+@pytest.mark.parametrize(
+    ("reaction", "fault", "found"),
+    [
+        ("chain", "rejection", set()),
+        ("hide", "rejection", {"held"}),
+        ("ignore", "rejection", {"never"}),
+        ("not done", "rejection", set()),
+        ("chain", "unreadable", set()),
+        ("not done", "unreadable", {"twice"}),
+    ],
+)
+@pytest.mark.parametrize("mocked", [False, True])
+def test_an_effects_own_error_handling_is_checked(
+    outbox: list[Any], mocked: bool, reaction: str, fault: Any, found: set[str]
+) -> None:
+    post = Mock(return_value=None) if mocked else outbox.append
+
+    @tenure.effect
+    def send(to: str) -> None:
+        try:
+            post(to)
+        except Exception as error:  # noqa: BLE001  the handling under test
+            if reaction != "ignore":
+                replacement = tenure.NotDone() if reaction == "not done" else RuntimeError()
+                raise replacement from (error if reaction == "chain" else None)
+
+    attempts = 1 if fault == "rejection" else 2  # An injected rejection does not use up an attempt.
+    effects = {"email": post if mocked else outbox}
+    result = explore(lambda run: send("ann"), effects=effects, faults=[fault], attempts=attempts)
+    assert kinds(result) == found
+    assert ("raise tenure.NotDone" in str(result)) == (found == {"held"})
+
+
+@pytest.mark.parametrize(("key", "found"), [(None, {"held"}), ("to", set())])
+def test_passing_a_rejected_effect_needs_a_key(outbox: list[Any], key: str | None, found: set[str]) -> None:
+    send = sender(outbox, key=key)
+
+    def handler(run: tenure.SyncRun) -> None:
+        waiting = set(CUSTOMERS)
+        for customer in CUSTOMERS:
+            with suppress(Exception):
+                send(customer)
+                waiting.remove(customer)
+        if waiting:
+            raise RuntimeError("some are left")
+
+    assert kinds(explore(handler, effects={"email": outbox})) == found
+
+
+@pytest.mark.parametrize("decorated", [False, True])
+def test_a_settled_effect_has_no_result(outbox: list[Any], decorated: bool) -> None:
+    send = sender(outbox)
+
+    def handler(run: tenure.SyncRun) -> None:
+        for to in CUSTOMERS:
+            (send(to) if decorated else run.once("send", to, send.__wrapped__))["id"]
+
+    assert explore(handler, effects={"email": outbox}).never == ["email"]
+    explore(handler, effects={"email": outbox}, faults=["crash", "timeout"]).assert_ok()
+
+
+def test_a_recipient_in_a_closure_is_reported(outbox: list[Any]) -> None:
+    def released(run: tenure.SyncRun) -> None:
+        for to in CUSTOMERS:
+            run.once("send", {}, lambda: outbox.append(to))  # noqa: B023
+
+    def decorated(run: tenure.SyncRun) -> None:
+        for to in CUSTOMERS:
+            tenure.effect(lambda: outbox.append(to), name="send")()  # noqa: B023
+
+    assert explore(released, effects={"email": outbox}).never == ["send"]
+    with pytest.raises(AssertionError, match="fails without any interruption"):
+        explore(decorated, effects={"email": outbox})
+
+
+def test_run_reports_a_changed_path(outbox: list[Any]) -> None:
+    send = sender(outbox)
+
+    def handler(run: tenure.SyncRun) -> None:
+        send("ann", run.attempt)
+        run.checkpoint("sent")
+
+    ended = testing.run(handler, crash_after=1, attempts=2)
+    assert (ended.state, ended.in_doubt, outbox) == ("held", ("send",), ["ann"])
+
+
+async def test_run_lets_slow_tasks_replay(outbox: list[Any]) -> None:
+    @tenure.effect
+    async def send(to: str) -> None:
+        outbox.append(to)
+
+    async def send_late() -> None:
+        await asyncio.sleep(0.3)
+        await send("ann")
+
+    async def handler(run: tenure.Run) -> None:
+        if run.attempt == 1:
+            await send("ann")
+            raise ValueError("no")
+        await asyncio.gather(send("bob"), send_late())
+
+    assert ((await testing.run(handler, attempts=2)).state, outbox) == ("succeeded", ["ann", "bob"])
