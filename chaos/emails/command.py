@@ -38,7 +38,9 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument(
         "--agents", choices=languages.FLEETS, default="python", help="language of the agents (default: python)"
     )
-    parser.add_argument("--without", choices=("once", "step"), help="omit run.once or run.step, so the check fails")
+    parser.add_argument(
+        "--without", choices=("once", "step"), help="omit the effect's or the step's decorator, so the check fails"
+    )
     parser.add_argument("--eager", action="store_true", help="resolve unknown outcomes while the agent still runs")
     parser.add_argument("--report", type=Path, default=Path("chaos-report"), help="directory for the logs")
     options = parser.parse_args(arguments)

@@ -15,6 +15,7 @@ from chaos.emails.agent import TTL_MS
 from chaos.emails.languages import Program, agent_commands
 from chaos.emails.plan import Fault, Kind
 from chaos.emails.restore import restore_sidecars
+from sidecar.core.levels import LEVEL
 from sidecar.dev.cluster import NODES, DevCluster, agent_of, node_of
 from sidecar.dev.processes import Process, describe_exit
 from sidecar.dev.state_dir import StateDir
@@ -39,6 +40,8 @@ class Fleet:
         self._folder, self._rng, self._languages = folder, random.Random(seed), languages
         self._cluster = DevCluster(folder, None, self.crashes.append, {"TENURE_PAGE_LISTEN": ""})
         self._agents: dict[str, Process] = {}
+        self._commands: dict[str, list[str]] = {}
+        self._release = 1
         self._faults: list[asyncio.Task[None]] = []
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -52,7 +55,7 @@ class Fleet:
             await self._cluster.start()
             await self.start_agents(Program.NEWSLETTER, agent_arguments)
             for sidecar in self._cluster.nodes.values():
-                await sidecar.until_ready()
+                await sidecar.until_ready(LEVEL)  # effects need the feature level, which a new cluster first raises
             yield
         finally:
             for fault in self._faults:
@@ -66,10 +69,8 @@ class Fleet:
         """Start an agent beside each sidecar. Any earlier agents must have been stopped with ``drain``."""
         for node, start in zip(NODES, agent_commands(program, self._languages), strict=True):
             name = agent_of(node)
-            command = [*start, "--name", name, *arguments]
-            environment = {"TENURE_ADDRESS": f"unix:{self._folder.agent_socket(node)}"}
-            self._agents[name] = Process(name, command, environment, self._folder.log(name), self._on_exit, ROOT)
-            await self._agents[name].start()
+            self._commands[name] = [*start, "--name", name, *arguments]
+            await self._start_agent(name)
 
     async def restore(self, backup: Path) -> None:
         """Kill all sidecars, and replace them with a new cluster from the backup. The agents keep running."""
@@ -83,9 +84,12 @@ class Fleet:
 
     async def strike(self, fault: Fault, agent: str) -> None:
         """Inject a fault into the agent or its sidecar. Return when the server should respond to the agent."""
-        process = self._cluster.nodes[node_of(agent)] if fault.kind in SIDECAR_FAULTS else self._agents[agent]
         may_answer = asyncio.Event()
-        self._faults.append(asyncio.create_task(self._inject(fault, process, may_answer)))
+        if fault.kind is Kind.NEW_RELEASE:
+            injecting = self._deploy(fault, may_answer)
+        else:
+            injecting = self._inject(fault, node_of(agent) if fault.kind in SIDECAR_FAULTS else agent, may_answer)
+        self._faults.append(asyncio.create_task(injecting))
         await may_answer.wait()
 
     async def drain(self) -> None:
@@ -101,8 +105,31 @@ class Fleet:
         logs = "".join(self._folder.log(name).read_text() for name in self._agents)
         return set(re.findall(r"drafted: (.+)\n", logs))
 
-    async def _inject(self, fault: Fault, process: Process, may_answer: asyncio.Event) -> None:
-        async with self._locks[process.name]:
+    async def _start_agent(self, name: str) -> None:
+        address = f"unix:{self._folder.agent_socket(node_of(name))}"
+        environment = {"TENURE_ADDRESS": address, "EMAILS_RELEASE": str(self._release)}
+        agent = Process(name, self._commands[name], environment, self._folder.log(name), self._on_exit, ROOT)
+        self._agents[name] = agent
+        await agent.start()
+
+    async def _deploy(self, fault: Fault, may_answer: asyncio.Event) -> None:
+        """Stop all agents gracefully, and then start the next release in their place."""
+        asyncio.get_running_loop().call_later(SHUTDOWN_S, may_answer.set)
+        self._release += 1
+        stopped = asyncio.Barrier(len(self._agents))
+
+        async def replace(name: str) -> None:
+            async with self._locks[name]:
+                await self._agents[name].stop(STOP_S)
+                await stopped.wait()
+                await self._start_agent(name)
+
+        await asyncio.gather(*map(replace, self._agents))
+        self.injected.append(fault)
+
+    async def _inject(self, fault: Fault, name: str, may_answer: asyncio.Event) -> None:
+        async with self._locks[name]:
+            process = self._agents.get(name) or self._cluster.nodes[name]
             if not process.running:  # The process has already crashed. A crash ends the scenario, so skip the fault.
                 may_answer.set()
                 return

@@ -1,7 +1,7 @@
 """The scripted operator. It sees only the output of ``tenure explain`` and the mail server's log.
 
 For each email whose outcome is unknown, the operator checks the log. It then runs the matching command that ``explain``
-printed, unchanged.
+printed, unchanged. It does the same for an email that is held because a deploy has changed it.
 
 Tenure also holds an occurrence for review when too many of its agents were lost. The operator resumes such an
 occurrence with the printed ``tenure job retry`` command. The operator resumes no other held occurrence, because Tenure
@@ -22,7 +22,8 @@ from typing import NamedTuple
 from chaos.emails.agent import JOB
 from chaos.emails.shell import Shell
 
-CUSTOMER = re.compile(r"customer-\d+@example\.\w+")
+CUSTOMER = re.compile(r"[\w-]+@example\.\w+")
+HEADING = re.compile(r"\s*(new call|in doubt) ")
 COMMAND = re.compile(r"\s*(tenure dedup resolve .* --as (completed|retry)\b.*)")
 RETRY_OCCURRENCE = re.compile(r"tenure job retry .*")
 CRASH_LOOP = "workers lost too often"
@@ -42,13 +43,16 @@ class Advice(NamedTuple):
     customer: str
     outcome: str
     command: str
+    changed_path: bool  # the email was not tried, because an earlier call may have done its work
 
 
 def read_advice(explanation: str) -> list[Advice]:
-    advice, customer = [], ""
+    advice, customer, changed_path = [], "", False
     for line in explanation.splitlines():
+        if heading := HEADING.match(line):
+            changed_path = heading[1] == "new call"
         if command := COMMAND.fullmatch(line):
-            advice.append(Advice(customer, command[2], command[1]))
+            advice.append(Advice(customer, command[2], command[1], changed_path))
         elif named := CUSTOMER.search(line):
             customer = named[0]
     return advice
@@ -58,7 +62,7 @@ async def follow_advice(shell: Shell, advice: list[Advice], has_delivered: Calla
     """Run the commands that agree with the mail server's log. Count the successful ones by their --as value."""
     settled: Counter[str] = Counter()
     delivered = {each.customer: has_delivered(each.customer) for each in advice}
-    for customer, outcome, command in advice:
+    for customer, outcome, command, _ in advice:
         if outcome == ("completed" if delivered[customer] else "retry"):
             succeeded, _ = await shell.run(command)
             settled[outcome] += succeeded
@@ -73,6 +77,7 @@ class Operator:
         operator also resolves them while the agent is running.
         """
         self.settled: Counter[str] = Counter()
+        self.changed_paths: set[str] = set()  # the recipients of the emails that were held as changed
         self.restarts = 0
         self.explanation = ""
         self._shell, self._has_delivered, self._eager = shell, has_delivered, eager
@@ -97,7 +102,10 @@ class Operator:
         if self.state != "unknown" and not self._eager:
             return
         advice = read_advice(output)
-        self.settled += await follow_advice(self._shell, advice, self._has_delivered)
+        changed, doubts = [x for x in advice if x.changed_path], [x for x in advice if not x.changed_path]
+        self.changed_paths.update(each.customer for each in changed)
+        await follow_advice(self._shell, changed, self._has_delivered)
+        self.settled += await follow_advice(self._shell, doubts, self._has_delivered)
         if not advice and CRASH_LOOP in output.partition("\n")[0] and (printed := RETRY_OCCURRENCE.search(output)):
             command = printed[0].replace("'...'", "'agents are back'")
             succeeded, _ = await self._shell.run(command)

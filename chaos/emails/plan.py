@@ -15,6 +15,8 @@ from chaos.emails.agent import SMTP_DOMAIN
 
 # A round injects each fault once. The plan has one round per this many customers, and at least one round.
 CUSTOMERS_PER_ROUND = 50
+# The recipient of the announcement, which only a fleet of Python agents sends.
+EDITOR = "editor@example.net"
 
 
 class Server(StrEnum):
@@ -37,6 +39,7 @@ class Kind(StrEnum):
     KILL_SIDECAR = "the sidecar is killed"
     FREEZE_SIDECAR = "the sidecar is frozen"
     REDEPLOY_SIDECAR = "the sidecar is redeployed"
+    NEW_RELEASE = "all agents are replaced by a release with changed code"
 
 
 class Fault(NamedTuple):
@@ -79,13 +82,13 @@ def make_plan(count: int, seed: int) -> Plan:
     rng = random.Random(seed)
     customers = [customer_address(n) for n in range(1, count + 1)]
     free = {Server.MODEL: customers[:], Server.SMTP: customers[::2], Server.API: customers[1::2]}
+    faults = [Fault(Server.MODEL, free[Server.MODEL].pop(count // 2), Kind.NEW_RELEASE)]
     for candidates in free.values():
         rng.shuffle(candidates)
     # A process fault (kill, freeze or redeploy) happens during a request to one of the servers. Each round uses the
     # next server, so that a long run tests each fault with every server.
     servers = list(Server)
     offsets = {kind: rng.randrange(len(servers)) for kind in PROCESS_FAULTS}
-    faults = []
     for number in range(max(1, count // CUSTOMERS_PER_ROUND)):
         wanted = [(server, kind) for server, kinds in SERVER_FAULTS.items() for kind in kinds]
         wanted += [(servers[(offset + number) % len(servers)], kind) for kind, offset in offsets.items()]

@@ -9,7 +9,7 @@ import time
 from chaos.emails.fleet import Fleet
 from chaos.emails.languages import Program
 from chaos.emails.on_call import FINAL_STATES, Operator
-from chaos.emails.plan import make_plan
+from chaos.emails.plan import EDITOR, make_plan
 from chaos.emails.receipts.incidents import Incidents
 from chaos.emails.receipts.servers import ReceiptServers
 from chaos.emails.servers import Servers
@@ -31,11 +31,12 @@ async def run_scenario(
 ) -> Evidence:
     plan, fleet = make_plan(customers, seed), Fleet(folder, seed, languages)
     servers, receipt_servers = Servers(plan.faults, fleet.strike), ReceiptServers()
-    receipts = None
+    receipts, announces = None, languages == "python" and not without
     with folder.log("operator").open("w") as transcript:
         shell = Shell(fleet.addresses, transcript)
         operator = Operator(shell, servers.has_delivered, eager)
         flags = [f"--without={without}"] if without else []
+        flags += [f"--editor={EDITOR}"] if announces else []
         async with servers.listening(), receipt_servers.listening(), fleet.running([*servers.agent_arguments, *flags]):
             await operator.start_job(plan.customers, folder.root / "jobs.yaml")
             await _supervise(operator, servers, fleet)
@@ -49,11 +50,13 @@ async def run_scenario(
         folder.log(name).write_text("".join(f"{json.dumps(entry._asdict())}\n" for entry in entries))
     return Evidence(
         plan=plan,
-        emails=servers.emails,
+        emails=[email for email in servers.emails if email.customer != EDITOR],
+        announcements=sum(email.customer == EDITOR for email in servers.emails) if announces else None,
         charges=servers.charges,
         returned_drafts=fleet.returned_drafts(),
         injected=[*servers.injected, *fleet.injected],
         settled=operator.settled,
+        changed_paths=operator.changed_paths,
         restarts=operator.restarts,
         state=operator.state,
         crashes=fleet.crashes,

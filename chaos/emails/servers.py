@@ -143,7 +143,7 @@ class Servers:
             (self.charges if server is Server.MODEL else self.emails).append(entry)
         if fault is None:
             return None
-        if fault.kind in PROCESS_FAULTS:
+        if fault.kind in (*PROCESS_FAULTS, Kind.NEW_RELEASE):
             assert self._strike is not None, "a process fault needs `strike`"
             await self._strike(fault, entry.agent)
             return fault.kind

@@ -62,16 +62,17 @@ class Sidecar(Process):
         }
         super().__init__(name, command, environment, folder.log(name), on_end)
 
-    async def until_ready(self) -> None:
+    async def until_ready(self, level: int = 0) -> None:
         """Wait until the node is ready: caught up, and following a leader that has a majority.
 
-        Raise DevError if the process exits first.
+        Also wait for the feature level ``level``. Raise DevError if the process exits first.
         """
         async with grpc.aio.insecure_channel(self.address, options=CHANNEL_OPTIONS) as channel:
             status = cluster_pb2_grpc.ClusterServiceStub(channel).GetStatus
             while self.running:
                 try:
-                    if (await status(cluster_pb2.GetStatusRequest(), timeout=CALL_TIMEOUT_S)).ready:
+                    seen = await status(cluster_pb2.GetStatusRequest(), timeout=CALL_TIMEOUT_S)
+                    if seen.ready and seen.feature_level.level >= level:
                         return
                 except grpc.aio.AioRpcError:
                     pass  # The node is not listening yet.

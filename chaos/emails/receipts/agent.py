@@ -18,9 +18,9 @@ def main() -> None:
 
     def send_receipt(run: tenure.SyncRun) -> None:
         customer = run.json()["to"]
-        text = run.step("draft", mailer.draft, customer)
+        text = mailer.draft(customer)
         run.spend(tokens=TOKENS_PER_RUN)
-        run.once("email", {"to": customer, "text": text}, mailer.send, key=customer)
+        mailer.send(customer, text)
 
     for job in JOBS:
         agent.job(job)(send_receipt)

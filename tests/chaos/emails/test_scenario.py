@@ -20,6 +20,7 @@ def test_every_customer_gets_exactly_one_email(tmp_path: Path, capsys: pytest.Ca
     printed = capsys.readouterr().out
     assert status == 0, printed + (tmp_path / "emails/logs/operator.log").read_text()[-5_000:]
     assert f"{CUSTOMERS_MIN} got one email, 0 more than one, 0 none" in printed
+    assert re.search(r"[1-9]\d* emails in the old wording, [1-9]\d* in the new, 1 held", printed), printed
     assert " 0 of them for a finished step" in printed
     assert "42 in the backup or accepted after the restore: 41 sent once, 1 listed for review, 0 dropped" in printed
     assert "6 accepted between backup and restore: 3 sent, 3 lost" in printed

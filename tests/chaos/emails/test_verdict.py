@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from chaos.emails.plan import CUSTOMERS_MIN, Fault, Kind, Plan, Server, make_plan
+from chaos.emails.plan import CUSTOMERS_MIN, EDITOR, Fault, Kind, Plan, Server, make_plan
 from chaos.emails.receipts.verdict import Case, Period, Receipts, summarize
 from chaos.emails.servers import Entry
 from chaos.emails.verdict import Evidence, exit_status, find_gaps, find_violations
 
 FAULT = Fault(Server.MODEL, "ann", Kind.LATE)
 LOST, FINISHED, EXTRA = (Entry("ann", f"Offer {number}", "agent-1") for number in (1, 2, 3))
+DRAFT, REWORDED = (Entry("bob", text, "agent-2") for text in ("Offer 4", "Hello! Offer 4 Yours, the team"))
 RECEIPTS = Receipts(
     accepted={
         "old": Period.BEFORE_BACKUP,
@@ -28,12 +29,14 @@ RECEIPTS = Receipts(
     cases=Counter(Case),
 )
 CLEAN = Evidence(
-    plan=Plan(["ann"], [FAULT]),
-    emails=[FINISHED],
-    charges=[LOST, FINISHED],
-    returned_drafts={FINISHED.text},
+    plan=Plan(["ann", "bob"], [FAULT]),
+    emails=[FINISHED, REWORDED],
+    announcements=1,
+    charges=[LOST, FINISHED, DRAFT],
+    returned_drafts={FINISHED.text, DRAFT.text},
     injected=[FAULT],
     settled=Counter(completed=1, retry=1),
+    changed_paths={EDITOR},
     restarts=0,
     state="succeeded",
     crashes=[],
@@ -48,12 +51,18 @@ def test_an_unfinished_call_may_be_paid_for_again() -> None:
 @pytest.mark.parametrize(
     ("change", "status", "message"),
     [
-        ({"emails": []}, 1, "ann received 0 emails"),
-        ({"emails": [FINISHED, FINISHED]}, 1, "ann received 2 emails"),
-        ({"emails": [LOST]}, 1, "not a finished draft"),
-        ({"returned_drafts": set()}, 1, "not a finished draft"),
-        ({"charges": [LOST, FINISHED, EXTRA]}, 1, "paid for again"),
-        ({"returned_drafts": {LOST.text, FINISHED.text}}, 1, "paid for again"),
+        ({"emails": [FINISHED, FINISHED, REWORDED]}, 1, "ann received 2 emails"),
+        ({"emails": [FINISHED, DRAFT, REWORDED]}, 1, "bob received 2 emails"),
+        ({"plan": Plan(["ann", "bob", "cy"], [FAULT])}, 1, "cy received 0 emails"),
+        ({"emails": [LOST, REWORDED]}, 1, "not a finished draft"),
+        ({"returned_drafts": {FINISHED.text}}, 1, "not a finished draft"),
+        ({"charges": [*CLEAN.charges, EXTRA]}, 1, "paid for again"),
+        ({"returned_drafts": {LOST.text, *CLEAN.returned_drafts}}, 1, "paid for again"),
+        ({"announcements": 0}, 1, "received 0 announcements"),
+        ({"announcements": 2}, 1, "received 2 announcements"),
+        ({"changed_paths": {EDITOR, "bob"}}, 1, "bob was held despite its key"),
+        ({"changed_paths": set()}, 3, "never held"),
+        ({"emails": [FINISHED, DRAFT]}, 3, "both wordings"),
         ({"state": "unknown"}, 1, "did not succeed"),
         ({"crashes": ["n1 ended by itself"]}, 1, "n1 ended by itself"),
         ({"injected": []}, 3, "not injected"),
