@@ -15,10 +15,12 @@ import tenure
 agent = tenure.Agent("digests", slots=32)
 
 
+@tenure.step  # a retry reuses the text
 async def write_digest(customer: str, day: str) -> str:
     return f"News for {customer} on {day}"  # a real agent calls a model here
 
 
+@tenure.effect(key="customer")  # a retry sends no second email
 async def send_email(customer: str, text: str) -> None:
     print(f"email to {customer}: {text}", flush=True)
 
@@ -27,8 +29,7 @@ async def send_email(customer: str, text: str) -> None:
 async def digest(run: tenure.Run) -> None:
     customer = run.json()["customer"]
     day = run.due_local.date().isoformat()  # the date in the customer's time zone
-    text: str = await run.step("write", write_digest, customer, day)  # a retry reuses the text
-    await run.once("email", [customer, text], send_email, key=customer)  # a retry sends no second email
+    await send_email(customer, await write_digest(customer, day))
 
 
 async def manage(arguments: list[str]) -> None:

@@ -37,10 +37,11 @@ class DigestAgent:
         text = self.document(run).read_text(encoding="utf-8")
         paragraphs = [paragraph for paragraph in text.split("\n\n") if paragraph.strip()]
         with self.cleaning_up(run):
-            # 1. A step stores its result, so a later attempt counts only the remaining paragraphs.
-            words = [await run.step("count", self.count_words, paragraph) for paragraph in paragraphs]
+            words = [await self.count_words(paragraph) for paragraph in paragraphs]
             return await self.write(run, words, digest_of(text))
 
+    # 1. A step stores its result, so a later attempt counts only the remaining paragraphs.
+    @tenure.step
     async def count_words(self, paragraph: str) -> int:
         await self.take_time()
         return len(paragraph.split())

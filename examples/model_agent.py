@@ -25,9 +25,10 @@ class ModelAgent(DigestAgent):
         """Send a document to the model, and write the response to the ledger."""
         text = self.document(run).read_text(encoding="utf-8")
         with self.cleaning_up(run):
-            words = await run.step("ask", self.ask, run, text, key="document")  # `run` differs in every attempt
+            words = await self.ask(run, text)
             return await self.write(run, words, digest_of(text))
 
+    @tenure.step
     async def ask(self, run: tenure.Run, text: str) -> list[int]:
         """Call the model. The headers let the server recognize a repeated request and a stale caller."""
         headers = {"Idempotency-Key": run.idempotency_key, "Fencing-Token": str(run.token)}

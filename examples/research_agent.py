@@ -34,16 +34,18 @@ class Researcher:
     async def research(self, run: tenure.Run) -> str:
         """Ask the model the question in the payload, and email the answer."""
         with patient:  # a 429 defers the run without using up an attempt
-            text = await run.step("ask", self.ask, run, run.payload.decode(), key="question")
-        mail = {"job": run.job, "due_ms": run.due_wall_ms, "token": run.token, "text": text}
-        # The token differs in the next attempt. The fixed key marks it as the same email anyway.
-        return str(await run.once("mail", mail, self.send, key="answer", in_doubt=self.find))
+            text = await self.answer(run, run.payload.decode())
+        return await self.send(run, "lab@example.org", text)
 
     async def explore(self, run: tenure.Run) -> None:
         """Call the model in an endless loop, like a runaway agent. Only the budget stops it."""
         with patient:
             while True:
                 await self.ask(run, "What else?")
+
+    @tenure.step(key="question")
+    async def answer(self, run: tenure.Run, question: str) -> str:
+        return await self.ask(run, question)
 
     async def ask(self, run: tenure.Run, question: str) -> str:
         most = len(question.encode()) + TEMPLATE_TOKENS + ANSWER_TOKENS  # a token has at least one byte
@@ -58,16 +60,18 @@ class Researcher:
         async with self.http.post(f"{self.url}/chat/completions", json=body, raise_for_status=True) as answer:
             return await answer.json()
 
-    async def send(self, mail: dict[str, Any]) -> Any:
-        """Simulate an email server that cannot detect duplicates."""
-        with self.outbox.open("a") as outbox:
-            outbox.write(json.dumps(mail) + "\n")
-        return mail["text"]
-
-    async def find(self, mail: dict[str, Any]) -> Any:
+    async def find(self, run: tenure.Run, to: str, text: str) -> str | None:
         """Check whether an interrupted attempt sent the email. Return its text from the outbox, or None."""
         sent = map(json.loads, self.outbox.read_text().splitlines() if self.outbox.exists() else ())
-        return next((each["text"] for each in sent if each["due_ms"] == mail["due_ms"]), None)
+        return next((each["text"] for each in sent if each["due_ms"] == run.due_wall_ms), None)
+
+    @tenure.effect(key="to", in_doubt=find)
+    async def send(self, run: tenure.Run, to: str, text: str) -> str:
+        """Simulate an email server that cannot detect duplicates."""
+        mail = {"job": run.job, "due_ms": run.due_wall_ms, "token": run.token, "to": to, "text": text}
+        with self.outbox.open("a") as outbox:
+            outbox.write(json.dumps(mail) + "\n")
+        return text
 
 
 async def main() -> None:

@@ -9,7 +9,7 @@ import json
 import sqlite3
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 from unittest.mock import patch
@@ -32,20 +32,13 @@ KEY = "job/digest/1700000000000"
 
 @dataclass
 class HandMadeRun:
-    """A run with a chosen fencing token. ``steps`` holds the results that earlier attempts stored."""
+    """A run with a chosen fencing token."""
 
     token: int
     attempt: int = 1
     interrupt_cause: str | None = None
-    steps: dict = field(default_factory=dict)
     idempotency_key: str = KEY
     due_wall_ms: int = 1_700_000_000_000
-
-    async def step(self, name, function, *arguments, key=None):
-        identity = (name, key or arguments)
-        if identity not in self.steps:
-            self.steps[identity] = await function(*arguments)
-        return self.steps[identity]
 
 
 def as_run(run: HandMadeRun) -> tenure.Run:
@@ -104,20 +97,19 @@ async def test_a_run_writes_its_document(agent: DigestAgent, audit: Audit) -> No
 
 
 async def test_after_a_crash_only_the_remaining_paragraphs_are_counted(agent: DigestAgent, audit: Audit) -> None:
-    with patch.object(agent, "count_words", wraps=agent.count_words) as count_words:
+    with patch.object(agent, "take_time") as pause:
         ended = await tenure.testing.run(agent.digest, crash_after=2, attempts=2)
     assert (ended.attempts, ended.json()) == (2, {"words": 6, "digest": digest_of(TEXT)})
-    assert [call.args[0].strip() for call in count_words.call_args_list] == ["one two three", "four five", "six"]
+    assert pause.await_count == 3 + 2, "one for each paragraph, and two in the write"
     assert (audit.counts(), audit.posted()) == ([3, 2, 1], 1)
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError, OSError])
 @pytest.mark.parametrize("pause", range(1, 6))
 async def test_the_next_attempt_or_a_retry_posts_the_whole_document(agent, audit, error, pause):
-    first = HandMadeRun(token=5)
-    await stop_at_pause(agent, first, pause, error)
+    await stop_at_pause(agent, HandMadeRun(token=5), pause, error)
     assert audit.posted() == 0
-    second = HandMadeRun(token=6, attempt=2, steps=first.steps)
+    second = HandMadeRun(token=6, attempt=2)
     assert await agent.digest(as_run(second)) == {"words": 6, "digest": digest_of(TEXT)}
     assert (audit.counts(), audit.posted()) == ([3, 2, 1], 1)
 
