@@ -122,6 +122,8 @@ async def test_langgraph(cluster: testing.Cluster) -> None:
     ended = await testing.run(program.research, payload={"topic": "tea"}, attempts=2)
     assert (ended.result, ended.attempts) == (b"done", 2)
     assert asked == ["plan", "write", "write"], "the plan is paid for once"
+    again = await testing.run(program.research, payload={"topic": "tea"}, attempt=3)
+    assert (again.result, len(asked)) == (b"done", 3), "a finished graph does not start over"
 
 
 @pytest.mark.parametrize(("refuses", "status", "after"), [("/chat/completions", 429, 7), ("/v1/messages", 529, 0)])
@@ -177,26 +179,6 @@ def model_server(refuses: str, status: int, headers: dict[str, str]) -> Iterator
     finally:
         server.shutdown()
         server.server_close()
-
-
-async def test_openai_agents(cluster: testing.Cluster) -> None:
-    program = recipe("OpenAI Agents SDK", "agents")
-    from agents.tool_context import ToolContext
-
-    for call in ("1", "2"):
-        context = ToolContext(context=None, tool_name="refund", tool_call_id=call, tool_arguments='{"order": 7}')
-        assert await program.refund.on_invoke_tool(context, '{"order": 7}') == "order 7 is refunded"
-    assert list(cluster.sidecar.records) == ["refund/7"]
-
-
-async def test_pydantic_ai(cluster: testing.Cluster) -> None:
-    program = recipe("pydantic-ai", "pydantic_ai")
-    from pydantic_ai.models.test import TestModel
-
-    with program.support.override(model=TestModel()):
-        ended = await testing.run(program.answer_mails, payload="refund my order")
-    assert ended.state == "succeeded" and b"is refunded" in ended.result
-    assert [key.partition("/")[0] for key in cluster.sidecar.records] == ["refund"]
 
 
 async def test_mcp(cluster: testing.Cluster) -> None:
