@@ -4,9 +4,15 @@ Run a job on a schedule::
 
     agent = tenure.Agent("reporter", slots=8)  # up to 8 runs at once; with the default of 1, jobs wait for each other
 
+    @tenure.step  # a later attempt reuses the result
+    async def write(topic: str) -> str: ...
+
+    @tenure.effect(key="to")  # a later attempt does not send it again
+    async def send(to: str, text: str) -> None: ...
+
     @agent.job("report", owner="team-a", runbook_url="https://wiki.example/report", schedule="0 6 * * *")
     async def report(run: tenure.Run) -> None:
-        await write_report(fencing_token=run.token, idempotency_key=run.idempotency_key)
+        await send("ann", await write("sales"))
 
     agent.run()
 
