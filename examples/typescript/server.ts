@@ -7,16 +7,19 @@
 
 import type { AddressInfo } from "node:net";
 import express from "express";
-import { Agent, TenureError } from "tenure";
+import { Agent, effect, step, TenureError } from "tenure";
 import { z } from "zod";
 
 const agent = new Agent("shop", { slots: 4 });
 
 const schema = z.object({ customer: z.string() });
 
+const collect = step("collect", async (customer: string) => `${customer}.csv`);
+const notify = effect("notify", async (file: string) => console.log(`${file} is ready`));
+
 agent.job("export", { owner: "shop", runbookUrl: "https://wiki.example/export", schema }, async (run) => {
-  const file = await run.step("collect", run.payload.customer, async (customer) => `${customer}.csv`);
-  await run.once("notify", { file }, async ({ file }) => console.log(`${file} is ready`));
+  const file = await collect(run.payload.customer);
+  await notify(file);
   return file;
 });
 

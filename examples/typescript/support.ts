@@ -1,6 +1,6 @@
 /**
  * Answers a support ticket with a model and two tools, on the Vercel AI SDK. The customer gets one reply, even if the
- * agent dies or the model asks twice. OPENAI_BASE_URL selects another server with OpenAI's chat API.
+ * agent dies or the run is deferred. OPENAI_BASE_URL selects another server with OpenAI's chat API.
  *
  *     OPENAI_API_KEY=... node build/support.js
  *     tenure job trigger support --payload '{"ticket": "T-1", "text": "Where is order 7?"}' --reason "a try"
@@ -8,7 +8,7 @@
 
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText, stepCountIs, tool } from "ai";
-import { Agent, meteredFetch, patient, type Run } from "tenure";
+import { Agent, effect, meteredFetch, patient, type Run } from "tenure";
 import { z } from "zod";
 
 const Ticket = z.object({ ticket: z.string(), text: z.string() });
@@ -19,10 +19,15 @@ const ORDERS = new Map([["7", "shipped on Monday"]]);
 // Each request is reserved from the job's budgets, and charged to the run that makes it.
 const model = createOpenAI({ fetch: meteredFetch() }).chat(process.env.MODEL ?? "gpt-4o-mini");
 
-async function sendReply({ ticket, text }: Ticket): Promise<string> {
-  console.log(`reply to ${ticket}: ${text}`); // Call the help desk here.
-  return "sent";
-}
+// The model words its reply differently in each attempt, so the ticket identifies the effect.
+const sendReply = effect(
+  "reply",
+  async ({ ticket, text }: Ticket) => {
+    console.log(`reply to ${ticket}: ${text}`); // Call the help desk here.
+    return "sent";
+  },
+  { key: "ticket" },
+);
 
 function toolsFor(run: Run<Ticket>) {
   const { ticket } = run.payload;
@@ -35,8 +40,7 @@ function toolsFor(run: Run<Ticket>) {
     reply: tool({
       description: "Sends the reply to the customer.",
       inputSchema: z.object({ text: z.string() }),
-      // The model words its reply differently each time, so the ticket identifies the effect.
-      execute: ({ text }) => run.once("reply", { ticket, text }, sendReply, { key: ticket }),
+      execute: ({ text }) => sendReply({ ticket, text }),
     }),
   };
 }

@@ -10,8 +10,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import tenure
+import tenure.testing
 from tenure._codec import codec
 from tenure._effects.arguments import step_identity
+from tenure._effects.calls import current_call
 from tenure._effects.released import effect_options, once_effect
 from tenure._effects.unawaited import Unawaited
 from tenure._error_outcomes import NOT_DONE, outcome_of_status
@@ -49,6 +52,26 @@ FORMS: dict[str, Callable[[Any], str]] = {
 def test_a_value_has_the_same_forms_in_every_client(vector: dict[str, Any]) -> None:
     expected = {form: text for form, text in vector.items() if form not in ("name", "value")}
     assert {form: FORMS[form](vector["value"]) for form in expected} == expected
+
+
+@pytest.mark.parametrize("vector", VECTORS["calls"], ids=lambda vector: vector["effect"])
+def test_decorated_calls_have_the_shared_keys(vector: dict[str, Any]) -> None:
+    calls: list[Any] = []
+    expected: list[str] = []
+
+    def note(to: object = None, more: object = None) -> None:
+        calls.append(current_call.get())
+
+    draft = tenure.step(name="draft", key=vector["key"])(note)
+    email = tenure.effect(name="email", key=vector["key"])(note)
+
+    def handler(run: tenure.SyncRun) -> None:
+        expected.extend(map(run.key, [*vector["steps"], vector["effect"]]))
+        for function in (draft, draft, email):
+            function(*vector["arguments"])
+
+    tenure.testing.run(handler)
+    assert ([call.key for call in calls], calls[-1].key_definition) == (expected, vector["key_definition"])
 
 
 def test_keys() -> None:

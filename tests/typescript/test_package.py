@@ -101,13 +101,17 @@ def test_import_and_require_give_the_same_classes(project: Path) -> None:
 
 def test_both_module_systems_have_strict_types(project: Path) -> None:
     program = """
-        import { Agent, Permanent, type Run } from "tenure";
+        import { Agent, effect, Permanent, type Run, step } from "tenure";
         import { runHandler } from "tenure/testing";
+        const length = step("length", (text: string) => text.length);
+        const send = effect("send", async (mail: { to: string }) => length(mail.to), { key: "to" });
+        // @ts-expect-error The argument has no such property.
+        effect("send", async (mail: { to: string }) => mail.to, { key: "from" });
         async function handler(run: Run): Promise<number> {
           // @ts-expect-error A token does not fit into a number.
           const token: number = run.token;
           if (!token) throw new Permanent("no token");
-          return await run.step("length", "four", async (text) => text.length);
+          return await send({ to: await run.step("word", 4, () => "four") });
         }
         new Agent("typed").job("typed", handler);
         runHandler(handler).then((ended) => console.log(ended.state, ended.result));

@@ -25,6 +25,11 @@ export class TenureError extends Error {
   }
 }
 
+/** Throw this from an effect's function to state that the effect has not happened, so that it may be tried again. */
+export class NotDone extends Error {
+  override name = "NotDone";
+}
+
 /** The call may have taken effect. */
 export class Indefinite extends TenureError {}
 /** An argument is malformed or out of range. */

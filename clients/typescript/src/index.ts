@@ -10,6 +10,7 @@ export { type MeteredFetchOptions, meteredFetch } from "./costs/fetch.js";
 export type { Price } from "./costs/prices.js";
 export { patient } from "./costs/providers.js";
 export type { Duration } from "./durations.js";
+export { type EffectOptions, effect, type KeyOptions, step } from "./effects/decorators.js";
 export type { IdempotentOptions } from "./effects/idempotent.js";
 export type { OnceOptions } from "./effects/once.js";
 export type { StepOptions } from "./effects/steps.js";

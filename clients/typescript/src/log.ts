@@ -11,6 +11,14 @@ const write = (message: string): void => console.error(`tenure: ${message}`);
 
 export const standardError: Logger = { info: write, warn: write, error: write };
 
+const warned = new WeakMap<Logger, Set<string>>();
+
+export function warnOnce(log: Logger, topic: string, message: string): void {
+  const topics = warned.get(log) ?? new Set();
+  if (!topics.has(topic)) log.warn(message);
+  warned.set(log, topics.add(topic));
+}
+
 /** Wraps a user's logger, so that its failure cannot keep a run from being reported. */
 export function neverThrowing(logger: Logger): Logger {
   const guarded = (level: keyof Logger) => (message: string) => {

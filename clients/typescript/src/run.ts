@@ -2,6 +2,7 @@
 
 import type { Account, Reservation, ReserveOptions } from "./costs/account.js";
 import type { Cost } from "./costs/amounts.js";
+import type { Journal } from "./effects/journal.js";
 import { runKey } from "./effects/keys.js";
 import { type OnceOptions, runOnce } from "./effects/once.js";
 import { runStep, type StepOptions } from "./effects/steps.js";
@@ -41,10 +42,11 @@ export class Run<Payload = unknown> {
   readonly #attempt: Attempt;
   readonly #account: Account;
   readonly #calls: Calls;
+  readonly #journal: Journal;
   #checkpoint: Uint8Array;
 
   /** Only the agent creates runs. In tests, use `runHandler` of "tenure/testing". */
-  constructor(attempt: Attempt, account: Account, calls: Calls, payload: Payload) {
+  constructor(attempt: Attempt, account: Account, calls: Calls, journal: Journal, payload: Payload) {
     const { message } = attempt;
     this.id = message.runId;
     this.tenant = message.tenant;
@@ -60,6 +62,7 @@ export class Run<Payload = unknown> {
     this.#attempt = attempt;
     this.#account = account;
     this.#calls = calls;
+    this.#journal = journal;
     this.#checkpoint = message.checkpoint;
   }
 
@@ -86,10 +89,10 @@ export class Run<Payload = unknown> {
   /**
    * Calls `fn(input)` and stores its result, which later attempts get without the call.
    *
-   * Use it for work that is expensive but safe to repeat. The name and the input, or `key`, identify the step.
+   * The name and the input, or `key`, identify the step, so an identical call gets the first result. Prefer `step`.
    */
   step<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: StepOptions): Promise<T> {
-    const work = () => runStep(this.#attempt, name, input, fn, options);
+    const work = () => runStep(this.#journal, name, input, fn, options);
     return this.#calls.start(`run.step(${String(name)})`, () => this.#account.saving(work));
   }
 
@@ -97,14 +100,16 @@ export class Run<Payload = unknown> {
    * Calls `fn(input)` once across all attempts at this occurrence. Later calls get its result.
    *
    * After a timeout, a broken connection or a crash, the effect is in doubt, and by default it is not repeated.
+   * Prefer `effect`, which is also safe after an unknown error and a change of the code.
    */
   once<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: OnceOptions<I, T>): Promise<T> {
-    const work = () => runOnce(this.#attempt, name, input, fn, options);
+    const work = () => runOnce(this.#journal, name, input, fn, options);
     return this.#calls.start(`run.once(${String(name)})`, () => this.#account.saving(work));
   }
 
   /** The last state that this or an earlier attempt has stored with `checkpoint`, or undefined. */
   get lastCheckpoint(): unknown {
+    this.#journal.path.checkpointLoaded = true;
     return this.#checkpoint.length ? decodeValue(this.#checkpoint) : undefined;
   }
 
@@ -126,7 +131,7 @@ export class Run<Payload = unknown> {
       this.#checkpoint = data;
       this.#account.checkpointed();
     };
-    return this.#calls.start("run.checkpoint", save, false);
+    return this.#calls.start("run.checkpoint", save, "checkpoint");
   }
 
   /** Reserves the highest cost of one call from the job's budgets. Rejects with `OverBudget` if it does not fit. */

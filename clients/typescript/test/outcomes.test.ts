@@ -174,7 +174,7 @@ test("the failures of sockets, timeouts and gRPC", async () => {
   for (const [error, outcome] of cases) assert.equal(classifyError(error), outcome, String(error));
 });
 
-test("errors with the fields of nodemailer, axios and pg", () => {
+test("errors with the fields of nodemailer, axios, pg, MCP and Slack", () => {
   const cases: [object, string][] = [
     [{ code: "ESOCKET", command: "CONN", syscall: "connect" }, "notDone"],
     [{ code: "ESOCKET", command: "CONN", syscall: "read" }, "inDoubt"],
@@ -186,10 +186,23 @@ test("errors with the fields of nodemailer, axios and pg", () => {
     [{ name: "AxiosError", code: "ECONNABORTED" }, "inDoubt"],
     [{ severity: "ERROR", code: "23505" }, "notDone"],
     [{ severity: "FATAL", code: "57P01" }, "inDoubt"],
+    [{ code: "EMESSAGE", command: "BDAT" }, "inDoubt"],
+    [{ name: "McpError", code: -32000 }, "inDoubt"],
+    [{ name: "McpError", code: -32001 }, "inDoubt"],
+    [{ code: "slack_webapi_platform_error", data: { error: "internal_error" } }, "inDoubt"],
+    [{ code: "slack_webapi_platform_error", data: { error: "fatal_error" } }, "inDoubt"],
+    [{ code: "slack_webapi_platform_error" }, "inDoubt"],
   ];
   for (const [fields, outcome] of cases) {
     assert.equal(classifyError(Object.assign(new Error(), fields)), outcome, JSON.stringify(fields));
   }
+});
+
+test("a strict 503 needs Retry-After", () => {
+  const unavailable = (headers: object) => Object.assign(new Error(), { name: "APIError", status: 503, headers });
+  assert.equal(classifyError(unavailable({})), "notDone");
+  assert.equal(classifyError(unavailable({}), true), "inDoubt");
+  assert.equal(classifyError(unavailable(new Headers({ "Retry-After": "1" })), true), "notDone");
 });
 
 test("classify and otherErrors change the rules, and a faulty classify means doubt", async () => {

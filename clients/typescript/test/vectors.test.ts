@@ -7,7 +7,9 @@ import { effectSuffix, fingerprint, runKey, stepSuffix } from "../src/effects/ke
 import { outcomeOfStatus } from "../src/effects/outcomes.js";
 import { readResult, storeResult } from "../src/effects/results.js";
 import { decodeValue, encodeValue } from "../src/effects/values.js";
-import { InvalidArgument } from "../src/errors.js";
+import { effect, InvalidArgument, step } from "../src/index.js";
+import { runHandler } from "../src/testing/index.js";
+import { currentRun } from "../src/worker/current.js";
 
 const NOTATION: Record<string, (of: never) => unknown> = {
   int: BigInt,
@@ -38,6 +40,31 @@ for (const { name, value, ...forms } of vectors.values) {
     if (forms.payload) assert.deepEqual(decodeValue(Buffer.from(forms.payload)), value);
   });
 }
+
+test("the keys of wrapped functions equal Python's", async (t) => {
+  for (const { arguments: given, key, steps, effect: suffix, key_definition } of vectors.calls) {
+    const args: object[] = key ? [{ to: given[0], more: given[1] }] : given;
+    const note = (..._: Record<string, unknown>[]) => {};
+    const [draft, email] = [
+      step("draft", note, { key: key ?? undefined }),
+      effect("email", note, { key: key ?? undefined }),
+    ];
+    const { state, thrown } = await runHandler(async (run) => {
+      const { session } = currentRun.getStore()?.context ?? assert.fail();
+      const { mock } = t.mock.method(session, "call");
+      for (const call of [draft, draft, email]) await call(...(args as never[]));
+      const sent = mock.calls
+        .filter((call) => /saveStep|beginRecord/.test(call.arguments[0]))
+        .map((call) => call.arguments[1] as { key: string; placement?: { keyDefinition: string } });
+      assert.deepEqual(
+        sent.map((each) => each.key),
+        [...steps, suffix].map((each) => run.key(each)),
+      );
+      assert.equal(sent[2]?.placement?.keyDefinition, key_definition);
+    });
+    assert.deepEqual([state, thrown], ["succeeded", undefined]);
+  }
+});
 
 test("keys equal Python's", () => {
   for (const { base, slash, suffix, key } of vectors.keys) {

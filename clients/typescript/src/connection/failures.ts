@@ -6,7 +6,7 @@ import { type StatusObject, status } from "@grpc/grpc-js";
 import * as errors from "../errors.js";
 import { type ErrorDetail, ErrorDetailSchema, Outcome, RichStatusSchema } from "../generated/tenure/v1/error_pb.js";
 
-type Kind = keyof typeof errors;
+type Kind = Exclude<keyof typeof errors, "NotDone">;
 
 export interface Failure {
   kind: Kind;

@@ -47,6 +47,8 @@ export interface Session {
 
 export interface Connection {
   readonly tenant: string;
+  /** Shortens the time that a new effect waits for other calls to replay. Only the test helper sets it. */
+  readonly quietMs?: number;
   /** Returns the current session, or opens one. Rejects with `Unavailable` if no sidecar answers in time. */
   session(options?: CallOptions): Promise<Session>;
   /** Makes a unary call, and repeats it while that is safe. An empty `tenant` and `requestId` are filled in. */

@@ -5,7 +5,7 @@ import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { blake2b } from "@noble/hashes/blake2";
 import { InvalidArgument } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
-import { typeName, writeJson } from "./json.js";
+import { isPlainObject, typeName, writeJson } from "./json.js";
 
 const PLAIN = /^[a-z0-9]+([._-][a-z0-9]+)*$/;
 const PLAIN_MAX = 64;
@@ -42,9 +42,9 @@ export function fingerprint(value: unknown, what = "input"): Buffer {
 }
 
 /** Returns the fingerprint of `value`, or throws an error that ends with `remedy`. */
-export function identify(value: unknown, remedy: string): Buffer {
+export function identify(value: unknown, remedy: string, what?: string): Buffer {
   try {
-    return fingerprint(value);
+    return fingerprint(value, what);
   } catch (cause) {
     if (!(cause instanceof InvalidArgument)) throw cause;
     throw new InvalidArgument(`${cause.message}, or ${remedy}`, { facts: { field: "key" } });
@@ -66,6 +66,34 @@ export function stepSuffix(name: string, input: unknown, key: unknown): string {
 export function effectSuffix(name: string, input: unknown, key: string | undefined): string {
   const remedy = `pass { key } to identify the effect ${JSON.stringify(name)}`;
   return `${name}/${key ?? identify(input, remedy).toString("hex", 0, 12)}`;
+}
+
+export function numberedStepSuffix(name: string, identity: unknown, enclosingId: string, number: number): string {
+  return `step-${fingerprint([name, identity, enclosingId, number]).toString("hex", 0, 16)}`;
+}
+
+export function decoratedEffectSuffix(name: string, args: unknown[], key: unknown): string {
+  const isText = typeof key === "string" || typeof key === "bigint" || Number.isSafeInteger(key);
+  return `${name}/${isText ? key : fingerprint(key ?? args).toString("hex", 0, 12)}`;
+}
+
+/** Returns the short id by which an effect's record names a step or an effect that encloses it. */
+export function callId(key: string): string {
+  return createHash("sha256").update(key).digest("hex").slice(0, 16);
+}
+
+/** Returns a fingerprint of any arguments. A part that is not plain data counts by its type. */
+export function looseFingerprint(args: unknown[]): string {
+  const replace = (item: unknown): unknown => {
+    const value = comparable(item);
+    const isData = Array.isArray(value) || isPlainObject(value) || !/^(object|function|symbol)$/.test(typeof value);
+    return isData ? value : typeName(value);
+  };
+  try {
+    return callId(writeJson(args, "arguments", { canonical: true, replace }));
+  } catch {
+    return "";
+  }
 }
 
 /** Converts the values that JSON lacks, as Python converts their counterparts. */

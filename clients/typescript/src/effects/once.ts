@@ -1,13 +1,17 @@
 /** Effects that happen once across all attempts at an occurrence. See docs/guide/steps-and-effects.md. */
 
-import { AgentClosed, RunEnded, SessionLost } from "../errors.js";
+import { TenureError } from "../errors.js";
 import { BeginOutcome, type BeginRecordResponse, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
+import { warnOnce } from "../log.js";
 import { checkOptions } from "../options.js";
-import type { RunContext } from "../worker/context.js";
+import { throwAsRunEnded } from "../worker/context.js";
 import { checkChoice, checkFunction, checkName, ERROR_RULES } from "./checks.js";
-import { describeCall } from "./descriptions.js";
-import { effectSuffix, runKey } from "./keys.js";
-import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "./records.js";
+import { describeCall, quoted } from "./descriptions.js";
+import type { Call, Journal, Own } from "./journal.js";
+import { callId, effectSuffix, looseFingerprint, runKey } from "./keys.js";
+import { holdError } from "./path.js";
+import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, type Policy, replay } from "./records.js";
+import { RequestLog } from "./requests.js";
 
 const USAGE = "run.once(name, input, fn)";
 /** The wait for another attempt is split, so that the end of the run is noticed without abandoning a request. */
@@ -23,8 +27,21 @@ export interface OnceOptions<I = never, T = unknown> extends ErrorRules {
   inDoubt?: "throw" | "repeat" | ((input: I) => T | null | undefined | PromiseLike<T | null | undefined>);
 }
 
+interface Rules<T> {
+  policy: Policy;
+  lookup: (() => T | null | undefined | PromiseLike<T | null | undefined>) | undefined;
+  /** The fingerprint of the arguments, if a key identifies the effect. */
+  arguments: string;
+  keyDefinition: string;
+}
+
+export function checkInDoubt<Choice>(inDoubt: Choice | undefined): Choice | "throw" {
+  if (typeof inDoubt !== "function") checkChoice(inDoubt, "inDoubt", ["throw", "repeat"], " or a function");
+  return inDoubt ?? "throw";
+}
+
 export async function runOnce<I, T>(
-  context: RunContext,
+  journal: Journal,
   name: string,
   input: I,
   fn: (input: I) => T | PromiseLike<T>,
@@ -33,44 +50,95 @@ export async function runOnce<I, T>(
   checkFunction(fn, USAGE);
   checkName(name, USAGE);
   checkOptions(options, "run.once", { key: "string", inDoubt: "any", ...ERROR_RULES });
-  const { inDoubt = "throw" } = options;
-  if (typeof inDoubt !== "function") checkChoice(inDoubt, "inDoubt", ["throw", "repeat"], " or a function");
+  const inDoubt = checkInDoubt(options.inDoubt);
   const policy = { ...options, repeat: inDoubt !== "throw" };
   checkPolicy(policy, "Remove them, or remove inDoubt");
-  const { session, message } = context;
-  const key = runKey(message, effectSuffix(name, input, options.key));
-  const request = {
-    key,
-    ownerLoss: policy.repeat ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN,
-    waitMs: BigInt(WAIT_MS),
-    ...(message.featureLevel >= 3 ? describeCall(name, input, options.key) : {}),
-  };
+  const description = describeCall(name, input, options.key);
+  const call = { name, description, decorated: false, maker: [fn], work: () => fn(input) } as const;
+  return performEffect(journal, call, effectSuffix(name, input, options.key), {
+    policy,
+    lookup: typeof inDoubt === "function" ? () => inDoubt(input) : undefined,
+    arguments: options.key === undefined ? "" : looseFingerprint([input]),
+    keyDefinition: "",
+  });
+}
 
-  async function happen(): Promise<T> {
-    let begun: BeginRecordResponse;
-    do {
+export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
+  const { context, path } = journal;
+  const { session, message, log } = context;
+  const { policy, lookup } = rules;
+  const key = runKey(message, suffix);
+  const { inside } = journal.scope;
+  const hasPaths = message.featureLevel >= 4;
+
+  async function begin(key: string, standsFor = ""): Promise<BeginRecordResponse> {
+    const keyDefinition = path.stepNotStored ? "" : rules.keyDefinition;
+    const request = {
+      key,
+      ownerLoss: policy.repeat && !standsFor ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN,
+      waitMs: BigInt(WAIT_MS),
+      ...(message.featureLevel >= 3 && call.description),
+      ...(hasPaths && { placement: { decorated: call.decorated, keyDefinition, inside: inside.join("/"), standsFor } }),
+    };
+    for (;;) {
       context.throwIfEnded();
-      begun = await session.call("beginRecord", request, { timeoutMs: WAIT_MS + ANSWER_MS }).catch(throwAsRunEnded);
-    } while (begun.outcome === BeginOutcome.IN_PROGRESS);
-    if (begun.outcome !== BeginOutcome.NEW || !begun.record) return replay(key, begun) as T;
-    const attempt = new Attempt(session, context.log, { key, attempt: begun.record.attempt });
+      const begun = await session
+        .call("beginRecord", request, { timeoutMs: WAIT_MS + ANSWER_MS })
+        .catch(throwAsRunEnded);
+      if (begun.outcome !== BeginOutcome.IN_PROGRESS) return begun;
+    }
+  }
+
+  async function happen(own: Own): Promise<T> {
+    if (call.decorated && !hasPaths) {
+      const problem = `effect ${quoted(call.name)} needs feature level 4, and the cluster has ${message.featureLevel}`;
+      throw new TenureError(`${problem}. Upgrade every sidecar to 0.4.0 or later`, { reason: "FEATURE_LEVEL_TOO_LOW" });
+    }
+    journal.claim(call, key);
+    const { keyDefinition } = rules;
+    const admitted = await path.admit({ ...call.description, decorated: call.decorated, key, inside, keyDefinition });
+    const begun = await path.begin(admitted.key, begin(admitted.key, admitted.standsFor));
+    const { record } = begun;
+    if (begun.outcome !== BeginOutcome.NEW || !record) return replayed(admitted.key, begun);
+    const attempt = new Attempt(session, log, { key: admitted.key, attempt: record.attempt });
+    if (admitted.hold) {
+      await attempt.fail(admitted.hold, "held");
+      throw holdError(admitted.hold);
+    }
+    if (message.hasEffects && record.attempt === 1 && !path.applies) {
+      const risk = `run.once(${quoted(call.name)}) is new in a later attempt, and repeats an effect if the code has changed`;
+      warnOnce(log, `new ${call.name}`, `${risk}. A function wrapped in effect() is held in that case`);
+    }
+    journal.arguments.set(key, rules.arguments);
+    const mayHaveHappened = policy.repeat && (record.attempt > 1 || message.restored);
+    attempt.untried = hasPaths && !mayHaveHappened;
     try {
-      const found = typeof inDoubt === "function" && begun.record.attempt > 1 ? await inDoubt(input) : undefined;
-      if (found !== undefined && found !== null) return attempt.keep(found);
+      if (lookup && mayHaveHappened) {
+        const found = await own(() => new RequestLog().observe(lookup));
+        if (found !== undefined && found !== null) {
+          path.replayed.add(callId(key));
+          return attempt.keep(found, policy);
+        }
+        attempt.untried = hasPaths;
+      }
       context.throwIfEnded(); // the process may have been frozen while it waited
     } catch (error) {
       await attempt.fail("the caller gave up before it began", "notDone");
       throw error;
     }
-    return attempt.perform(() => fn(input), policy);
+    return own(() => attempt.perform(() => journal.enter(key, call.work), policy));
   }
 
-  context.throwIfEnded();
-  return context.track(happen());
-}
+  function replayed(recordKey: string, begun: BeginRecordResponse): T {
+    path.replayed.add(callId(key));
+    const result = replay(recordKey, begun) as T;
+    const first = journal.arguments.get(key) ?? rules.arguments;
+    journal.arguments.set(key, first);
+    if (first !== rules.arguments) {
+      journal.conflict(call, "one key and different arguments", "Add what tells the calls apart to the key");
+    }
+    return result;
+  }
 
-/** Rethrows the error of a run's call. The loss of the session becomes `RunEnded`. */
-export function throwAsRunEnded(error: unknown): never {
-  if (!(error instanceof SessionLost || error instanceof AgentClosed)) throw error;
-  throw new RunEnded(`the run has ended: ${error.message}`, { reason: error.reason, cause: error });
+  return journal.watch(call, key, happen);
 }

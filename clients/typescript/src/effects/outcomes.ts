@@ -22,21 +22,51 @@ const UNREADABLE_NAME = /^AI_(EmptyResponseBody|InvalidResponseData|JSONParse|Ty
 const HTTP_CLIENT_NAME = /^(APIError|AI_APICallError|AxiosError|ResponseStatusCodeError|ResponseError)$/;
 /** INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, PERMISSION_DENIED, RESOURCE_EXHAUSTED and the like. */
 const GRPC_REJECTIONS = [3, 5, 6, 7, 8, 9, 10, 11, 12, 16];
+const SMTP_BEFORE_DATA = /^(API|[EL]HLO|HELO|STARTTLS|AUTH|MAIL FROM|RCPT TO|RSET)/;
+/** The codes of a closed connection, a timeout and an internal error. */
+const MCP_UNKNOWN = /^(-3200[01]|-32603|CONNECTION_CLOSED|REQUEST_TIMEOUT)$/;
+const SLACK_UNKNOWN = /^(internal_error|fatal_error|request_timeout|service_unavailable|)$/;
 
-/** Returns what an error means for the request that threw it, or undefined for an unknown kind of error. */
-export function classifyError(error: unknown): ErrorOutcome | undefined {
+/**
+ * Returns what an error means for the request that threw it, or undefined for an unknown kind of error.
+ * If `strict`, a 503 is a rejection only with Retry-After.
+ */
+export function classifyError(error: unknown, strict = false): ErrorOutcome | undefined {
   try {
     const all = relatedErrors(error);
-    if (all.length > ERRORS_MAX || all.some((each) => classifyOne(each) === "inDoubt")) return "inDoubt";
+    if (all.length > ERRORS_MAX || all.some((each) => classifyOne(each, strict) === "inDoubt")) return "inDoubt";
     return isNotDone(error, WRAPPERS_MAX) ? "notDone" : undefined;
   } catch {
     return "inDoubt"; // a malformed error must not replace the original one
   }
 }
 
-export function outcomeOfStatus(status: number): ErrorOutcome {
+/** A proxy can send a 503 after it has forwarded the request. So with `headers`, a 503 needs Retry-After. */
+export function outcomeOfStatus(status: number, headers?: unknown): ErrorOutcome {
+  if (status === 503 && headers && !headerNames(headers).some((name) => /^retry-after$/i.test(name))) return "inDoubt";
   const rejected = status >= 400 && status < 500 && status !== 408 && status !== 499;
   return rejected || [307, 308, 501, 503, 505, 529].includes(status) ? "notDone" : "inDoubt";
+}
+
+function headerNames(headers: unknown): string[] {
+  if (Array.isArray(headers)) return headers.filter((_, index) => index % 2 === 0).map(String);
+  return typeof get(headers, "keys") === "function" ? [...(headers as Headers).keys()] : Object.keys(Object(headers));
+}
+
+export function isErrorStatus(status: number): boolean {
+  return status >= 400 || status === 307 || status === 308;
+}
+
+/** Returns the status of an error response: one of `fetch`, axios or undici, or an SDK's `{ error: { statusCode } }`. */
+export function errorResponse(result: unknown): number | undefined {
+  try {
+    const status =
+      httpStatus(get(result, "error")) ??
+      (get(result, "headers") || get(result, "error") ? httpStatus(result) : undefined);
+    return status && isErrorStatus(status) ? status : undefined;
+  } catch {
+    return undefined; // a getter of the result has thrown
+  }
 }
 
 /** Returns whether the error comes from an SDK that retries by default, and reports only its last try. */
@@ -68,7 +98,7 @@ function isNotDone(error: unknown, depth: number): boolean {
   return depth > 0 && inner.length > 0 && inner.every((each) => isNotDone(each, depth - 1));
 }
 
-function classifyOne(error: unknown): ErrorOutcome | undefined {
+function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
   if (error instanceof TenureError) {
     return [Indefinite, RunEnded, LeaseLost].some((kind) => error instanceof kind) ? "inDoubt" : undefined;
   }
@@ -82,8 +112,13 @@ function classifyOne(error: unknown): ErrorOutcome | undefined {
   if (typeof get(error, "details") === "string" && get(error, "metadata")) return classifyGrpc(error);
   if (text(error, "command") && /^E[A-Z]+$/.test(code)) return classifySmtp(error);
   if (text(error, "severity") && code.length === 5) return /^(08|40003|57P|58|XX)/.test(code) ? "inDoubt" : "notDone";
+  if (named(/^(Mcp|Sdk|Protocol)Error$/) && MCP_UNKNOWN.test(String(get(error, "code")))) return "inDoubt";
+  if (code === "slack_webapi_platform_error" && SLACK_UNKNOWN.test(text(get(error, "data"), "error"))) return "inDoubt";
   const status = httpStatus(error);
-  if (status !== undefined && named(HTTP_CLIENT_NAME)) return outcomeOfStatus(status);
+  if (status !== undefined && named(HTTP_CLIENT_NAME)) {
+    const headers = get(error, "headers") ?? get(error, "responseHeaders") ?? get(error, "response", "headers") ?? {};
+    return outcomeOfStatus(status, strict ? headers : undefined);
+  }
   if (status !== undefined && status >= 400 && outcomeOfStatus(status) === "inDoubt") return "inDoubt";
   // These errors are thrown in any phase of a request, so their cause decides.
   if (named(HTTP_CLIENT_NAME) || (named(/^TypeError$/) && /^(fetch failed|terminated)$/.test(message))) {
@@ -119,7 +154,7 @@ function classifySmtp(error: unknown): ErrorOutcome {
   const [reply, command] = [Number(get(error, "responseCode")), text(error, "command")];
   if (reply >= 400 && reply < 600) return "notDone";
   // Nodemailer names the command CONN for every failure of the socket, also after the message was sent.
-  if (command !== "CONN") return command === "DATA" ? "inDoubt" : "notDone";
+  if (command !== "CONN") return SMTP_BEFORE_DATA.test(command) ? "notDone" : "inDoubt";
   return /^(Connection timeout|Greeting never|Invalid greeting)/.test(text(error, "message")) ? "notDone" : "inDoubt";
 }
 
@@ -130,7 +165,7 @@ function names(error: unknown): string[] {
   return found;
 }
 
-function get(value: unknown, ...path: string[]): unknown {
+export function get(value: unknown, ...path: string[]): unknown {
   return path.reduce((holder, name) => (holder as Record<string, unknown> | undefined)?.[name] ?? undefined, value);
 }
 

@@ -6,6 +6,7 @@ import {
   Indefinite,
   InvalidArgument,
   LimitReached,
+  NotDone,
   RecordFailed,
   RecordInProgress,
   RecordUnknown,
@@ -14,12 +15,14 @@ import {
   Unavailable,
 } from "../errors.js";
 import { BeginOutcome, type BeginRecordResponse, RecordState } from "../generated/tenure/v1/dedup_pb.js";
-import type { Logger } from "../log.js";
+import { type Logger, warnOnce } from "../log.js";
+import { type RunContext, throwAsRunEnded } from "../worker/context.js";
 import { checkChoice, invalid } from "./checks.js";
 import { errorText, quoted, shorten } from "./descriptions.js";
-import { classifyError, type ErrorOutcome, mayHideRetries } from "./outcomes.js";
+import type { ErrorOutcome } from "./outcomes.js";
 import { RequestLog } from "./requests.js";
 import { isResponse, readResult, storeResult } from "./results.js";
+import { failureIn, lenientOutcome, provesNotDone, ResponseError } from "./verdicts.js";
 
 const RETRY_DELAY_MS = 200;
 const ERROR_BYTES_MAX = 4096;
@@ -35,7 +38,9 @@ export interface ErrorRules {
   otherErrors?: ErrorOutcome;
 }
 
-interface Policy extends ErrorRules {
+export interface Policy extends ErrorRules {
+  /** True for `effect()`: an error without proof leaves the effect in doubt, and an error response is thrown. */
+  decorated?: boolean;
   /** Frees the key after every error, so that nothing is ever in doubt. */
   repeat: boolean;
   isFinal?: (error: unknown) => boolean;
@@ -62,6 +67,11 @@ export async function persist<T>(session: Session, call: () => Promise<T>, hasTi
     }
     await delay(RETRY_DELAY_MS, undefined, { signal: session.signal }).catch(() => session.signal.throwIfAborted());
   }
+}
+
+/** Repeats a call of a run for as long as the run lasts. */
+export function ask<T>(context: RunContext, call: () => Promise<T>): Promise<T> {
+  return persist(context.session, call, () => context.remainingMs() > 0).catch(throwAsRunEnded);
 }
 
 /** Returns the stored result of an earlier attempt, or throws the error that explains why there is none. */
@@ -94,6 +104,9 @@ export function replay(key: string, { outcome, record }: BeginRecordResponse): u
 
 /** The exclusive right to do the work of a key. */
 export class Attempt {
+  /** True if no earlier try can have happened, and the cluster can record that. */
+  untried = false;
+
   constructor(
     private readonly session: Session,
     private readonly log: Logger,
@@ -103,19 +116,27 @@ export class Attempt {
   /** Calls `work` and records its outcome. Returns or throws what `work` did, even if the recording fails. */
   async perform<T>(work: () => T | PromiseLike<T>, policy: Policy): Promise<T> {
     const requests = new RequestLog();
+    const end = (error: unknown): Promise<void> => this.fail(errorText(error), ...this.judge(error, policy, requests));
     let value: T;
+    let failure: ResponseError | undefined;
     try {
       value = await requests.observe(work);
+      failure = failureIn(value, requests);
+      if (failure && policy.decorated) throw failure;
     } catch (error) {
-      await this.fail(errorText(error), this.judge(error, policy, requests));
+      await end(error);
+      requests.disown(error);
       throw error;
     }
-    return this.keep(value);
+    // Programs rely on `run.once` and `idempotent` to store a rejection that a further try would meet again.
+    if (!failure || (failure.status && failure.status < 500 && failure.status !== 429)) return this.keep(value, policy);
+    await end(failure);
+    return value;
   }
 
   /** Records that the work is done, with its result if that can be stored. */
-  async keep<T>(value: T): Promise<T> {
-    const stored = storeResult(value, "effect");
+  async keep<T>(value: T, policy: Policy): Promise<T> {
+    const stored = storeResult(value, "effect", policy.decorated);
     if (isResponse(value)) {
       this.log.warn(`${this} returned a Response, of which later calls get only the status. Return the data instead`);
     }
@@ -141,36 +162,46 @@ export class Attempt {
   }
 
   /** Ends the attempt without a result. Never rejects, because the caller has an error of its own to throw. */
-  async fail(text: string, outcome: ErrorOutcome | "final"): Promise<void> {
-    const inDoubt = outcome === "inDoubt";
+  async fail(text: string, outcome: ErrorOutcome | "final" | "held", certain = true): Promise<void> {
+    const inDoubt = outcome === "inDoubt" || outcome === "held";
     if (inDoubt) this.log.warn(`${this} is in doubt, and is not repeated until that is settled: ${quoted(text)}`);
-    const error = shorten(inDoubt ? `${INTERRUPTED}${text})` : text, ERROR_BYTES_MAX);
+    const error = shorten(outcome === "inDoubt" ? `${INTERRUPTED}${text})` : text, ERROR_BYTES_MAX);
     const request = { ...this.id, error, retryable: outcome === "notDone" };
     const send = (fields: object) => persist(this.session, () => this.session.call("failRecord", fields));
     try {
-      await send({ ...request, inDoubt }).catch((rejection: unknown) => {
-        if (rejection instanceof TenureError && rejection.reason === "UNKNOWN_FIELD") return send(request);
-        throw rejection;
-      });
+      await send({ ...request, inDoubt, rejected: request.retryable && certain && this.untried }).catch(
+        (rejection: unknown) => {
+          if (rejection instanceof TenureError && rejection.reason === "UNKNOWN_FIELD") return send(request);
+          throw rejection;
+        },
+      );
     } catch (failure) {
       this.log.warn(`${this} could not be ended: ${failure}`);
     }
   }
 
-  private judge(error: unknown, policy: Policy, requests: RequestLog): ErrorOutcome | "final" {
+  /** Returns the outcome, and whether "notDone" is a finding about this try rather than the policy. */
+  private judge(error: unknown, policy: Policy, requests: RequestLog): [ErrorOutcome | "final", boolean?] {
     try {
-      if (policy.isFinal?.(error) === true) return "final";
-      if (policy.repeat) return "notDone";
-      const chosen: unknown = policy.classify?.(error) ?? undefined;
-      if (chosen === "notDone" || chosen === "inDoubt") return chosen;
+      const thrown = !(error instanceof ResponseError); // the caller's own rules know only the function's errors
+      if (thrown && policy.isFinal?.(error) === true) return ["final"];
+      const proven = provesNotDone(error, requests);
+      if (policy.repeat) return ["notDone", proven];
+      const chosen: unknown = (thrown ? policy.classify?.(error) : undefined) ?? undefined;
+      if (chosen === "notDone" || chosen === "inDoubt") return [chosen];
       if (chosen instanceof Promise) chosen.catch(() => {});
       if (chosen !== undefined) throw new TypeError('classify must return "notDone", "inDoubt" or undefined');
-      const outcome = classifyError(error);
-      const triesUnseen = outcome === "notDone" && requests.count === 0 && mayHideRetries(error);
-      return requests.hasDoubt || triesUnseen ? "inDoubt" : (outcome ?? policy.otherErrors ?? "notDone");
+      if (policy.decorated) return [proven ? "notDone" : "inDoubt"];
+      const known = proven && (!thrown || error instanceof NotDone) ? "notDone" : lenientOutcome(error, requests);
+      const outcome = known ?? policy.otherErrors ?? "notDone";
+      if (outcome === "notDone" && !proven) {
+        const risk = `${this} may be tried again, although its error does not prove that it has not happened`;
+        warnOnce(this.log, "no proof", `${risk}. A function wrapped in effect() is held in that case`);
+      }
+      return [outcome];
     } catch (failure) {
       this.log.error(`the error of ${this} could not be classified: ${quoted(errorText(failure))}`);
-      return policy.repeat ? "notDone" : "inDoubt";
+      return [policy.repeat ? "notDone" : "inDoubt", false];
     }
   }
 

@@ -6,61 +6,91 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { subscribe } from "node:diagnostics_channel";
 import { type EventEmitter, errorMonitor } from "node:events";
-import { classifyError, outcomeOfStatus } from "./outcomes.js";
+import { classifyError, isErrorStatus, outcomeOfStatus } from "./outcomes.js";
 
 interface Message {
-  request: EventEmitter;
-  response: { statusCode: number };
+  request: EventEmitter & { method: string };
+  response: { statusCode: number; headers: unknown };
   error: unknown;
 }
 
-/** Effects can be nested, and a request belongs to all that enclose it. */
-const current = new AsyncLocalStorage<RequestLog[]>();
-const logs = new WeakMap<object, RequestLog[]>();
+interface Request {
+  readonly writes: boolean;
+  /** Any failure after a followed redirect is in doubt. */
+  readonly redirected: boolean;
+  /** 0 without an answer. */
+  status: number;
+  /** True after a clear rejection or a failure to connect. */
+  rejected: boolean;
+}
+
+/** A function that returns after one of these statuses has usually found that its work was done already. */
+const ALREADY_DONE = [404, 409, 410];
+
+/** Steps and effects can be nested. A request belongs to the innermost one. */
+const current = new AsyncLocalStorage<RequestLog>();
+const observed = new WeakMap<object, Request>();
 let subscribed = false;
 
 export class RequestLog {
-  count = 0;
-  /** The number of requests without a success, a clear rejection or a failure to connect. */
-  private unsettled = 0;
-  private redirected = false;
+  readonly all: Request[] = [];
+  /** The errors of nested effects. */
+  readonly foreign = new Set<unknown>();
+  readonly #outer = current.getStore();
+  readonly #inner: RequestLog[] = [];
 
+  /** True if a request, also of a nested call, has neither succeeded nor got what `run.once` takes for a rejection. */
   get hasDoubt(): boolean {
-    return this.unsettled > 0;
+    const settled = ({ status, rejected }: Request) => rejected || status === 503 || (status > 0 && status < 300);
+    return this.all.some((each) => each.redirected || !settled(each)) || this.#inner.some((log) => log.hasDoubt);
+  }
+
+  get allRejected(): boolean {
+    return this.all.every((each) => each.rejected && !each.redirected);
+  }
+
+  /** The last request that was to change something, if no request has succeeded. */
+  get failedWrite(): Request | undefined {
+    if (this.all.some(({ status }) => status && (!isErrorStatus(status) || ALREADY_DONE.includes(status))))
+      return undefined;
+    return this.all.findLast((each) => each.writes);
   }
 
   observe<T>(work: () => T): T {
     if (!subscribed) RequestLog.subscribe();
-    return current.run([...(current.getStore() ?? []), this], work);
+    if (this.#outer) this.#outer.#inner.push(this);
+    return current.run(this, work);
+  }
+
+  /** Tells the enclosing effects that `error` makes no statement about them. */
+  disown(error: unknown): void {
+    for (let log = this.#outer; log; log = log.#outer) log.foreign.add(error);
   }
 
   private static subscribe(): void {
     subscribed = true;
     const on = (name: string, listener: (message: Message) => void): void =>
       subscribe(name, (message) => listener(message as Message));
-    const settle = (request: object, certain: boolean): void => {
-      if (certain) for (const log of logs.get(request) ?? []) log.unsettled--;
-      logs.delete(request);
+    const settle = (request: object, status: number, rejected: boolean): void => {
+      Object.assign(observed.get(request) ?? {}, { status, rejected });
+      observed.delete(request);
     };
     const started = ({ request }: Message): void => {
-      const enclosing = current.getStore();
-      if (!enclosing) return;
-      logs.set(request, enclosing);
-      for (const log of enclosing) {
-        log.count++;
-        log.unsettled += log.redirected ? 2 : 1; // any failure after a followed redirect is in doubt
-      }
-      request.once?.(errorMonitor, (error) => settle(request, classifyError(error) === "notDone"));
+      const all = current.getStore()?.all;
+      if (!all) return;
+      const redirected = all.some(({ status }) => status === 307 || status === 308);
+      const entry = { writes: !/^(GET|HEAD|OPTIONS)$/.test(request.method), redirected, status: 0, rejected: false };
+      all.push(entry);
+      observed.set(request, entry);
+      request.once?.(errorMonitor, (error) => settle(request, 0, classifyError(error) === "notDone"));
     };
-    const answered = ({ request, response: { statusCode } }: Message): void => {
-      if (statusCode < 200) return;
-      for (const log of logs.get(request) ?? []) log.redirected ||= statusCode === 307 || statusCode === 308;
-      settle(request, statusCode < 300 || outcomeOfStatus(statusCode) === "notDone");
+    const answered = ({ request, response: { statusCode, headers } }: Message): void => {
+      if (statusCode >= 200) settle(request, statusCode, outcomeOfStatus(statusCode, headers ?? {}) === "notDone");
     };
     on("undici:request:create", started);
     on("http.client.request.start", started);
     on("undici:request:headers", answered);
     on("http.client.response.finish", answered);
-    on("undici:request:error", ({ request, error }) => settle(request, classifyError(error) === "notDone"));
+    on("undici:request:error", ({ request, error }) => settle(request, 0, classifyError(error) === "notDone"));
   }
 }

@@ -16,14 +16,17 @@ const STATUSES_WITHOUT_BODY = [204, 205, 304];
 /** The value for the caller, and either the bytes to store or the reason why there are none. */
 export type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined; whyNot: string };
 
-/** Prepares a result for storage. The caller gets a decoded copy, so that the first call and a replay are alike. */
-export function storeResult<T>(value: T, kind: "step" | "effect"): Stored<T> {
+/**
+ * Prepares a result for storage. The caller gets a decoded copy, so that the first call and a replay are alike.
+ * With `instances`, an instance of a class without methods is stored as a plain object.
+ */
+export function storeResult<T>(value: T, kind: "step" | "effect", instances = false): Stored<T> {
   try {
     if (kind === "effect" && isResponse(value)) {
       const tree = ["instance", 0, "object", ["list"], { status_code: value.status, content: null }];
       return { value, bytes: Buffer.from(PREFIX + JSON.stringify([[RESPONSE_CLASS], tree])) };
     }
-    const bytes = Buffer.from(value === undefined ? "" : writeResult(value, kind === "effect"));
+    const bytes = Buffer.from(value === undefined ? "" : writeResult(value, kind === "effect", instances));
     if (bytes.length <= RESULT_BYTES_MAX) return { value: readResult(bytes) as T, bytes };
     return { value, whyNot: `it has ${bytes.length} bytes, and the limit is ${RESULT_BYTES_MAX}` };
   } catch (error) {
@@ -35,16 +38,37 @@ export function isResponse(value: unknown): value is Response {
   return Object.prototype.toString.call(value) === "[object Response]";
 }
 
-function writeResult(value: unknown, ascii: boolean): string {
+function writeResult(value: unknown, ascii: boolean, instances: boolean): string {
+  const flatten = instances ? asData : (item: unknown) => item;
   let plain = true;
   const replace = (item: unknown): unknown => {
     if (Array.isArray(item)) return ["list", ...item];
     const node = tagged(item);
     plain &&= node === undefined;
-    return node ?? item;
+    return node ?? flatten(item);
   };
   const tree = writeJson(value, "result", { replace });
-  return plain ? writeJson(value, "result", { ascii }) : `${PREFIX}[[],${tree}]`;
+  return plain ? writeJson(value, "result", { ascii, replace: flatten }) : `${PREFIX}[[],${tree}]`;
+}
+
+/** Returns the fields and the getters' values of an instance whose class has no methods, or else the value itself. */
+function asData(value: unknown): unknown {
+  if (typeof value !== "object" || value === null || isPlainObject(value)) return value;
+  const data: Record<string, unknown> = {};
+  for (
+    let each = Object.getPrototypeOf(value);
+    each && Object.getPrototypeOf(each);
+    each = Object.getPrototypeOf(each)
+  ) {
+    for (const name of Reflect.ownKeys(each)) {
+      if (name === "constructor") continue;
+      if (typeof name !== "string" || !Object.getOwnPropertyDescriptor(each, name)?.get) return value;
+      try {
+        data[name] = Reflect.get(value, name);
+      } catch {} // A getter may throw for a part that the result lacks.
+    }
+  }
+  return { ...data, ...value };
 }
 
 /** The UTC offset of a stored Date. */

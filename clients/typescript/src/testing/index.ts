@@ -85,7 +85,7 @@ export async function runHandler<Payload>(
     idempotencyKey: `test-${randomUUID()}`,
     remainingMs: BigInt(timeoutMs),
     deadlineMs: BigInt(timeoutMs),
-    featureLevel: 3,
+    featureLevel: 4,
     mayHaveSteps: true,
   };
   for (let attempt = 1; ; attempt++) {
@@ -99,7 +99,7 @@ export async function runHandler<Payload>(
       }
     };
     const ids = { runId: `r${attempt}`, sessionId: `s${attempt}`, token: BigInt(attempt), attempt };
-    const run = create(RunSchema, { ...occurrence, ...ids, checkpoint: cluster.checkpoint });
+    const run = create(RunSchema, { ...occurrence, ...ids, ...cluster.progress });
     const end = await serve(
       cluster,
       run,

@@ -7,6 +7,8 @@ import type { Connection, OperationName, Session, SessionEvent } from "../connec
 import { InvalidArgument, SessionLost } from "../errors.js";
 import {
   BeginOutcome,
+  type BeginRecordRequest,
+  DedupService,
   OwnerLossPolicy,
   type Record as RecordMessage,
   RecordSchema,
@@ -41,11 +43,15 @@ const OUTCOMES: Partial<Record<RecordState, BeginOutcome>> = {
   [RecordState.UNKNOWN]: BeginOutcome.UNKNOWN,
 };
 const CRASH = Symbol("crash");
+const QUIET_MS = 250;
 
 export class MemoryCluster {
   readonly counts = { crashAfter: 0, crashInStep: 0, crashInEffect: 0 };
-  readonly #steps = new Map<string, Uint8Array>();
+  readonly #steps = new Map<string, { result?: Uint8Array; savedMs: bigint; position: bigint }>();
   readonly #records = new Map<string, RecordMessage>();
+  /** Counts the operations. It serves as the revision and as cluster time. */
+  #revision = 0n;
+  #checkpointRevision = 0n;
 
   constructor(
     private readonly crashes: Crashes,
@@ -55,6 +61,13 @@ export class MemoryCluster {
   /** The names of the effects in doubt. */
   get inDoubt(): string[] {
     return [...this.#records.values()].filter((each) => each.state === RecordState.UNKNOWN).map((each) => each.name);
+  }
+
+  /** The fields of a run that describe the earlier attempts. */
+  get progress(): Partial<Omit<RunMessage, "$typeName">> {
+    const hasPath = [...this.#records.values()].some((each) => each.placement?.decorated);
+    const hasEffects = this.#records.size > 0;
+    return { checkpoint: this.checkpoint, checkpointRevision: this.#checkpointRevision, hasEffects, hasPath };
   }
 
   /** Returns a connection that assigns `run`. After a crash it never answers, so the handler gets no further. */
@@ -73,7 +86,7 @@ export class MemoryCluster {
       }
       await turn(); // A caller that polls must not starve the work that it waits for.
       if (crashed) return new Promise(() => {});
-      const answer = this.#answer(body);
+      const answer = this.#answer(body, run);
       if (body.case === "completeRun" || body.case === "failRun") onEnd(body);
       if (answer !== CRASH) {
         return create(OperationResultSchema, { outcome: { case: name, value: answer } as never }).outcome.value;
@@ -97,32 +110,40 @@ export class MemoryCluster {
     };
     const unary = async (method: unknown): Promise<unknown> => {
       if (method === LimitService.method.holdLimit) return {};
+      if (method === DedupService.method.listRecords) return { records: structuredClone([...this.#records.values()]) };
       const remainingMs = BigInt(Math.max(Math.floor(startedAt + Number(run.deadlineMs) - now()), 0));
       return { run: { ...run, remainingMs } }; // The only other call of a worker is GetRun.
     };
-    return { tenant: run.tenant, session: async () => session, unary: unary as Connection["unary"], close };
+    const { tenant } = run;
+    return { tenant, quietMs: QUIET_MS, session: async () => session, unary: unary as Connection["unary"], close };
   }
 
-  #answer(body: Body): object | typeof CRASH {
+  #answer(body: Body, run: RunMessage): object | typeof CRASH {
+    this.#revision++;
     switch (body.case) {
       case "getStep":
-        return { result: this.#steps.get(body.value.key) };
+        return this.#steps.get(body.value.key) ?? {};
       case "saveStep":
         if (this.#reaches("crashInStep")) return CRASH;
-        if (!body.value.notStored) this.#steps.set(body.value.key, body.value.result);
+        this.#steps.set(body.value.key, {
+          result: body.value.notStored ? undefined : body.value.result,
+          savedMs: this.#revision,
+          position: BigInt(this.#steps.size),
+        });
         return this.#reaches("crashAfter") ? CRASH : {};
       case "checkpointRun":
+        if (Buffer.compare(this.checkpoint, body.value.state)) this.#checkpointRevision = this.#revision;
         this.checkpoint = body.value.state;
         return this.#reaches("crashAfter") ? CRASH : {};
       case "beginRecord":
-        return this.#begin(body.value);
+        return this.#begin(body.value, run);
       case "completeRecord":
         return this.#complete(body.value.key, { result: body.value.result });
       case "failRecord": {
-        const { key, error, tookEffect, inDoubt, retryable } = body.value;
+        const { key, error, tookEffect, inDoubt, retryable, rejected } = body.value;
         if (tookEffect) return this.#complete(key, { error });
         const state = inDoubt ? RecordState.UNKNOWN : retryable ? RecordState.RETRYABLE : RecordState.FAILED;
-        Object.assign(this.#records.get(key) ?? {}, { state, error });
+        Object.assign(this.#records.get(key) ?? {}, { state, error, rejected, ...this.#ended });
         return {};
       }
       case "getJob":
@@ -135,7 +156,7 @@ export class MemoryCluster {
     }
   }
 
-  #begin({ key, name, ownerLoss }: Pick<RecordMessage, "key" | "name" | "ownerLoss">): object {
+  #begin({ key, name, detail, ownerLoss, placement }: BeginRecordRequest, run: RunMessage): object {
     const known = this.#records.get(key);
     const outcome = known && OUTCOMES[known.state];
     if (outcome) {
@@ -145,21 +166,32 @@ export class MemoryCluster {
       };
     }
     const attempt = (known?.attempt ?? 0) + 1;
-    const record = create(RecordSchema, { key, name, ownerLoss, attempt, state: RecordState.IN_PROGRESS });
+    const record = create(RecordSchema, {
+      ...{ key, name, detail, ownerLoss, placement, attempt, state: RecordState.IN_PROGRESS, begunMs: this.#revision },
+      ...{ job: run.job, dueWallMs: run.dueWallMs, runToken: run.token },
+    });
     this.#records.set(key, record);
     return { outcome: BeginOutcome.NEW, record };
   }
 
   #complete(key: string, fields: Partial<RecordMessage>): object | typeof CRASH {
     if (this.#reaches("crashInEffect")) return CRASH;
-    Object.assign(this.#records.get(key) ?? {}, fields, { state: RecordState.COMPLETED });
+    Object.assign(this.#records.get(key) ?? {}, fields, {
+      state: RecordState.COMPLETED,
+      ...this.#ended,
+    });
     return this.#reaches("crashAfter") ? CRASH : {};
+  }
+
+  get #ended(): Partial<RecordMessage> {
+    return { endedMs: this.#revision, endedRevision: this.#revision };
   }
 
   #loseOwner(): void {
     for (const record of this.#records.values()) {
       if (record.state !== RecordState.IN_PROGRESS) continue;
       record.state = record.ownerLoss === OwnerLossPolicy.UNKNOWN ? RecordState.UNKNOWN : RecordState.RETRYABLE;
+      Object.assign(record, this.#ended);
     }
   }
 

@@ -17,30 +17,46 @@ class Watched<T> extends Promise<T> {
   }
 }
 
-export interface Unawaited {
+export interface Started {
   readonly description: string;
-  /** False for a checkpoint, whose loss costs only progress. */
-  readonly essential: boolean;
+  /** "step" and "effect" stand for the wrapped functions. The loss of a checkpoint costs only progress. */
+  readonly kind: "step" | "effect" | "method" | "checkpoint";
   state: "running" | "done" | "failed";
   error?: unknown;
 }
 
 export class Calls {
-  readonly unawaited = new Set<Unawaited>();
+  readonly unawaited = new Set<Started>();
+  readonly running = new Set<Started>();
+  #returned = false;
 
   constructor(private readonly attempt: Attempt) {}
 
+  /** True while a success would drop work: a call that nothing has awaited, or one of a wrapped function. */
+  get unfinished(): boolean {
+    return [...this.running].some((call) =>
+      call.kind === "method" ? this.unawaited.has(call) : call.kind !== "checkpoint",
+    );
+  }
+
+  /** Notes that the handler has returned. It has not awaited an effect that still runs, even if a callback does. */
+  returned(): void {
+    this.#returned = true;
+    for (const call of this.running) if (call.kind === "effect") this.unawaited.add(call);
+  }
+
   /** Starts `work`, and delays the run's report for it. Its failure is never an unhandled rejection. */
-  start<T>(description: string, work: () => Promise<T>, essential = true): Promise<T> {
-    const call: Unawaited = { description, essential, state: "running" };
+  start<T>(description: string, work: () => Promise<T>, kind: Started["kind"] = "method"): Promise<T> {
+    const call: Started = { description, kind, state: "running" };
     const watched = new Watched<T>((resolve) => resolve(work()));
     const settled = watched.then(
       () => Object.assign(call, { state: "done" }),
       (error) => Object.assign(call, { state: "failed", error }),
     );
-    void this.attempt.track(settled);
+    this.running.add(call);
+    void this.attempt.track(settled.then(() => this.running.delete(call)));
     this.unawaited.add(call);
-    watched.onUse = () => void this.unawaited.delete(call);
+    if (!(this.#returned && kind === "effect")) watched.onUse = () => void this.unawaited.delete(call);
     return watched;
   }
 }

@@ -1,6 +1,7 @@
 /** The part of a run that its steps, effects and costs use. */
 
 import type { Connection, Session } from "../connection/types.js";
+import { AgentClosed, RunEnded, SessionLost } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
 import type { Logger } from "../log.js";
 
@@ -11,10 +12,18 @@ export interface RunContext {
   readonly log: Logger;
   /** Aborts with `RunEnded` when the handler must stop. */
   readonly signal: AbortSignal;
+  /** True if the handler may act now. */
+  readonly valid: boolean;
   /** Returns how long the run is certain to belong to this agent. This includes the grace period of an interrupt. */
   remainingMs(): number;
   /** Throws `RunEnded` unless the handler may act now. This reads the clock, so it is right after a blocked loop. */
   throwIfEnded(): void;
   /** Delays the run's report until `work` has settled, so that the next attempt cannot overlap it. */
   track<T>(work: Promise<T>): Promise<T>;
+}
+
+/** Rethrows the error of a run's call. The loss of the session becomes `RunEnded`. */
+export function throwAsRunEnded(error: unknown): never {
+  if (!(error instanceof SessionLost || error instanceof AgentClosed)) throw error;
+  throw new RunEnded(`the run has ended: ${error.message}`, { reason: error.reason, cause: error });
 }

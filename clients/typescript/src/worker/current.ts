@@ -2,7 +2,17 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { Account } from "../costs/account.js";
+import type { Journal } from "../effects/journal.js";
+import type { Calls } from "./calls.js";
 import type { RunContext } from "./context.js";
 
 /** Set in a handler and in everything that it starts. */
-export const currentRun = new AsyncLocalStorage<{ context: RunContext; account: Account }>();
+export const currentRun = new AsyncLocalStorage<{
+  context: RunContext;
+  account: Account;
+  calls: Calls;
+  journal: Journal;
+}>();
+
+/** The runs whose handlers are running in this process. */
+export const activeRuns = new Set<RunContext>();

@@ -8,12 +8,14 @@
 import { once } from "node:events";
 import { setImmediate as turn } from "node:timers/promises";
 import { Account } from "../costs/account.js";
+import { Journal } from "../effects/journal.js";
 import { decodeValue } from "../effects/values.js";
+import { warnOnce } from "../log.js";
 import { type Handler, Run } from "../run.js";
 import type { Attempt } from "./attempt.js";
 import { Calls } from "./calls.js";
-import { currentRun } from "./current.js";
-import { describe } from "./failures.js";
+import { activeRuns, currentRun } from "./current.js";
+import { describe, unwrap } from "./failures.js";
 import { NotNow, Permanent, Retry } from "./outcomes.js";
 import { Report } from "./report.js";
 import { type Schema, validate } from "./schema.js";
@@ -64,32 +66,42 @@ async function callHandler(attempt: Attempt, account: Account, served: Served): 
   }
   await attempt.confirm();
   if (!attempt.valid) return undefined;
-  const run = new Run(attempt, account, calls, payload as never);
+  const journal = new Journal(attempt);
+  const run = new Run(attempt, account, calls, journal, payload as never);
   const work = async (): Promise<unknown> => {
     let value: unknown;
     try {
       value = await served.handler(run);
     } catch (error) {
       await waitForCalls(attempt, () => error instanceof Permanent && !attempt.interrupted);
+      if (journal.onlyReplayed && unwrap(error).every((each) => each instanceof NotNow)) {
+        const problem = `${label} has only replayed steps, and is deferred again`;
+        warnOnce(log, `poll ${run.job}`, `${problem}. A step keeps its first result, so poll with a plain function`);
+      }
       throw error;
     }
-    // A success would drop work that nothing has awaited, so that work has all of the run's time.
-    await waitForCalls(attempt, () => ![...calls.unawaited].some((call) => call.essential && call.state === "running"));
-    for (const { description, essential, state, error } of calls.unawaited) {
+    calls.returned();
+    await waitForCalls(attempt, () => !calls.unfinished);
+    for (const { description, kind, state, error } of calls.unawaited) {
       const failed = state === "failed" ? `, which has failed: ${JSON.stringify(describe(error))}` : "";
       log.warn(`${label} did not await ${JSON.stringify(description)}${failed}. Write \`await\` before it`);
-      if (failed && essential) throw error;
+      if (failed && kind !== "checkpoint") throw error;
     }
+    journal.throwIfRefused();
     return value;
   };
   attempt.working = true;
+  activeRuns.add(attempt);
   log.info(`${label} begins: attempt ${run.attempt}, due ${run.due.toISOString()}`);
   try {
-    return { value: await currentRun.run({ context: attempt, account }, () => inSpan(attempt, run, work)) };
+    return {
+      value: await currentRun.run({ context: attempt, account, calls, journal }, () => inSpan(attempt, run, work)),
+    };
   } catch (error) {
     return { error };
   } finally {
     attempt.working = false;
+    activeRuns.delete(attempt);
   }
 }
 

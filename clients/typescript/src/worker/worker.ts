@@ -39,6 +39,8 @@ export class Worker {
   /** Gives handlers the context of the code that serves, and not that of the call which opened the session. */
   readonly #inCallersContext = AsyncLocalStorage.snapshot();
   #aborted = false;
+  /** True once the cluster knows recorded paths. An older one rejects the field. */
+  #followsPaths = false;
   #cleanUpMs = CLEAN_UP_MS;
   #session: Session | undefined;
 
@@ -116,12 +118,14 @@ export class Worker {
         .flatMap(([name, job]) => (job.definition ? { name, options: job.definition } : []));
       if (added.length) await this.#unlessStopped(deployJobs(this.connection, session, added, this.log));
       if (over()) return;
-      const [names, slots] = [jobs.map(([name]) => name), free()];
-      await session.call("serveJobs", { jobs: names, slots, plainKeys: true }, { signal });
+      const [names, slots, followsPaths] = [jobs.map(([name]) => name), free(), this.#followsPaths];
+      await session.call("serveJobs", { jobs: names, slots, plainKeys: true, followsPaths }, { signal });
       this.log.info(`serving ${names.map((name) => JSON.stringify(name)).join(", ")}: ${slots} at once`);
       for (const [name, job] of jobs) if (!job.definition) this.#warnIfUnknown(session, name);
       deployed = jobs.length;
-      await this.#until(() => over() || this.jobs.size !== deployed || free() !== slots);
+      await this.#until(
+        () => over() || this.jobs.size !== deployed || free() !== slots || this.#followsPaths !== followsPaths,
+      );
     }
   }
 
@@ -147,6 +151,8 @@ export class Worker {
   }
 
   #onEvent(session: Session, event: SessionEvent): void {
+    const switches = event.case === "attached" ? event.value.switches : event.case === "switches" && event.value;
+    if (switches) this.#followsPaths = switches.featureLevel >= 4;
     if (event.case === "attached") {
       const listed = new Set(event.value.runs.map((run) => run.runId));
       for (const [id, attempt] of this.#runs) if (!listed.has(id)) attempt.lose("lost");
@@ -207,7 +213,7 @@ export class Worker {
     }
     // A run that was assigned before this request has arrived by the time of its answer.
     let withdrawn = false;
-    const request = { jobs: [...this.jobs.keys()], slots: 0, plainKeys: true };
+    const request = { jobs: [...this.jobs.keys()], slots: 0, plainKeys: true, followsPaths: this.#followsPaths };
     void Promise.allSettled([this.#session?.call("serveJobs", request, { timeoutMs: FLUSH_MS })]).then(() => {
       withdrawn = true;
       this.wake();

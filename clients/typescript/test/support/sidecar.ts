@@ -13,7 +13,7 @@ import { Client, credentials } from "@grpc/grpc-js";
 import { GetStatusResponseSchema } from "../../src/generated/tenure/v1/cluster_pb.js";
 
 const PATIENCE_MS = 60_000;
-const FEATURE_LEVEL = 3;
+const FEATURE_LEVEL = 4;
 export const TENURE = process.env.TENURE_BIN ?? resolve(__dirname, "../../../../../.venv/bin/tenure");
 const ENVIRONMENT = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("TENURE_")));
 
@@ -66,8 +66,14 @@ export function tieToThisProcess(child: ChildProcess): void {
   child.once("exit", () => watcher.kill("SIGKILL")).once("error", () => watcher.kill("SIGKILL"));
 }
 
-/** Starts a sidecar. `settings` are those of docs/reference/settings.md, such as `{ feature_level_max: 2 }`. */
-export async function startSidecar(settings: Record<string, string | number | boolean> = {}): Promise<Sidecar> {
+/**
+ * Starts a sidecar. `settings` are those of docs/reference/settings.md, such as `{ feature_level_max: 2 }`.
+ * `backup` is a file to restore first.
+ */
+export async function startSidecar(
+  settings: Record<string, string | number | boolean> = {},
+  backup?: string,
+): Promise<Sidecar> {
   const directory = mkdtempSync(join(tmpdir(), "tenure-"));
   const log = join(directory, "log");
   const remove = () => rmSync(directory, { recursive: true, force: true, maxRetries: 3 });
@@ -89,11 +95,10 @@ export async function startSidecar(settings: Record<string, string | number | bo
     const peers = relay ? {} : { ...voter, peers: `n1=127.0.0.1:${await freePort()}` };
     const all = { ...common, ...peers, agent_socket: `${directory}/agent.sock`, ...settings };
     const variables = Object.entries(all).map(([name, value]) => [`TENURE_${name.toUpperCase()}`, String(value)]);
+    const env = { ...ENVIRONMENT, ...Object.fromEntries(variables) };
+    if (backup && !child) await promisify(execFile)(TENURE, ["backup", "restore", backup], { env });
     const output = openSync(log, "w");
-    child = spawn(TENURE, ["serve"], {
-      env: { ...ENVIRONMENT, ...Object.fromEntries(variables) },
-      stdio: ["ignore", output, output],
-    });
+    child = spawn(TENURE, ["serve"], { env, stdio: ["ignore", output, output] });
     closeSync(output);
     await once(child, "spawn");
     exited = once(child, "exit");

@@ -1,0 +1,180 @@
+/** `step` and `effect`, which wrap an ordinary function. See docs/guide/steps-and-effects.md. */
+
+import { TenureError } from "../errors.js";
+import { warnOnce } from "../log.js";
+import { checkOptions } from "../options.js";
+import { Run } from "../run.js";
+import { activeRuns, currentRun } from "../worker/current.js";
+import { checkFunction, checkName, invalid } from "./checks.js";
+import { describeCall, quoted } from "./descriptions.js";
+import type { Call, Journal, Maker } from "./journal.js";
+import { isPlainObject, typeName } from "./json.js";
+import { decoratedEffectSuffix, fingerprint, identify, looseFingerprint } from "./keys.js";
+import { checkInDoubt, performEffect } from "./once.js";
+import { definitions } from "./path.js";
+import { performNumberedStep } from "./steps.js";
+
+/** Matches the start of a function without default or rest parameters. */
+const FIXED_PARAMETERS = /^[\w\s$]*(\([\w\s$,:{}[\]]*\)|=>)/;
+
+type Property<A extends unknown[]> = A[0] extends object | undefined ? keyof NonNullable<A[0]> & string : never;
+
+/** The options of `step`. */
+export interface KeyOptions<A extends unknown[] = never, This = unknown> {
+  /**
+   * Identifies a call in place of its arguments: a function of the arguments, or the names of properties of the first
+   * argument. Use it when an argument may differ in the next attempt, or is not plain data.
+   */
+  key?: ((this: This, ...args: A) => unknown) | Property<A> | readonly Property<A>[];
+}
+
+/** The options of `effect`. */
+export interface EffectOptions<A extends unknown[] = never, T = unknown, This = unknown> extends KeyOptions<A, This> {
+  /**
+   * Decides what happens to an effect in doubt. "throw", the default, holds the occurrence for review. "repeat" tries
+   * again. A function is called before each further try, and returns the result, or nothing if there was no effect.
+   */
+  inDoubt?: "throw" | "repeat" | ((this: This, ...args: A) => T | null | undefined | PromiseLike<T | null | undefined>);
+}
+
+/**
+ * Wraps a function that is expensive but safe to repeat, such as a model call. Later attempts get the stored result.
+ *
+ * Every call counts, so the third identical call is a third step. Outside a run, it just calls `fn`.
+ */
+export function step<A extends unknown[], T, This = unknown>(
+  name: string,
+  fn: (this: This, ...args: A) => T,
+  options: NoInference<KeyOptions<A, This>> = {},
+): (this: This, ...args: A) => Promise<Awaited<T>> {
+  checkOptions(options, "step", { key: "any" });
+  return wrap("step", name, fn, options, (journal, call, { key, values }) =>
+    performNumberedStep(journal, call, key === undefined ? ["arguments", values] : ["key", key]),
+  );
+}
+
+/**
+ * Wraps a function that must happen once, such as a payment, across all attempts at an occurrence.
+ *
+ * If `fn` throws without proof that it has done nothing, the effect is in doubt. Outside a run, the call rejects.
+ */
+export function effect<A extends unknown[], T, This = unknown>(
+  name: string,
+  fn: (this: This, ...args: A) => T,
+  options: NoInference<EffectOptions<A, Awaited<T>, This>> = {},
+): (this: This, ...args: A) => Promise<Awaited<T>> {
+  checkOptions(options, "effect", { key: "any", inDoubt: "any" });
+  const inDoubt = checkInDoubt(options.inDoubt);
+  const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
+  const definition = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
+  const wrapped = wrap("effect", name, fn, options, (journal, call, { key, values, self, args }) =>
+    performEffect(journal, call, decoratedEffectSuffix(name, values, key), {
+      policy: { decorated: true, repeat: inDoubt !== "throw" },
+      lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
+      arguments: key === undefined ? "" : looseFingerprint(values),
+      keyDefinition: definition + shapeOf(key),
+    }),
+  );
+  if (definition) definitions.add(`${definition}/${name}`);
+  return wrapped;
+}
+
+/** Keeps the options from deciding the types of the function. `NoInfer` would need TypeScript 5.4. */
+type NoInference<T> = [T][T extends unknown ? 0 : never];
+
+interface Invocation<A, This> {
+  self: This;
+  args: A;
+  /** The arguments that identify the call, unless it has a key. */
+  values: unknown[];
+  key: unknown;
+}
+
+function wrap<A extends unknown[], T, This>(
+  kind: "step" | "effect",
+  name: string,
+  fn: (this: This, ...args: A) => T,
+  options: KeyOptions<A, This>,
+  perform: (journal: Journal, call: Call<Awaited<T>>, invocation: Invocation<A, This>) => Promise<Awaited<T>>,
+): (this: This, ...args: A) => Promise<Awaited<T>> {
+  checkFunction(fn, `${kind}(name, fn)`);
+  checkName(name, `${kind}(name, fn)`);
+  const label = `${kind} ${quoted(name)}`;
+  if (fn.constructor.name.includes("Generator")) {
+    throw invalid("fn", `${label} is a generator, whose work starts after it has returned. Return an array instead`);
+  }
+  const keyOf = keyFunction(label, options.key);
+  // `map` and agent frameworks pass further arguments. Those that the function cannot see do not identify a call.
+  const source = Function.prototype.toString.call(fn);
+  const visible = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source) ? fn.length : undefined;
+
+  async function start(journal: Journal, self: This, args: A): Promise<Awaited<T>> {
+    const shown = args
+      .slice(0, visible)
+      .map((each) => (each instanceof Run || each instanceof AbortSignal ? RUN : each));
+    const values = shown.slice(0, shown.findLastIndex((each) => each !== undefined) + 1);
+    let key: unknown;
+    try {
+      key = keyOf?.(self, args);
+      if (keyOf) identify(key, `change the key of ${label}`, "key");
+      else identify(values, `pass { key } to identify the calls of ${label}`, "arguments");
+    } catch (error) {
+      journal.refuse(Symbol(), error);
+      throw error;
+    }
+    const description = describeCall(name, values.length === 1 ? values[0] : values, key);
+    const work = () => fn.apply(self, args) as Awaited<T>;
+    // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
+    const maker: Maker = kind === "step" && keyOf ? [source] : [fn, self];
+    const call = { name, description, decorated: true, maker, work };
+    return perform(journal, call, { self, args, values, key });
+  }
+
+  async function outsideRun(self: This, args: A): Promise<Awaited<T>> {
+    const remedy = "Call it from a job's handler. A callback that another task calls needs AsyncResource.bind";
+    if (kind === "effect") {
+      throw new TenureError(`${label} was called outside a run, so nothing would keep it from repeating. ${remedy}`, {
+        reason: "NO_RUN",
+      });
+    }
+    const [active] = activeRuns;
+    if (active)
+      warnOnce(active.log, label, `${label} was called outside a run, so its result is not stored. ${remedy}`);
+    return await fn.apply(self, args);
+  }
+
+  // This is not an async function, because that would hide whether the caller awaits the call.
+  function wrapped(this: This, ...args: A): Promise<Awaited<T>> {
+    const run = currentRun.getStore();
+    if (!run) return outsideRun(this, args);
+    return run.calls.start(`${kind}(${name})`, () => run.account.saving(() => start(run.journal, this, args)), kind);
+  }
+  return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });
+}
+
+/** Stands for a run or a signal among the arguments. */
+const RUN = { $name: "Run" };
+
+function keyFunction<A extends unknown[], This>(label: string, key: KeyOptions<A, This>["key"]) {
+  if (key === undefined) return undefined;
+  const names = [key].flat();
+  if (typeof key !== "function" && !(names.length && names.every((each) => typeof each === "string"))) {
+    throw invalid("key", `the key of ${label} must be a function, or the names of properties, not ${typeName(key)}`);
+  }
+  return (self: This, args: A): unknown => {
+    const parts = typeof key === "function" ? [key.apply(self, args)] : names.map((each) => Object(args[0])[each]);
+    if (parts.length === 1 ? parts[0] != null : !parts.includes(undefined))
+      return parts.length === 1 ? parts[0] : parts;
+    const remedy = "Pass a function that returns a value, or name properties that the first argument has";
+    throw invalid("key", `the key of ${label} has no value in this call. ${remedy}`);
+  };
+}
+
+/** Identifies the properties of a key's value, so that a deploy which adds one changes the key's definition. */
+function shapeOf(key: unknown): string {
+  const shape = [key]
+    .flat()
+    .filter(isPlainObject)
+    .map((part) => Object.keys(part).sort());
+  return shape.length ? `.${fingerprint(shape).toString("hex", 0, 4)}` : "";
+}

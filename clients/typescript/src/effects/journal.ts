@@ -1,0 +1,132 @@
+/** What one attempt knows about its own steps and effects: how they nest, who has made them, and which were refused. */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { InvalidArgument, RecordFailed } from "../errors.js";
+import { warnOnce } from "../log.js";
+import type { RunContext } from "../worker/context.js";
+import { invalid } from "./checks.js";
+import { quoted } from "./descriptions.js";
+import { callId } from "./keys.js";
+import { Path } from "./path.js";
+
+const DEPTH_MAX = 60;
+
+/** The user's function, and the object that it is called on. */
+export type Maker = readonly [fn: unknown, self?: unknown];
+
+/** One call of a step or an effect, in any of their forms. */
+export interface Call<T> {
+  readonly name: string;
+  /** The texts that operators see. */
+  readonly description: { name: string; detail: string };
+  /** True for `step()` and `effect()`, and false for `run.step` and `run.once`. */
+  readonly decorated: boolean;
+  readonly maker: Maker;
+  readonly work: () => T | PromiseLike<T>;
+}
+
+/** Runs the user's code. Its errors are the handler's business while the run is valid. */
+export type Own = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
+
+/** The handler, or one invocation of a step's or an effect's function. */
+interface Scope {
+  readonly journal: Journal;
+  /** The ids of the enclosing calls, outermost first. */
+  readonly inside: readonly string[];
+  /** For each kind of identical steps, the numbers of those that are running or have returned. */
+  readonly taken: Map<string, Set<number>>;
+}
+
+const scopes = new AsyncLocalStorage<Scope>();
+
+export class Journal {
+  readonly path: Path;
+  /** For each step, the end of its latest call, and who has stored or replayed it. Calls of one step take turns. */
+  readonly steps = new Map<string, { turn: Promise<unknown>; first?: Maker }>();
+  /** For each effect, the fingerprint of the arguments that it was done with. */
+  readonly arguments = new Map<string, string>();
+  #worked = false;
+  readonly #root: Scope = { journal: this, inside: [], taken: new Map() };
+  readonly #makers = new Map<string, Maker>();
+  readonly #refused = new Map<unknown, { error: unknown; inside: readonly string[] }>();
+
+  constructor(readonly context: RunContext) {
+    this.path = new Path(context);
+  }
+
+  /** True if steps were replayed, and the function of no step or effect was called. */
+  get onlyReplayed(): boolean {
+    return !this.#worked && [...this.steps.values()].some((step) => step.first);
+  }
+
+  get scope(): Scope {
+    const scope = scopes.getStore();
+    return scope?.journal === this ? scope : this.#root;
+  }
+
+  /** Calls a user's function inside the call with this key. */
+  enter<T>(key: string, work: () => T): T {
+    this.#worked = true;
+    const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
+    return scopes.run({ journal: this, inside, taken: new Map() }, work);
+  }
+
+  /** Objects if another function or object has made the same call in this attempt. */
+  claim(call: Call<unknown>, identity: string): void {
+    const [fn, self] = this.#makers.get(identity) ?? call.maker;
+    this.#makers.set(identity, [fn, self]);
+    if (fn !== call.maker[0]) {
+      this.conflict(
+        call,
+        "two functions",
+        "Wrap a function once, outside of loops, and pass what differs as arguments",
+      );
+    } else if (self !== call.maker[1]) {
+      this.conflict(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
+    }
+  }
+
+  conflict({ name, description, decorated }: Call<unknown>, what: string, remedy: string): void {
+    const problem = `${quoted(name)} (${quoted(description.detail)}) was called with ${what}, which would share one result`;
+    if (decorated) throw invalid("key", `${problem}. ${remedy}`);
+    warnOnce(this.context.log, `shared ${name}`, `${problem}. A function wrapped in effect() throws in that case`);
+  }
+
+  /** Runs a call, and remembers if it was refused or aborted, until the same call is made again. */
+  async watch<T>({ decorated }: Call<T>, key: string, work: (own: Own) => Promise<T>): Promise<T> {
+    const errors = new Set<unknown>();
+    const own: Own = async (code) => {
+      try {
+        return await code();
+      } catch (error) {
+        errors.add(error);
+        throw error;
+      }
+    };
+    this.#refused.delete(key);
+    try {
+      this.context.throwIfEnded();
+      return await this.path.during(key, () => work(own));
+    } catch (error) {
+      // A stored failure is the call's answer, and a handler may catch its own mistakes with the methods of a run.
+      const answered =
+        errors.has(error) || error instanceof RecordFailed || (!decorated && error instanceof InvalidArgument);
+      try {
+        this.context.throwIfEnded();
+        if (!answered) this.refuse(key, error);
+      } catch (ended) {
+        this.refuse(key, ended);
+      }
+      throw error;
+    }
+  }
+
+  refuse(key: unknown, error: unknown): void {
+    this.#refused.set(key, { error, inside: this.scope.inside });
+  }
+
+  /** Throws the first refusal that still stands: of the whole attempt, or of the calls inside the one with `key`. */
+  throwIfRefused(key?: string): void {
+    for (const { error, inside } of this.#refused.values()) if (!key || inside.includes(callId(key))) throw error;
+  }
+}

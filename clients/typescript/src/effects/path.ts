@@ -1,0 +1,226 @@
+/**
+ * Keeps an attempt on the recorded path: a new effect starts only when the attempt has reached every earlier effect
+ * that may have happened. Otherwise it is held. Requirement 17 of docs/guide/other-languages.md has the rules.
+ */
+
+import { setTimeout as delay } from "node:timers/promises";
+import { RecordUnknown } from "../errors.js";
+import { DedupService, OwnerLossPolicy, type Record, RecordState } from "../generated/tenure/v1/dedup_pb.js";
+import { type GetStepResponse, OccurrenceOrigin } from "../generated/tenure/v1/job_pb.js";
+import type { RunContext } from "../worker/context.js";
+import { callId } from "./keys.js";
+import { ask } from "./records.js";
+import { ReplayOrder } from "./replays.js";
+
+/** JavaScript does not show whether other tasks can still make progress, so a new effect waits this long for them. */
+const QUIET_MS = 10_000;
+const POLL_MS = 50;
+
+/** "SOURCE/NAME" for each effect with a key that this process has defined. A key's definition starts with its source. */
+export const definitions = new Set<string>();
+
+type Described = Pick<Record, "name" | "detail">;
+
+interface Effect extends Described {
+  key: string;
+  decorated: boolean;
+  inside: readonly string[];
+  keyDefinition: string;
+}
+
+/** The record that a call may begin. With `hold`, it is put in doubt with that text, and the effect is not tried. */
+type Admission = { key: string; hold?: string; standsFor?: string };
+
+const ANY_EFFECT: Effect = { key: "", name: "", detail: "", decorated: true, inside: [], keyDefinition: "" };
+
+export class Path {
+  /** True once a step could not be stored. Later attempts must then reach the effects that follow. */
+  stepNotStored = false;
+  checkpointLoaded = false;
+  /** The ids of the calls that were answered without their functions. */
+  readonly replayed = new Set<string>();
+  readonly #order = new ReplayOrder();
+  readonly #reached = new Set<string>();
+  /** The ids of the calls that are open, and of those that wait here or enclose one that does, with their counts. */
+  readonly #open = new Map<string, number>();
+  readonly #blocked = new Map<string, number>();
+  /** For each name and key definition of a new effect: the earlier effects that it may still have to wait for. */
+  readonly #blockers = new Map<string, Set<Record>>();
+  #earlier = new Map<string, Record>();
+  #listing: Promise<void> | undefined;
+  #decorated = false;
+  #lostStepMs = Number.POSITIVE_INFINITY;
+  #moves = 0;
+  #hold = "";
+
+  constructor(private readonly context: RunContext) {}
+
+  get applies(): boolean {
+    return this.context.message.hasPath || this.#decorated;
+  }
+
+  /** Encloses all the work of one call, including its replay. */
+  during<T>(key: string, work: () => Promise<T>): Promise<T> {
+    const ids = [callId(key)];
+    count(this.#open, ids, 1);
+    return work().finally(() => {
+      count(this.#open, ids, -1);
+      this.#moves++;
+    });
+  }
+
+  noteStepLost(savedMs: bigint): void {
+    this.#lostStepMs = Math.min(this.#lostStepMs, Number(savedMs));
+    this.#blockers.clear();
+  }
+
+  /** Loads a step. If it has a stored result, returns when its turn has come. */
+  loadStep(load: () => Promise<Partial<GetStepResponse>>): Promise<Partial<GetStepResponse>> {
+    if (!this.context.message.hasPath) return load();
+    return this.#order.load(this.#list().then(load), ({ result, savedMs = 0n, position = 0n }) =>
+      result && this.#keepsOrder() ? [savedMs, position] : undefined,
+    );
+  }
+
+  /** Awaits the begin of a record. If that replays an earlier effect, returns when its turn has come. */
+  begin<T>(key: string, beginning: Promise<T>): Promise<T> {
+    const record = this.#earlier.get(key);
+    if (record?.state !== RecordState.COMPLETED || !this.#keepsOrder()) return beginning;
+    return this.#order.load(beginning, () => [record.endedMs, record.endedRevision]);
+  }
+
+  /** Reaches an effect. If it is new, waits until it may start, or decides to hold the occurrence. */
+  async admit(effect: Effect): Promise<Admission> {
+    const { key } = effect;
+    this.#reached.add(key);
+    if (effect.decorated && !this.#decorated) this.#blockers.clear();
+    this.#decorated ||= effect.decorated;
+    if (!this.applies || !this.context.message.hasEffects) return { key };
+    await this.#order.load(this.#list(), () => undefined);
+    const own = this.#earlier.get(key);
+    if (own && own.state !== RecordState.RETRYABLE) return this.#reach(own);
+    await this.#waitForReplays(effect);
+    const unreached = [...this.#unreached(effect)];
+    if (!unreached.length) return { key };
+    const settled = this.#findSettled(effect, unreached);
+    if (settled) return this.#reach(settled);
+    if (this.#hold) throw holdError(`${show(effect)} did not start either: ${this.#hold}`);
+    const likeness = (record: Record) => (record.name === effect.name ? 1_000 : 0) + commonParts(record, effect).length;
+    const earlier = unreached.reduce((best, each) => (likeness(each) > likeness(best) ? each : best));
+    const missing = unreached.length > 1 ? `${unreached.length} earlier effects, such as` : "the earlier effect";
+    const problem = `this attempt has not reached ${missing} ${show(earlier)}, so ${show(effect)} did not start`;
+    this.#hold = `${problem}. It may be the same work in another form`;
+    return { key, hold: this.#hold, standsFor: earlier.key };
+  }
+
+  /** Reaches a record, and the effect that it stands for. */
+  #reach({ key, state, error, placement }: Record): Admission {
+    this.#reached.add(key);
+    if (placement?.standsFor && state === RecordState.COMPLETED) {
+      this.#reached.add(placement.standsFor);
+      this.replayed.add(callId(placement.standsFor));
+    } else if (placement?.standsFor && state === RecordState.UNKNOWN) this.#hold ||= error;
+    return { key };
+  }
+
+  /**
+   * Returns the settled hold that covers a call whose arguments change in every attempt, as a clock's would.
+   * The call must have all the arguments that the hold and its earlier effect have in common.
+   */
+  #findSettled(effect: Effect, unreached: Record[]): Record | undefined {
+    return [...this.#earlier.values()].find((hold) => {
+      const standsFor = hold.state === RecordState.COMPLETED && hold.name === effect.name && hold.placement?.standsFor;
+      const earlier = standsFor && unreached.find(({ key }) => key === standsFor);
+      return earlier && commonParts(hold, earlier).every((part) => parts(effect).includes(part));
+    });
+  }
+
+  async #waitForReplays(effect: Effect): Promise<void> {
+    const { context } = this;
+    const quietMs = context.connection.quietMs ?? QUIET_MS;
+    // Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
+    let [left, quiet, moves] = [context.remainingMs() / 2, 0, this.#moves];
+    const ids = [...effect.inside, callId(effect.key)];
+    count(this.#blocked, ids, 1);
+    for (; left > 0 && quiet < quietMs && context.valid; left -= POLL_MS) {
+      if (this.#hold || this.#unreached(effect).next().done) break;
+      await delay(POLL_MS);
+      quiet = moves !== this.#moves || this.#open.size > this.#blocked.size ? 0 : quiet + POLL_MS;
+      moves = this.#moves;
+    }
+    count(this.#blocked, ids, -1);
+    context.throwIfEnded();
+  }
+
+  #keepsOrder(): boolean {
+    return this.context.message.hasPath && !this.#unreached(ANY_EFFECT).next().done;
+  }
+
+  /** Yields the earlier effects that the attempt must still reach before `effect` may start. */
+  *#unreached(effect: Effect): Generator<Record> {
+    const [own, ownId] = [this.#earlier.get(effect.key), callId(effect.key)];
+    const passed = own && !own.rejected ? own.runToken : 0n;
+    const kind = `${effect.keyDefinition}/${effect.name}`;
+    const blockers = this.#blockers.get(kind) ?? this.#listBlockers(effect);
+    this.#blockers.set(kind, blockers);
+    for (const record of blockers) {
+      if (this.#isReached(record)) blockers.delete(record);
+      else if (record.runToken > passed && !record.placement?.inside.includes(ownId)) yield record;
+    }
+  }
+
+  #listBlockers(effect: Effect): Set<Record> {
+    const records = [...this.#earlier.values()];
+    const cleared = records.filter((each) => each.cleared && each.name === effect.name);
+    const later = records.filter((each) => cleared.every(({ runToken }) => each.runToken >= runToken));
+    return new Set(later.filter((each) => mayHaveHappened(each) && !this.#isKnownByKey(each, effect)));
+  }
+
+  /** Returns whether the present code would give the record's work the same key, so that it cannot be repeated. */
+  #isKnownByKey({ name, placement, begunMs }: Record, effect: Effect): boolean {
+    const definition = placement?.keyDefinition ?? "";
+    if (!this.#decorated || begunMs >= this.#lostStepMs) return false;
+    if (name === effect.name && definition !== effect.keyDefinition) return false;
+    return definitions.has(`${definition.split(".")[0]}/${name}`);
+  }
+
+  #isReached({ key, state, placement, endedRevision }: Record): boolean {
+    if (this.#reached.has(key) || placement?.inside.split("/").some((id) => this.replayed.has(id))) return true;
+    const revision = this.checkpointLoaded ? this.context.message.checkpointRevision : 0n;
+    return revision > 0n && state !== RecordState.IN_PROGRESS && endedRevision <= revision;
+  }
+
+  #list(): Promise<void> {
+    const { connection, message } = this.context;
+    const sequence = message.origin === OccurrenceOrigin.TRIGGER ? message.sequence : 0n;
+    const isOwn = (each: Record): boolean =>
+      each.job === message.job && each.dueWallMs === message.dueWallMs && each.sequence === sequence;
+    const list = async (pageToken: string): Promise<Record[]> => {
+      const request = { prefix: message.idempotencyKey, pageSize: 1_000, pageToken };
+      const page = await ask(this.context, () => connection.unary(DedupService.method.listRecords, request));
+      return page.records.filter(isOwn).concat(page.nextPageToken ? await list(page.nextPageToken) : []);
+    };
+    this.#listing ??= list("").then((records) => {
+      this.#earlier = new Map(records.sort((a, b) => Number(a.begunMs - b.begunMs)).map((each) => [each.key, each]));
+    });
+    return this.#listing;
+  }
+}
+
+export function holdError(text: string): RecordUnknown {
+  return new RecordUnknown(`${text}. \`tenure explain\` shows how to settle that`, { reason: "RECORD_UNKNOWN" });
+}
+
+function count(counts: Map<string, number>, ids: string[], change: number): void {
+  for (const id of ids) if (!counts.set(id, (counts.get(id) ?? 0) + change).get(id)) counts.delete(id);
+}
+
+function mayHaveHappened({ state, ownerLoss, rejected, placement }: Record): boolean {
+  if (state === RecordState.RETRYABLE) return ownerLoss === OwnerLossPolicy.RETRY && !rejected;
+  return state !== RecordState.FAILED && !placement?.standsFor;
+}
+
+const show = ({ name, detail }: Described): string => (detail ? `${name} (${detail})` : name);
+/** Returns the summaries of a call's arguments. */
+const parts = ({ detail }: Described): string[] => detail.replace(/[[\]{} ]/g, "").split(",");
+const commonParts = (one: Described, other: Described) => parts(one).filter((part) => parts(other).includes(part));

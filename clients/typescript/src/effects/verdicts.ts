@@ -1,0 +1,50 @@
+/** Decides what the error or the result of an effect's function means for its record. */
+
+import { NotDone } from "../errors.js";
+import { errorText } from "./descriptions.js";
+import { classifyError, type ErrorOutcome, errorResponse, get, mayHideRetries } from "./outcomes.js";
+import type { RequestLog } from "./requests.js";
+
+/** Stands for a result that shows a failure, or that was returned although every request had failed. */
+export class ResponseError extends Error {
+  /** `classifyError` knows this name, and judges the error by its status. */
+  override name = "ResponseError";
+  readonly status: number | undefined;
+  readonly headers: unknown;
+  /** False if the function may have dealt with the failure, for example by sending the email in another way. */
+  readonly reported: boolean;
+
+  constructor(
+    readonly response: unknown,
+    status: number,
+  ) {
+    const error = get(response, "error");
+    const detail = error ? `: ${errorText(get(error, "message") ?? error)}` : "";
+    super(`the effect returned, but its request ${status ? `got status ${status}` : "has failed"}${detail}`);
+    this.status = status || undefined;
+    this.headers = get(response, "headers");
+    this.reported = Boolean(error || errorResponse(response));
+  }
+}
+
+export function failureIn(result: unknown, requests: RequestLog): ResponseError | undefined {
+  const status = errorResponse(result) ?? requests.failedWrite?.status;
+  return status === undefined ? undefined : new ResponseError(result, status);
+}
+
+/** Returns whether the call that threw `error` is certain to have had no effect. */
+export function provesNotDone(error: unknown, requests: RequestLog): boolean {
+  if (error instanceof NotDone) return !requests.foreign.has(error);
+  if (!requests.allRejected || (error instanceof ResponseError && !error.reported)) return false;
+  // `fetch` does not throw for a status, so an observed rejection usually comes with an error of the function's own.
+  if (requests.all.some((each) => each.writes))
+    return error instanceof ResponseError || classifyError(error) !== "inDoubt";
+  return classifyError(error, true) === "notDone" && !(requests.all.length === 0 && mayHideRetries(error));
+}
+
+/** Returns the verdict of `run.once` and `idempotent` on an error without proof, or undefined for an unknown error. */
+export function lenientOutcome(error: unknown, requests: RequestLog): ErrorOutcome | undefined {
+  const outcome = classifyError(error);
+  const triesUnseen = outcome === "notDone" && requests.all.length === 0 && mayHideRetries(error);
+  return requests.hasDoubt || triesUnseen || (error instanceof ResponseError && !error.reported) ? "inDoubt" : outcome;
+}
