@@ -206,7 +206,7 @@ async def test_an_answer_is_kept(client: tenure.Client, value: object) -> None:
 
 @pytest.mark.parametrize(
     ("value", "why"),
-    [(LONG, "1000002 bytes, more than 900000"), (object(), "not JSON"), ({1, 2}, "set"), (math.nan, "float")],
+    [(LONG, "1000002 bytes, more than 900000"), (object(), "keeps its state outside"), (iter(()), "iterator")],
 )
 async def test_an_answer_that_cannot_be_kept_reaches_who_paid_for_it(
     client: tenure.Client, value: object, why: str
@@ -227,6 +227,18 @@ async def test_an_answer_that_cannot_be_kept_reaches_who_paid_for_it(
     assert why in told.value.message
     record = await client.get_record(key)
     assert (calls, record.state, record.error) == (1, tenure.RecordState.COMPLETED, told.value.message)
+
+
+@pytest.mark.parametrize("value", [{1, 2}, math.inf, b"\xff", Receipt(1, datetime(2026, 1, 1, tzinfo=UTC))], ids=repr)
+async def test_idempotent_stores_what_a_step_can(client: tenure.Client, value: object) -> None:
+    results = [value, None]
+    answer = client.idempotent(key=lambda: f"typed/{value!r}")(lambda: results.pop(0))
+    assert [await answer(), await answer()] == [value, value]
+
+
+async def test_idempotent_prefers_json_for_older_clients(client: tenure.Client) -> None:
+    await client.idempotent(key=lambda: "pair")(lambda: (1, 2))()
+    assert (await client.get_record("pair")).result == b"[1,2]"
 
 
 async def test_a_function_gives_back_the_type_that_it_names(client: tenure.Client) -> None:

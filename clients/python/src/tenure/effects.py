@@ -100,16 +100,18 @@ def effect(function: Any = None, /, *, name: str | None = None, key: Key = None,
     if function is None or isinstance(function, staticmethod | classmethod):
         return _defer(function, functools.partial(effect, name=name, key=key, in_doubt=in_doubt))
     definition, options = Definition(function, "effect", name, key), effect_options(in_doubt, strict=True)
+    adapted = functools.cache(lambda: options.of(function))  # Annotations may name classes that are defined later.
 
     async def perform(run: EffectRun | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if run is None:
             raise _outside_a_run(definition.name, "tenure.effect")
         if run._state.message.feature_level < path.LEVEL:
+            # Another attempt may succeed: a new cluster also reaches its level only once all its voters are connected.
             message = (
-                f"effect {definition.name!r} was not called, because tenure.effect needs a cluster of release 0.4.0. "
-                "Upgrade the sidecars, run `tenure upgrade finish`, and then retry the occurrence"
+                f"effect {definition.name!r} was not called, because tenure.effect needs feature level 4 (release "
+                "0.4.0). `tenure cluster upgrade` shows how to finish the upgrade. Then retry the occurrence"
             )
-            raise run._state.refuse(errors.InvalidArgument(message))
+            raise run._state.refuse(errors.Definite(message, reason="NOT_ENABLED_YET"))
         identity = _identify(run, definition, args, kwargs)
         readable = definition.has_key and type(identity.which) in (str, int)
         which = identity.which if readable else identity.digest[:FINGERPRINT_DIGITS]
@@ -117,7 +119,7 @@ def effect(function: Any = None, /, *, name: str | None = None, key: Key = None,
         call.key_definition = definition.key_definition(identity.which) if definition.has_key else ""
         lookup = functools.partial(in_doubt, *args, **kwargs) if callable(in_doubt) else None
         bound = bind(function, args, kwargs)
-        return await Effect(run, call, identity.caller, options.of(function), bound, lookup).run(driver)
+        return await Effect(run, call, identity.caller, adapted(), bound, lookup).run(driver)
 
     return _wrap(function, definition.name, perform)
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import heapq
+import http.client  # noqa: F401  loaded, so that it is observed even if an effect imports requests or urllib itself
 import threading
 from collections.abc import Iterator
 from contextvars import ContextVar
 
 from tenure._error_outcomes import NOT_DONE, outcome_of, outcome_of_response
+from tenure._retry_after import status_of
 from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
-from tenure._stored_response import status_of
 
 __all__ = ["Call", "Numbers", "call_id", "current_call"]
 
@@ -93,7 +94,7 @@ class Call:
         if isinstance(result, BaseException):
             outcome, status = outcome_of(result, retries_known=True, strict=True), 0
         else:
-            outcome, status = outcome_of_response(result, strict=True), status_of(result)
+            outcome, status = outcome_of_response(result, strict=True), status_of(result) or 0
         with _counting:
             self._rejected += outcome == NOT_DONE
             self._accepted += (0 < status < 400 and outcome != NOT_DONE) or status in ALREADY_DONE

@@ -11,7 +11,6 @@ Rules
 from __future__ import annotations
 
 import shlex
-import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -19,7 +18,7 @@ from tenure import dedup, errors
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
 from tenure._effects.calls import Call
 from tenure._effects.definitions import Caller
-from tenure._effects.drivers import IN_THREAD, Driver
+from tenure._effects.drivers import Driver
 from tenure._effects.path import Admission
 from tenure._effects.state import EffectRun
 from tenure._metering.notices import warn_once
@@ -52,8 +51,7 @@ class Effect:
             begun = await state.path.begin(driver, admission.key, beginning)
             if not isinstance(begun, Attempt):
                 return self._replay(begun, admission)
-            if driver is IN_THREAD:
-                begun._owner = threading.current_thread()
+            begun._owner = dedup.current_owner()
             state.callers[call.key], state.did_work = self._caller, True
             if (found := await self._look_up(driver, begun)) is not None:
                 state.path.note_replay(call.key)

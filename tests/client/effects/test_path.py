@@ -1,0 +1,407 @@
+"""A later attempt follows the recorded path, or is held. ``run.attempt`` stands for the release of the code."""
+
+import asyncio
+import contextlib
+import dataclasses
+import itertools
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import tenure
+from tenure._effects import definitions
+from tenure._effects.drivers import IN_LOOP
+
+from tests.client.effects.support import fail_first, triggered
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.process
+
+CUSTOMERS = ("ann", "bob", "eve")
+
+
+@pytest.fixture(autouse=True)
+def no_other_effects(monkeypatch):
+    monkeypatch.setattr(definitions, "_keyed", {})
+
+
+@dataclasses.dataclass
+class Order:
+    to: str
+
+
+@dataclasses.dataclass
+class LargerOrder:
+    to: str
+    currency: str = "eur"
+
+
+def deploys(style, mail, run):
+    """Return pairs of functions that make the code before and after a change. The code sends one email."""
+
+    def send(to, text="Hello"):
+        return mail.send(getattr(to, "to", to))
+
+    def effect(*arguments, name="send", form=str, **options):
+        return lambda: lambda to, made=style.effect(send, name=name, **options): made(form(to), *arguments)
+
+    def once(**options):
+        return lambda: lambda to: style.done(run.once("email", to, send, **options))
+
+    return {
+        "reworded": (effect("Hello"), effect("Hi")),
+        "reworded with a lookup": (effect("a", in_doubt=lambda *_: None), effect("b", in_doubt=lambda *_: None)),
+        "renamed": (effect(), effect(name="mail")),
+        "renamed with a key": (effect(key="to"), effect(name="mail", key="to")),
+        "key added": (effect(), effect(key="to")),
+        "key removed": (effect(key="to"), effect()),
+        "key changed": (effect(key="to"), effect(key=("to", "text"))),
+        "key function changed": (effect(key=lambda to: to), effect(key=lambda to: to.upper())),
+        "field added to the key": (effect(key="to", form=Order), effect(key="to", form=LargerOrder)),
+        "to the decorator": (once(), effect()),
+        "from the decorator": (effect(), once()),
+        "from the decorator with a key": (effect(key="to"), once()),
+    }
+
+
+@pytest.mark.parametrize("same", [True, False])
+@pytest.mark.parametrize("change", deploys(None, None, None))
+async def test_changed_code_is_held_and_settled(start, style, mail, change, same):
+    results = []
+
+    async def handler(run):
+        if change != "from the decorator with a key":  # There, the old function stays in the code.
+            definitions._keyed.clear()
+        send = deploys(style, mail, run)[change][run.attempt > 1]()
+        for to in CUSTOMERS:
+            results.append(await send(to))
+            fail_first(run)
+
+    async with start(handler) as job:
+        doubt = await job.doubt()
+        assert mail.received == ["ann"] and doubt.stands_for
+        assert doubt.error.lower().count("ann") == 2
+        await job.settle(happened=same)
+        assert (await job.reaches("SUCCEEDED")).reason == ""
+    assert mail.received == ["ann"] * (not same) + list(CUSTOMERS)
+    assert results == ["to ann", "to ann", "to bob", "to eve"]
+
+
+@pytest.mark.parametrize("same", [True, False])
+async def test_one_command_settles_ever_changing_arguments(start, style, mail, same):
+    send = style.effect(lambda to, text: mail.send(to))
+
+    async def handler(run):
+        for to in CUSTOMERS:
+            await send(to, uuid.uuid4().hex)
+            fail_first(run)
+
+    async with start(handler) as job:
+        await job.settle(happened=same)
+        assert (await job.reaches("SUCCEEDED")).reason == ""
+    assert mail.received == ["ann"] * (not same) + list(CUSTOMERS)
+
+
+async def test_a_settled_hold_covers_no_other_recipient(start, style, mail):
+    send = style.effect(lambda to, text: mail.send(to))
+
+    async def handler(run):
+        await send("ann" if run.attempt < 3 else "bob", uuid.uuid4().hex)
+        fail_first(run)
+
+    async with start(handler) as job:
+        await job.settle(happened=True)
+        assert "bob" in (await job.doubt()).detail
+
+
+async def test_a_cleared_function_clears_no_other(start, style, mail):
+    audit, send = style.effect(lambda to: None, name="audit"), style.effect(lambda to, text: mail.send(to), name="send")
+
+    async def handler(run):
+        if run.attempt > 1:
+            await audit("ann")
+        await send("ann", "Hello" if run.attempt == 1 else "Hi")
+        fail_first(run)
+
+    async with start(handler) as job:
+        assert (await job.settle(happened=False)).name == "audit"
+        assert (await job.doubt()).name == "send"
+    assert mail.received == ["ann"]
+
+
+async def test_a_caught_hold_is_recorded_once(start, style, mail):
+    send = style.effect(lambda to, text: mail.send(to))
+
+    async def handler(run):
+        for to in CUSTOMERS:
+            with contextlib.suppress(Exception):
+                await send(to, run.attempt)
+            fail_first(run)
+
+    async with start(handler) as job:
+        await job.doubt()
+    assert mail.received == ["ann"]
+
+
+async def test_a_timeout_with_a_lookup_must_be_reached(start, style, mail):
+    mail.faults = {"ann": ["reset"]}
+    send = style.effect(lambda to, text: mail.send(to), in_doubt=lambda to, text: None)
+
+    async def handler(run):
+        await send("ann", run.attempt)
+
+    async with start(handler) as job:
+        await job.doubt()
+    assert mail.received == ["ann"]
+
+
+@pytest.mark.parametrize("in_doubt", ["raise", "repeat", lambda to: None])
+async def test_a_rejected_effect_does_not_follow_its_fallback(start, style, mail, in_doubt):
+    mail.faults, send = {"email": [429]}, style.effect(mail.send, in_doubt=in_doubt)
+
+    async def handler(run):
+        try:
+            await send("email")
+        except OSError:
+            await send("sms")
+        fail_first(run)
+
+    async with start(handler) as job:
+        await job.doubt()
+    assert mail.received == ["sms"]
+
+
+async def test_a_rejected_effect_may_change(start, style, mail):
+    mail.faults, send = {"bob": [429]}, style.effect(lambda to, text: mail.send(to))
+
+    async def handler(run):
+        await send("ann", "Hello")
+        await send("bob", run.attempt)
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "bob"]
+
+
+@pytest.mark.parametrize("key", ["to", lambda to, text: {"to": to}])
+async def test_a_shrinking_list_with_a_key_runs_on(start, style, mail, key):
+    draft, send = style.step(lambda to: uuid.uuid4().hex), style.effect(lambda to, text: mail.send(to), key=key)
+    report = style.effect(lambda: mail.send("boss"), name="report")
+
+    async def handler(run):
+        for to in [each for each in CUSTOMERS if each not in mail.received]:
+            await send(to, await draft(to))
+            raise tenure.NotNow(after=0.01)
+        await report()
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == [*CUSTOMERS, "boss"]
+
+
+@pytest.mark.parametrize("loss", ["too large", "unreadable"])
+async def test_a_lost_step_ends_the_trust_in_keys(start, style, mail, monkeypatch, loss):
+    plan = style.step(lambda: [uuid.uuid4().hex, "x" * 1_000_000 * (loss == "too large")])
+    pay = style.effect(lambda order: mail.send("bank"), key="order")
+
+    async def handler(run):
+        await pay((await plan())[0])
+        if loss == "unreadable":
+            monkeypatch.setattr("tenure._codec.codec.decode", lambda *_: 1 / 0)
+        fail_first(run)
+
+    async with start(handler) as job:
+        await job.doubt()
+    assert mail.received == ["bank"]
+
+
+@pytest.mark.parametrize("kind", ["step", "effect", "run.step"])
+async def test_a_replay_reaches_what_is_inside(start, style, mail, kind):
+    send = style.effect(mail.send)
+
+    @style.step
+    async def inner(to):
+        await send(to)
+
+    async def serve(to):
+        await inner(to)
+
+    outer = (style.effect if kind == "effect" else style.step)(serve)
+
+    async def handler(run):
+        for to in CUSTOMERS:
+            function = serve if not isinstance(run, tenure.SyncRun) else style.handler(serve)
+            await (style.done(run.step("serve", function, to)) if kind == "run.step" else outer(to))
+            fail_first(run)
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == list(CUSTOMERS)
+
+
+async def test_a_retried_effect_passes_its_own_parts(start, style, mail):
+    mail.faults, send = {"bob": [429]}, style.effect(mail.send)
+
+    @style.effect
+    async def send_all():
+        for to in CUSTOMERS:
+            await send(to)
+
+    async def handler(run):
+        await send_all()
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == list(CUSTOMERS)
+
+
+@pytest.mark.parametrize(("loads", "reworded"), [(True, False), (True, True), (False, False)])
+async def test_a_loaded_checkpoint_reaches_earlier_effects(start, style, mail, loads, reworded):
+    send = style.effect(lambda to, text: mail.send(to))
+
+    async def handler(run):
+        first = int(run.last_checkpoint or 0) if loads else min(run.attempt - 1, 1)
+        for number, to in list(enumerate(CUSTOMERS))[first:]:
+            await style.done(run.checkpoint(str(number)))
+            await send(to, reworded and run.attempt)
+            if to == "bob":
+                fail_first(run)
+
+    async with start(handler) as job:
+        if loads and not reworded:
+            await job.reaches("SUCCEEDED")
+            assert mail.received == list(CUSTOMERS)
+        else:
+            assert ("bob" if reworded else "ann") in (await job.doubt()).error
+            assert mail.received == ["ann", "bob"]
+
+
+async def test_the_rule_covers_no_other_occurrence(start, style, mail):
+    style.effect(mail.send)
+
+    async def handler(run):
+        await style.done(run.once("mail", ["ann", run.attempt], lambda to, text: mail.send(to)))
+        fail_first(run)
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "ann"]
+
+
+@pytest.mark.parametrize("changes", [False, True])
+async def test_the_rule_covers_a_runs_own_keys(address, mail, changes):
+    send = tenure.effect(mail.send)
+
+    async def handler(run):
+        await asyncio.to_thread(send, "ann")
+        own = job.client.idempotent(key=lambda to: run.key(f"{to}-{changes and run.attempt}"))
+        await own(mail.send)("bob")
+        fail_first(run)
+        await asyncio.to_thread(send, "eve")
+
+    async with triggered(address, handler, quiet_s=(0.05, 0.05)) as job:
+        await (job.doubt() if changes else job.reaches("SUCCEEDED"))
+    assert mail.received == list(CUSTOMERS[: 2 if changes else 3])
+
+
+# ---- concurrency -------------------------------------------------------------------------------------------------
+
+
+async def test_a_new_effect_waits_for_a_slow_task(address, mail, monkeypatch):
+    polls, wait = [], IN_LOOP.wait
+    monkeypatch.setattr(IN_LOOP, "wait", lambda *arguments: polls.append(1) or wait(*arguments))
+
+    @tenure.effect
+    async def send(to):
+        mail.send(to)
+
+    async def handler(run):
+        async def slow():
+            if run.attempt > 1:
+                await eventually(lambda: len(polls) > 10)  # plain work that outlasts the short quiet period
+            await send("ann")
+
+        await asyncio.gather(slow(), *([send("bob")] if run.attempt > 1 else []))
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "bob"]
+
+
+@pytest.mark.parametrize("shape", ["semaphore", "as_completed", "around"])
+async def test_concurrent_tasks_replay_in_their_order(address, mail, shape):
+    names = [f"c{number}" for number in range(12)]
+    drafted = {name: asyncio.Event() for name in names}
+    later = dict(itertools.pairwise(names))
+
+    @tenure.step
+    async def draft(to):
+        if to in later and shape != "around":
+            await drafted[later[to]].wait()  # The last customer's draft is ready first.
+        return to
+
+    @tenure.effect
+    async def send(to):
+        mail.send(to)
+
+    async def handler(run):
+        semaphore = asyncio.Semaphore(2)
+
+        async def prepare(to):
+            text = await draft(to)
+            drafted[to].set()
+            return text
+
+        async def send_some(to):
+            if run.attempt == 1 and len(mail.received) >= 4:
+                return
+            await send(to)
+
+        async def serve(to):
+            text = None if shape == "around" else await prepare(to)
+            async with semaphore:
+                await send_some(text or await prepare(to))
+
+        if shape == "as_completed":
+            for ready in asyncio.as_completed([prepare(to) for to in names]):
+                await send_some(await ready)
+        else:
+            await asyncio.gather(*map(serve, names))
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert sorted(mail.received) == sorted(names)
+
+
+async def test_a_thread_pool_carries_the_run(address, mail):
+    names = [f"c{number}" for number in range(40)]
+    mail.faults = {"c39": [429]}
+    draft, send = tenure.step(lambda to: uuid.uuid4().hex), tenure.effect(lambda to, text: mail.send(to))
+
+    def handler(run):
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(lambda to: send(to, draft(to)), names))
+
+    async with triggered(address, handler) as job:
+        assert (await job.reaches("SUCCEEDED")).attempt == 2
+    assert sorted(mail.received) == sorted(names)
+
+
+async def test_changed_concurrent_calls_make_one_hold(address, mail):
+    @tenure.effect
+    async def send(to, text):
+        mail.send(to)
+
+    async def handler(run):
+        order = CUSTOMERS if run.attempt == 1 else CUSTOMERS[::-1]
+        await asyncio.gather(*(send(to, min(run.attempt, 2)) for to in order), return_exceptions=True)
+        fail_first(run)
+
+    async with triggered(address, handler, quiet_s=(0.05, 0.2)) as job:
+        for _ in CUSTOMERS:
+            doubt = await job.settle(happened=True)
+            assert 2 in [doubt.error.count(to) for to in CUSTOMERS]
+        await job.reaches("SUCCEEDED")
+    assert sorted(mail.received) == list(CUSTOMERS)
