@@ -24,7 +24,6 @@ from sidecar.services.calls.secret_text import mark_stored, secret
 from sidecar.services.runs import fits
 from sidecar.services.translate import job_specs
 from sidecar.services.translate.reasons import OVERLAPPED, WORDS, why
-from sidecar.text import display
 from sidecar.text.durations import duration, shorten, utc
 
 if TYPE_CHECKING:
@@ -164,7 +163,7 @@ class Explainer:
         return self._clock.wall_ms() + cluster_ms - self._proposer.cluster_now_ms()
 
     def _explain_ended(self, job: Job | None, row: Occurrence) -> str:
-        reason = why(mark_stored(display.reason(row.reason)))
+        reason = why(mark_stored(row.reason))
         text = row.state.name.lower()
         if row.count > 1:
             text += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"

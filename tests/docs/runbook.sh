@@ -7,6 +7,7 @@ jobs:
   - {name: invoice, owner: a, runbook_url: "https://example.org", schedule: manual, retry: {attempts_max: 1}}
   - {name: digest-ann, owner: a, runbook_url: "https://example.org", schedule: manual, retry: {attempts_max: 1}}
   - {name: mail, owner: a, runbook_url: "https://example.org", schedule: manual}
+  - {name: news, owner: a, runbook_url: "https://example.org", schedule: manual}
 END
 tenure worker --job digest --stop-wait 1s -- sleep 50 2>worker.log &
 tenure worker --job invoice --job digest-ann -- false 2>failing.log &
@@ -23,15 +24,23 @@ tenure.connect_sync().begin("charge/7", on_owner_loss="unknown")
 os._exit(0)
 END
 until tenure dedup ls --state unknown | grep charge; do :; done
-tenure job trigger mail --reason "a test"
+for job in mail news; do tenure job trigger $job --reason "a test"; done
 python - 2>mail.log <<'END' &
 import tenure
 agent = tenure.Agent("mailer")
+@tenure.effect
 def send(to):
     raise TimeoutError("the mail server did not answer")
 @agent.job("mail")
-async def mail(run):
-    await run.once("email", {"to": "ann"}, send)
+def mail(run):
+    send("ann")
+@tenure.effect
+def post(text):
+    pass
+@agent.job("news")
+def news(run):
+    post(f"wording {run.attempt}")
+    raise RuntimeError("the attempt fails after its effect")
 agent.run()
 END
-until tenure job held | grep effect_in_doubt; do :; done
+for job in mail news; do until tenure job held $job | grep effect_in_doubt; do :; done; done

@@ -44,7 +44,7 @@ NOT_FREE_TEXT = words("""
 # Fields that the viewers of the same tenant may read.
 NOT_SECRET = words("""
     name job jobs key lease_name actor reason request_id source owner runbook_url description labels label value values
-    agent version host metadata limits budget parent
+    agent version host metadata limits budget parent stands_for
 """)
 # The client sends a provider's error as the reason for a hold.
 SECRET_DESPITE_NAME = words("HoldLimitRequest.reason")
@@ -283,7 +283,7 @@ def _plant_runs(p: Planter) -> None:
         p.call("GetStep", run_id=run["run_id"], key=step)
         p.call("SaveStep", **run, result=None)
         p.known["key"].append(key := f"{prefix}/{p.marker(PUBLIC, 'effect')}")
-        p.call("BeginRecord", key=key, session_id=session, owner_loss="OWNER_LOSS_POLICY_UNKNOWN")
+        p.call("BeginRecord", key=key, session_id=session, owner_loss="OWNER_LOSS_POLICY_UNKNOWN", placement={})
         if not stays_active:
             p.call("FailRecord", key=key, session_id=session, attempt=1, in_doubt=True)
             p.call("FailRun", **run)

@@ -64,6 +64,8 @@ class Cluster:
 
     async def launch(self, node: str, release: Release, launcher: Sequence[str] = ()) -> Sidecar:
         settings = SETTINGS | (SETTINGS_NOW if release is NOW else {}) | release.environment
+        if release.name != "0.1.0":  # Later releases have a dashboard, whose default port tests would compete for.
+            settings["TENURE_PAGE_LISTEN"] = ""
         if self.with_relays:
             settings |= voter_environment(self.folder, node, self.for_relays[node])
         sidecar = await start_tls_voter(node, CLUSTER_ID, self._peers, self.folder, settings, launcher)

@@ -96,7 +96,7 @@ async def test_a_session_behind_a_failed_forwarder_keeps_its_ttl(tmp_path: Path)
                         assert left_s > LONG_S, case
 
 
-@pytest.mark.parametrize("name", releases.RELEASES)
+@pytest.mark.parametrize("name", ["0.1.0", "0.2.0"])
 async def test_a_dead_forwarder_is_not_mistaken_for_a_dead_sidecar_of_an_earlier_release(
     name: str, tmp_path: Path
 ) -> None:

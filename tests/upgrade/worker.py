@@ -56,6 +56,8 @@ async def call(run: tenure.Run, method: str, name: str) -> Any:
     if method == "spend":
         return await spend(run, int(name))
     function: Any = {"plain": plain, "typed": typed, "late": late}[name]
+    if method == "effect":
+        return await tenure.effect(function)("ann")
     if method == "step":
         return await run.step(name, function, "ann")
     return await run.once(name, {"to": "ann"}, function)

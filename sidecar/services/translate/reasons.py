@@ -48,7 +48,7 @@ WORDS: Mapping[str, str] = {
     "not retryable": "",
     "no retries of failures": "",
     "result_not_kept": "its result was not kept",
-    "effects_not_done": "",
+    "effects_not_done": "its handler returned, but left rejected or failed effects undone",
     "triggered despite a pause": "a trigger despite a pause has one attempt",
     "at most once": "",
     "attempts used up": "",
