@@ -43,7 +43,11 @@ def deploys(style, mail, run):
         return mail.send(getattr(to, "to", to))
 
     def effect(*arguments, name="send", form=str, **options):
-        return lambda: lambda to, made=style.effect(send, name=name, **options): made(form(to), *arguments)
+        def define():
+            decorated = style.effect(send, name=name, **options)
+            return lambda to: decorated(form(to), *arguments)
+
+        return define
 
     def once(**options):
         return lambda: lambda to: style.done(run.once("email", to, send, **options))

@@ -105,8 +105,8 @@ async def test_an_announcement_with_an_unknown_outcome_is_corrected(
         worker, announced = client._worker, []
         serve, build = worker._serve, worker._build_announcement
 
-        async def lose_the_first_answer(session: Any, jobs: tuple[str, ...], slots: int) -> None:
-            await serve(session, jobs, slots)
+        async def lose_the_first_answer(session: Any, jobs: tuple[str, ...], slots: int, paths: bool) -> None:
+            await serve(session, jobs, slots, paths)
             announced.append(slots)
             if len(announced) == 1:
                 raise tenure.OperationTimeout("no answer", reason="CLIENT_TIMEOUT")
@@ -115,7 +115,9 @@ async def test_an_announcement_with_an_unknown_outcome_is_corrected(
             await eventually(lambda: worker._announced)
             monkeypatch.setattr(worker, "_serve", lose_the_first_answer)
             monkeypatch.setattr(
-                worker, "_build_announcement", lambda session: build(session) if announced else (*build(session)[:2], 0)
+                worker,
+                "_build_announcement",
+                lambda session: build(session) if announced else (*build(session)[:2], 0, False),
             )
             client._connection.io_thread.post(worker._announce)
             await eventually(lambda: len(announced) == 2)

@@ -47,6 +47,7 @@ __all__ = [
     "endpoint_of",
     "exit_now",
     "pass_to_thread_pools",
+    "replace_builtin_method",
     "task_context",
     "watch_executors",
     "watch_requests",
@@ -327,6 +328,15 @@ def _fork_uvloop(loop: object) -> None:
 def _never_collect(thing: object) -> None:
     """Add a reference that is never dropped, not even at interpreter shutdown."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
+
+
+# ---- for tenure.testing.explore only ---------------------------------------------------------------------------
+
+
+def replace_builtin_method(kind: type, name: str, method: object) -> None:
+    """Change a built-in class. A subclass would miss the modules that have imported it, and break checks of types."""
+    gc.get_referents(vars(kind))[0][name] = method
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
 
 
 # ---- exit ------------------------------------------------------------------------------------------------------

@@ -5,17 +5,14 @@ Only code that runs in the context of a simulated attempt sees the moved time. T
 
 from __future__ import annotations
 
-import ctypes
-import gc
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from datetime import UTC, date, datetime
-from typing import Any
 
-from tenure._runtime.host_process import pass_to_thread_pools
+from tenure._runtime.host_process import pass_to_thread_pools, replace_builtin_method
 from tenure.testing._explore.tripwire import is_user_file
 
 BETWEEN_ATTEMPTS_S = 86_400 + 3_600 + 60 + 1
@@ -56,12 +53,6 @@ def movable() -> Iterator[None]:
                     stack.callback(setattr, module, name, value)
                     setattr(module, name, staticmethod(_FUNCTIONS[id(value)]))  # like a built-in, it never binds
         for kind, name, method in _METHODS:
-            stack.callback(_replace_method, kind, name, vars(kind)[name])
-            _replace_method(kind, name, classmethod(method))
+            stack.callback(replace_builtin_method, kind, name, vars(kind)[name])
+            replace_builtin_method(kind, name, classmethod(method))
         yield
-
-
-def _replace_method(kind: type, name: str, method: Any) -> None:
-    """Change a built-in class. A subclass would miss the modules that have imported it, and break checks of types."""
-    gc.get_referents(vars(kind))[0][name] = method
-    ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
