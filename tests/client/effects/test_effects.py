@@ -166,6 +166,18 @@ async def test_a_lookup_decides_unless_it_returns_none(start, style, mail, found
     assert (results, mail.received) == (([found], ["ann"]) if found is not None else (["to ann"], ["ann", "ann"]))
 
 
+async def test_a_lookup_that_is_a_step_is_not_replayed(start, style, mail):
+    mail.faults = {"ann": [429, "reset"]}
+    send = style.effect(mail.send, in_doubt=tenure.step(lambda to: to in mail.received or None))
+
+    async def handler(run):
+        await send("ann")
+
+    async with start(handler) as job:
+        assert (await job.reaches("SUCCEEDED")).attempt == 3
+    assert mail.received == ["ann"]
+
+
 @pytest.mark.parametrize("decorated", [True, False])
 async def test_no_effect_starts_after_a_kill(start, style, mail, decorated):
     mail.faults, looking, runs = {"ann": ["reset"]}, threading.Event(), []

@@ -16,7 +16,7 @@ from typing import Any
 
 from tenure import dedup, errors
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
-from tenure._effects.calls import Call
+from tenure._effects.calls import Call, current_call
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver
 from tenure._effects.path import Admission
@@ -92,7 +92,10 @@ class Effect:
         """Return the result of an earlier try, or None if the effect has not happened."""
         if self._lookup is None or not attempt._may_repeat:
             return None
+        # Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
+        token = current_call.set(Call(f"{self._call.key}/lookup/{attempt.number}"))
         found, self._call.own_error, cancelled = await driver.call(self._lookup)
+        current_call.reset(token)
         if failure := cancelled or self._call.own_error:
             text = "nobody could find out whether it has happened"
             await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
