@@ -319,6 +319,14 @@ test("outside a run, a step runs and an effect rejects", async (t) => {
   assert.equal(lines.filter((line) => line.includes("outside a run")).length, 1);
 });
 
+test("a step in a lookup looks again", async () => {
+  let tries = 0;
+  const find = step("find", () => (tries > 1 ? "found" : undefined));
+  const email = effect("email", (): string => assert.fail(`try ${++tries} timed out`), { inDoubt: find });
+  const { result } = await runHandler(() => email(), { attempts: 4 });
+  assert.deepEqual([result, tries], ["found", 2]);
+});
+
 test("run.step and run.once log each risk once", async () => {
   const lines: string[] = [];
   const logger = { info() {}, warn: (line: string) => void lines.push(line), error() {} };
@@ -362,7 +370,7 @@ test("below feature level 4, an effect names the upgrade", async (t) => {
   t.after(() => agent.close().then(older.stop));
   const { state, error } = await ended();
   assert.equal(state, "failed");
-  assert.match(error, /needs feature level 4.*Upgrade/);
+  assert.match(error, /needs feature level 4.*tenure cluster upgrade/);
 });
 
 test("after a restore, the lookup prevents a repeat", async (t) => {

@@ -7,7 +7,7 @@ import { create } from "@bufbuild/protobuf";
 import { now } from "../src/clock.js";
 import type { Connection, Session, SessionEvent } from "../src/connection/types.js";
 import { DelaySource, RunSchema } from "../src/generated/tenure/v1/job_pb.js";
-import { AttachedSchema } from "../src/generated/tenure/v1/session_pb.js";
+import { AttachedSchema, SwitchesChangedSchema } from "../src/generated/tenure/v1/session_pb.js";
 import { type Handler, Indefinite, InvalidArgument, NotNow, patient, RunEnded, Unavailable } from "../src/index.js";
 import { Worker } from "../src/worker/worker.js";
 import { eventually } from "./support/sidecar.js";
@@ -19,8 +19,9 @@ type Fields = Record<string, unknown>;
 async function serve(t: TestContext, handler: Handler, errors: Error[] = []) {
   const listeners = new Set<(event: SessionEvent) => void>();
   const calls: [string, Fields][] = [];
+  const announced: Fields[] = [];
   const call = async (name: string, request: Fields): Promise<unknown> => {
-    if (name === "serveJobs") return {};
+    if (name === "serveJobs") return announced.push(request);
     calls.push([name, request]);
     if (errors.length) throw errors.shift();
     return { run: create(RunSchema, { remainingMs: HOUR_MS }) };
@@ -52,8 +53,20 @@ async function serve(t: TestContext, handler: Handler, errors: Error[] = []) {
     for (const listener of [...listeners]) listener({ case: "attached", value });
   };
   const sent = (name: string) => eventually(() => calls.find((each) => each[0] === name)?.[1]);
-  return { attach, calls, sent };
+  return { announced, attach, calls, listeners, sent };
 }
+
+test("a worker announces paths once the level has risen", async (t) => {
+  const { announced, listeners } = await serve(t, () => {});
+  await eventually(() => announced.length);
+  const value = create(SwitchesChangedSchema, { featureLevel: 4 });
+  for (const listener of listeners) listener({ case: "switches", value });
+  await eventually(() => announced.length > 1);
+  assert.deepEqual(
+    announced.map((each) => each.followsPaths),
+    [false, true],
+  );
+});
 
 test("after an attach, a new run starts, a known one continues, and a missing one stops without a report", async (t) => {
   const events: string[] = [];

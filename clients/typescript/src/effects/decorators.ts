@@ -137,7 +137,7 @@ function wrap<A extends unknown[], T, This>(
         reason: "NO_RUN",
       });
     }
-    const [active] = activeRuns;
+    const active = [...activeRuns].find((each) => each.valid);
     if (active)
       warnOnce(active.log, label, `${label} was called outside a run, so its result is not stored. ${remedy}`);
     return await fn.apply(self, args);

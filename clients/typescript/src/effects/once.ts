@@ -92,7 +92,9 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
   async function happen(own: Own): Promise<T> {
     if (call.decorated && !hasPaths) {
       const problem = `effect ${quoted(call.name)} needs feature level 4, and the cluster has ${message.featureLevel}`;
-      throw new TenureError(`${problem}. Upgrade every sidecar to 0.4.0 or later`, { reason: "FEATURE_LEVEL_TOO_LOW" });
+      throw new TenureError(`${problem}. \`tenure cluster upgrade\` shows how to finish the upgrade`, {
+        reason: "NOT_ENABLED_YET",
+      });
     }
     journal.claim(call, key);
     const { keyDefinition } = rules;
@@ -114,7 +116,9 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
     attempt.untried = hasPaths && !mayHaveHappened;
     try {
       if (lookup && mayHaveHappened) {
-        const found = await own(() => new RequestLog().observe(lookup));
+        // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
+        const look = () => journal.enter(key, () => journal.enter(`${key}/lookup/${record.attempt}`, lookup));
+        const found = await own(() => new RequestLog().observe(look));
         if (found !== undefined && found !== null) {
           path.replayed.add(callId(key));
           return attempt.keep(found, policy);
