@@ -237,6 +237,7 @@ def two_classes():
         (reused_key, "key= that distinguishes"),
         (two_classes, "key= that distinguishes"),
         (lambda: Account("a").charge(object()), "Pass key="),
+        (lambda: Account("a").refund(None), "is None in this call"),
         (lambda: notify("ann"), "notify(...) was never awaited"),
         (lambda: double(f"Dear {notify('ann')}"), "notify(...) was never awaited"),
     ],

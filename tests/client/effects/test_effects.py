@@ -238,6 +238,28 @@ async def test_a_loop_that_catches_a_shutdown_continues_elsewhere(start, style, 
     assert mail.received == ["ann", "bob", "eve"]
 
 
+@pytest.mark.parametrize("kind", ["step", "effect"])
+async def test_a_call_that_caught_a_refusal_is_not_stored(start, style, mail, kind):
+    send, runs = style.effect(mail.send), []
+
+    async def send_all():
+        for to in ("ann", "bob"):
+            if (to, len(runs)) == ("bob", 1):
+                runs[0].interrupt_cause = "stopped"
+            with contextlib.suppress(Exception):
+                await send(to)
+
+    outer = style.step(send_all) if kind == "step" else style.effect(send_all, in_doubt="repeat")
+
+    async def handler(run):
+        runs.append(run)
+        await outer()
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "bob"]
+
+
 async def test_a_late_return_without_a_refusal_succeeds(start, style, mail):
     send = style.effect(mail.send)
 

@@ -133,6 +133,22 @@ async def test_a_cleared_function_clears_no_other(start, style, mail):
     assert mail.received == ["ann"]
 
 
+async def test_one_command_clears_a_reworded_function(start, style, mail):
+    send, log = style.effect(lambda to, text: mail.send(to), name="send"), style.effect(lambda to: None, name="log")
+
+    async def handler(run):
+        for to in CUSTOMERS:
+            await send(to, min(run.attempt, 2))
+            await log(to)
+            if to == "bob":
+                fail_first(run)
+
+    async with start(handler) as job:
+        await job.settle(happened=False)
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "bob", *CUSTOMERS]
+
+
 async def test_a_caught_hold_is_recorded_once(start, style, mail):
     send = style.effect(lambda to, text: mail.send(to))
 

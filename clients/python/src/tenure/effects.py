@@ -63,7 +63,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         if difference := state.callers.setdefault(same, identity.caller).difference(identity.caller, is_step=True):
             message = f"step {definition.name!r} was not called, because {difference}"
             raise state.refuse(errors.InvalidArgument(message, facts={"field": "key"}))
-        numbers = state.numbers if parent is None else parent.numbers
+        numbers = (parent or state.root).numbers
         number = numbers.take(same)
         try:
             call = Call(run.key(f"step-{digest([*which, number])[:32]}"), definition.name, identity.detail)

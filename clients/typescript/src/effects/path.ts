@@ -13,7 +13,7 @@ import { ask } from "./records.js";
 import { ReplayOrder } from "./replays.js";
 
 /** JavaScript does not show whether other tasks can still make progress, so a new effect waits this long for them. */
-const QUIET_MS = 10_000;
+const QUIET_MS = 15_000;
 const POLL_MS = 50;
 
 /** "SOURCE/NAME" for each effect with a key that this process has defined. A key's definition starts with its source. */
@@ -171,8 +171,10 @@ export class Path {
 
   #listBlockers(effect: Effect): Set<Record> {
     const records = [...this.#earlier.values()];
-    const cleared = records.filter((each) => each.cleared && each.name === effect.name);
-    const later = records.filter((each) => cleared.every(({ runToken }) => each.runToken >= runToken));
+    // A cleared function starts afresh: its calls wait for no earlier effect, and no call waits for its earlier calls.
+    const cleared = new Map(records.filter((each) => each.cleared).map((each) => [each.name, each.runToken]));
+    const isLater = (each: Record, name: string) => each.runToken >= (cleared.get(name) ?? 0n);
+    const later = records.filter((each) => isLater(each, effect.name) && isLater(each, each.name));
     return new Set(later.filter((each) => mayHaveHappened(each) && !this.#isKnownByKey(each, effect)));
   }
 

@@ -125,6 +125,9 @@ class Definition:
             else:
                 chosen = [bound.arguments[name] for name in self._key]
                 which = chosen[0] if len(chosen) == 1 else chosen
+            if which is None:
+                message = f"the key of {self._kind} {self.name!r} is None in this call. Pass a key= that has a value"
+                raise errors.InvalidArgument(message, facts={"field": "key"})
             detail, arguments = summarize(None, which) if isinstance(which, str) else summarize(which), _loosely(values)
         try:
             hashed = digest(which)

@@ -14,7 +14,8 @@ Rules
     After that it is recorded as in doubt without being tried, which holds the occurrence. An attempt records at most
     one such hold, which *stands for* the most similar effect that was not reached.
   * A hold that is settled as completed is the earlier effect from then on. A hold that is settled for a retry is
-    *cleared*: calls of its function no longer need to reach the effects of the attempts before it.
+    *cleared*: its function starts afresh. Its calls need not reach the effects of earlier attempts, and no call needs
+    to reach its earlier calls.
 """
 
 from __future__ import annotations
@@ -263,9 +264,13 @@ class Path:
             return list(islice((each for each in others if not self._is_reached(each)), limit))
 
     def _list_blockers(self, call: Call, earlier: dict[str, Record]) -> deque[Record]:
-        records = earlier.values()
-        cleared = max((each.run_token for each in records if each.cleared and each.name == call.name), default=0)
-        later = (each for each in records if each.run_token >= cleared and _may_have_happened(each))
+        # ``earlier`` is in the order of time, so each function keeps the token of its latest cleared hold.
+        cleared = {each.name: each.run_token for each in earlier.values() if each.cleared}
+        later = (
+            each
+            for each in earlier.values()
+            if each.run_token >= max(cleared.get(call.name, 0), cleared.get(each.name, 0)) and _may_have_happened(each)
+        )
         return deque(each for each in later if not self._is_known_by_key(each, call))
 
     def _is_known_by_key(self, record: Record, call: Call) -> bool:

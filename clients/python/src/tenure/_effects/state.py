@@ -4,7 +4,8 @@ Rules
   * A call belongs to the run whose handler is executing in its context. Tasks inherit that context, and so do the calls
     that are submitted to a thread pool. The run is never guessed.
   * A run has not succeeded if Tenure refused or aborted one of its calls, unless that call was made again later. The
-    handler may have caught the error, but its work is not done.
+    handler may have caught the error, but its work is not done. Nor is that of an enclosing call, whose replay would
+    skip the refused call forever.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from tenure import errors
-from tenure._effects.calls import Call, Numbers, current_call
+from tenure._effects.calls import Call, current_call
 from tenure._effects.definitions import Caller
 from tenure._effects.doubts import list_records
 from tenure._effects.drivers import Driver
@@ -86,7 +87,7 @@ class RunState:
         self.connection, self.session, self.message, self._account = connection, session, message, account
         self.path = Path(message, _Lister(connection, session, message), connection.replay_quiet_s)
         self.unawaited = Unawaited()
-        self.numbers = Numbers()
+        self.root = Call("")  # stands for the handler, which encloses all calls
         # The first caller of each record and step, to detect a different call that would share it.
         self.callers: dict[str, Caller] = {}
         self.running_steps: dict[str, Future[None]] = {}
@@ -94,24 +95,23 @@ class RunState:
         # The attempts at effects whose outcome the cluster may not know yet.
         self.open_effects: set[Any] = set()
         self.replayed_step = self.did_work = self.ended = False
-        self._refusals: dict[str, BaseException] = {}
-
-    @property
-    def refusal(self) -> BaseException | None:
-        """The error that keeps the run from succeeding, if any."""
-        return next(iter(list(self._refusals.values())), None)
 
     def refuse(self, error: errors.TenureError) -> errors.TenureError:
         """Keep the run from succeeding because of a mistake in a call. Return the error, for the caller to raise."""
-        self._refusals.setdefault("", error)
+        for each in self._enclosing(current_call.get()):
+            each.refusals.setdefault("", error)
         return error
+
+    def _enclosing(self, innermost: Call | None) -> list[Call]:
+        return [self.root, *(() if innermost is None else innermost.with_parents())]
 
     @contextmanager
     def calling(self, run: EffectRun, call: Call) -> Iterator[None]:
         """Enclose all the work of one call, including its replay."""
         token = current_call.set(call)
         self.path.open(call)
-        self._refusals.pop(call.key, None)
+        for each in self._enclosing(call.parent):
+            each.refusals.pop(call.key, None)
         try:
             run.raise_if_cancelled()
             with self._account.saving():
@@ -121,6 +121,7 @@ class RunState:
             raise
         finally:
             call.own_error = None
+            call.refusals.clear()
             self.path.close(call)
             current_call.reset(token)
 
@@ -133,7 +134,8 @@ class RunState:
         # A stored failure is the call's answer. The released forms have always let a handler catch its own mistakes.
         answered = error is call.own_error or isinstance(error, errors.RecordFailed | errors.InvalidArgument)
         if isinstance(error, errors.TenureError) and not answered:
-            self._refusals[call.key] = error
+            for each in self._enclosing(call.parent):
+                each.refusals[call.key] = error
 
     async def admit(self, run: EffectRun, driver: Driver, call: Call) -> Admission:
         def remaining() -> float:
@@ -148,7 +150,7 @@ class RunState:
         if (run := _active.get(key)) is not None and run._state is self:
             del _active[key]
         self.unawaited.close()
-        for each in (self.callers, self.open_effects, self._refusals):
+        for each in (self.callers, self.open_effects, self.root.refusals):
             each.clear()
 
 

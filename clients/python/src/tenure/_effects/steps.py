@@ -86,13 +86,13 @@ class Step:
         self._run.raise_if_cancelled()
         self._state.did_work, started = True, time.monotonic()
         value, self._call.own_error, cancelled = await driver.call(self._function)
-        if self._call.own_error is not None:
-            raise cancelled or self._call.own_error
+        if failure := self._call.own_error or self._call.refusal:
+            raise cancelled or failure
         request = self._request(value, started)
         # Finish saving even if the caller is cancelled, because the result was expensive to compute.
         _, error, cancelled_later = await driver.finish(self._state.connection.io_thread, lambda: self._save(request))
-        if failure := cancelled_later or cancelled or error:
-            raise failure
+        if raised := cancelled_later or cancelled or error:
+            raise raised
         return value
 
     def _request(self, value: object, started: float) -> job_pb2.SaveStepRequest:

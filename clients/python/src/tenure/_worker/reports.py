@@ -82,7 +82,7 @@ class Reports:
             await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
             return
         state = run._state
-        error = outcome.exception() or state.refusal
+        error = outcome.exception() or state.root.refusal
         # A call that was never awaited fails the run, because its work did not happen. `run.checkpoint` is exempt,
         # because it only saves progress.
         skipped = [call for call in state.unawaited.list().values() if not call.startswith("run.checkpoint")]

@@ -648,5 +648,5 @@ def _was_refused(run: Run, outcome: asyncio.Future[Any]) -> bool:
 
 def _ran_out_of_time(run: Run, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler failed after its deadline, without choosing an outcome itself."""
-    error = None if outcome.cancelled() else outcome.exception() or run._state.refusal
+    error = None if outcome.cancelled() else outcome.exception() or run._state.root.refusal
     return error is not None and not isinstance(error, (Retry, Permanent)) and not run.cancelled and not run.remaining()
