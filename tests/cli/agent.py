@@ -69,6 +69,13 @@ class Agent:
         await self.dedup.FailRecord(dedup_pb2.FailRecordRequest(**owner, key=new, attempt=1, in_doubt=True), timeout=10)
         return new
 
+    async def reject(self, key: str) -> None:
+        """Try an effect, and report that the other system rejected it."""
+        owner: dict[str, Any] = {"tenant": self.tenant, "session_id": self.session, "key": key}
+        begun = await self.dedup.BeginRecord(dedup_pb2.BeginRecordRequest(**owner), timeout=10)
+        fail = dedup_pb2.FailRecordRequest(**owner, attempt=begun.record.attempt, retryable=True, rejected=True)
+        await self.dedup.FailRecord(fail, timeout=10)
+
     async def acknowledge(self, run: job_pb2.Run) -> None:
         """When it has been interrupted."""
         wanted = job_pb2.GetRunRequest(tenant=self.tenant, run_id=run.run_id)

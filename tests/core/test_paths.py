@@ -309,6 +309,18 @@ def test_a_success_counts_effects_not_done(level, not_kept, reason):
     assert world.outcome == (State.SUCCEEDED, reason, False)
 
 
+@pytest.mark.parametrize(("tried", "reason"), [(False, ""), (True, "effects_not_done: 1")])
+def test_a_cleared_hold_counts_only_once_tried(tried, reason):
+    world = changed_path()
+    world.complete()
+    world.settle("new", RETRY)
+    if tried:
+        world.begin("new")
+        world.end("new", **REJECTED)
+    world.complete()
+    assert world.outcome == (State.SUCCEEDED, reason, False)
+
+
 def test_an_effect_done_later_is_not_counted():
     world = Paths()
     world.begin("ann")

@@ -241,8 +241,10 @@ async def test_a_changed_path_is_settled_either_way(
     await expect(page.locator("#notice")).to_contain_text("The occurrence continues.")
     record = (await stubs.dedup.GetRecord(request, timeout=DEADLINE_S)).record
     assert (record.result, record.cleared) == (result, cleared)
-    await agent.complete(await agent.claim("mail"))
-    await expect(page.locator(".due summary")).to_have_text("1 effect not done" if cleared else "Details")
+    run = await agent.claim("mail")
+    await agent.reject(f"{run.idempotency_key}/sms")
+    await agent.complete(run)
+    await expect(page.locator(".due summary")).to_have_text("1 effect not done")
 
 
 async def test_an_at_most_once_occurrence_continues_after_a_warning(

@@ -53,13 +53,15 @@ def test_the_same_work_gets_the_earlier_result(terminal: Terminal) -> None:
     assert "result   7" in terminal.ok(f"dedup get {key}").out
 
 
-def test_new_work_left_undone_is_counted(terminal: Terminal) -> None:
+def test_rejected_new_work_is_counted(terminal: Terminal) -> None:
     key = hold(terminal, "new")
     assert "Later calls of email" in terminal.ok(f"dedup resolve {key} --attempt 1 --as retry --reason new").out
 
     async def succeed() -> None:
         async with agent(terminal.address()) as one:
-            await one.complete(await one.claim("new"))
+            run = await one.claim("new")
+            await one.reject(key)
+            await one.complete(run)
 
     asyncio.run(succeed())
     for command in ("explain new", "job occurrences new"):
