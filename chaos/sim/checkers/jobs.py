@@ -20,7 +20,7 @@ from chaos.sim.checkers.accepted import AcceptedWorkChecker, is_one_shot
 from chaos.sim.checkers.budgets import BudgetChecker
 from chaos.sim.checkers.due_times import due_times
 from chaos.sim.checkers.limits import LimitChecker
-from chaos.sim.checkers.progress import OccurrenceKey, Progress, ProgressChecker
+from chaos.sim.checkers.progress import IN_DOUBT, OccurrenceKey, Progress, ProgressChecker
 from chaos.sim.checkers.tenants import TenantChecker
 from chaos.sim.world.world import World
 from sidecar.core.commands import (
@@ -476,6 +476,8 @@ class JobChecker:
         self.reach(f"resolved: {event.cause}")
         self._count(key[:2], "unknown", -1)
         if event.cause == "retry":
+            if row.reason != IN_DOUBT:  # Any other hold ends by an operator's order, which overrides a deferral.
+                row.not_before_ms = 0
             row.state, row.reason, row.reopened = "retrying", "", True
             # Restart the wait that counts against the starting deadline, because time spent held for review does not
             # count. If the last run was deferred, the new wait starts only when that deferral's delay has ended.

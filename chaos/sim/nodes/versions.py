@@ -116,6 +116,15 @@ class _MachineProxy:
     def steps_of(self, row: Occurrence | Run) -> Any:
         return self._target.steps_of(self._from_current(row)) if self.level >= 3 else {}
 
+    def effect_counts(self, row: Occurrence | Run) -> Any:
+        return self._target.effect_counts(self._from_current(row)) if self.level >= 3 else (0, 0)
+
+    def is_restored(self, row: Occurrence) -> Any:
+        return self.level >= 3 and self._target.is_restored(self._from_current(row))
+
+    def has_path(self, row: Occurrence | Run) -> Any:
+        return self.level >= 4 and self._target.has_path(self._from_current(row))
+
 
 def level_of(release: str) -> int:
     """Return the highest feature level that a release understands."""
