@@ -35,6 +35,7 @@ class As(StrEnum):
     FAILED = "failed"
     RETRY = "retry"
     FORGET = "forget"
+    NEW_PATH = "new-path"
 
 
 @calling
@@ -119,7 +120,8 @@ async def resolve(
             "--as",
             metavar="OUTCOME",
             parser=OneOf(As),
-            help="The outcome: completed, failed, retry (it may run again) or forget (frees the key).",
+            help="The outcome: completed, failed, retry (it may run again), forget (frees the key) or new-path (like "
+            "retry, and a changed handler need no longer reach its earlier effects).",
         ),
     ],
     attempt: Attempt,
@@ -131,10 +133,11 @@ async def resolve(
     error: Annotated[str, Option("--error", help="The error, for --as failed.")] = "",
 ) -> None:
     """Settle a record that is in doubt. If an occurrence was held because of this record, it continues."""
+    new_path, as_ = as_ is As.NEW_PATH, As.RETRY if as_ is As.NEW_PATH else as_
     request = dedup_pb2.ResolveRecordRequest(
         tenant=target.tenant, key=key, attempt=attempt, result=result.encode(), error=error, actor=actor,
         reason=reason, resolution=dedup_pb2.Resolution.Value(f"RESOLUTION_{as_.name}"),
-        request_id=calls.new_request_id(),
+        request_id=calls.new_request_id(), new_path=new_path,
     )  # fmt: skip
     async with target.channel() as channel:
         forgotten = None
@@ -154,8 +157,8 @@ async def resolve(
     record = response.record
     if as_ is As.COMPLETED and record.placement.stands_for and not result:
         output.line(f"It is skipped, and returns the result that {record.placement.stands_for} has now.")
-    elif as_ is As.RETRY and record.cleared:
-        output.line(f"It may start. Later calls of {display.one_line(record.name)} need not reach the earlier effects.")
+    elif new_path and record.cleared:
+        output.line("It may start, and the handler need no longer reach the effects of its earlier attempts.")
     if found:
         output.lines(continuation_lines(*found, target.connection_flags, key))
 

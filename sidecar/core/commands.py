@@ -382,6 +382,7 @@ class ResolveRecord(_Command, frozen=True, tag=33):
     error: Error = ""
     actor: Actor = ""
     reason: Why = ""
+    new_path: Annotated[bool, Since(4)] = False
 
 
 # ---- jobs

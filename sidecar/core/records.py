@@ -22,7 +22,7 @@ Rules
     expire together, their rows are removed gradually, so that no apply takes long.
   * The record of an occurrence's effect (progress.py) is kept past its retention while the occurrence can continue.
   * An effect can stand for an earlier one (progress.py). If an operator resolves it as completed without a result, it
-    gets the result of that effect. If the operator resolves it for a retry, it is *cleared*, and stands for nothing.
+    gets the result of that effect. If the operator resolves it for a retry and accepts the new path, it is *cleared*.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
     still complete.
 
@@ -112,7 +112,7 @@ class Effect(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     ended_revision: Annotated[int, Since(4)] = 0
     # True if the effect is retryable, and its owner has stated that no attempt can have happened.
     rejected: Annotated[bool, Since(4)] = False
-    # True if an operator has let the effect start, although it stood for an earlier one.
+    # True if an operator has accepted the new path on which the effect was held.
     cleared: Annotated[bool, Since(4)] = False
 
 
@@ -328,7 +328,7 @@ class Records(Part):
         result, error = (command.result, "") if state is RecordState.COMPLETED else (b"", command.error)
         if (effect := record.effect) is not None:
             if state is RecordState.RETRYABLE and effect.placement.stands_for:
-                effect = replace(effect, placement=replace(effect.placement, stands_for=""), cleared=True)
+                effect = replace(effect, cleared=command.new_path)
             record = replace(record, effect=replace(effect, rejected=False))
         earlier = self.stood_for(record)
         if earlier is not None and not result and state is earlier.state is RecordState.COMPLETED:

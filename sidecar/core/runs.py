@@ -574,8 +574,8 @@ class Runs(Part):
     def _count_not_done(self, run: Run) -> int:
         effects = self._records.effects(progress_key(run)) if self._context.level >= 4 else ()
         left = (each.effect for each in effects if each.state in (RecordState.RETRYABLE, RecordState.FAILED))
-        # A cleared hold that was never tried is not an effect: the handler has made that call with other arguments.
-        return sum(effect is not None and (effect.rejected or not effect.cleared) for effect in left)
+        # A hold that was never tried does not count. The handler may have made that call with other arguments.
+        return sum(effect is not None and not effect.placement.stands_for for effect in left)
 
     def fail(self, command: FailRun) -> RunFailed | Refused:
         run = self.held_by(command)

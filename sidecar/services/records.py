@@ -123,6 +123,7 @@ class Records(Resource):
             error=check.text(request.error, "error", field_bounds.ERROR_BYTES_MAX),
             actor=caller.actor_of(request.actor),
             reason=check.reason(request.reason),
+            new_path=request.new_path,
         )
 
         def build_response(result: results.Done) -> Message:

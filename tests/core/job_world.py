@@ -106,9 +106,9 @@ class World:
         about = {"tenant": "t", "key": self.key(name), "session": self.session, "attempt": self.begin(name).attempt}
         self.do(c.FailRecord(**about, retryable=False, **failure) if failure else c.CompleteRecord(**about))
 
-    def settle(self, name, resolution=c.Resolution.RETRY):
+    def settle(self, name, resolution=c.Resolution.RETRY, **more):
         attempt = self.machine.record("t", self.key(name)).attempt
-        self.do(c.ResolveRecord(tenant="t", key=self.key(name), attempt=attempt, resolution=resolution, **WHO))
+        self.do(c.ResolveRecord(tenant="t", key=self.key(name), attempt=attempt, resolution=resolution, **WHO | more))
 
     def complete(self):
         self.do(c.CompleteRun(**self.holder))

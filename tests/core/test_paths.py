@@ -205,18 +205,18 @@ def test_no_result_comes_from_another_occurrence():
     assert world.record("new").result == b""
 
 
-def test_new_work_stays_cleared_until_held_again():
+def test_a_new_path_stays_cleared_until_held_again():
     world = changed_path()
-    world.settle("new", RETRY)
-    assert world.record("new").effect.placement == c.Placement(decorated=True)
+    world.settle("new", RETRY, new_path=True)
     world.begin("new", decorated=True)
+    assert world.record("new").effect.placement == c.Placement(decorated=True)
     world.end("new", **REJECTED)
     assert world.record("new").effect.cleared
     world.hold("new", world.key("old"))
     assert not world.record("new").effect.cleared
 
 
-@pytest.mark.parametrize(("name", "resolution"), [("old", RETRY), ("new", FAILED), ("new", COMPLETED)])
+@pytest.mark.parametrize(("name", "resolution"), [("old", RETRY), ("new", RETRY), ("new", FAILED), ("new", COMPLETED)])
 def test_other_resolutions_clear_nothing(name, resolution):
     world = changed_path(**IN_DOUBT)
     world.settle(name, resolution)
@@ -310,7 +310,7 @@ def test_a_success_counts_effects_not_done(level, not_kept, reason):
 
 
 @pytest.mark.parametrize(("tried", "reason"), [(False, ""), (True, "effects_not_done: 1")])
-def test_a_cleared_hold_counts_only_once_tried(tried, reason):
+def test_a_settled_hold_counts_only_once_tried(tried, reason):
     world = changed_path()
     world.complete()
     world.settle("new", RETRY)

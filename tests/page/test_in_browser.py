@@ -212,7 +212,8 @@ async def test_doubts_are_settled_and_the_occurrence_continues(
     ("answer", "consequence", "result", "cleared"),
     [
         ("Same work…", "returns the result of the earlier call", b"7", False),
-        ("New work…", "would be repeated", b"", True),
+        ("New work…", "performs only this call", b"", False),
+        ("New path…", "would be repeated", b"", True),
     ],
 )
 async def test_a_changed_path_is_settled_either_way(

@@ -163,6 +163,41 @@ describe("identity", { concurrency: 4 }, () => {
     });
   }
 
+  test("arguments that change before the start are an error", async (t) => {
+    const { accepted, send } = await startMailServer(t);
+    const email = effect("email", ({ to }: { to: string }) => send(to), { key: "to" });
+    const message = { to: "" };
+    const state = await outcome(t, sidecar, async () => {
+      await Promise.allSettled(CUSTOMERS.map((to) => email(Object.assign(message, { to }))));
+    });
+    assert.deepEqual([state, accepted], ["failed", ["eve"]]);
+  });
+
+  test("an effect that changes its argument is not repeated", async (t) => {
+    const { accepted, send } = await startMailServer(t);
+    const email = effect("email", (message: { to: string }) => send(Object.assign(message, { from: "shop" }).to));
+    const message = { to: "ann" };
+    const state = await outcome(t, sidecar, async () => {
+      await email(message);
+      await email(message).catch(() => {});
+    });
+    assert.deepEqual([state, accepted], ["failed", ["ann"]]);
+  });
+
+  test("an effect that calls itself throws", async (t) => {
+    const email: (to: string) => Promise<void> = effect("email", (to: string) => email(to));
+    assert.equal(await outcome(t, sidecar, () => email("ann")), "held");
+  });
+
+  test("a response of axios is stored without its request", async (t) => {
+    const post = effect("post", () => ({ status: 200, headers: {}, data: { id: 1 }, config: {}, request: process }));
+    const state = await outcome(t, sidecar, async (run) => {
+      assert.deepEqual((await post()).data, { id: 1 });
+      if (run.attempt === 1) throw new Retry();
+    });
+    assert.equal(state, "succeeded");
+  });
+
   test("a key tells objects apart", async (t) => {
     const { accepted, send } = await startMailServer(t);
     const state = await outcome(t, sidecar, () => Promise.all(CUSTOMERS.map((to) => new Invoice(to, send).keyed())));

@@ -46,25 +46,32 @@ const DEPLOYS: Record<string, [Release, Release]> = {
 };
 
 /** Settles the only effect in doubt of a job, as an operator does. */
-async function settle(t: TestContext, job: string, as: "completed" | "retry"): Promise<void> {
+async function settle(t: TestContext, job: string, as: "completed" | "retry" | "new-path"): Promise<void> {
   const { connection } = connect(t, sidecar.operatorAddress);
   const { records } = await connection.unary(DedupService.method.listRecords, { state: RecordState.UNKNOWN });
   const [held, ...others] = records.filter((record) => record.job === job);
   assert.deepEqual(others, []);
-  const resolution = as === "retry" ? Resolution.RETRY : Resolution.COMPLETED;
-  const request = { key: held?.key, attempt: 1, resolution, actor: "tests", reason: "checked" };
+  const resolution = as === "completed" ? Resolution.COMPLETED : Resolution.RETRY;
+  const request = {
+    key: held?.key,
+    attempt: 1,
+    resolution,
+    newPath: as === "new-path",
+    actor: "tests",
+    reason: "checked",
+  };
   await connection.unary(DedupService.method.resolveRecord, request);
 }
 
 describe("changed code", { concurrency: 6 }, () => {
   for (const [change, [old, changed]] of Object.entries(DEPLOYS)) {
-    for (const as of ["completed", "retry"] as const) {
+    for (const as of ["completed", "new-path"] as const) {
       test(`${change} is held, and settled as ${as}`, async (t) => {
         const { accepted, send } = await startMailServer(t);
         const handler: Handler = async (run) => {
           if (run.attempt === 1) throw await old(run, send).then(() => new Retry());
           assert.equal(await changed(run, send), "sent ann");
-          if (as === "completed") await effect("receipt", send)("receipt");
+          await effect("receipt", send)("receipt");
         };
         const { name, ended, lines } = await start(t, sidecar, handler, SHORT);
         assert.deepEqual([(await ended()).held, accepted], [true, ["ann"]]);
@@ -73,7 +80,7 @@ describe("changed code", { concurrency: 6 }, () => {
           /has not reached the earlier effect \S+ \(.*ann.*, so \S+ \(.*(ann|7).* did not start/,
         );
         await settle(t, name, as);
-        const expected = as === "retry" ? ["ann", "ann"] : ["ann", "receipt"];
+        const expected = as === "new-path" ? ["ann", "ann", "receipt"] : ["ann", "receipt"];
         assert.deepEqual([(await ended()).state, accepted], ["succeeded", expected]);
       });
     }
@@ -88,8 +95,24 @@ describe("changed code", { concurrency: 6 }, () => {
     };
     const { name, ended } = await start(t, sidecar, handler, SHORT);
     assert.deepEqual([(await ended()).held, accepted], [true, CUSTOMERS]);
-    await settle(t, name, "retry");
+    await settle(t, name, "new-path");
     assert.deepEqual([(await ended()).state, accepted], ["succeeded", [...CUSTOMERS, ...CUSTOMERS]]);
+  });
+
+  test("truthful answers repeat nothing", async (t) => {
+    const { accepted, send } = await startMailServer(t);
+    const email = effect("email", (to: string, _cents: number, _at: number) => send(to));
+    const handler: Handler = async (run) => {
+      for (const to of run.attempt === 1 ? ["bob"] : ["ann", "bob"]) await email(to, 900, run.attempt);
+      if (run.attempt === 1) throw new Retry();
+    };
+    const { name, ended } = await start(t, sidecar, handler, SHORT);
+    // Ann's email has a new identity in each attempt, so the last attempt meets it as an earlier effect.
+    for (const as of ["retry", "completed", "completed"] as const) {
+      assert.ok((await ended()).held);
+      await settle(t, name, as);
+    }
+    assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["bob", "ann"]]);
   });
 
   test("a settled hold covers a changing argument", async (t) => {

@@ -46,7 +46,10 @@ def _state(entry: job_pb2.ProgressEntry) -> str:
 def _format_row(entry: job_pb2.ProgressEntry) -> tuple[str, ...]:
     error = f": {display.one_line(display.without_command(entry.error))}" if entry.error else ""
     what = describe(entry.name or entry.key, entry.detail)
-    return display.enum(entry, "kind"), _state(entry), rounded_duration(entry.duration_ms), f"{what}{error}"
+    state = _state(entry)
+    if entry.HasField("stands_for"):  # a hold, whose function has never run
+        state = {"done": "skipped", "in doubt": "held"}.get(state, state)
+    return display.enum(entry, "kind"), state, rounded_duration(entry.duration_ms), f"{what}{error}"
 
 
 def _summarize(entries: list[job_pb2.ProgressEntry]) -> list[str]:

@@ -59,7 +59,8 @@ def needs_review(occurrence: job_pb2.Occurrence) -> bool:
 def settle_commands(tenant: str, key: str, attempt: int, flags: str, *, changed_path: bool = False) -> dict[str, str]:
     """Return two commands: one records that an effect happened, and the other that it did not.
 
-    After a changed path, the question is whether the earlier call has done the effect's work.
+    After a changed path, the question is whether the earlier call has done the effect's work. A third command accepts
+    the new path.
     """
     yes, no = (
         ("the earlier call did this work", "it is new work") if changed_path else ("it happened", "it did not happen")
@@ -67,10 +68,10 @@ def settle_commands(tenant: str, key: str, attempt: int, flags: str, *, changed_
     # A key that looks like an option must follow "--".
     first, last = ("", f" -- {display.pasteable(key)}") if key.startswith("-") else (f" {display.pasteable(key)}", "")
     start = f"tenure dedup resolve{first} --tenant {display.quote(tenant)} --attempt {attempt}"
-    return {
-        "happened": f"{start} --as completed --reason 'checked: {yes}'{flags}{last}",
-        "not_happened": f"{start} --as retry --reason 'checked: {no}'{flags}{last}",
-    }
+    choices = {"happened": ("completed", yes), "not_happened": ("retry", no)}
+    if changed_path:
+        choices["new_path"] = ("new-path", "the earlier calls are obsolete")
+    return {name: f"{start} --as {as_} --reason 'checked: {why}'{flags}{last}" for name, (as_, why) in choices.items()}
 
 
 def settle_lines(tenant: str, key: str, attempt: int, flags: str) -> list[str]:
@@ -84,16 +85,19 @@ def settle_lines(tenant: str, key: str, attempt: int, flags: str) -> list[str]:
 
 
 def changed_path_lines(tenant: str, key: str, attempt: int, flags: str, earlier: str) -> list[str]:
-    """Explain an effect that is held because it may repeat the call ``earlier``, and return both ways to settle it."""
+    """Explain an effect that is held because it may repeat the call ``earlier``, and return the ways to settle it."""
     commands = settle_commands(tenant, key, attempt, flags, changed_path=True)
     return [
         f"{label('earlier')}{earlier}",
         "  The new call has not started. Its attempt did not reach the earlier call, so it may be the same work.",
+        "  Calls of an effect with a key are not held for their wording or their order.",
         "  If the earlier call did this work, skip the new call and use the earlier result:",
         commands["happened"],
-        "  If it is new work, run it. Later calls of this function then start too, although the earlier effects",
-        "  were not reached, so a changed call among them would be repeated:",
+        "  If it is new work, run only this call. The next new call is held again, unless the earlier ones are reached:",
         commands["not_happened"],
+        "  If the earlier calls are obsolete, run this and all later calls. Any that is an earlier one in another form",
+        "  is repeated:",
+        commands["new_path"],
     ]
 
 

@@ -190,7 +190,7 @@ UNRESTRICTED: Mapping[str, str] = {
         ExactCost: usd_micros tokens
         SetLimit: name bounds source
         Bounds: runs_at_once starts_per_minute requests_per_minute tokens_per_minute
-        ResolveRecord: key attempt resolution result error
+        ResolveRecord: key attempt resolution result error new_path
         RollbackJob: name to_revision
         BackfillJob: name from_wall_ms to_wall_ms
         ResolveOccurrence: job due_wall_ms sequence attempt resolution result error

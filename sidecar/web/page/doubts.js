@@ -26,12 +26,12 @@ export async function loadDoubts(rows) {
 export function doubts({ listed, total }, reload) {
   const rows = listed.map(({ row, entry }, index) => {
     const earlier = entry.standsFor
-    const answer = (text, happened) => Object.assign(button(text, () => settleEffect(row, entry, happened, reload)), { ariaLabel: `${text} ${describe(entry)}, number ${index + 1}` })
+    const answer = (text, happened, newPath) => Object.assign(button(text, () => settleEffect(row, entry, happened, newPath, reload)), { ariaLabel: `${text} ${describe(entry)}, number ${index + 1}` })
     return h('li', { class: 'need' },
       h('div', null, state('held', earlier ? 'Not started' : 'In doubt'), h('div', { class: 'soft' }, renderTime(entry.startedWallMs))),
       h('div', null, h('b', null, describe(entry)), h('div', { class: 'soft' }, 'due ', renderTime(row.dueWallMs))),
       h('div', null, h('div', null, earlier ? `Its attempt did not reach the earlier call ${describe(earlier)}, so it may be the same work.` : withoutCommand(entry.error) || 'The agent was lost while this effect was running.'), h('code', { class: 'soft' }, entry.key)),
-      h('div', { class: 'acts' }, canAct() && [answer(earlier ? 'Same work…' : 'It happened…', true), answer(earlier ? 'New work…' : 'It did not happen…', false)]))
+      h('div', { class: 'acts' }, canAct() && [answer(earlier ? 'Same work…' : 'It happened…', true), answer(earlier ? 'New work…' : 'It did not happen…', false), earlier && answer('New path…', false, true)]))
   })
   const more = total > listed.length ? ` ${total - listed.length} more are listed once these are settled.` : ''
   const advice = listed.some(({ entry }) => entry.standsFor) ? 'Check whether the work of each one is already done.' : 'Check in the other system whether each one happened.'
@@ -41,15 +41,16 @@ export function doubts({ listed, total }, reload) {
 const base64 = text => btoa(Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join(''))
 
 // Return what an answer states, and its consequence.
-function describeAnswer({ standsFor }, happened) {
+function describeAnswer({ standsFor }, happened, newPath) {
+  if (newPath) return ['starts a new path', 'This and all later calls run, although the earlier effects were not reached. Any that is an earlier one in another form would be repeated.']
   if (standsFor && happened) return [`is the same work as ${describe(standsFor)}`, 'The new call is skipped, and returns the result of the earlier call.']
-  if (standsFor) return ['is new work', 'The next attempt performs the effect. Later calls of this function then start too, although the earlier effects were not reached, so a changed call among them would be repeated.']
+  if (standsFor) return ['is new work', 'The next attempt performs only this call. The next new call is held again, unless the earlier ones are reached.']
   if (happened) return ['happened', 'The effect is recorded as done, and is not repeated.']
   return ['did not happen', 'The next attempt performs the effect. If it did happen after all, it will happen twice.']
 }
 
-function settleEffect(row, entry, happened, reload) {
-  const [statement, consequence] = describeAnswer(entry, happened)
+function settleEffect(row, entry, happened, newPath, reload) {
+  const [statement, consequence] = describeAnswer(entry, happened, newPath)
   confirmAction({
     question: `Confirm that ${describe(entry)} ${statement}`, submitLabel: 'Settle', reload,
     fields: happened && !entry.standsFor ? [field('Result that the handler receives, as JSON (optional)', h('input', { name: 'result', placeholder: 'None', autocomplete: 'off' }))] : [],
@@ -62,7 +63,7 @@ function settleEffect(row, entry, happened, reload) {
       return [consequence, entry.standsFor && row.restored && 'The new call may have run after the backup that this cluster was restored from.', 'This cannot be undone.']
     },
     perform: async (by, { result = '' }) => {
-      const answer = happened ? { resolution: 'RESOLUTION_COMPLETED', result: base64(result) } : { resolution: 'RESOLUTION_RETRY' }
+      const answer = happened ? { resolution: 'RESOLUTION_COMPLETED', result: base64(result) } : { resolution: 'RESOLUTION_RETRY', newPath }
       await call('DedupService.ResolveRecord', { ...by, ...answer, tenant: row.tenant, key: entry.key, attempt: entry.recordAttempt })
       return explainOccurrence(row).then(describeContinuation, () => '')
     },

@@ -36,13 +36,14 @@ def test_every_view_shows_both_calls(terminal: Terminal) -> None:
         json.loads(terminal.ok("explain shown --json").out)["occurrences"][0]["progress"]["entries"],
         key=lambda each: "commands" in each,
     )
-    same, new = entry["commands"].values()
+    same, new, path = entry["commands"].values()
     assert "--as completed --reason 'checked: the earlier call did this work'" in same
     assert "--as retry --reason 'checked: it is new work'" in new
     for command in ("explain shown", "job held shown", f"dedup get {key}"):
         text = terminal.ok(command).out
         assert "email (new)" in text and "earlier   email (old): " in text and "has not started" in text
-        assert f"use the earlier result:\n{same}\n" in text and f"would be repeated:\n{new}\n" in text
+        assert f"use the earlier result:\n{same}\n" in text and f"are reached:\n{new}\n" in text
+        assert f"is repeated:\n{path}\n" in text and "--as new-path" in path
         assert "If it happened" not in text
 
 
@@ -55,7 +56,7 @@ def test_the_same_work_gets_the_earlier_result(terminal: Terminal) -> None:
 
 def test_rejected_new_work_is_counted(terminal: Terminal) -> None:
     key = hold(terminal, "new")
-    assert "Later calls of email" in terminal.ok(f"dedup resolve {key} --attempt 1 --as retry --reason new").out
+    assert "need no longer reach" in terminal.ok(f"dedup resolve {key} --attempt 1 --as new-path --reason new").out
 
     async def succeed() -> None:
         async with agent(terminal.address()) as one:

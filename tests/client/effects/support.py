@@ -13,7 +13,7 @@ import grpc
 import requests
 import tenure
 from tenure._effects.drivers import run_blocking
-from tenure.v1 import job_pb2, job_pb2_grpc
+from tenure.v1 import dedup_pb2, dedup_pb2_grpc, job_pb2, job_pb2_grpc
 
 from tests.client.sidecar_helpers import working
 from tests.support.waiting import eventually
@@ -76,21 +76,26 @@ class Mail:
 @dataclasses.dataclass
 class Job:
     client: tenure.Client
-    stub: object
+    channel: grpc.aio.Channel
     name: str
+
+    @property
+    def stub(self):
+        return job_pb2_grpc.JobServiceStub(self.channel)
 
     async def occurrence(self):
         request = job_pb2.ExplainOccurrenceRequest(tenant="default", job=self.name)
         return (await self.stub.ExplainOccurrence(request, timeout=10)).occurrences[0]
 
-    async def reaches(self, state):
-        """Wait until the occurrence has ended, and require this state."""
-
-        async def ended():
+    async def ended(self):
+        async def has_ended():
             return (await self.occurrence()).state in ENDED
 
-        await eventually(ended, 60, state)
-        found = await self.occurrence()
+        await eventually(has_ended, 60, "the occurrence ends")
+        return await self.occurrence()
+
+    async def reaches(self, state):
+        found = await self.ended()
         assert job_pb2.OccurrenceState.Name(found.state) == f"OCCURRENCE_STATE_{state}", (found.reason, found.error)
         return found
 
@@ -104,6 +109,12 @@ class Job:
         assert (await self.reaches("UNKNOWN")).held
         (doubt,) = await self.client.effects_in_doubt(self.name)
         return doubt
+
+    async def accept_new_path(self):
+        doubt = await self.doubt()
+        request = dedup_pb2.ResolveRecordRequest(tenant="default", key=doubt.key, attempt=doubt.attempt, new_path=True)
+        request.resolution, request.actor, request.reason = dedup_pb2.RESOLUTION_RETRY, "ann", "checked"
+        await dedup_pb2_grpc.DedupServiceStub(self.channel).ResolveRecord(request, timeout=10)
 
     async def settle(self, *, happened, result=None):
         doubt = await self.doubt()
@@ -119,7 +130,7 @@ async def serving(address, name, handler=None, quiet_s=(0.05, 15.0)):
             if handler is not None:
                 client.job(name)(handler)
                 await stack.enter_async_context(working(client))
-            yield Job(client, job_pb2_grpc.JobServiceStub(channel), name)
+            yield Job(client, channel, name)
 
 
 @contextlib.asynccontextmanager

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import dataclasses
+import enum
+import functools
 import inspect
 import itertools
 import pickle
@@ -196,6 +198,10 @@ class Account:
     def refund(self, cents):
         pass
 
+    @tenure.effect
+    def close(self):
+        pass
+
     @tenure.step
     def balance(self):
         pass
@@ -217,6 +223,24 @@ def reused_key():
     send("ann", "your receipt")
 
 
+def changes_its_argument():
+    send, mail = tenure.effect(lambda mail: mail.setdefault("from", "shop")), {"to": "ann"}
+    send(mail)
+    send(mail)
+
+
+def changed_attribute():
+    account = Account("")
+    for account.name in ("a", "b"):
+        account.close()
+
+
+def two_enums():
+    send = tenure.effect(lambda kind: None)
+    for kind in ("Email", "Sms"):
+        send(enum.Enum(kind, "FIRST").FIRST)
+
+
 def two_classes():
     send = tenure.effect(lambda message: None)
     for kind in ("Email", "Sms"):
@@ -235,6 +259,9 @@ def two_classes():
         (lambda: [Account(name).refund(1) for name in "ab"], "key=lambda self"),
         (lambda: [Account(name).balance() for name in "ab"], "key=lambda self"),
         (reused_key, "key= that distinguishes"),
+        (changes_its_argument, "Pass a copy"),
+        (changed_attribute, "key= that distinguishes"),
+        (two_enums, "key= that distinguishes"),
         (two_classes, "key= that distinguishes"),
         (lambda: Account("a").charge(object()), "Pass key="),
         (lambda: Account("a").refund(None), "is None in this call"),
@@ -250,6 +277,43 @@ async def test_a_caught_mistake_still_fails_the_run(address, mistake, remedy):
     async with triggered(address, handler) as job:
         failed = await job.reaches("FAILED")
     assert remedy in failed.error and failed.attempt == 1
+
+
+@process
+async def test_an_effect_that_calls_itself_raises(address):
+    async with triggered(address, lambda run: tenure.effect(tenure.effect(lambda: None))()) as job:
+        assert "Decorate it once" in (await job.doubt()).error
+
+
+@process
+async def test_arguments_that_change_before_the_start_raise(address, mail):
+    message = {}
+
+    @tenure.effect(key=lambda message: message["to"])
+    async def send(message):
+        mail.send(message["to"])
+
+    async def serve(to):
+        message["to"] = to
+        await send(message)
+
+    async def handler(run):
+        await asyncio.gather(serve("ann"), serve("bob"), return_exceptions=True)
+
+    async with triggered(address, handler) as job:
+        assert "another task has changed them" in (await job.reaches("FAILED")).error
+    assert mail.received == ["bob"]
+
+
+@process
+async def test_another_decorator_may_supply_an_argument(address, mail):
+    def send(server, to):
+        server.send(to)
+
+    supplied = tenure.effect(functools.wraps(send)(lambda *args: send(mail, *args)))
+    async with triggered(address, lambda run: [supplied(to) for to in ("ann", "bob", "ann")]) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "bob"]
 
 
 @process

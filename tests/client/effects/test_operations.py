@@ -123,7 +123,7 @@ agent.run()
 """
 
 
-@pytest.mark.parametrize(("choice", "received"), [("completed", ["ann", "bob"]), ("retry", ["ann", "ann", "bob"])])
+@pytest.mark.parametrize(("choice", "received"), [("completed", ["ann", "bob"]), ("new-path", ["ann", "ann", "bob"])])
 async def test_the_printed_command_settles_a_deploy(folder, mail, choice, received):
     @contextlib.contextmanager
     def agent(address, release):

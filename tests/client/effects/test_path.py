@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import dataclasses
 import itertools
+import json
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -85,7 +86,7 @@ async def test_changed_code_is_held_and_settled(start, style, mail, change, same
         doubt = await job.doubt()
         assert mail.received == ["ann"] and doubt.stands_for
         assert doubt.error.lower().count("ann") == 2
-        await job.settle(happened=same)
+        await (job.settle(happened=True) if same else job.accept_new_path())
         assert (await job.reaches("SUCCEEDED")).reason == ""
     assert mail.received == ["ann"] * (not same) + list(CUSTOMERS)
     assert results == ["to ann", "to ann", "to bob", "to eve"]
@@ -101,7 +102,7 @@ async def test_one_command_settles_ever_changing_arguments(start, style, mail, s
             fail_first(run)
 
     async with start(handler) as job:
-        await job.settle(happened=same)
+        await (job.settle(happened=True) if same else job.accept_new_path())
         assert (await job.reaches("SUCCEEDED")).reason == ""
     assert mail.received == ["ann"] * (not same) + list(CUSTOMERS)
 
@@ -118,7 +119,7 @@ async def test_a_settled_hold_covers_no_other_recipient(start, style, mail):
         assert "bob" in (await job.doubt()).detail
 
 
-async def test_a_cleared_function_clears_no_other(start, style, mail):
+async def test_new_work_excuses_no_other_call(start, style, mail):
     audit, send = style.effect(lambda to: None, name="audit"), style.effect(lambda to, text: mail.send(to), name="send")
 
     async def handler(run):
@@ -133,20 +134,24 @@ async def test_a_cleared_function_clears_no_other(start, style, mail):
     assert mail.received == ["ann"]
 
 
-async def test_one_command_clears_a_reworded_function(start, style, mail):
-    send, log = style.effect(lambda to, text: mail.send(to), name="send"), style.effect(lambda to: None, name="log")
+@pytest.mark.parametrize("changes", ["once", "always"])
+@pytest.mark.parametrize("rejected", CUSTOMERS)
+async def test_truthful_answers_repeat_nothing(start, style, mail, rejected, changes):
+    mail.faults, send = {rejected: [429]}, style.effect(lambda to, cents, at: mail.send(to))
 
     async def handler(run):
         for to in CUSTOMERS:
-            await send(to, min(run.attempt, 2))
-            await log(to)
-            if to == "bob":
-                fail_first(run)
+            with contextlib.suppress(OSError):
+                await send(to, 900, run.attempt if changes == "always" else min(run.attempt, 2))
+        fail_first(run)
 
     async with start(handler) as job:
-        await job.settle(happened=False)
+        while (await job.ended()).held:
+            to = json.loads((await job.doubt()).detail)["to"]
+            await job.settle(happened=to in mail.received)
+            assert (await job.occurrence()).attempt < 10
         await job.reaches("SUCCEEDED")
-    assert mail.received == ["ann", "bob", *CUSTOMERS]
+    assert sorted(mail.received) == list(CUSTOMERS)
 
 
 async def test_a_caught_hold_is_recorded_once(start, style, mail):

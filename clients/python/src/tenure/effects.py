@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar, overload
 
 from tenure import errors
@@ -112,14 +113,30 @@ def effect(function: Any = None, /, *, name: str | None = None, key: Key = None,
                 "0.4.0). `tenure cluster upgrade` shows how to finish the upgrade. Then retry the occurrence"
             )
             raise run._state.refuse(errors.Definite(message, reason="NOT_ENABLED_YET"))
-        identity = _identify(run, definition, args, kwargs)
+        identity, state = _identify(run, definition, args, kwargs), run._state
         readable = definition.has_key and type(identity.which) in (str, int)
         which = identity.which if readable else identity.digest[:FINGERPRINT_DIGITS]
         call = Call(run.key(f"{definition.name}/{which}"), definition.name, identity.detail, decorated=True)
         call.key_definition = definition.key_definition(identity.which) if definition.has_key else ""
+        if (call.name, identity.digest) in state.mutated:
+            raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")
+
+        def digest_now() -> str:
+            with suppress(Exception):
+                return definition.identify(args, kwargs).digest
+            return ""
+
+        def check() -> None:
+            if digest_now() != identity.digest:
+                raise _changed_arguments(run, call, "another task has changed them since the call")
+
         lookup = functools.partial(in_doubt, *args, **kwargs) if callable(in_doubt) else None
-        bound = bind(function, args, kwargs)
-        return await Effect(run, call, identity.caller, adapted(), bound, lookup).run(driver)
+        made = Effect(run, call, identity.caller, adapted(), bind(function, args, kwargs), lookup)
+        try:
+            return await made.run(driver, check)
+        finally:
+            if made.has_started and (after := digest_now()) != identity.digest:
+                state.mutated.add((call.name, after))
 
     return _wrap(function, definition.name, perform)
 
@@ -191,6 +208,11 @@ def _identify(run: EffectRun, definition: Definition, args: tuple[Any, ...], kwa
         return definition.identify(args, kwargs)
     except errors.InvalidArgument as error:
         raise run._state.refuse(error) from None
+
+
+def _changed_arguments(run: EffectRun, call: Call, how: str) -> errors.TenureError:
+    message = f"effect {call} was not called, because its arguments identify it and {how}"
+    return run._state.refuse(errors.InvalidArgument(f"{message}. Pass a copy, or a key= that does not change"))
 
 
 def _outside_a_run(name: str, decorator: str) -> RuntimeError:

@@ -123,10 +123,30 @@ function wrap<A extends unknown[], T, This>(
       throw error;
     }
     const description = describeCall(name, values.length === 1 ? values[0] : values, key);
-    const work = () => fn.apply(self, args) as Awaited<T>;
+    // `fn` starts later than the call, and sees the live arguments. An effect may also change them itself.
+    const current = () => `${name}/${looseFingerprint(keyOf ? [keyOf(self, args)] : values)}`;
+    const identity = current();
+    const reject = (how: string): never => {
+      const problem = `${label} was not called, because its arguments identify it and ${how}`;
+      const error = invalid("key", `${problem}. Pass a copy, or a key that does not change`);
+      journal.refuse(Symbol(), error);
+      throw error;
+    };
+    const check = () => void (current() === identity || reject("have changed since the call"));
+    if (journal.mutated.has(identity)) reject("an earlier call has changed them to these, so it may be the same call");
+    const work = async (): Promise<Awaited<T>> => {
+      if (kind === "step") check();
+      try {
+        return await fn.apply(self, args);
+      } finally {
+        try {
+          if (kind === "effect" && current() !== identity) journal.mutated.add(current());
+        } catch {} // The function has removed its key.
+      }
+    };
     // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
     const maker: Maker = kind === "step" && keyOf ? [source] : [fn, self];
-    const call = { name, description, decorated: true, maker, work };
+    const call = { name, description, decorated: true, maker, work, check };
     return perform(journal, call, { self, args, values, key });
   }
 

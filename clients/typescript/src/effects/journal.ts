@@ -23,6 +23,8 @@ export interface Call<T> {
   readonly decorated: boolean;
   readonly maker: Maker;
   readonly work: () => T | PromiseLike<T>;
+  /** Throws if the call must not start after all. */
+  readonly check?: () => void;
 }
 
 /** Runs the user's code. Its errors are the handler's business while the run is valid. */
@@ -45,6 +47,8 @@ export class Journal {
   readonly steps = new Map<string, { turn: Promise<unknown>; first?: Maker }>();
   /** For each effect, the fingerprint of the arguments that it was done with. */
   readonly arguments = new Map<string, string>();
+  /** The identities that effects have given their own arguments by changing them. */
+  readonly mutated = new Set<string>();
   #worked = false;
   readonly #root: Scope = { journal: this, inside: [], taken: new Map() };
   readonly #makers = new Map<string, Maker>();

@@ -5,7 +5,7 @@ import { BeginOutcome, type BeginRecordResponse, OwnerLossPolicy } from "../gene
 import { warnOnce } from "../log.js";
 import { checkOptions } from "../options.js";
 import { throwAsRunEnded } from "../worker/context.js";
-import { checkChoice, checkFunction, checkName, ERROR_RULES } from "./checks.js";
+import { checkChoice, checkFunction, checkName, ERROR_RULES, invalid } from "./checks.js";
 import { describeCall, quoted } from "./descriptions.js";
 import type { Call, Journal, Own } from "./journal.js";
 import { callId, effectSuffix, looseFingerprint, runKey } from "./keys.js";
@@ -96,6 +96,12 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
         reason: "NOT_ENABLED_YET",
       });
     }
+    if (inside.includes(callId(key))) {
+      throw invalid(
+        "key",
+        `effect ${quoted(call.name)} calls itself, and would wait forever. Give the calls other keys`,
+      );
+    }
     journal.claim(call, key);
     const { keyDefinition } = rules;
     const admitted = await path.admit({ ...call.description, decorated: call.decorated, key, inside, keyDefinition });
@@ -125,6 +131,7 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
         }
         attempt.untried = hasPaths;
       }
+      call.check?.();
       context.throwIfEnded(); // the process may have been frozen while it waited
     } catch (error) {
       await attempt.fail("the caller gave up before it began", "notDone");

@@ -102,8 +102,12 @@ export class Path {
     await this.#waitForReplays(effect);
     const unreached = [...this.#unreached(effect)];
     if (!unreached.length) return { key };
-    const settled = this.#findSettled(effect, unreached);
-    if (settled) return this.#reach(settled);
+    const holds = [...this.#earlier.values()].filter(
+      (each) => each.placement?.standsFor && !this.#reached.has(each.key),
+    );
+    const settled = holds.find((hold) => covers(hold, effect, unreached));
+    if (settled) this.#reach(settled);
+    if (settled) return { key: settled.state === RecordState.COMPLETED ? settled.key : key };
     if (this.#hold) throw holdError(`${show(effect)} did not start either: ${this.#hold}`);
     const likeness = (record: Record) => (record.name === effect.name ? 1_000 : 0) + commonParts(record, effect).length;
     const earlier = unreached.reduce((best, each) => (likeness(each) > likeness(best) ? each : best));
@@ -121,18 +125,6 @@ export class Path {
       this.replayed.add(callId(placement.standsFor));
     } else if (placement?.standsFor && state === RecordState.UNKNOWN) this.#hold ||= error;
     return { key };
-  }
-
-  /**
-   * Returns the settled hold that covers a call whose arguments change in every attempt, as a clock's would.
-   * The call must have all the arguments that the hold and its earlier effect have in common.
-   */
-  #findSettled(effect: Effect, unreached: Record[]): Record | undefined {
-    return [...this.#earlier.values()].find((hold) => {
-      const standsFor = hold.state === RecordState.COMPLETED && hold.name === effect.name && hold.placement?.standsFor;
-      const earlier = standsFor && unreached.find(({ key }) => key === standsFor);
-      return earlier && commonParts(hold, earlier).every((part) => parts(effect).includes(part));
-    });
   }
 
   async #waitForReplays(effect: Effect): Promise<void> {
@@ -171,10 +163,8 @@ export class Path {
 
   #listBlockers(effect: Effect): Set<Record> {
     const records = [...this.#earlier.values()];
-    // A cleared function starts afresh: its calls wait for no earlier effect, and no call waits for its earlier calls.
-    const cleared = new Map(records.filter((each) => each.cleared).map((each) => [each.name, each.runToken]));
-    const isLater = (each: Record, name: string) => each.runToken >= (cleared.get(name) ?? 0n);
-    const later = records.filter((each) => isLater(each, effect.name) && isLater(each, each.name));
+    const cleared = records.filter((each) => each.cleared);
+    const later = records.filter((each) => cleared.every(({ runToken }) => each.runToken >= runToken));
     return new Set(later.filter((each) => mayHaveHappened(each) && !this.#isKnownByKey(each, effect)));
   }
 
@@ -220,6 +210,21 @@ function count(counts: Map<string, number>, ids: string[], change: number): void
 function mayHaveHappened({ state, ownerLoss, rejected, placement }: Record): boolean {
   if (state === RecordState.RETRYABLE) return ownerLoss === OwnerLossPolicy.RETRY && !rejected;
   return state !== RecordState.FAILED && !placement?.standsFor;
+}
+
+/**
+ * Returns whether a settled hold was this call, whose arguments change in every attempt as a clock's would.
+ * The call must resemble the hold, and must share nothing with an unreached effect that the hold does not also share.
+ */
+function covers(hold: Record, effect: Effect, unreached: Record[]): boolean {
+  const [own, held, others] = [parts(effect), parts(hold), new Set(unreached.flatMap(parts))];
+  if (hold.name !== effect.name || own.some((part) => others.has(part) && !held.includes(part))) return false;
+  if (hold.state === RecordState.COMPLETED) {
+    const earlier = unreached.find(({ key }) => key === hold.placement?.standsFor);
+    return !!earlier && commonParts(hold, earlier).every((part) => own.includes(part));
+  }
+  const passed = hold.state === RecordState.RETRYABLE && unreached.every(({ runToken }) => runToken <= hold.runToken);
+  return passed && own.some((part) => held.includes(part) && !others.has(part));
 }
 
 const show = ({ name, detail }: Described): string => (detail ? `${name} (${detail})` : name);

@@ -26,6 +26,11 @@ export function storeResult<T>(value: T, kind: "step" | "effect", instances = fa
       const tree = ["instance", 0, "object", ["list"], { status_code: value.status, content: null }];
       return { value, bytes: Buffer.from(PREFIX + JSON.stringify([[RESPONSE_CLASS], tree])) };
     }
+    if (instances && isPlainObject(value) && ["status", "data", "config", "request"].every((name) => name in value)) {
+      // A response of axios also holds its socket and its credentials.
+      const { status, statusText, data } = value;
+      return { ...storeResult({ status, statusText, data }, kind, instances), value };
+    }
     const bytes = Buffer.from(value === undefined ? "" : writeResult(value, kind === "effect", instances));
     if (bytes.length <= RESULT_BYTES_MAX) return { value: readResult(bytes) as T, bytes };
     return { value, whyNot: `it has ${bytes.length} bytes, and the limit is ${RESULT_BYTES_MAX}` };

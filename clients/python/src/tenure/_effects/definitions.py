@@ -8,6 +8,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum
 from types import CodeType
 from typing import Any
 
@@ -48,7 +49,7 @@ class Caller:
         if not _is_same(self.instance, other.instance):
             return "two objects would share one record. Pass key=lambda self, ...: with what distinguishes them"
         if self.arguments != other.arguments:
-            return "its record was already used with other arguments. Pass a key= that distinguishes the calls"
+            return "its record was already used with other arguments or attributes. Pass a key= that distinguishes the calls"
         return ""
 
 
@@ -73,9 +74,7 @@ class Definition:
             message = f"{function!r} needs a name of 1 to {NAME_BYTES_MAX} bytes. Pass name= to tenure.{kind}"
             raise errors.InvalidArgument(message, facts={"field": "name"})
         if yields(function) or yields(inner):
-            message = (
-                f"{self.name} yields, so calling it does no work that a {kind} could record. Return a list instead"
-            )
+            message = f"{self.name} yields, so calling it does no work that could be recorded. Return a list instead"
             raise errors.UnsupportedType(message)
         self.function, self._kind, self._class = function, kind, qualified.split(".")[-2:-1]
         self._signature = inspect.signature(function)
@@ -108,17 +107,26 @@ class Definition:
 
     def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
         """Identify a call. Raises TypeError if the function does not take the arguments."""
-        bound = self._signature.bind(*args, **kwargs)
+        try:
+            bound = self._signature.bind(*args, **kwargs)
+        except TypeError:
+            # Another decorator may supply arguments. Parameter names then no longer match the positions.
+            if self._inner is self.function or not (self._key is None or callable(self._key)):
+                raise
+            bound = inspect.signature(self.function, follow_wrapped=False).bind(*args, **kwargs)
         bound.apply_defaults()
         named = dict(bound.arguments)
         instance = named.pop("self") if next(iter(named), "") == "self" else getattr(self.function, "__self__", None)
-        values = self._list_values(named)
+        values = _list_values(bound.signature, named)
         if self._key is None:
             fields = comparable_fields(instance)
             subclass = instance is not None and [type(instance).__name__] != self._class
             own = [type(instance).__name__] * (subclass and not inspect.ismodule(instance)) + [fields] * bool(fields)
             which: object = [*own, *values]
-            detail, arguments = summarize(fields | named), [type(each).__name__ for each in values if fields_of(each)]
+            detail = summarize(fields | named)
+            arguments = [type(each).__name__ for each in values if fields_of(each) or isinstance(each, Enum)]
+            if not values and not fields:  # Only the object's attributes can distinguish such calls.
+                arguments = _loosely(list(getattr(instance, "__dict__", {}).values()))
         else:
             if callable(self._key):
                 which = self._key(*args, **kwargs)
@@ -139,18 +147,6 @@ class Definition:
             return Identity(which, hashed, detail, Caller(self._inner))
         return Identity(which, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
 
-    def _list_values(self, named: Mapping[str, Any]) -> list[object]:
-        """Return the arguments in order, without trailing defaults, so that a new optional parameter is harmless."""
-        values: list[object] = []
-        length = 0
-        for name, value in named.items():
-            parameter = self._signature.parameters[name]
-            variable = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-            values += value if parameter.kind is parameter.VAR_POSITIONAL else [value]
-            if value if variable else not _is_default(value, parameter.default):
-                length = len(values)
-        return values[:length]
-
     def _captured(self) -> list[object]:
         return captured_by(self._inner, self._assigned)
 
@@ -160,6 +156,19 @@ class Definition:
         code = getattr(self._inner, "__code__", None)
         steps = dis.get_instructions(code) if code is not None and code.co_freevars else ()
         return frozenset(each.argval for each in steps if each.opname == "STORE_DEREF")
+
+
+def _list_values(signature: inspect.Signature, named: Mapping[str, Any]) -> list[object]:
+    """Return the arguments in order, without trailing defaults, so that a new optional parameter is harmless."""
+    values: list[object] = []
+    length = 0
+    for name, value in named.items():
+        parameter = signature.parameters[name]
+        variable = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        values += value if parameter.kind is parameter.VAR_POSITIONAL else [value]
+        if value if variable else not _is_default(value, parameter.default):
+            length = len(values)
+    return values[:length]
 
 
 def _is_default(value: object, default: object) -> bool:

@@ -41,10 +41,16 @@ class Effect:
     ) -> None:
         self._run, self._state, self._call, self._caller = run, run._state, call, caller
         self._idempotency, self._function, self._lookup = idempotency, function, lookup
+        self.has_started = False
 
-    async def run(self, driver: Driver) -> Any:
-        """Return the stored result, or perform the effect and record its outcome."""
+    async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
+        """Return the stored result, or perform the effect and record its outcome. ``check`` can stop it from starting."""
         state, call = self._state, self._call
+        if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
+            message = (
+                f"effect {call} calls itself, and would wait forever. Decorate it once, or give the calls other keys"
+            )
+            raise state.refuse(errors.InvalidArgument(message))
         with state.calling(self._run, call):
             admission = await state.admit(self._run, driver, call)
             beginning = driver.io(state.connection.io_thread, lambda: self._begin(admission), dedup.give_up)
@@ -57,8 +63,9 @@ class Effect:
                 state.path.note_replay(call.key)
                 return await dedup.keep(driver, self._idempotency, begun, found)
             try:
+                check()
                 self._run.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
-            except errors.RunEnded:
+            except errors.TenureError:
                 state.connection.io_thread.post(begun._give_up)
                 raise
             if state.message.attempt > 1 and begun.number == 1 and not state.path.applies:
@@ -66,6 +73,7 @@ class Effect:
                     "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
                     "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
                 )
+            self.has_started = True
             return await dedup.perform(driver, self._idempotency, begun, self._function, call)
 
     async def _begin(self, admission: Admission) -> BeginResult:
@@ -122,17 +130,18 @@ class Effect:
             raise self._doubt(error, admission) from None
 
     def _doubt(self, error: errors.RecordUnknown, admission: Admission) -> errors.RecordUnknown:
+        if admission.hold:
+            job = shlex.quote(f"{self._state.message.tenant}/{self._state.message.job}")
+            message = f"{admission.hold}. `tenure explain {job}` shows how to settle that"
+            return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
         resolve = (
             f"tenure dedup resolve {shlex.quote(admission.key)} --attempt {error.facts.get('attempt', '1')} "
             f"--tenant {shlex.quote(self._state.message.tenant)} --reason checked --as"
         )
         which = f" ({self._call.detail})" if self._call.detail else ""
-        why = admission.hold or (
-            f"{self._call.name} is in doubt{which}: an earlier try timed out, was interrupted or was lost in a "
-            "restore, so it may have happened"
-        )
         message = (
-            f"{why}. It is not repeated until an operator or a program has checked that and settled the doubt. If it "
-            f"happened, run `{resolve} completed`. If not, run `{resolve} retry`"
+            f"{self._call.name} is in doubt{which}: an earlier try failed without a clear rejection, was interrupted or "
+            "was lost in a restore, so it may have happened. It is not repeated until an operator or a program has "
+            f"checked that and settled the doubt. If it happened, run `{resolve} completed`. If not, run `{resolve} retry`"
         )
         return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)

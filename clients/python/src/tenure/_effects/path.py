@@ -13,9 +13,8 @@ Rules
   * A new effect waits while other calls are running, and then for a quiet period, so that concurrent tasks can replay.
     After that it is recorded as in doubt without being tried, which holds the occurrence. An attempt records at most
     one such hold, which *stands for* the most similar effect that was not reached.
-  * A hold that is settled as completed is the earlier effect from then on. A hold that is settled for a retry is
-    *cleared*: its function starts afresh. Its calls need not reach the effects of earlier attempts, and no call needs
-    to reach its earlier calls.
+  * A hold that is settled as completed is the earlier effect from then on. A hold that is settled for a retry may start,
+    but excuses no other call. Only an operator who accepts the new path *clears* the effects of the earlier attempts.
 """
 
 from __future__ import annotations
@@ -173,7 +172,8 @@ class Path:
         placement = dedup_pb2.Placement(decorated=call.decorated, key_definition=definition, inside=call.inside)
         if not self.applies:
             return Admission(call.key, placement)
-        record = (await self._order.load(driver, self._list(driver), lambda _: None)).get(call.key)
+        earlier = await self._order.load(driver, self._list(driver), lambda _: None)
+        record = earlier.get(call.key)
         if record is not None and record.state != RECORD_STATE_RETRYABLE:
             return Admission(self._reach(record), placement)
         await self._wait_for_replays(driver, call, remaining)
@@ -181,12 +181,14 @@ class Path:
             unreached = self._unreached(call)
             if not unreached:
                 return Admission(call.key, placement)
-            if (settled := self._find_settled(call, unreached)) is not None:
-                return Admission(self._reach(settled), placement)
+            holds = (each for each in earlier.values() if each.placement.stands_for and each.key not in self._reached)
+            if (settled := next((each for each in holds if _covers(each, call, unreached)), None)) is not None:
+                self._reach(settled)
+                return Admission(settled.key if settled.state == RECORD_STATE_COMPLETED else call.key, placement)
             if self._hold:
                 raise errors.RecordUnknown(f"{call} did not start either: {self._hold}", reason="RECORD_UNKNOWN")
-            earlier = max(unreached, key=lambda each: _likeness(call, each))
-            placement.stands_for, self._hold = earlier.key, _explain(call, earlier, len(unreached))
+            closest = max(unreached, key=lambda each: _likeness(call, each))
+            placement.stands_for, self._hold = closest.key, _explain(call, closest, len(unreached))
             return Admission(call.key, placement, self._hold)
 
     def _reach(self, record: Record) -> str:
@@ -198,19 +200,6 @@ class Path:
         elif record.placement.stands_for and record.state == dedup_pb2.RECORD_STATE_UNKNOWN:
             self._hold = self._hold or record.error
         return record.key
-
-    def _find_settled(self, call: Call, unreached: list[Record]) -> Record | None:
-        """Return the settled hold that covers a call whose arguments change in every attempt, as a clock's would.
-
-        The call must have all the arguments that the hold and its earlier effect have in common.
-        """
-        by_key = {record.key: record for record in unreached}
-        for hold in (self._earlier or {}).values():
-            earlier = by_key.get(hold.placement.stands_for)
-            settled = hold.state == RECORD_STATE_COMPLETED and hold.name == call.name
-            if settled and earlier is not None and _parts(hold) & _parts(earlier) <= _parts(call):
-                return hold
-        return None
 
     async def _wait_for_replays(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> None:
         if not self._unreached(call, 1):
@@ -264,13 +253,8 @@ class Path:
             return list(islice((each for each in others if not self._is_reached(each)), limit))
 
     def _list_blockers(self, call: Call, earlier: dict[str, Record]) -> deque[Record]:
-        # ``earlier`` is in the order of time, so each function keeps the token of its latest cleared hold.
-        cleared = {each.name: each.run_token for each in earlier.values() if each.cleared}
-        later = (
-            each
-            for each in earlier.values()
-            if each.run_token >= max(cleared.get(call.name, 0), cleared.get(each.name, 0)) and _may_have_happened(each)
-        )
+        cleared = max((each.run_token for each in earlier.values() if each.cleared), default=0)
+        later = (each for each in earlier.values() if each.run_token >= cleared and _may_have_happened(each))
         return deque(each for each in later if not self._is_known_by_key(each, call))
 
     def _is_known_by_key(self, record: Record, call: Call) -> bool:
@@ -296,6 +280,21 @@ def _may_have_happened(record: Record) -> bool:
     if record.state == RECORD_STATE_RETRYABLE:
         return record.owner_loss == dedup_pb2.OWNER_LOSS_POLICY_RETRY and not record.rejected
     return record.state != dedup_pb2.RECORD_STATE_FAILED and not record.placement.stands_for
+
+
+def _covers(hold: Record, call: Call, unreached: list[Record]) -> bool:
+    """Return whether a settled hold was this call, whose arguments change in every attempt as a clock's would.
+
+    The call must resemble the hold, and must share nothing with an unreached effect that the hold does not also share.
+    """
+    own, held = _parts(call), _parts(hold)
+    others = set[str]().union(*map(_parts, unreached))
+    if hold.name != call.name or not (own & others) <= held:
+        return False
+    if hold.state == RECORD_STATE_COMPLETED:
+        return any(each.key == hold.placement.stands_for and held & _parts(each) <= own for each in unreached)
+    passed = all(each.run_token <= hold.run_token for each in unreached)
+    return hold.state == RECORD_STATE_RETRYABLE and passed and bool((own & held) - others)
 
 
 def _parts(call: Call | Record) -> set[str]:

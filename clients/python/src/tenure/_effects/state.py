@@ -90,6 +90,8 @@ class RunState:
         self.root = Call("")  # stands for the handler, which encloses all calls
         # The first caller of each record and step, to detect a different call that would share it.
         self.callers: dict[str, Caller] = {}
+        # The identities that effects have given their own arguments by changing them, as name and digest.
+        self.mutated: set[tuple[str, str]] = set()
         self.running_steps: dict[str, Future[None]] = {}
         self.saved_steps: set[str] = set()
         # The attempts at effects whose outcome the cluster may not know yet.

@@ -176,7 +176,7 @@ class Placement(_message.Message):
     stands_for: _builtins.str
     """Set on an effect that is put in doubt without being tried, because the attempt has left the recorded path: the key
     of the earlier effect that it may repeat. Resolving the record as completed without a result gives it the result
-    of that effect. Resolving it for a retry empties this field, and sets `Record.cleared`.
+    of that effect. Resolving it for a retry lets it start. The field stays set until it does.
     """
     def __init__(
         self,
@@ -254,7 +254,7 @@ class Record(_message.Message):
     rejected: _builtins.bool
     """The value from FailRecordRequest, until the record is begun again or resolved."""
     cleared: _builtins.bool
-    """True if an operator has let this effect start although the attempt had left the recorded path."""
+    """The value of `ResolveRecordRequest.new_path`: later attempts need not reach the effects from before this one."""
     @_builtins.property
     def fence(self) -> Global___Fence: ...
     @_builtins.property
@@ -558,6 +558,7 @@ class ResolveRecordRequest(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    NEW_PATH_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     request_id: _builtins.str
@@ -568,6 +569,10 @@ class ResolveRecordRequest(_message.Message):
     error: _builtins.str
     actor: _builtins.str
     reason: _builtins.str
+    new_path: _builtins.bool
+    """With RESOLUTION_RETRY, for an effect that stands for an earlier one: accepts the handler's new path. No call then
+    waits for the effects of the earlier attempts, so one that the handler makes in another form is repeated.
+    """
     def __init__(
         self,
         *,
@@ -580,10 +585,11 @@ class ResolveRecordRequest(_message.Message):
         error: _builtins.str = ...,
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
+        new_path: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "error", b"error", "key", b"key", "reason", b"reason", "request_id", b"request_id", "resolution", b"resolution", "result", b"result", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "error", b"error", "key", b"key", "new_path", b"new_path", "reason", b"reason", "request_id", b"request_id", "resolution", b"resolution", "result", b"result", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -316,7 +316,8 @@ class FakeJobs(FakeRuns):
             return
         occurrence.state, occurrence.ended_wall_ms = _FINAL.get(verdict.state, OCCURRENCE_STATE_UNKNOWN), self.wall_ms()
         occurrence.held, occurrence.reason = verdict.state == "held", verdict.reason or run.interrupt_cause
-        not_done = sum(record.state in _NOT_DONE for record in self.effects(run.idempotency_key))
+        tried = (record for record in self.effects(run.idempotency_key) if not record.placement.stands_for)
+        not_done = sum(record.state in _NOT_DONE for record in tried)
         if verdict.state == "succeeded" and not_done:
             occurrence.reason = f"effects_not_done: {not_done}"
         self._continue_if_resolved(each)

@@ -224,7 +224,7 @@ class FakeRecords(FakeLeases):
             self._finish(record, RECORD_STATE_COMPLETED, result=earlier.result, error=earlier.error)
         else:
             if request.resolution == dedup_pb2.RESOLUTION_RETRY and record.placement.stands_for:
-                record.placement.stands_for, record.cleared = "", True
+                record.cleared = request.new_path
             self._finish(record, _RESOLVED[request.resolution], error=request.error)
         record.rejected = False
         self._on_record_resolved(record)
