@@ -93,7 +93,7 @@ def changed_path_lines(tenant: str, key: str, attempt: int, flags: str, earlier:
         "  Calls of an effect with a key are not held for their wording or their order.",
         "  If the earlier call did this work, skip the new call and use the earlier result:",
         commands["happened"],
-        "  If it is new work, run only this call. The next new call is held again, unless the earlier ones are reached:",
+        "  If it is new work, run only this call. The next new call is held too, unless the earlier ones are reached:",
         commands["not_happened"],
         "  If the earlier calls are obsolete, run this and all later calls. Any that is an earlier one in another form",
         "  is repeated:",

@@ -49,7 +49,7 @@ class Caller:
         if not _is_same(self.instance, other.instance):
             return "two objects would share one record. Pass key=lambda self, ...: with what distinguishes them"
         if self.arguments != other.arguments:
-            return "its record was already used with other arguments or attributes. Pass a key= that distinguishes the calls"
+            return "its record was used with other arguments or attributes. Pass a key= that distinguishes the calls"
         return ""
 
 

@@ -44,12 +44,10 @@ class Effect:
         self.has_started = False
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
-        """Return the stored result, or perform the effect and record its outcome. ``check`` can stop it from starting."""
+        """Return the stored result, or perform the effect and record its outcome. ``check`` can stop its start."""
         state, call = self._state, self._call
         if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
-            message = (
-                f"effect {call} calls itself, and would wait forever. Decorate it once, or give the calls other keys"
-            )
+            message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
             raise state.refuse(errors.InvalidArgument(message))
         with state.calling(self._run, call):
             admission = await state.admit(self._run, driver, call)
@@ -140,8 +138,9 @@ class Effect:
         )
         which = f" ({self._call.detail})" if self._call.detail else ""
         message = (
-            f"{self._call.name} is in doubt{which}: an earlier try failed without a clear rejection, was interrupted or "
-            "was lost in a restore, so it may have happened. It is not repeated until an operator or a program has "
-            f"checked that and settled the doubt. If it happened, run `{resolve} completed`. If not, run `{resolve} retry`"
+            f"{self._call.name} is in doubt{which}: an earlier try failed without a clear rejection, was interrupted "
+            "or was lost in a restore, so it may have happened. It is not repeated until an operator or a program has "
+            f"checked that and settled the doubt. If it happened, run `{resolve} completed`. If not, run "
+            f"`{resolve} retry`"
         )
         return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)

@@ -13,8 +13,8 @@ Rules
   * A new effect waits while other calls are running, and then for a quiet period, so that concurrent tasks can replay.
     After that it is recorded as in doubt without being tried, which holds the occurrence. An attempt records at most
     one such hold, which *stands for* the most similar effect that was not reached.
-  * A hold that is settled as completed is the earlier effect from then on. A hold that is settled for a retry may start,
-    but excuses no other call. Only an operator who accepts the new path *clears* the effects of the earlier attempts.
+  * A hold that is settled as completed is the earlier effect from then on. A hold that is settled for a retry may
+    start, but excuses no other call. Only an operator who accepts the new path *clears* the earlier attempts' effects.
 """
 
 from __future__ import annotations
