@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 EXPIRES_MS = 12 * 3_600_000
 CALL_S = 10.0
+# Access tokens need this feature level. A new cluster is ready before it has one, if its last voter starts late.
+TOKENS_LEVEL = 2
 TOKEN_BYTES = 24  # With a longer token, the link and its label would not fit into 80 columns.
 
 
@@ -34,7 +36,7 @@ async def announce_dashboard(cluster: DevCluster, seen: Observed) -> None:
         reason="the link to the dashboard",
     )
     try:
-        await node.until_ready()
+        await node.until_ready(TOKENS_LEVEL)
         async with grpc.aio.insecure_channel(node.address) as channel:
             await access_pb2_grpc.AccessServiceStub(channel).CreateToken(request, timeout=CALL_S)
     except (DevError, grpc.aio.AioRpcError) as error:
