@@ -75,6 +75,21 @@ async def test_a_settled_hold_waits_for_the_end_of_a_pause(address, start, style
     assert mail.received == ["ann", "bob"]
 
 
+async def test_a_forgotten_hold_continues_after_a_rollback(address, start, style, mail):
+    send = style.effect(lambda to, text: mail.send(to))
+
+    async def handler(run):
+        for to in ("ann", "bob"):
+            await send(to, "Hi" if run.attempt == 2 else "Hello")
+            fail_first(run)
+
+    async with start(handler) as job:
+        key = (await job.doubt()).key
+        await command("dedup", "resolve", key, "--attempt", 1, "--as", "forget", "--reason", "back", address=address)
+        assert (await job.reaches("SUCCEEDED")).reason == ""
+    assert mail.received == ["ann", "bob"]
+
+
 async def test_a_caught_full_record_store_fails_the_run(folder, style, mail):
     send = style.effect(mail.send)
 
