@@ -1,4 +1,4 @@
-"""What the cluster stores and enforces of an occurrence's recorded path. ``World`` checks snapshots at every step."""
+"""The cluster's part of an occurrence's recorded path. ``World`` checks snapshots at every step."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""What identifies the calls of decorated functions, and what the decorators do with mistakes."""
+"""The identity of decorated calls, and the errors that the decorators raise for mistakes."""
 
 import asyncio
 import contextlib

@@ -32,7 +32,7 @@ def is_current(name: str, key_definition: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """What could distinguish two calls of one attempt that have the same identity."""
+    """The facts that can distinguish two calls of one attempt that have the same identity."""
 
     function: object
     captured: Sequence[object] = ()
