@@ -49,7 +49,7 @@ from bench.clusters import Tenure
 from bench.command import EXIT_FAILED, EXIT_SIGNALLED, at_least, check_cpu_load, parse_options, run_until_signal
 from bench.jobs import until
 from bench.schedulers import NotMeasured
-from sidecar.core.tenants import QUOTA_KINDS
+from sidecar.core.coordination.tenants import QUOTA_KINDS
 from sidecar.dev.processes import Process
 from sidecar.dev.state_dir import StateDir
 

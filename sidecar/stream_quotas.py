@@ -1,6 +1,6 @@
 """Quotas on the long-lived streams that tenants hold at one node: watches and lease observers.
 
-Each node counts its own streams. The rules are those of the replicated resources (core/tenants.py): a tenant never
+Each node counts its own streams. The rules are those of the replicated resources (tenants.py): a tenant never
 exceeds its quota, and small tenants may use a reserve when another tenant has filled the node's limit.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection
 
-from sidecar.core.tenants import fits_reserve
+from sidecar.core.coordination.tenants import fits_reserve
 
 
 class StreamsFullError(Exception):

@@ -21,9 +21,9 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from sidecar.core.event_history import EventHistory
-from sidecar.core.events import Event, Kind
-from sidecar.core.tenants import OBSERVERS, WATCHES
+from sidecar.core.coordination.tenants import OBSERVERS, WATCHES
+from sidecar.core.kernel.event_history import EventHistory
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.proposer import Failed, Subscriber
 from sidecar.stream_quotas import StreamQuota
 

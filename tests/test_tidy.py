@@ -153,14 +153,15 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
         "sidecar.files",
         (
             "tenure.v1",
-            "sidecar.core.costs",
-            "sidecar.core.specification",
+            "sidecar.core.kernel.costs",
+            "sidecar.core.jobs.specification",
             "sidecar.scheduling",
             "sidecar.services",
             "sidecar.text",
             "sidecar.files",
         ),
     ),
+    ("sidecar.migrate", ("tenure.v1", "sidecar")),
     (
         "sidecar.dev",
         ("sidecar.link_tokens", "tenure", "sidecar.tls.issue", "sidecar.files", "sidecar.text", "sidecar.dev"),

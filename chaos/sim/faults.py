@@ -10,8 +10,8 @@ from chaos.sim.profiles import MILLISECOND, SECOND
 from chaos.sim.world.disk import NO_SPACE
 from chaos.sim.world.world import Host, HostState, World
 from sidecar.core.commands import SetSwitch, SettleRun, SwitchMode
-from sidecar.core.costs import Cost
-from sidecar.core.events import Event, Kind
+from sidecar.core.kernel.costs import Cost
+from sidecar.core.kernel.events import Event, Kind
 
 Direction = tuple[str, str]
 _LONG_TTL_MS = 4_000

@@ -22,7 +22,7 @@ from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_
 from sidecar.cli.terminal.options import Actor, AllTenants, Reason, duration
 from sidecar.cli.terminal.stubs import budget_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
-from sidecar.core.costs import Cost, Unit, format_amount, format_change
+from sidecar.core.kernel.costs import Cost, Unit, format_amount, format_change
 from sidecar.files.budgets import UNITS, parse_amount
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration

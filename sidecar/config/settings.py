@@ -30,7 +30,7 @@ from sidecar.config.values import (
     whole_number,
 )
 from sidecar.core.commands import Limits
-from sidecar.core.levels import latest_defaults
+from sidecar.core.kernel.levels import latest_defaults
 
 PREFIX = "TENURE_"
 DEFAULT_SOCKET = "/run/tenure/tenure.sock"

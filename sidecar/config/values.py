@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from sidecar.core.field_bounds import TENANT_BYTES_MAX
+from sidecar.core.kernel.field_bounds import TENANT_BYTES_MAX
 
 HTTP_URL = re.compile(
     r"https?://[A-Za-z0-9._-]+(:\d{1,5})?(/[\w.~/-]*)?|https?://\[[0-9a-fA-F:]+\](:\d{1,5})?(/[\w.~/-]*)?", re.ASCII

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.audit import Audit
-from sidecar.core.budgets import Budgets
 from sidecar.core.commands import ApplyFile, ApplyJobs, SetBudget, SetSharedLimit
-from sidecar.core.jobs import Jobs
-from sidecar.core.part import Handlers, Part
-from sidecar.core.results import JobRolledBack, JobsApplied, Refused
-from sidecar.core.shared_limits import SharedLimits
+from sidecar.core.extensions.access.audit import Audit
+from sidecar.core.extensions.budgets.budgets import Budgets
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.shared_limits import SharedLimits
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import JobRolledBack, JobsApplied, Refused
 
 
 class Files(Part):

@@ -15,11 +15,12 @@ from typing import Any, get_args, get_type_hints
 import msgspec
 
 from sidecar.core import commands as c
-from sidecar.core import field_bounds, windows
-from sidecar.core import specification as s
-from sidecar.core.costs import AMOUNT_MAX, Cost
-from sidecar.core.identity import Author
-from sidecar.core.levels import LEVEL
+from sidecar.core.extensions.budgets import windows
+from sidecar.core.jobs import specification as s
+from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.costs import AMOUNT_MAX, Cost
+from sidecar.core.kernel.identity import Author
+from sidecar.core.kernel.levels import LEVEL
 
 MULTIPLIER_MIN_PERCENT, MULTIPLIER_MAX_PERCENT = 100, 10_000
 DESCRIPTION_BYTES_MAX = 1_024

@@ -14,8 +14,10 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from sidecar.core.costs import NOTHING, BudgetSpec, Cost
-from sidecar.core.field_bounds import (
+from sidecar.core.extensions.budgets.windows import UTC, Offsets
+from sidecar.core.jobs.specification import Decision, HookTargets, JobSpec
+from sidecar.core.kernel.costs import NOTHING, BudgetSpec, Cost
+from sidecar.core.kernel.field_bounds import (
     CAPACITY_MAX,
     COUNT_MAX,
     DISCONNECT_GRACE_DEFAULT_MS,
@@ -60,10 +62,8 @@ from sidecar.core.field_bounds import (
     Tenant,
     Why,
 )
-from sidecar.core.identity import Author, Role
-from sidecar.core.levels import LEVEL, Becomes, Since
-from sidecar.core.specification import Decision, HookTargets, JobSpec
-from sidecar.core.windows import UTC, Offsets
+from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.levels import LEVEL, Becomes, Since
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):

@@ -11,15 +11,15 @@ from __future__ import annotations
 
 from sidecar.core import bounds
 from sidecar.core import commands as c
-from sidecar.core.budgets import Budgets
-from sidecar.core.context import Context
-from sidecar.core.identity import Author
-from sidecar.core.jobs import Growth, Job, Jobs
-from sidecar.core.occurrences import Occurrences
-from sidecar.core.results import Reason, Refused
-from sidecar.core.retries import Retries
-from sidecar.core.shared_limits import SharedLimits
-from sidecar.core.switches import Switches
+from sidecar.core.coordination.switches import Switches
+from sidecar.core.extensions.budgets.budgets import Budgets
+from sidecar.core.jobs.jobs import Growth, Job, Jobs
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.retries import Retries
+from sidecar.core.jobs.shared_limits import SharedLimits
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.identity import Author
+from sidecar.core.kernel.results import Reason, Refused
 
 
 def find_rejection(context: Context, command: c.Command, by: Author, earlier: Growth) -> Refused | None:

@@ -38,12 +38,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core import bounds
-from sidecar.core.access import Tokens
 from sidecar.core.apply_file import Files
-from sidecar.core.approvals import Approvals
-from sidecar.core.audit import Audit
-from sidecar.core.budget_alerts import BudgetAlerts
-from sidecar.core.budgets import Budgets
 from sidecar.core.commands import (
     AcquireLease,
     AttachSession,
@@ -63,28 +58,43 @@ from sidecar.core.commands import (
     SwitchMode,
     Tick,
 )
-from sidecar.core.context import Context
-from sidecar.core.corrections import Corrections
-from sidecar.core.coverage import Coverage
-from sidecar.core.definitions import Definitions
-from sidecar.core.estimates import Estimates
-from sidecar.core.events import Event, Kind
-from sidecar.core.gates import Gates
-from sidecar.core.held_jobs import HeldJobs
-from sidecar.core.holds import Holds
-from sidecar.core.hooks import Hooks
-from sidecar.core.jobs import Jobs
-from sidecar.core.leases import Leases
-from sidecar.core.levels import FeatureLevel
-from sidecar.core.limit_queues import LimitQueues
-from sidecar.core.occurrences import Occurrences
-from sidecar.core.part import Part
-from sidecar.core.progress import Progress
-from sidecar.core.reads import Reads
-from sidecar.core.records import Records
-from sidecar.core.requests import Requests, fingerprint_of
-from sidecar.core.restored import RESTORED, Restoration, Restored, next_safe_value
-from sidecar.core.results import (
+from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.records import Records
+from sidecar.core.coordination.requests import Requests, fingerprint_of
+from sidecar.core.coordination.sessions import Sessions
+from sidecar.core.coordination.steps import Steps
+from sidecar.core.coordination.switches import Switches
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.extensions.access.audit import Audit
+from sidecar.core.extensions.access.tokens import Tokens
+from sidecar.core.extensions.approvals.approvals import Approvals
+from sidecar.core.extensions.budgets.budgets import Budgets
+from sidecar.core.extensions.budgets.corrections import Corrections
+from sidecar.core.extensions.budgets.coverage import Coverage
+from sidecar.core.extensions.budgets.estimates import Estimates
+from sidecar.core.extensions.budgets.run_costs import RunCosts
+from sidecar.core.extensions.budgets.spending import Spending
+from sidecar.core.extensions.gates import Gates
+from sidecar.core.extensions.notifications.blocked_jobs import HeldJobs
+from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
+from sidecar.core.extensions.notifications.webhooks import Hooks
+from sidecar.core.jobs.definitions import Definitions
+from sidecar.core.jobs.holds import Holds
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.limit_queues import LimitQueues
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.progress import Progress
+from sidecar.core.jobs.restored import RESTORED, Restoration, Restored, next_safe_value
+from sidecar.core.jobs.retries import Retries
+from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.shared_limits import SharedLimits
+from sidecar.core.jobs.start_rate import StartRate
+from sidecar.core.jobs.tombstones import Tombstones
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.levels import FeatureLevel
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.results import (
     UNCACHED_REASONS,
     BeginOutcome,
     Done,
@@ -97,18 +107,8 @@ from sidecar.core.results import (
     Result,
     SessionAttached,
 )
-from sidecar.core.retries import Retries
-from sidecar.core.run_costs import RunCosts
-from sidecar.core.runs import Runs
-from sidecar.core.sessions import Sessions
-from sidecar.core.shared_limits import SharedLimits
-from sidecar.core.snapshot import Captured, Saved, SnapshotError, Stored
-from sidecar.core.spending import Spending
-from sidecar.core.start_rate import StartRate
-from sidecar.core.steps import Steps
-from sidecar.core.switches import Switches
-from sidecar.core.tenants import Tenants
-from sidecar.core.tombstones import Tombstones
+from sidecar.core.kernel.snapshot import Captured, Saved, SnapshotError, Stored
+from sidecar.core.reads import Reads
 from sidecar.core.wiring import CLUSTER_ACTOR, PartFactory, Wiring, with_callbacks
 
 __all__ = ["Captured", "Machine", "SnapshotError"]

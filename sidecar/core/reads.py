@@ -5,46 +5,47 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import islice, takewhile
 
-from sidecar.core import approval_facts, dry_runs
-from sidecar.core.access import Token, Tokens
-from sidecar.core.approvals import Approvals
-from sidecar.core.audit import Audit, Change, Partition
-from sidecar.core.budgets import Budgets
+from sidecar.core import dry_runs
 from sidecar.core.commands import (
     ApplyJobs,
     Command,
     Limits,
     Stamp,
 )
-from sidecar.core.context import Context
-from sidecar.core.costs import NOTHING, Cost
-from sidecar.core.definitions import Definitions
-from sidecar.core.estimates import Estimates
-from sidecar.core.event_history import EventHistory
-from sidecar.core.events import Event
-from sidecar.core.gates import Gates
-from sidecar.core.hooks import Hooks, Scope
-from sidecar.core.identity import Author
-from sidecar.core.jobs import Growth, Job, JobRevision, Jobs
-from sidecar.core.leases import Lease, Leases
-from sidecar.core.levels import FeatureLevel
-from sidecar.core.notifications import Told
-from sidecar.core.occurrence_rows import Occurrence, OccurrenceState, progress_key
-from sidecar.core.occurrences import Occurrences
-from sidecar.core.records import Record, Records, RecordState
-from sidecar.core.requests import Requests
-from sidecar.core.restored import Restoration
-from sidecar.core.results import Refused, Result
-from sidecar.core.retries import Retries
-from sidecar.core.run_costs import RunCosts
-from sidecar.core.runs import Run, Runs, Worker
-from sidecar.core.sessions import Session, Sessions
-from sidecar.core.shared_limits import SharedLimit, SharedLimits
-from sidecar.core.spending import Spending
-from sidecar.core.start_rate import StartRate
-from sidecar.core.steps import Steps, StoredStep
-from sidecar.core.switches import Switch, Switches
-from sidecar.core.tenants import Shares, Tenants, Usage
+from sidecar.core.coordination.leases import Lease, Leases
+from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.requests import Requests
+from sidecar.core.coordination.sessions import Session, Sessions
+from sidecar.core.coordination.steps import Steps, StoredStep
+from sidecar.core.coordination.switches import Switch, Switches
+from sidecar.core.coordination.tenants import Shares, Tenants, Usage
+from sidecar.core.extensions.access.audit import Audit, Change, Partition
+from sidecar.core.extensions.access.tokens import Token, Tokens
+from sidecar.core.extensions.approvals import facts as approval_facts
+from sidecar.core.extensions.approvals.approvals import Approvals
+from sidecar.core.extensions.budgets.budgets import Budgets
+from sidecar.core.extensions.budgets.estimates import Estimates
+from sidecar.core.extensions.budgets.run_costs import RunCosts
+from sidecar.core.extensions.budgets.spending import Spending
+from sidecar.core.extensions.gates import Gates
+from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.webhooks import Hooks, Scope
+from sidecar.core.jobs.definitions import Definitions
+from sidecar.core.jobs.jobs import Growth, Job, JobRevision, Jobs
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, progress_key
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.restored import Restoration
+from sidecar.core.jobs.retries import Retries
+from sidecar.core.jobs.runs import Run, Runs, Worker
+from sidecar.core.jobs.shared_limits import SharedLimit, SharedLimits
+from sidecar.core.jobs.start_rate import StartRate
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import NOTHING, Cost
+from sidecar.core.kernel.event_history import EventHistory
+from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.identity import Author
+from sidecar.core.kernel.levels import FeatureLevel
+from sidecar.core.kernel.results import Refused, Result
 
 
 class Reads:

@@ -12,30 +12,30 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from sidecar.core.approvals import ApprovalCallbacks, Approvals
-from sidecar.core.budget_alerts import BudgetAlerts
-from sidecar.core.budgets import Shortage
-from sidecar.core.context import Context
-from sidecar.core.coverage import Coverage
-from sidecar.core.definitions import Definitions
-from sidecar.core.events import Kind
-from sidecar.core.gates import GateCallbacks
-from sidecar.core.held_jobs import HeldJobs
-from sidecar.core.hooks import Hooks
-from sidecar.core.jobs import Job, JobCallbacks, Jobs
-from sidecar.core.leases import Leases
-from sidecar.core.limit_queues import LimitQueues
-from sidecar.core.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState
-from sidecar.core.occurrences import OccurrenceCallbacks, Occurrences
-from sidecar.core.part import EndedSession, Part
-from sidecar.core.run_costs import RunCosts
-from sidecar.core.runs import Runs
-from sidecar.core.sessions import Session, SessionCallbacks, Sessions
-from sidecar.core.shared_limits import SharedLimitCallbacks
-from sidecar.core.specification import JobSpec
-from sidecar.core.spending import Spending
-from sidecar.core.switches import Switch, SwitchCallbacks
-from sidecar.core.waits import Question
+from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.sessions import Session, SessionCallbacks, Sessions
+from sidecar.core.coordination.switches import Switch, SwitchCallbacks
+from sidecar.core.extensions.approvals.approvals import ApprovalCallbacks, Approvals
+from sidecar.core.extensions.budgets.budgets import Shortage
+from sidecar.core.extensions.budgets.coverage import Coverage
+from sidecar.core.extensions.budgets.run_costs import RunCosts
+from sidecar.core.extensions.budgets.spending import Spending
+from sidecar.core.extensions.gates import GateCallbacks
+from sidecar.core.extensions.notifications.blocked_jobs import HeldJobs
+from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
+from sidecar.core.extensions.notifications.webhooks import Hooks
+from sidecar.core.jobs.definitions import Definitions
+from sidecar.core.jobs.jobs import Job, JobCallbacks, Jobs
+from sidecar.core.jobs.limit_queues import LimitQueues
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState
+from sidecar.core.jobs.occurrences import OccurrenceCallbacks, Occurrences
+from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.shared_limits import SharedLimitCallbacks
+from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.jobs.waits import Question
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.part import EndedSession, Part
 
 # The actor that is recorded for changes that the cluster makes on its own.
 CLUSTER_ACTOR = "tenure"

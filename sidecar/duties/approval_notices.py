@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.approval_facts import format_payload
-from sidecar.core.approvals import describe_change
-from sidecar.core.hooks import is_job
+from sidecar.core.extensions.approvals.approvals import describe_change
+from sidecar.core.extensions.approvals.facts import format_payload
+from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.webhooks import is_job
+from sidecar.core.jobs.waits import Cause
 from sidecar.core.machine import Machine
-from sidecar.core.notifications import Told
-from sidecar.core.waits import Cause
 
 
 def add_facts(machine: Machine, notification: Told) -> tuple[Told, bool]:

@@ -28,11 +28,11 @@ from msgspec.structs import replace
 
 from sidecar.consensus.ports import Clock
 from sidecar.core.commands import AddApprovalLink, Command, HookTried, MessageTried, RequestKey, TellLate, TriggerJob
-from sidecar.core.events import Event, Kind
-from sidecar.core.hooks import BY_HOOK, is_job
-from sidecar.core.notifications import NEEDS_APPROVAL, Told
-from sidecar.core.receivers import CHATS, PAGERS, Receiver, check_options, receiver_of
-from sidecar.core.results import Reason, Refused
+from sidecar.core.extensions.notifications.notifications import NEEDS_APPROVAL, Told
+from sidecar.core.extensions.notifications.receivers import CHATS, PAGERS, Receiver, check_options, receiver_of
+from sidecar.core.extensions.notifications.webhooks import BY_HOOK, is_job
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Reason, Refused
 from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.duties.approval_notices import add_facts
 from sidecar.duties.formats import Sender, render

@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol
 from sidecar.consensus.ports import Clock
 from sidecar.consensus.versions import VoterVersion
 from sidecar.core.commands import IdentifyCluster, NameCluster, SetLevel
-from sidecar.core.levels import RELEASES
+from sidecar.core.kernel.levels import RELEASES
 from sidecar.proposer import Failed, Outcome, Proposer
 
 log = logging.getLogger("tenure.levels")

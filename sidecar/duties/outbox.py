@@ -21,8 +21,8 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from sidecar.core.notifications import Subject, Told
-from sidecar.core.receivers import CHATS, PAGERS, Receiver, receiver_of
+from sidecar.core.extensions.notifications.notifications import Subject, Told
+from sidecar.core.extensions.notifications.receivers import CHATS, PAGERS, Receiver, receiver_of
 
 PATIENCE_MS = 300_000
 REJECTION_FRESH_MS = 2_000

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from sidecar.consensus.ports import Clock
 from sidecar.core.commands import SetNodesAway
-from sidecar.core.field_bounds import TTL_MAX_MS
+from sidecar.core.kernel.field_bounds import TTL_MAX_MS
 from sidecar.proposer import Outcome, Proposer
 
 POLL_S = 0.25

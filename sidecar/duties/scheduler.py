@@ -32,9 +32,9 @@ import msgspec
 
 from sidecar.consensus.ports import Clock
 from sidecar.core.commands import Due, Missed, SettleDue, Settlement, SetTzdata
-from sidecar.core.events import Event, Kind
-from sidecar.core.jobs import Job
-from sidecar.core.results import Refused
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Refused
 from sidecar.duties.timer import round_to_beat
 from sidecar.proposer import Failed, Outcome, Proposer
 from sidecar.scheduling.misfires import Plan, plan

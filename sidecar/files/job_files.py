@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
     from tenure.v1 import budget_pb2, job_pb2, limit_pb2
 
-    from sidecar.core.specification import Schedule
+    from sidecar.core.jobs.specification import Schedule
     from sidecar.scheduling.schedules import Problem as ScheduleProblem
 
 STDIN = "-"
@@ -504,7 +504,7 @@ def compact_json(value: object) -> bytes:
 
 def as_schedule(given: job_pb2.Schedule) -> Schedule:
     """Convert a schedule from the API's message to the core's type."""
-    from sidecar.core.specification import DstPolicy, Schedule, ScheduleKind
+    from sidecar.core.jobs.specification import DstPolicy, Schedule, ScheduleKind
 
     kinds = {
         "cron": ScheduleKind.CRON, "interval": ScheduleKind.INTERVAL, "once_wall_ms": ScheduleKind.ONCE,

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from sidecar.core.commands import Request, Stamp
-from sidecar.core.levels import has_added_fields, omit_added_defaults
+from sidecar.core.kernel.levels import has_added_fields, omit_added_defaults
 
 # The deduplication window tracks this many sequence numbers per node, starting at the node's oldest number that is not
 # applied yet. A node never has this many proposals in flight. If a proposal's number still falls out of the window, the

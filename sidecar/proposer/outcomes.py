@@ -8,8 +8,8 @@ from typing import Protocol
 
 import msgspec
 
-from sidecar.core.events import Event
-from sidecar.core.results import Result
+from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.results import Result
 
 
 @unique

@@ -44,14 +44,14 @@ from sidecar.core.commands import (
     Stamp,
     Tick,
 )
-from sidecar.core.events import Event, Kind
-from sidecar.core.identity import Author
-from sidecar.core.levels import LEVEL, NewerLevel, as_of_level, required_level
+from sidecar.core.coordination.tenants import LEVEL_2_KINDS, REQUESTS
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.identity import Author
+from sidecar.core.kernel.levels import LEVEL, NewerLevel, as_of_level, required_level
+from sidecar.core.kernel.results import Reason, Refused, Result, SessionsRenewed
+from sidecar.core.kernel.snapshot import array_start, as_bytes, never_yield
 from sidecar.core.machine import Captured as MachineCaptured
 from sidecar.core.machine import Machine
-from sidecar.core.results import Reason, Refused, Result, SessionsRenewed
-from sidecar.core.snapshot import array_start, as_bytes, never_yield
-from sidecar.core.tenants import LEVEL_2_KINDS, REQUESTS
 from sidecar.proposer.batches import (
     BATCH_OVERHEAD_BYTES,
     AppliedWindow,

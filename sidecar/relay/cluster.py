@@ -6,7 +6,7 @@ Rules:
 2. A cluster below feature level 3 has no identity. Once the relay has seen a history, it uses no voter that may still
    bootstrap. It also rejects a single node that lacks entries that the relay has seen committed, because the only
    member of a cluster has all of them. Each call carries what the relay has seen, and a node that has always been alone
-   rejects the calls of a relay that has seen several members (services/calls/authentication.py).
+   rejects the calls of a relay that has seen several members (services/calls/access/authentication.py).
 3. The relay never uses a voter that reports that it runs a second cluster.
 4. The relay forgets all this only when it restarts, or when it gets a certificate for another ``cluster_id``.
 """

@@ -23,7 +23,7 @@ from functools import cached_property, lru_cache
 
 from cronsim import CronSim, CronSimError
 
-from sidecar.core.specification import TEXT_BYTES_MAX
+from sidecar.core.jobs.specification import TEXT_BYTES_MAX
 
 ALIASES = {
     "@hourly": "0 * * * *",

@@ -6,8 +6,8 @@ import re
 from datetime import timedelta
 from functools import lru_cache
 
-from sidecar.core.jobs import Job
-from sidecar.core.specification import Schedule
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.specification import Schedule
 from sidecar.scheduling.schedules import COMPILED_MAX, ScheduleError, compile_schedule
 from sidecar.scheduling.zones import zone
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import msgspec
 
-from sidecar.core.specification import MISFIRE_THRESHOLD_MS, JobSpec, Misfire
+from sidecar.core.jobs.specification import MISFIRE_THRESHOLD_MS, JobSpec, Misfire
 from sidecar.scheduling.schedules import Compiled
 
 MISFIRE_SKIP = "misfire_skip"

@@ -13,7 +13,7 @@ from functools import lru_cache
 
 import msgspec
 
-from sidecar.core.specification import (
+from sidecar.core.jobs.specification import (
     AFTER_MAX_MS,
     INTERVAL_MAX_MS,
     INTERVAL_MIN_MS,

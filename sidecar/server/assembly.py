@@ -22,7 +22,7 @@ from sidecar.consensus.node import Node, NodeSettings
 from sidecar.consensus.ports import StoreError, StoreIdentity
 from sidecar.consensus.snapshots import FileSnapshotStore
 from sidecar.consensus.transport import TcpPeerTransport, TransportError
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.machine import Machine
 from sidecar.duties.hooks import Hooks
 from sidecar.duties.levels import Levels

@@ -11,7 +11,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 from tenure.v1 import budget_pb2
 
-from sidecar.core.costs import Unit
+from sidecar.core.kernel.costs import Unit
 from sidecar.core.machine import Machine
 from sidecar.server.job_metrics import LABELS as JOB_LABELS
 from sidecar.server.job_metrics import jobs_with_series

@@ -12,10 +12,15 @@ import contextlib
 import grpc
 
 from sidecar.config.settings import Settings
-from sidecar.core.identity import Role
+from sidecar.core.kernel.identity import Role
 from sidecar.runtime import Runtime
 from sidecar.server.listeners import TcpCertificates, UnixSocket, add_tcp_port
-from sidecar.services.calls.authentication import ANYBODY, Authenticator, CertificateAuthenticator, RelayAuthenticator
+from sidecar.services.calls.access.authentication import (
+    ANYBODY,
+    Authenticator,
+    CertificateAuthenticator,
+    RelayAuthenticator,
+)
 from sidecar.services.calls.caller import Access
 from sidecar.services.calls.open_calls import with_reserve
 from sidecar.services.registration import SERVER_OPTIONS, Api

@@ -16,8 +16,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from sidecar.core.events import Event, Kind
-from sidecar.core.jobs import Job
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
 from sidecar.scheduling.expected import expected_ms
 from sidecar.server.turns import take_in_turns

@@ -13,12 +13,12 @@ from typing import Any
 
 from sidecar.config.settings import Settings
 from sidecar.config.values import OTLP_FROM_ENV
-from sidecar.core.events import Event, Kind
-from sidecar.core.occurrence_rows import NOT_NOW, SETTLED, Occurrence, OccurrenceState, Step
+from sidecar.core.jobs.occurrence_rows import NOT_NOW, SETTLED, Occurrence, OccurrenceState, Step
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.observability import logs
 from sidecar.observability.traces import Spans, is_disabled
 from sidecar.runtime import Runtime
-from sidecar.services.calls.secret_text import conceal, mark_stored
+from sidecar.services.calls.access.secret_text import conceal, mark_stored
 from sidecar.services.translate import traces
 from sidecar.version import VERSION
 

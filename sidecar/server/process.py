@@ -45,7 +45,7 @@ from sidecar.server.occurrence_spans import OccurrenceSpans, start_export
 from sidecar.server.sampler import Sampler
 from sidecar.server.scheduled_backups import ScheduledBackups
 from sidecar.server.sizing import shortages_here
-from sidecar.services.calls.roles import ROUTES
+from sidecar.services.calls.access.roles import ROUTES
 from sidecar.tls.contexts import CertificateError, PeerContexts, peer_contexts
 from sidecar.version import VERSION
 from sidecar.web.health import Health, HealthServer

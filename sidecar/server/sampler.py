@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from sidecar.consensus.connection import TransportCounters
 from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.log_store import SqliteLogStore
-from sidecar.core.events import Event, Kind
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.duties.timer import round_to_beat
 from sidecar.observability.logs import Log
 from sidecar.runtime import Runtime

@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING
 
 from tenure.v1 import access_pb2, lease_pb2
 
-from sidecar.core import commands, field_bounds, results
-from sidecar.core.access import Token
-from sidecar.core.identity import Role
+from sidecar.core import commands
+from sidecar.core.extensions.access.tokens import Token
+from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.identity import Role
 from sidecar.services.calls import fields as check
-from sidecar.services.calls import roles
+from sidecar.services.calls.access import roles
 from sidecar.services.calls.caller import Access, Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
 from sidecar.services.calls.resource import Resource

@@ -12,11 +12,12 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 from tenure.v1 import budget_pb2
 
-from sidecar.core import commands, field_bounds, results
-from sidecar.core.jobs import Growth
+from sidecar.core import commands
+from sidecar.core.jobs.jobs import Growth
+from sidecar.core.kernel import field_bounds, results
 from sidecar.services.budgets import budget_command
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.audit_log import object_of, with_audit_log
+from sidecar.services.calls.access.audit_log import object_of, with_audit_log
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, problem
 from sidecar.services.calls.resource import respond_to_outcome

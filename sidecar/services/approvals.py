@@ -9,11 +9,12 @@ from msgspec.structs import replace
 from tenure.v1 import approval_pb2 as pb
 from tenure.v1 import lease_pb2
 
-from sidecar.core import commands, field_bounds
-from sidecar.core.identity import Role
-from sidecar.core.occurrence_rows import Occurrence
-from sidecar.core.results import Reason, Refused
-from sidecar.core.specification import URL_BYTES_MAX, Decision
+from sidecar.core import commands
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.specification import URL_BYTES_MAX, Decision
+from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.results import Reason, Refused
 from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Access, Answer, Caller, allows_empty_tenant

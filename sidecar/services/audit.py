@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from tenure.v1 import access_pb2, audit_pb2, lease_pb2
 
-from sidecar.core import field_bounds
-from sidecar.core.audit import Change
+from sidecar.core.extensions.access.audit import Change
+from sidecar.core.kernel import field_bounds
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.notices import FLEET

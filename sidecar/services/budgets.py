@@ -5,8 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 from tenure.v1 import budget_pb2, job_pb2, lease_pb2
 
-from sidecar.core import commands, field_bounds, results
-from sidecar.core.costs import AMOUNT_MAX, Cost
+from sidecar.core import commands
+from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.costs import AMOUNT_MAX, Cost
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, problem

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING
 from tenure.v1 import cluster_pb2
 
 from sidecar.consensus.ports import StoreError
-from sidecar.core import commands, field_bounds
-from sidecar.core.jobs import Job
+from sidecar.core import commands
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.kernel import field_bounds
 from sidecar.scheduling.zones import tzdata_version
 from sidecar.services import levels, members
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.audit_log import write_audit_line
+from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.caller import Caller
 from sidecar.services.calls.errors import Problem, outcome_unknown, problem
 from sidecar.services.calls.handlers import Writer

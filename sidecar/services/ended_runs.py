@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from sidecar.core.commands import AcknowledgeInterrupt, CompleteRun, FailRun
-from sidecar.core.events import Event, Kind
-from sidecar.core.occurrence_rows import OccurrenceState
+from sidecar.core.jobs.occurrence_rows import OccurrenceState
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.services.translate.reasons import why
 
 if TYPE_CHECKING:

@@ -9,18 +9,18 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from sidecar.core.commands import SwitchMode
-from sidecar.core.identity import describe_author
-from sidecar.core.jobs import Job
-from sidecar.core.occurrence_rows import ENDED, IN_DOUBT, KEY_FORMAT, Occurrence, OccurrenceState
-from sidecar.core.records import RecordState
-from sidecar.core.runs import Run, Worker
-from sidecar.core.sessions import Session
-from sidecar.core.specification import Decision, JobSpec, ScheduleKind
-from sidecar.core.switches import Switch
-from sidecar.core.waits import Question
+from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.sessions import Session
+from sidecar.core.coordination.switches import Switch
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import ENDED, IN_DOUBT, KEY_FORMAT, Occurrence, OccurrenceState
+from sidecar.core.jobs.runs import Run, Worker
+from sidecar.core.jobs.specification import Decision, JobSpec, ScheduleKind
+from sidecar.core.jobs.waits import Question
+from sidecar.core.kernel.identity import describe_author
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
-from sidecar.services.calls.secret_text import mark_stored, secret
+from sidecar.services.calls.access.secret_text import mark_stored, secret
 from sidecar.services.runs import fits
 from sidecar.services.translate import job_specs
 from sidecar.services.translate.reasons import OVERLAPPED, WORDS, why

@@ -10,17 +10,19 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 from tenure.v1 import job_pb2, lease_pb2
 
-from sidecar.core import commands, field_bounds, protection, results
+from sidecar.core import commands
 from sidecar.core.commands import RequestKey
-from sidecar.core.identity import Author, Role
-from sidecar.core.jobs import BY_CODE, Growth, Job
-from sidecar.core.results import AppliedJob, JobChange, Reason, Refused
-from sidecar.core.specification import JobSpec
+from sidecar.core.jobs import protection
+from sidecar.core.jobs.jobs import BY_CODE, Growth, Job
+from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.results import AppliedJob, JobChange, Reason, Refused
 from sidecar.proposer import Outcome
 from sidecar.scheduling import schedules, zones
 from sidecar.services.calls import fields as check
+from sidecar.services.calls.access.audit_log import with_audit_log
 from sidecar.services.calls.all_tenants import list_across_tenants
-from sidecar.services.calls.audit_log import with_audit_log
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
 from sidecar.services.calls.notices import Notices

@@ -24,12 +24,13 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 from tenure.v1 import lease_pb2
 
-from sidecar.core import commands, field_bounds, results
+from sidecar.core import commands
 from sidecar.core.commands import AcquireLease, CancelWait, RequestKey
-from sidecar.core.events import Event, Kind
-from sidecar.core.leases import Holder, Lease
-from sidecar.core.results import Done, LeaseGranted, LeaseQueued, Reason, Refused
-from sidecar.core.sessions import Session
+from sidecar.core.coordination.leases import Holder, Lease
+from sidecar.core.coordination.sessions import Session
+from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, Reason, Refused
 from sidecar.proposer import Failed, Failure, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants

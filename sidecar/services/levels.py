@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 
 from tenure.v1 import cluster_pb2
 
-from sidecar.core import commands, field_bounds, results
-from sidecar.core.levels import LEVEL, RELEASES, FeatureLevel
+from sidecar.core import commands
+from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.levels import LEVEL, RELEASES, FeatureLevel
 from sidecar.duties.levels import Upgrade
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls import fields as check

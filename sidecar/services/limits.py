@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 from tenure.v1 import lease_pb2, limit_pb2
 
-from sidecar.core import commands, field_bounds, results
+from sidecar.core import commands
 from sidecar.core.commands import RequestKey
-from sidecar.core.events import Event
-from sidecar.core.limit_queues import GRANTED, waiter_of
-from sidecar.core.shared_limits import EVERY_TENANT, SharedLimit, used_in_minute
+from sidecar.core.jobs.limit_queues import GRANTED, waiter_of
+from sidecar.core.jobs.shared_limits import EVERY_TENANT, SharedLimit, used_in_minute
+from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.events import Event
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, error_from_outcome, problem

@@ -15,7 +15,7 @@ from sidecar.consensus.messages import Action, Change, Roster, Verdict
 from sidecar.core import commands
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.audit_log import write_audit_line
+from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.caller import Caller
 from sidecar.services.calls.errors import ApiError, Problem, error_from_failure, outcome_unknown, problem
 from sidecar.services.calls.notices import Notices

@@ -8,14 +8,15 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
 
-from sidecar.core import commands, field_bounds, results
-from sidecar.core.jobs import Job
-from sidecar.core.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState
-from sidecar.core.specification import PAYLOAD_BYTES_MAX
+from sidecar.core import commands
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState
+from sidecar.core.jobs.specification import PAYLOAD_BYTES_MAX
+from sidecar.core.kernel import field_bounds, results
 from sidecar.scheduling import schedules
 from sidecar.services.calls import fields as check
+from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.all_tenants import list_across_tenants
-from sidecar.services.calls.audit_log import write_audit_line
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
 from sidecar.services.calls.notices import Notices

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
 
-from sidecar.core import commands, field_bounds
-from sidecar.core.occurrence_rows import Occurrence
-from sidecar.core.records import Record, RecordState
-from sidecar.core.runs import run_not_found
-from sidecar.core.steps import StoredStep
+from sidecar.core import commands
+from sidecar.core.coordination.records import Record, RecordState
+from sidecar.core.coordination.steps import StoredStep
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.runs import run_not_found
+from sidecar.core.kernel import field_bounds
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_rejection

@@ -10,11 +10,12 @@ from google.protobuf.message import Message
 from msgspec.structs import asdict
 from tenure.v1 import dedup_pb2, lease_pb2
 
-from sidecar.core import commands, field_bounds, results
+from sidecar.core import commands
 from sidecar.core.commands import BeginRecord, FailRecord, RequestKey
-from sidecar.core.events import Event
-from sidecar.core.records import Record, RecordState
-from sidecar.core.results import BeginOutcome, Reason, RecordBegun, Refused
+from sidecar.core.coordination.records import Record, RecordState
+from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.results import BeginOutcome, Reason, RecordBegun, Refused
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants

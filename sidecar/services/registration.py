@@ -35,10 +35,10 @@ from sidecar.services.apply_file import Files
 from sidecar.services.approvals import Approvals
 from sidecar.services.audit import Audit
 from sidecar.services.budgets import Budgets
-from sidecar.services.calls.authentication import OPEN, Authenticator
+from sidecar.services.calls.access.authentication import OPEN, Authenticator
+from sidecar.services.calls.access.catch_up import CatchUp
 from sidecar.services.calls.availability import check_available
 from sidecar.services.calls.caller import Admission, Caller, Operation
-from sidecar.services.calls.catch_up import CatchUp
 from sidecar.services.calls.handlers import Handlers
 from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.reads import Reads

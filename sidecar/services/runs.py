@@ -18,12 +18,13 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
 
-from sidecar.core import commands, field_bounds, results
+from sidecar.core import commands
 from sidecar.core.commands import ClaimRun, FailRun, RequestKey
-from sidecar.core.costs import NOTHING, Cost
-from sidecar.core.events import Event, Kind
-from sidecar.core.results import Done, Reason, Refused, RunClaimed
-from sidecar.core.specification import Delivery
+from sidecar.core.jobs.specification import Delivery
+from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.costs import NOTHING, Cost
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Done, Reason, Refused, RunClaimed
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants

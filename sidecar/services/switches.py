@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import Message
 from tenure.v1 import lease_pb2, switch_pb2
 
-from sidecar.core import commands, field_bounds, results
-from sidecar.core.identity import Role
-from sidecar.core.results import Reason, Refused
-from sidecar.core.switches import Switch
+from sidecar.core import commands
+from sidecar.core.coordination.switches import Switch
+from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.results import Reason, Refused
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection

@@ -8,10 +8,10 @@ from functools import partial
 from tenure.v1 import lease_pb2, tenant_pb2
 
 from sidecar.core import commands
-from sidecar.core.audit import ALL_PARTITIONS_MAX, Section, capacity_of
-from sidecar.core.hooks import NOTIFICATIONS_MAX
-from sidecar.core.specification import HookTargets
-from sidecar.core.tenants import EVENTS, NOTIFICATIONS_KIND, QUOTA_KINDS
+from sidecar.core.coordination.tenants import EVENTS, NOTIFICATIONS_KIND, QUOTA_KINDS
+from sidecar.core.extensions.access.audit import ALL_PARTITIONS_MAX, Section, capacity_of
+from sidecar.core.extensions.notifications.webhooks import NOTIFICATIONS_MAX
+from sidecar.core.jobs.specification import HookTargets
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem

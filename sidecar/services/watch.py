@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tenure.v1 import watch_pb2
 
-from sidecar.core.events import Event, Kind
-from sidecar.core.field_bounds import KEY_BYTES_MAX
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.field_bounds import KEY_BYTES_MAX
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
 from sidecar.services.calls.errors import ApiError, Problem, problem

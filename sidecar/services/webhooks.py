@@ -11,16 +11,17 @@ from typing import TYPE_CHECKING
 
 from tenure.v1 import tenant_pb2
 
-from sidecar.core import commands, field_bounds
-from sidecar.core.approval_policies import notify_of
-from sidecar.core.hooks import is_job
-from sidecar.core.levels import required_level
-from sidecar.core.receivers import check_options
-from sidecar.core.specification import HookTargets
+from sidecar.core import commands
+from sidecar.core.extensions.notifications.receivers import check_options
+from sidecar.core.extensions.notifications.webhooks import is_job
+from sidecar.core.jobs.approval_policies import notify_of
+from sidecar.core.jobs.specification import HookTargets
+from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.levels import required_level
 from sidecar.duties.formats import Sender, render_test
 from sidecar.duties.webhooks import Attempt, Webhooks
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.audit_log import write_audit_line
+from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
 from sidecar.services.calls.notices import Notices

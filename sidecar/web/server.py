@@ -23,8 +23,8 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from tenure.v1 import overview_pb2
 
-from sidecar.core.identity import Role
-from sidecar.services.calls.authentication import TOKEN_PREFIX
+from sidecar.core.kernel.identity import Role
+from sidecar.services.calls.access.authentication import TOKEN_PREFIX
 from sidecar.services.calls.caller import Access, Operation, Peer
 from sidecar.services.calls.errors import ApiError, Problem, problem
 from sidecar.services.calls.handlers import serve_unary

@@ -9,7 +9,7 @@ import shlex
 import pytest
 
 from sidecar.cli.app import run
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.support import sidecars
 from tests.support.waiting import wait_until
 

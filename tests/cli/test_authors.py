@@ -9,8 +9,8 @@ import shlex
 import pytest
 
 from sidecar.cli.app import run
-from sidecar.core.identity import describe_author
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.identity import describe_author
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.text import display
 from tests.support import sidecars
 from tests.support.waiting import wait_until

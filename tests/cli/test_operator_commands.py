@@ -20,7 +20,7 @@ import tenure
 from tenure.v1 import dedup_pb2
 
 from sidecar.cli.terminal.calls import as_dict
-from sidecar.core.levels import LEVEL, RELEASES
+from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.dev.ports import free_ports
 from sidecar.tls.issue import write_certificates
 from tests.support import sidecars

@@ -9,7 +9,7 @@ from subprocess import PIPE
 import pytest
 
 from sidecar.cli.pressure import CACHE, OLD_CACHE, describe_pressure, parse_metrics
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.web.http import HttpServer, text_response
 from tests.cli.test_commands import CLEAN, tenure
 from tests.services.cluster import running_cluster

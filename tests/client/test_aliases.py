@@ -1,4 +1,4 @@
-"""Every import path of every release still works. ``tenure/_aliases.py`` lists the paths that have moved."""
+"""Every import path of every release still works. ``tenure/_compat/aliases.py`` lists the paths that have moved."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from unittest import mock
 
 import pytest
 import tenure
-from tenure._aliases import ALIASES
+from tenure._compat.aliases import ALIASES
 
 from chaos.sim import releases
 
@@ -91,7 +91,7 @@ def test_released_modules_and_names_can_be_imported(release: str) -> None:
         names = list_public_names(tree) - (REMOVED_FROM_STUBS if module.startswith("v1.") else set())
         missing += [f"{module}:{name}" for name in sorted(names) if not has_name(module, name)]
     missing = [each for each in missing if each not in REMOVED]
-    assert not missing, f"add rows to tenure/_aliases.py (see its docstring) for {missing}"
+    assert not missing, f"add rows to tenure/_compat/aliases.py (see its docstring) for {missing}"
 
 
 @pytest.mark.parametrize("release", releases.RELEASES)
@@ -165,7 +165,7 @@ def test_old_paths_work_as_the_first_import_of_a_process(program: str) -> None:
 
 @pytest.mark.process
 def test_importing_the_package_does_not_load_the_table() -> None:
-    run_python("import sys, tenure; assert 'tenure._aliases' not in sys.modules")
+    run_python("import sys, tenure; assert 'tenure._compat.aliases' not in sys.modules")
 
 
 @pytest.mark.parametrize("old", ["home:EXIT_TIMEOUT_S", "work:LEFT_S", "sync:EXIT_TIMEOUT"])

@@ -12,7 +12,7 @@ import tenure
 from prometheus_client import CollectorRegistry
 from tenure.v1 import budget_pb2, budget_pb2_grpc, session_pb2
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.server.budget_metrics import BudgetMetrics
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import running_cluster

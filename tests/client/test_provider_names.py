@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tenure._provider_names import identify_provider
+from tenure._providers.names import identify_provider
 
 
 @pytest.mark.parametrize(

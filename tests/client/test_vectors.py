@@ -13,12 +13,12 @@ import pytest
 import tenure
 import tenure.testing
 from tenure._codec import codec
+from tenure._compat.effects import effect_options, once_effect
 from tenure._effects.arguments import step_identity
 from tenure._effects.calls import current_call
-from tenure._effects.released import effect_options, once_effect
+from tenure._effects.serialization import JsonSerializer
 from tenure._effects.unawaited import Unawaited
-from tenure._error_outcomes import NOT_DONE, outcome_of_status
-from tenure._serialization import JsonSerializer
+from tenure._providers.error_outcomes import NOT_DONE, outcome_of_status
 from tenure.fingerprint import fingerprint
 from tenure.run import Run, encode_value
 from tenure.v1 import job_pb2

@@ -6,8 +6,8 @@ import msgspec
 
 from sidecar.consensus.messages import StateRequest
 from sidecar.core.commands import Request
-from sidecar.core.events import Kind
-from sidecar.core.results import LeaseGranted, LeaseQueued
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.results import LeaseGranted, LeaseQueued
 from tests.support.proposing import ProposingCluster, ProposingHost, acquire, release
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sidecar.consensus.messages import SnapshotChunk
-from sidecar.core.results import SessionsRenewed
+from sidecar.core.kernel.results import SessionsRenewed
 from tests.consensus.harness import Cluster
 from tests.support.proposing import ProposingCluster
 

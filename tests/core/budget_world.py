@@ -1,7 +1,7 @@
 """A state machine with one job under the shared budget "team", for directed tests of costs."""
 
 from sidecar.core import commands as c
-from sidecar.core.costs import NOTHING, BudgetSpec, Cap, Cost, Unit, Window
+from sidecar.core.kernel.costs import NOTHING, BudgetSpec, Cap, Cost, Unit, Window
 from tests.core.job_world import WHO, World
 
 TEAM = ("t", "team")

@@ -1,8 +1,8 @@
 """A state machine with budgets and several tenants, for directed tests of costs."""
 
 from sidecar.core import commands as c
-from sidecar.core.costs import MICROS, BudgetSpec, Cap, Cost, Unit, Window
-from sidecar.core.specification import JobSpec, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
+from sidecar.core.kernel.costs import MICROS, BudgetSpec, Cap, Cost, Unit, Window
 from tests.core.job_world import WHO, World
 
 HOUR_MS = 3_600_000

@@ -48,17 +48,17 @@ from typing import Any
 import msgspec
 
 from sidecar.core import commands as c
-from sidecar.core import costs, field_bounds, results
-from sidecar.core import specification as spec
-from sidecar.core.budgets import Budget
-from sidecar.core.events import Event
-from sidecar.core.jobs import Job, JobRevision
-from sidecar.core.levels import RELEASES
+from sidecar.core.coordination.records import RecordState
+from sidecar.core.extensions.budgets.budgets import Budget
+from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.jobs import specification as spec
+from sidecar.core.jobs.jobs import Job, JobRevision
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.restored import Restored
+from sidecar.core.kernel import costs, field_bounds, results
+from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.levels import RELEASES
 from sidecar.core.machine import Machine
-from sidecar.core.notifications import Told
-from sidecar.core.occurrence_rows import Occurrence
-from sidecar.core.records import RecordState
-from sidecar.core.restored import Restored
 from tests.core.derived import check_derived, restored
 
 HIDDEN = {"revision", "cluster_ms", "wall_ms", "message"}

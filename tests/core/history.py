@@ -22,7 +22,7 @@ from chaos.sim.nodes.sidecar import limits_of
 from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
 from sidecar.core import commands as c
-from sidecar.core.levels import LEVEL, RELEASES
+from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.machine import Machine
 from tests.core.job_lives import World
 

@@ -9,11 +9,11 @@ from typing import Any, TypeVar
 import msgspec
 
 from sidecar.core import commands as c
-from sidecar.core import specification as s
-from sidecar.core.jobs import Job
+from sidecar.core.jobs import specification as s
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.jobs.runs import Run
 from sidecar.core.machine import Machine
-from sidecar.core.occurrence_rows import Occurrence, OccurrenceState
-from sidecar.core.runs import Run
 from tests.core.model_jobs import ALL, Judge, Step
 
 T = TypeVar("T")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sidecar.core import specification as s
+from sidecar.core.jobs import specification as s
 
 MANUAL = s.Schedule(kind=s.ScheduleKind.MANUAL)
 

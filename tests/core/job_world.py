@@ -1,11 +1,11 @@
 """A state machine with one job and one worker, for directed tests."""
 
 from sidecar.core import commands as c
-from sidecar.core import field_bounds
-from sidecar.core.levels import RELEASES
+from sidecar.core.jobs.restored import Restored
+from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
+from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.levels import RELEASES
 from sidecar.core.machine import Machine
-from sidecar.core.restored import Restored
-from sidecar.core.specification import JobSpec, Schedule, ScheduleKind
 from tests.core.derived import check_derived, restored
 
 DAY_MS = 86_400_000

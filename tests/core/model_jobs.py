@@ -15,13 +15,13 @@ from chaos.sim.checkers.jobs import OPEN, JobChecker, serves
 from chaos.sim.profiles import Shape
 from chaos.sim.world.world import World
 from sidecar.core import commands as c
-from sidecar.core import results
-from sidecar.core.events import Event, Kind
-from sidecar.core.jobs import Job
+from sidecar.core.coordination.sessions import Session
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
+from sidecar.core.jobs.runs import Run
+from sidecar.core.kernel import results
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
-from sidecar.core.occurrence_rows import ENDED, Occurrence, OccurrenceState
-from sidecar.core.runs import Run
-from sidecar.core.sessions import Session
 from tests.core.derived import check_derived, restored
 
 JobKey = tuple[str, str]

@@ -2,12 +2,13 @@
 
 import pytest
 
-from sidecar.core import audit, shared_limits
 from sidecar.core import commands as c
-from sidecar.core.identity import Author, Role
-from sidecar.core.occurrence_rows import OccurrenceState as State
-from sidecar.core.results import Done, JobDeleted, OccurrenceCreated, Reason, SwitchIsSet
-from sidecar.core.specification import Approval, Decision, JobSpec, Required, Retry, Schedule, ScheduleKind
+from sidecar.core.extensions.access import audit
+from sidecar.core.jobs import shared_limits
+from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
+from sidecar.core.jobs.specification import Approval, Decision, JobSpec, Required, Retry, Schedule, ScheduleKind
+from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.results import Done, JobDeleted, OccurrenceCreated, Reason, SwitchIsSet
 from tests.core.job_world import DAY_MS, WHO, World
 
 AGENT, OPERATOR, ADMIN = (Author(role.name, role, "ipv4:", "call") for role in (Role.AGENT, Role.OPERATOR, Role.ADMIN))

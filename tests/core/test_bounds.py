@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from sidecar.core import bounds
 from sidecar.core import commands as c
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
+from sidecar.core.kernel.results import Refused, Result
 from sidecar.core.machine import Machine
-from sidecar.core.results import Refused, Result
 from tests.core.derived import check_derived
 
 COMMANDS: tuple[type[c.Command], ...] = get_args(c.Command)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core import results
-from sidecar.core import specification as s
+from sidecar.core.jobs import specification as s
+from sidecar.core.jobs.occurrence_rows import is_canary
+from sidecar.core.kernel import results
 from sidecar.core.machine import Machine
-from sidecar.core.occurrence_rows import is_canary
 from tests.core.derived import check_derived
 
 NOW_MS = 1_000_000

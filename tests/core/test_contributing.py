@@ -11,10 +11,11 @@ from typing import get_args
 
 import pytest
 
-from sidecar.core import commands, levels
+from sidecar.core import commands
+from sidecar.core.kernel import levels
+from sidecar.core.kernel.results import Reason
+from sidecar.core.kernel.snapshot import Table
 from sidecar.core.machine import Machine
-from sidecar.core.results import Reason
-from sidecar.core.snapshot import Table
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLE = (ROOT / "CONTRIBUTING.md").read_text().partition("### Example: a new resource")[2]
@@ -29,7 +30,7 @@ import msgspec
 from sidecar.core import levels
 from sidecar.core.commands import Request, SetLevel, SetStock, Stamp, TakeStock
 from sidecar.core.machine import Machine
-from sidecar.core.results import Done, Reason
+from sidecar.core.kernel.results import Done, Reason
 from sidecar.services.calls import errors
 
 def apply(command):

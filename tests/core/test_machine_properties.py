@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from sidecar.core import commands as c
-from sidecar.core import results
-from sidecar.core.events import Event, Kind
+from sidecar.core.kernel import results
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
 from tests.core.derived import check_derived, restored
 from tests.core.model import Model, Outcome

@@ -9,7 +9,7 @@ import pytest
 
 import sidecar.core
 
-MODULES = sorted(Path(sidecar.core.__file__).parent.glob("*.py"))
+MODULES = sorted(Path(sidecar.core.__file__).parent.rglob("*.py"))
 IMPURE_NAMES = {"open", "print", "input", "hash", "id", "eval", "exec", "globals", "float", "round"}
 
 

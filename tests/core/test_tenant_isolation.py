@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from sidecar.core import commands as c
+from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
+from sidecar.core.kernel.results import Reason, Refused, Result, SessionOpened
 from sidecar.core.machine import Machine
-from sidecar.core.results import Reason, Refused, Result, SessionOpened
-from sidecar.core.specification import JobSpec, Schedule, ScheduleKind
 from tests.core.derived import check_derived
 
 
@@ -43,7 +43,7 @@ class Cluster:
 def test_a_tenant_evicts_only_its_own_notifications(
     monkeypatch: pytest.MonkeyPatch, level: int, kept: dict[str, list[int]]
 ) -> None:
-    monkeypatch.setattr("sidecar.core.hooks.NOTIFICATIONS_MAX", 4)
+    monkeypatch.setattr("sidecar.core.extensions.notifications.webhooks.NOTIFICATIONS_MAX", 4)
     cluster = Cluster(level)
     cluster.notify("a", 4)
     cluster.notify("b", 5)
@@ -80,7 +80,7 @@ def test_a_full_request_cache_has_a_reserve_for_small_tenants(level: int, on_str
 
 @pytest.mark.parametrize("level", [2, 3])
 def test_a_tenant_that_ends_many_switches_evicts_its_own(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
-    monkeypatch.setattr("sidecar.core.switches.ENDED_MAX", 3)
+    monkeypatch.setattr("sidecar.core.coordination.switches.ENDED_MAX", 3)
     cluster = Cluster(level)
     for tenant in "aabbbbbb":  # Each switch ends the tenant's previous one.
         cluster.do(c.SetSwitch(mode=c.SwitchMode.PAUSE, tenant=tenant, actor="ann", reason="test"))

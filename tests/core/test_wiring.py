@@ -11,19 +11,19 @@ import pytest
 
 import sidecar.core
 from sidecar.core import machine
-from sidecar.core.approvals import Approvals
-from sidecar.core.context import Context
-from sidecar.core.gates import Gates
-from sidecar.core.holds import Holds
-from sidecar.core.hooks import Hooks
-from sidecar.core.jobs import Jobs
-from sidecar.core.limit_queues import LimitQueues
+from sidecar.core.coordination.sessions import Sessions
+from sidecar.core.coordination.switches import Switches
+from sidecar.core.extensions.approvals.approvals import Approvals
+from sidecar.core.extensions.gates import Gates
+from sidecar.core.extensions.notifications.webhooks import Hooks
+from sidecar.core.jobs.holds import Holds
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.limit_queues import LimitQueues
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.shared_limits import SharedLimits
+from sidecar.core.kernel.context import Context
 from sidecar.core.machine import PARTS, Machine
-from sidecar.core.occurrences import Occurrences
-from sidecar.core.runs import Runs
-from sidecar.core.sessions import Sessions
-from sidecar.core.shared_limits import SharedLimits
-from sidecar.core.switches import Switches
 from sidecar.core.wiring import Wiring
 
 CALLBACKS = sorted(name for protocol in Wiring.__bases__ for name in vars(protocol) if not name.startswith("_"))
@@ -55,7 +55,7 @@ def test_a_machine_that_lacks_a_called_part_cannot_be_constructed(
 
 
 def test_no_attribute_of_the_core_defaults_to_a_lambda() -> None:
-    for path in Path(sidecar.core.__file__).parent.glob("*.py"):
+    for path in Path(sidecar.core.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Assign | ast.AnnAssign):
                 assert not isinstance(node.value, ast.Lambda), f"{path.name}:{node.lineno}: declare a protocol instead"

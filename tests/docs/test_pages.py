@@ -17,7 +17,7 @@ from tenure.v1.cluster_pb2 import GetStatusRequest
 from tenure.v1.cluster_pb2_grpc import ClusterServiceStub
 
 from scripts.docs.reference import NOTICE
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.docs.page import ABOUT_A_BLOCK, ASSIGNED, Part, filled_in, parts
 from tests.docs.terminal import Terminal
 from tests.support.waiting import eventually

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from sidecar.core.commands import ApplyJobs, JobDefinition, SetLevel, TriggerJob
-from sidecar.core.hooks import BY_HOOK
+from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.webhooks import BY_HOOK
+from sidecar.core.jobs.specification import Approval, JobSpec, Schedule, ScheduleKind
 from sidecar.core.machine import Machine
-from sidecar.core.notifications import Told
-from sidecar.core.specification import Approval, JobSpec, Schedule, ScheduleKind
 from sidecar.duties.formats.generic import encode_payload, message_id
 from sidecar.duties.hooks import IN_FLIGHT_MAX, Hooks
 from sidecar.duties.webhooks import Attempt, Message

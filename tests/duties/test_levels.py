@@ -8,7 +8,7 @@ import pytest
 
 from sidecar.consensus.versions import VoterVersion
 from sidecar.core.commands import OpenSession, SetLevel
-from sidecar.core.levels import LEVEL, RELEASES
+from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.duties.levels import Levels
 from tests.support.proposing import ProposingCluster, ProposingHost
 

@@ -6,9 +6,9 @@ import re
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.costs import BudgetSpec, Cap, Unit, Window
-from sidecar.core.specification import Approval
-from sidecar.core.tenants import NOTIFICATIONS_KIND
+from sidecar.core.coordination.tenants import NOTIFICATIONS_KIND
+from sidecar.core.jobs.specification import Approval
+from sidecar.core.kernel.costs import BudgetSpec, Cap, Unit, Window
 from sidecar.duties.http_client import Response
 from sidecar.duties.outbox import Outbox
 from sidecar.duties.webhook_responses import Attempt, interpret

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sidecar.core.commands import CloseSession, DetachSession, SetLevel, SetShares
-from sidecar.core.results import Done
+from sidecar.core.kernel.results import Done
 from tests.support.proposing import ProposingCluster
 
 

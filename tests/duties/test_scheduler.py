@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from sidecar.core.commands import ApplyJobs, Command, JobDefinition, SetLevel, SettleDue
-from sidecar.core.occurrence_rows import OccurrenceState, Origin
-from sidecar.core.results import Reason, Refused
-from sidecar.core.specification import JobSpec, Misfire, Schedule, ScheduleKind
+from sidecar.core.jobs.occurrence_rows import OccurrenceState, Origin
+from sidecar.core.jobs.specification import JobSpec, Misfire, Schedule, ScheduleKind
+from sidecar.core.kernel.results import Reason, Refused
 from sidecar.duties import scheduler
 from sidecar.proposer import Done
 from sidecar.scheduling import misfires, zones

@@ -14,7 +14,7 @@ from tenure.v1.cluster_pb2_grpc import ClusterServiceStub
 
 from sidecar.cli.app import run
 from sidecar.cli.terminal.failures import REFUSED
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.end_to_end.test_backup import command
 from tests.support import sidecars
 from tests.support.waiting import eventually

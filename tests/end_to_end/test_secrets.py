@@ -26,13 +26,13 @@ from google.protobuf.json_format import MessageToJson
 
 from sidecar.cli.app import run
 from sidecar.cli.terminal.failures import USAGE
-from sidecar.core.identity import Role
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.dev.relays import relay_environment
 from sidecar.dev.state_dir import StateDir
-from sidecar.services.calls import roles
-from sidecar.services.calls.visibility import text_fields
+from sidecar.services.calls.access import roles
+from sidecar.services.calls.access.visibility import text_fields
 from sidecar.tls.issue import write_certificates
 from tests.end_to_end import markers
 from tests.end_to_end.markers import METHODS, OTHER, OWN, PUBLIC, SECRET, WAIT_S, Planter, find, request_of, stub

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tenure.v1 import job_pb2
 
-from sidecar.core import field_bounds
+from sidecar.core.kernel import field_bounds
 from sidecar.files import job_files, yaml_nodes
 from sidecar.files.errors import FileError
 from sidecar.files.job_files import Located

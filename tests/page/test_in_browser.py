@@ -22,7 +22,7 @@ from tenure.v1 import (
     switch_pb2,
 )
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.web.server import DashboardServer
 from tests.cli.agent import Agent
 from tests.client.test_budgets_sidecar import set_budget

@@ -9,7 +9,7 @@ from pathlib import Path
 from playwright.async_api import Browser, expect
 from tenure.v1 import access_pb2, access_pb2_grpc
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.web.server import DashboardServer
 from tests.page.test_in_browser import TOKEN, browser, open_dashboard
 from tests.services.cluster import running_cluster

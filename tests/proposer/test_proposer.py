@@ -27,10 +27,10 @@ from sidecar.core.commands import (
     SwitchMode,
     Tick,
 )
-from sidecar.core.events import Kind
-from sidecar.core.levels import LEVEL, NewerLevel
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.levels import LEVEL, NewerLevel
+from sidecar.core.kernel.results import Done, LeaseGranted, Reason, Refused, SessionOpened, SessionsRenewed, SwitchIsSet
 from sidecar.core.machine import Machine
-from sidecar.core.results import Done, LeaseGranted, Reason, Refused, SessionOpened, SessionsRenewed, SwitchIsSet
 from sidecar.proposer import ClusterTime, Failure, MalformedBatch, Proposer, ProposerSettings
 from sidecar.proposer.batches import (
     WINDOW_NODES_MAX,

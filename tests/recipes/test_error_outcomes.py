@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import tenure
 from tenure import testing
-from tenure._error_outcomes import outcome_of, outcome_of_response
+from tenure._providers.error_outcomes import outcome_of, outcome_of_response
 
 from tests.client.failing_servers import (
     PATIENCE,

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from tenure import providers
-from tenure._provider_errors import classify
+from tenure._providers.errors import classify
 
 QUESTION: Any = [{"role": "user", "content": "hi"}]
 FAILS = None

@@ -26,13 +26,13 @@ from tenure.v1 import (
     watch_pb2,
 )
 
-from sidecar.core.identity import Role
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.dev.proxy import DroppingProxy
 from sidecar.dev.relays import CERTIFICATE, relay_environment, voter_environment
 from sidecar.dev.state_dir import StateDir
-from sidecar.services.calls.roles import NEEDED
+from sidecar.services.calls.access.roles import NEEDED
 from sidecar.services.calls.wire import RELAYED, RELAYED_TENANT
 from sidecar.tls.issue import write_certificates
 from tests.client.test_budgets_sidecar import set_budget

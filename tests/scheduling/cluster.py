@@ -8,10 +8,10 @@ import msgspec
 
 from sidecar.consensus.node import Node
 from sidecar.core.commands import ApplyJobs, JobDefinition
-from sidecar.core.jobs import Job
-from sidecar.core.occurrence_rows import Occurrence
-from sidecar.core.results import JobsApplied
-from sidecar.core.specification import JobSpec, Misfire, Overlap, Schedule, ScheduleKind
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.specification import JobSpec, Misfire, Overlap, Schedule, ScheduleKind
+from sidecar.core.kernel.results import JobsApplied
 from sidecar.duties.scheduler import Scheduler, SchedulerSettings
 from tests.support.proposing import NEVER, ProposingCluster, ProposingHost
 

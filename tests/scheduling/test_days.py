@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sidecar.core.specification import WALL_MAX_MS, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import WALL_MAX_MS, Schedule, ScheduleKind
 from sidecar.scheduling.schedules import compile_schedule, problems
 from sidecar.scheduling.zones import DAY_MS, zone
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from sidecar.core.jobs import Job
-from sidecar.core.specification import Schedule, ScheduleKind
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.specification import Schedule, ScheduleKind
 from sidecar.scheduling.expected import expected_ms, normalize_time_of_day
 from tests.scheduling.times import HOUR, cron, every, iso, job, ms, once
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sidecar.core.specification import MISFIRE_THRESHOLD_MS, JobSpec, Misfire, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import MISFIRE_THRESHOLD_MS, JobSpec, Misfire, Schedule, ScheduleKind
 from sidecar.scheduling.misfires import (
     MISFIRE_LATEST,
     MISFIRE_SKIP,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from sidecar.core.specification import DstPolicy, JobSpec, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import DstPolicy, JobSpec, Schedule, ScheduleKind
 from sidecar.scheduling.schedules import Compiled, compile_schedule
 
 MINUTE = 60_000

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 
 from hypothesis import strategies as st
 
-from sidecar.core.specification import DstPolicy
+from sidecar.core.jobs.specification import DstPolicy
 
 MINUTE = timedelta(minutes=1)
 MONTHS = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")

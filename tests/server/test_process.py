@@ -27,7 +27,7 @@ from sidecar.config.settings import Settings
 from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.versions import VoterVersion
 from sidecar.core.commands import Tick
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.server.assembly import node_settings
 from sidecar.server.listeners import ListenError, UnixSocket

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sidecar.core.commands import Limits, OpenSession, Request, SetLimits, Stamp
-from sidecar.core.events import Event, Kind
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
 from sidecar.proposer import Failed, Failure, Subscriber
 from sidecar.stream_quotas import StreamsFullError

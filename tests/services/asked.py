@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from sidecar.clock import SystemClock
 from sidecar.config.settings import Settings
-from sidecar.core.identity import Role
+from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
 from sidecar.services.calls.caller import Access, Operation, Peer
 from sidecar.services.registration import Api

@@ -25,7 +25,7 @@ from sidecar.config.settings import Settings
 from sidecar.core.commands import Limits
 from sidecar.dev.ports import free_ports
 from sidecar.server.assembly import Assembly
-from sidecar.services.calls.authentication import ANYBODY, Authenticator
+from sidecar.services.calls.access.authentication import ANYBODY, Authenticator
 from sidecar.services.registration import SERVER_OPTIONS, add_services
 from tests.support.waiting import eventually
 

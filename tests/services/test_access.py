@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from tenure.v1 import access_pb2, access_pb2_grpc, tenant_pb2
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.services.api import DEADLINE_S, refused
 from tests.services.cluster import Cluster, Stubs
 from tests.support.waiting import eventually

@@ -8,7 +8,7 @@ import grpc
 import pytest
 from tenure.v1 import dedup_pb2, lease_pb2, session_pb2, watch_pb2
 
-from sidecar.core import field_bounds
+from sidecar.core.kernel import field_bounds
 from sidecar.services.calls.wire import MESSAGE_BYTES_MAX
 from tests.services.api import DEADLINE_S, Code, acquire, open_session, refused, refused_stream, release
 from tests.services.cluster import Cluster, Stubs

@@ -4,7 +4,7 @@ import json
 
 from tenure.v1 import approval_pb2, approval_pb2_grpc, budget_pb2, budget_pb2_grpc, job_pb2
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.overview.test_operations import overview
 from tests.services.translate.test_hooks import hooked

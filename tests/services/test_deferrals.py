@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 import tenure
-from tenure._deferrals import delay_source
+from tenure._providers.deferrals import delay_source
 from tenure.providers import patient
 from tenure.v1 import job_pb2
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.client.sidecar_helpers import working
 from tests.services.cluster import Cluster
 from tests.services.test_limits import limits

@@ -12,7 +12,7 @@ from tenure.v1 import cluster_pb2
 
 from sidecar.consensus.node import Node, NodeStatus
 from sidecar.consensus.versions import VoterVersion
-from sidecar.core.levels import LEVEL, RELEASES
+from sidecar.core.kernel.levels import LEVEL, RELEASES
 from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.cluster import Cluster, running_cluster
 from tests.support.waiting import eventually

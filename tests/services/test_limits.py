@@ -11,8 +11,8 @@ from prometheus_client import CollectorRegistry
 from tenure.v1 import limit_pb2
 
 from sidecar.core.commands import HoldSharedLimit, Request, SetLevel, SetSharedLimit, Stamp, TakeFromLimit
-from sidecar.core.levels import LEVEL
-from sidecar.core.limit_queues import TAKERS
+from sidecar.core.jobs.limit_queues import TAKERS
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.machine import Machine
 from sidecar.server.limit_metrics import LimitMetrics
 from tests.services.api import DEADLINE_S, refused

@@ -8,7 +8,7 @@ import pytest
 from tenure.v1 import cluster_pb2, dedup_pb2, job_pb2
 
 from sidecar.consensus.versions import VoterVersion
-from sidecar.core.levels import RELEASES
+from sidecar.core.kernel.levels import RELEASES
 from tests.cli.agent import Agent
 from tests.services.api import DEADLINE_S, agent, open_session, refused
 from tests.services.cluster import Cluster, Stubs

@@ -7,7 +7,7 @@ from pathlib import Path
 from tenure.v1 import lease_pb2, session_pb2, tenant_pb2
 
 from sidecar.core.commands import Limits, SetShares
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.proposer.proposer import level_of
 from tests.services.api import DEADLINE_S, refused_stream
 from tests.services.cluster import Cluster, running_cluster

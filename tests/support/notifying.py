@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sidecar.core import commands as c
-from sidecar.core.results import Refused
+from sidecar.core.kernel.results import Refused
 from sidecar.duties.hooks import Hooks
 from sidecar.duties.webhooks import Attempt
 from tests.core.derived import check_derived, restored

@@ -7,9 +7,9 @@ from typing import Any
 from sidecar.consensus.node import Node
 from sidecar.consensus.ports import Clock
 from sidecar.core.commands import AcquireLease, Command, OpenSession, ReleaseLease, RequestKey
-from sidecar.core.events import Event
+from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.results import LeaseGranted, SessionOpened
 from sidecar.core.machine import Machine
-from sidecar.core.results import LeaseGranted, SessionOpened
 from sidecar.proposer import Failed, Outcome, Proposer, ProposerSettings
 from tests.consensus.harness import Cluster, Host
 

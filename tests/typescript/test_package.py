@@ -21,7 +21,7 @@ from aiohttp import web
 from tenure.v1 import job_pb2
 from tenure.v1.cluster_pb2 import GetStatusRequest
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.processes import Process
 from tests.docs.page import parts
 from tests.docs.test_pages import NEED_NODE, ROOT, Reader

@@ -12,9 +12,9 @@ from typing import Any
 
 from sidecar.cli import main
 from sidecar.core.commands import Request, SetTzdata, Stamp
-from sidecar.core.events import Event
+from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.results import Result
 from sidecar.core.machine import Machine
-from sidecar.core.results import Result
 
 
 def damage(machine: Any, sign: Path) -> None:

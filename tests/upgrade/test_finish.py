@@ -15,7 +15,7 @@ from tenure.v1 import job_pb2, job_pb2_grpc
 
 from chaos.sim import releases
 from chaos.sim.nodes.versions import level_of
-from sidecar.core.levels import LEVEL, RELEASES
+from sidecar.core.kernel.levels import LEVEL, RELEASES
 from tests.cli.agent import agent
 from tests.support.waiting import eventually
 from tests.upgrade.cluster import CALL_S, NOW, STOP_S, Cluster, cluster

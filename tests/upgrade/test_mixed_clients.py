@@ -19,7 +19,7 @@ from tenure.v1 import session_pb2
 from chaos.sim import releases
 from chaos.sim.nodes.versions import level_of
 from chaos.sim.releases import Release
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.processes import tie_to_parent
 from tests.support.sidecars import sessions
 from tests.support.waiting import eventually

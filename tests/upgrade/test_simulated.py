@@ -11,7 +11,7 @@ from chaos.sim import releases
 from chaos.sim.nodes.versions import CURRENT_PACKAGE, SHARED, load_current, load_release
 from chaos.sim.simulation import simulate
 from sidecar.core.commands import DeliverRun, OpenSession
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 
 
 @pytest.mark.sim

@@ -14,9 +14,9 @@ import pytest
 import pytest_asyncio
 from tenure.v1 import access_pb2, access_pb2_grpc
 
-from sidecar.core.identity import Role
-from sidecar.core.levels import LEVEL
-from sidecar.services.calls.roles import NEEDED
+from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import LEVEL
+from sidecar.services.calls.access.roles import NEEDED
 from sidecar.web.server import BODY_BYTES_MAX, DashboardServer
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster

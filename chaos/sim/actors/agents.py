@@ -44,8 +44,8 @@ from sidecar.core.commands import (
     ResolveRecord,
     TransferLease,
 )
-from sidecar.core.events import Event, Kind
-from sidecar.core.results import (
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import (
     BeginOutcome,
     LeaseGranted,
     LeaseTransferred,

@@ -11,7 +11,7 @@ from chaos.sim.nodes.sidecar import TENANT, CoreProcess
 from chaos.sim.profiles import MILLISECOND, SECOND
 from chaos.sim.world.world import Host, World
 from sidecar.core.commands import AcquireLease, OpenSession
-from sidecar.core.results import LeaseGranted, SessionOpened
+from sidecar.core.kernel.results import LeaseGranted, SessionOpened
 
 _ROUND_US = 2 * SECOND  # each round has a new lease
 _TTL_MS = 3_000

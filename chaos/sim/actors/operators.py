@@ -45,11 +45,9 @@ from sidecar.core.commands import (
     TakeFromLimit,
     TriggerJob,
 )
-from sidecar.core.costs import BudgetSpec, Cap, Cost, Unit, WhenSpent, Window
-from sidecar.core.machine import Machine
-from sidecar.core.records import RecordState
-from sidecar.core.results import Done, Reason, Refused
-from sidecar.core.specification import (
+from sidecar.core.coordination.records import RecordState
+from sidecar.core.extensions.budgets.windows import DAY_MS, HOUR_MS
+from sidecar.core.jobs.specification import (
     Approval,
     Canary,
     Decision,
@@ -65,7 +63,9 @@ from sidecar.core.specification import (
     Schedule,
     ScheduleKind,
 )
-from sidecar.core.windows import DAY_MS, HOUR_MS
+from sidecar.core.kernel.costs import BudgetSpec, Cap, Cost, Unit, WhenSpent, Window
+from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.machine import Machine
 
 if TYPE_CHECKING:
     from chaos.sim.actors.clients import Client

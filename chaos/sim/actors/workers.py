@@ -50,10 +50,10 @@ from sidecar.core.commands import (
     SaveStep,
     ServeJobs,
 )
-from sidecar.core.costs import NOTHING, Cost
-from sidecar.core.events import Event, Kind
-from sidecar.core.field_bounds import RETENTION_MIN_MS
-from sidecar.core.results import (
+from sidecar.core.kernel.costs import NOTHING, Cost
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.field_bounds import RETENTION_MIN_MS
+from sidecar.core.kernel.results import (
     BeginOutcome,
     Done,
     RecordBegun,

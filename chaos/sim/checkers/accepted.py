@@ -17,9 +17,9 @@ from typing import Protocol
 
 from chaos.sim.checkers.progress import Jobs, OccurrenceKey
 from sidecar.core.commands import RetryOccurrence, SetSwitch, SwitchMode, TriggerJob
-from sidecar.core.events import Event, Kind
+from sidecar.core.jobs.specification import JobSpec, Mode, ScheduleKind
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
-from sidecar.core.specification import JobSpec, Mode, ScheduleKind
 
 LEVEL = 3
 

@@ -14,12 +14,12 @@ from datetime import UTC, datetime
 from chaos.sim.checkers.repeats import Repeats
 from chaos.sim.world.invariants import Checkers
 from sidecar.core import commands as c
-from sidecar.core import results
-from sidecar.core.costs import NOTHING, BudgetSpec, Cost, Unit, Window
-from sidecar.core.events import Event, Kind
-from sidecar.core.identity import Role
+from sidecar.core.jobs.specification import Decision, Delivery, JobSpec, Required
+from sidecar.core.kernel import results
+from sidecar.core.kernel.costs import NOTHING, BudgetSpec, Cost, Unit, Window
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
-from sidecar.core.specification import Decision, Delivery, JobSpec, Required
 
 TEAM, RECENT_RUNS = "team", 8
 WINDOW_NAMES = {Window.HOUR: "%Y%m%d%H", Window.DAY: "%Y%m%d", Window.MONTH: "%Y%m"}

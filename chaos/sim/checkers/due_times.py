@@ -13,7 +13,7 @@ from importlib import resources
 from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
-from sidecar.core.specification import DstPolicy, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import DstPolicy, Schedule, ScheduleKind
 
 _MINUTE_MS = 60_000
 _MINUTE = timedelta(minutes=1)

@@ -41,12 +41,12 @@ from sidecar.core.commands import (
     SwitchMode,
     TriggerJob,
 )
-from sidecar.core.events import Event, Kind
-from sidecar.core.jobs import BY_CODE
+from sidecar.core.jobs.jobs import BY_CODE
+from sidecar.core.jobs.occurrence_rows import is_canary
+from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Delivery, JobSpec, Mode, Overlap
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Refused, Result, RunClaimed, SessionOpened
 from sidecar.core.machine import Machine
-from sidecar.core.occurrence_rows import is_canary
-from sidecar.core.results import Refused, Result, RunClaimed, SessionOpened
-from sidecar.core.specification import STARTING_DEADLINE_MAX_MS, Delivery, JobSpec, Mode, Overlap
 from sidecar.dev import effects
 from sidecar.dev.effects import OPEN
 

@@ -34,9 +34,9 @@ from sidecar.core.commands import (
     SwitchMode,
     TriggerJob,
 )
-from sidecar.core.events import Event, Kind
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import LeaseQueued, Reason, Refused, Result
 from sidecar.core.machine import Machine
-from sidecar.core.results import LeaseQueued, Reason, Refused, Result
 
 _EVENT_FIELDS = ("session", "waiter", "token", "attempt", "due_ms", "sequence", "run", "cause", "reason")
 _REPEATS_TOLERATED = 500  # up to this many repeated proposals are never reported as a "storm" violation

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from chaos.sim.checkers.repeats import Repeats
 from chaos.sim.world.invariants import Checkers
 from sidecar.core import commands as c
-from sidecar.core import results
-from sidecar.core.events import Event, Kind
+from sidecar.core.kernel import results
+from sidecar.core.kernel.events import Event, Kind
 
 MINUTE_MS = 60_000
 

@@ -26,7 +26,7 @@ from sidecar.core.commands import (
     ResolveRecord,
     TransferLease,
 )
-from sidecar.core.results import (
+from sidecar.core.kernel.results import (
     BeginOutcome,
     Done,
     LeaseGranted,

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from sidecar.core.commands import BeginRecord, ResolveRecord, SaveStep, SwitchMode
-from sidecar.core.events import Event, Kind
+from sidecar.core.jobs.specification import Delivery
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Done, RecordBegun, Result
 from sidecar.core.machine import Machine
-from sidecar.core.results import Done, RecordBegun, Result
-from sidecar.core.specification import Delivery
 
 IN_DOUBT = "effect_in_doubt"
 

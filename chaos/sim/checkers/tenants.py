@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from chaos.sim.checkers.repeats import Repeats
 from chaos.sim.world.invariants import Checkers
 from sidecar.core.commands import RenewSessions, Request, SetShares, SetSwitch, SettleDue, Tick
-from sidecar.core.events import Event, Kind
-from sidecar.core.results import Refused, Result
-from sidecar.core.switches import WORDS
+from sidecar.core.coordination.switches import WORDS
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Refused, Result
 
 # Events that change a tenant's quota usage, each with the resource and the amount.
 COUNTED = {

@@ -7,20 +7,21 @@ from typing import Any
 from msgspec.structs import replace
 
 from chaos.sim.mutants.registry import Patches, register_mutant
-from sidecar.core import overruns, shared_limits
-from sidecar.core.approvals import Approvals
-from sidecar.core.budgets import Budget, Budgets
-from sidecar.core.costs import NOTHING
-from sidecar.core.coverage import Coverage
-from sidecar.core.events import Kind
-from sidecar.core.limit_queues import LimitQueues
-from sidecar.core.occurrences import Occurrences
-from sidecar.core.runs import Runs
-from sidecar.core.shared_limits import SharedLimits
-from sidecar.core.snapshot import Stored
-from sidecar.core.spending import Spending
-from sidecar.core.switches import SWITCHES, Switches
-from sidecar.core.tenants import Tenants, Usage
+from sidecar.core.coordination.switches import SWITCHES, Switches
+from sidecar.core.coordination.tenants import Tenants, Usage
+from sidecar.core.extensions.approvals.approvals import Approvals
+from sidecar.core.extensions.budgets import overruns
+from sidecar.core.extensions.budgets.budgets import Budget, Budgets
+from sidecar.core.extensions.budgets.coverage import Coverage
+from sidecar.core.extensions.budgets.spending import Spending
+from sidecar.core.jobs import shared_limits
+from sidecar.core.jobs.limit_queues import LimitQueues
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.shared_limits import SharedLimits
+from sidecar.core.kernel.costs import NOTHING
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.snapshot import Stored
 from sidecar.services.sessions.run_feed import RunFeed
 
 # ---- switches --------------------------------------------------------------------------------------------------------

@@ -8,15 +8,15 @@ from msgspec.structs import replace
 from tenure.v1 import lease_pb2
 
 from chaos.sim.mutants.registry import Patches, register_mutant
-from sidecar.core import leases
 from sidecar.core.commands import DetachSession
-from sidecar.core.leases import Leases
+from sidecar.core.coordination import leases
+from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.requests import Requests
+from sidecar.core.coordination.sessions import Session, Sessions
+from sidecar.core.kernel.results import Done, LeaseGranted, SessionsRenewed
+from sidecar.core.kernel.snapshot import Stored
 from sidecar.core.machine import Machine
-from sidecar.core.records import Record, Records, RecordState
-from sidecar.core.requests import Requests
-from sidecar.core.results import Done, LeaseGranted, SessionsRenewed
-from sidecar.core.sessions import Session, Sessions
-from sidecar.core.snapshot import Stored
 from sidecar.proposer import Proposer
 from sidecar.proposer.batches import AppliedWindow
 from sidecar.proposer.cluster_time import ClusterTime

@@ -9,18 +9,18 @@ from unittest import mock
 from msgspec.structs import replace
 
 from chaos.sim.mutants.registry import Patches, register_mutant
-from sidecar.core import occurrences
-from sidecar.core.gates import Gates
-from sidecar.core.holds import Holds
-from sidecar.core.jobs import Jobs
-from sidecar.core.occurrence_rows import progress_key
-from sidecar.core.occurrences import Occurrences
-from sidecar.core.records import Records
-from sidecar.core.results import Refused
-from sidecar.core.retries import Retries
-from sidecar.core.runs import Runs
-from sidecar.core.snapshot import Stored
-from sidecar.core.start_rate import STARTED, StartRate
+from sidecar.core.coordination.records import Records
+from sidecar.core.extensions.gates import Gates
+from sidecar.core.jobs import occurrences
+from sidecar.core.jobs.holds import Holds
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.occurrence_rows import progress_key
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.retries import Retries
+from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.start_rate import STARTED, StartRate
+from sidecar.core.kernel.results import Refused
+from sidecar.core.kernel.snapshot import Stored
 from sidecar.duties.scheduler import Scheduler
 
 # ---- jobs: due times -------------------------------------------------------------------------------------------------

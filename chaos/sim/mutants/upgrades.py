@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.consensus.node import Node
 from sidecar.consensus.versions import Versions
-from sidecar.core import snapshot
-from sidecar.core.context import Context
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel import snapshot
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.proposer import proposer
 
 

@@ -10,13 +10,13 @@ from chaos.sim.nodes.sidecar import CoreProcess
 from chaos.sim.world.wire import Server
 from chaos.sim.world.world import Host
 from sidecar.config.settings import Settings
-from sidecar.core.identity import Role
+from sidecar.core.kernel.identity import Role
 from sidecar.duties.levels import Levels
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.vitals import VitalsDuty
 from sidecar.proposer import AsyncProposer
 from sidecar.runtime import Runtime
-from sidecar.services.calls.authentication import ANYBODY, Authenticator, RelayAuthenticator
+from sidecar.services.calls.access.authentication import ANYBODY, Authenticator, RelayAuthenticator
 from sidecar.services.registration import add_services
 from sidecar.watch import WatchHub
 

@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 from tenure.v1 import lease_pb2
 
 from sidecar.core.commands import AcquireLease, RequestKey
+from sidecar.core.kernel.results import LeaseGranted, Reason, Refused, Result
 from sidecar.core.machine import Machine
-from sidecar.core.results import LeaseGranted, Reason, Refused, Result
 from sidecar.proposer import Done, Failed, Failure, Outcome, Proposer
 from sidecar.services.calls.errors import ApiError
 from sidecar.services.calls.notices import Notices

@@ -14,9 +14,9 @@ from chaos.sim.world.disk import SimLogStore
 from chaos.sim.world.world import Host
 from sidecar.consensus.ports import Role
 from sidecar.core.commands import Command, Limits, OpenSession, RequestKey
-from sidecar.core.events import Event
+from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.results import Reason, Refused, Result
 from sidecar.core.machine import Machine
-from sidecar.core.results import Reason, Refused, Result
 from sidecar.proposer import Done, Failed, Proposer
 from sidecar.proposer.batches import decode_batch
 

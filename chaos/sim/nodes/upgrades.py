@@ -12,7 +12,7 @@ from chaos.sim.nodes.versions import Version, load_current, load_release
 from chaos.sim.profiles import MILLISECOND, SECOND
 from chaos.sim.world.world import Host, World
 from sidecar.core.commands import SaveStep
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 
 _POLL_US = (200 * MILLISECOND, 2 * SECOND)
 _TIMEOUT_MS = 2_000

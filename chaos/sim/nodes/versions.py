@@ -28,9 +28,9 @@ import msgspec
 import sidecar.core
 from chaos.sim import releases
 from sidecar.consensus.messages import Change
-from sidecar.core.levels import LEVEL, RELEASES, omit_added_defaults
-from sidecar.core.occurrence_rows import Occurrence, legacy_idempotency_key
-from sidecar.core.runs import Run
+from sidecar.core.jobs.occurrence_rows import Occurrence, legacy_idempotency_key
+from sidecar.core.jobs.runs import Run
+from sidecar.core.kernel.levels import LEVEL, RELEASES, omit_added_defaults
 from sidecar.proposer import Proposer, outcomes
 
 CURRENT_PACKAGE = "sidecar"
@@ -166,7 +166,7 @@ def _isolate_library(library: str) -> Iterator[None]:
 def _find_structs(package: ModuleType) -> dict[str, type[msgspec.Struct]]:
     """Return the ``msgspec.Struct`` classes in a package's modules, by name."""
     modules = [
-        importlib.import_module(f"{package.__name__}.{each.name}") for each in pkgutil.iter_modules(package.__path__)
+        importlib.import_module(each.name) for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
     ]
     found = [each for module in modules for each in vars(module).values() if inspect.isclass(each)]
     return {each.__name__: each for each in found if issubclass(each, msgspec.Struct)}

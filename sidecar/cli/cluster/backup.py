@@ -162,8 +162,8 @@ def restore(context: click.Context) -> None:
     given = parser.parse_args(context.args)
     from sidecar.config.checks import CLUSTER_SIZES
     from sidecar.consensus.ports import StoreError
+    from sidecar.core.jobs.restored import Restored
     from sidecar.core.machine import Machine
-    from sidecar.core.restored import Restored
     from sidecar.server import restoring
 
     if len(settings.peers) not in CLUSTER_SIZES:

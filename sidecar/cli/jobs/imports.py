@@ -16,7 +16,7 @@ from sidecar.cli.terminal import output
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
 from sidecar.cli.terminal.options import DEFAULT_TENANT, Json, Tenant
-from sidecar.files.imported import Imported, Report, assign_names, file_of, validate_jobs
+from sidecar.migrate.imported import Imported, Report, assign_names, file_of, validate_jobs
 from sidecar.text import decoding, display
 
 Owner = Annotated[
@@ -54,7 +54,7 @@ def crontab(
     json: Json = False,
 ) -> None:
     """Convert a crontab to YAML for 'tenure job apply', and report what could not be carried over."""
-    from sidecar.files.crontab import read
+    from sidecar.migrate.crontab import read
 
     report = Report()
     found = read(read_text(file), str(file), tenant, owner, runbook_url, zone, report, user_field=user_field)
@@ -75,8 +75,8 @@ def cronjob(
     json: Json = False,
 ) -> None:
     """Convert Kubernetes CronJobs to YAML for 'tenure job apply', and report what could not be carried over."""
-    from sidecar.files.cronjob import read
     from sidecar.files.job_files import content_of, label_of
+    from sidecar.migrate.cronjob import read
 
     report = Report()
     found: list[Imported] = []

@@ -223,7 +223,7 @@ async def backfill(
 
 def parse_range(from_: str, to: str, zone: str) -> tuple[int, int]:
     """Parse the range of a backfill into Unix milliseconds. Reject a range that is empty or ends in the future."""
-    from sidecar.core.field_bounds import CLOCK_DIFFERENCE_MAX_MS
+    from sidecar.core.kernel.field_bounds import CLOCK_DIFFERENCE_MAX_MS
 
     from_ms, to_ms, now_ms = (
         job_helpers.parse_time(from_, zone, "FROM"),

@@ -19,7 +19,7 @@ from sidecar.text import display
 if TYPE_CHECKING:
     from tenure.v1 import job_pb2
 
-    from sidecar.cli.migrate.pairing import Comparison, Span
+    from sidecar.migrate.pairing import Comparison, Span
 
 Starts = dict[tuple[str, str], list[int]]
 
@@ -45,7 +45,7 @@ async def report(
     """
     from tenure.v1 import job_pb2
 
-    from sidecar.cli.migrate.pairing import Comparison
+    from sidecar.migrate.pairing import Comparison
     from sidecar.services.translate.job_specs import FLAG_AGE_MAX_MS
 
     starts, span = _read(target, file, zone, since, tolerance) if file else ({}, None)
@@ -85,8 +85,8 @@ async def report(
 
 
 def _read(target: Target, file: str, zone: str, since: str, tolerance: float) -> tuple[Starts, Span]:
-    from sidecar.cli.migrate.pairing import Span
-    from sidecar.files import old_runs
+    from sidecar.migrate import old_runs
+    from sidecar.migrate.pairing import Span
 
     job_helpers.parse_time("12:00", zone, "--zone")  # Reject an unknown zone once, rather than on every line.
     since_ms = job_helpers.parse_time(since, zone, "--since") if since else 0

@@ -13,7 +13,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import BinaryIO
 
-from sidecar.core.costs import AMOUNT_MAX, MICROS
+from sidecar.core.kernel.costs import AMOUNT_MAX, MICROS
 
 # One read handles at most this many bytes, so that it blocks the event loop only briefly.
 READ_BYTES_MAX = 65_536

@@ -105,9 +105,9 @@ async def _check_capacity(batch: Batch, needed: int) -> None:
 def _fits_reserve(used: int, beyond: int, limit: int) -> bool:
     """Return whether a tenant may add switches although the cluster's limit is reached.
 
-    The cluster allows a few switches beyond its limit, for tenants that have only a few (see core/tenants.py).
+    The cluster allows a few switches beyond its limit, for tenants that have only a few (see tenants.py).
     """
-    from sidecar.core.tenants import RESERVE_PART
+    from sidecar.core.coordination.tenants import RESERVE_PART
 
     return used * RESERVE_PART <= limit // RESERVE_PART - beyond
 

@@ -102,7 +102,7 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
 
 def format_cost(amounts: job_pb2.Cost) -> str:
     """Format a cost, such as ``$0.40 and 4,000 tokens``."""
-    from sidecar.core.costs import Unit, format_amount
+    from sidecar.core.kernel.costs import Unit, format_amount
 
     return (
         " and ".join(format_amount(Unit[field.name.upper()], each) for field, each in amounts.ListFields()) or "nothing"

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from sidecar.core.notifications import RECOVERED, Told
-from sidecar.core.receivers import Receiver, receiver_of
+from sidecar.core.extensions.notifications.notifications import RECOVERED, Told
+from sidecar.core.extensions.notifications.receivers import Receiver, receiver_of
 from sidecar.duties.formats import alertmanager, discord, generic, pagerduty, slack, teams
 from sidecar.duties.formats.wording import TEST
 from sidecar.duties.formats.wording import Sender as Sender

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sidecar.core.notifications import BUDGET_EXHAUSTED, BUDGET_WARNING, NEEDS_APPROVAL, Told
+from sidecar.core.extensions.notifications.notifications import BUDGET_EXHAUSTED, BUDGET_WARNING, NEEDS_APPROVAL, Told
 from sidecar.duties.formats.escaping import escape_slack
 from sidecar.duties.formats.wording import NAME_MAX, TEST, Sender, cause_of, headline, iso, links, shorten
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-from sidecar.core.notifications import Told
+from sidecar.core.extensions.notifications.notifications import Told
 from sidecar.duties.formats.escaping import escape_markdown
 from sidecar.duties.formats.wording import Sender, describe, join_fitting, links
 

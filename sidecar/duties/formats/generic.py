@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 
-from sidecar.core.notifications import LATE, Told
+from sidecar.core.extensions.notifications.notifications import LATE, Told
 from sidecar.duties.formats.escaping import escape_slack
 from sidecar.duties.formats.wording import TEST, headline, iso
 

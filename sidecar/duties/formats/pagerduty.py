@@ -1,4 +1,4 @@
-"""Events for PagerDuty's Events API v2. The core decides which jobs share an alert (core/alerts.py)."""
+"""Events for PagerDuty's Events API v2. The core decides which jobs share an alert (alerts.py)."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import hashlib
 import json
 from collections.abc import Sequence
 
-from sidecar.core.notifications import BUDGET_WARNING, NEEDS_APPROVAL, Told
-from sidecar.core.receivers import option_of
+from sidecar.core.extensions.notifications.notifications import BUDGET_WARNING, NEEDS_APPROVAL, Told
+from sidecar.core.extensions.notifications.receivers import option_of
 from sidecar.duties.formats.escaping import break_links
 from sidecar.duties.formats.wording import TEST, Sender, describe, iso, links, name_of
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sidecar.core.notifications import Told
+from sidecar.core.extensions.notifications.notifications import Told
 from sidecar.duties.formats.escaping import break_links
 from sidecar.duties.formats.wording import Sender, describe, links
 

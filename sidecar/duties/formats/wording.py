@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from urllib.parse import quote
 
-from sidecar.core import notifications as kinds
-from sidecar.core.notifications import Subject, Told
+from sidecar.core.extensions.notifications import notifications as kinds
+from sidecar.core.extensions.notifications.notifications import Subject, Told
 
 TEST = "test"
 NAME_MAX, CAUSE_MAX = 150, 300

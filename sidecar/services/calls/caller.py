@@ -23,15 +23,15 @@ import msgspec
 from google.protobuf.descriptor import Descriptor, MethodDescriptor
 from google.protobuf.message import Message
 
-from sidecar.core import field_bounds
-from sidecar.core.access import Token
 from sidecar.core.commands import RequestKey
-from sidecar.core.identity import Author, Role
-from sidecar.core.results import Reason, Refused
-from sidecar.core.sessions import Session
+from sidecar.core.coordination.sessions import Session
+from sidecar.core.extensions.access.tokens import Token
+from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.results import Reason, Refused
 from sidecar.link_tokens import is_link_name
-from sidecar.services.calls import authority, roles
 from sidecar.services.calls import fields as check
+from sidecar.services.calls.access import authority, roles
 from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
 from sidecar.services.calls.open_calls import OpenCalls
 from sidecar.services.calls.unicode import NameNormalizer, names_in

@@ -19,7 +19,7 @@ from enum import Enum, unique
 
 import grpc
 
-from sidecar.core.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Refused
 from sidecar.proposer.outcomes import Failed, Failure, Outcome
 from sidecar.services.calls.rejection import ApiError as ApiError
 from sidecar.services.calls.rejection import Row

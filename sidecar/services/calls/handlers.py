@@ -18,12 +18,12 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.authentication import OPEN, Authenticator
-from sidecar.services.calls.authentication import Context as Context
+from sidecar.services.calls.access.authentication import OPEN, Authenticator
+from sidecar.services.calls.access.authentication import Context as Context
+from sidecar.services.calls.access.redaction import for_caller
 from sidecar.services.calls.batching import Batcher
 from sidecar.services.calls.caller import Admission, Caller, Operation
 from sidecar.services.calls.errors import ApiError, Problem, problem
-from sidecar.services.calls.redaction import for_caller
 from sidecar.services.calls.waiting import Running
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
-from sidecar.core.events import Event, Kind
+from sidecar.core.kernel.events import Event, Kind
 
 if TYPE_CHECKING:
     from sidecar.proposer import AsyncProposer

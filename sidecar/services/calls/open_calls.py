@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from sidecar.core.tenants import RESERVE_PART
+from sidecar.core.coordination.tenants import RESERVE_PART
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls.errors import error_from_failure
 from sidecar.stream_quotas import StreamQuota, StreamsFullError

@@ -12,8 +12,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from sidecar.core.commands import CloseSession, Command, FailRecord, ReleaseLease, TransferLease
-from sidecar.core.events import Kind
-from sidecar.core.results import Done, LeaseTransferred
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.results import Done, LeaseTransferred
 
 if TYPE_CHECKING:
     from sidecar.core.machine import Machine

@@ -12,12 +12,12 @@ from tenure.v1 import lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import RequestKey
-from sidecar.core.identity import Author
-from sidecar.core.jobs import Growth
-from sidecar.core.results import Refused
+from sidecar.core.jobs.jobs import Growth
+from sidecar.core.kernel.identity import Author
+from sidecar.core.kernel.results import Refused
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.audit_log import object_of, with_audit_log
+from sidecar.services.calls.access.audit_log import object_of, with_audit_log
 from sidecar.services.calls.caller import Answer, Caller, build_or_error
 from sidecar.services.calls.errors import ApiError, error_from_outcome
 from sidecar.services.calls.notices import Notices

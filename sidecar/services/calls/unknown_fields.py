@@ -16,7 +16,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from sidecar.core.field_bounds import APPLY_JOBS_MAX
+from sidecar.core.kernel.field_bounds import APPLY_JOBS_MAX
 from sidecar.services.calls.errors import Problem, problem
 from sidecar.version import VERSION
 

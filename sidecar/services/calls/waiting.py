@@ -39,13 +39,13 @@ from sidecar.core.commands import (
     FailRun,
     RequestKey,
 )
-from sidecar.core.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Refused
 from sidecar.proposer import Failed, Failure, Outcome
 from sidecar.services.calls.caller import Answer
 from sidecar.services.calls.errors import ApiError
 
 if TYPE_CHECKING:
-    from sidecar.core.identity import Author
+    from sidecar.core.kernel.identity import Author
     from sidecar.core.machine import Machine
     from sidecar.proposer import AsyncProposer
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from tenure.v1 import job_pb2, overview_pb2
 from tenure.v1.overview_pb2 import JobCause
 
-from sidecar.core.occurrence_rows import OccurrenceState
+from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.services.overview.health import JobHealth
 
 GROUPS_MAX, NAMES_MAX = 20, 3

@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
-from sidecar.core.budgets import Shortage
-from sidecar.core.costs import WhenSpent
-from sidecar.core.identity import Role
-from sidecar.core.jobs import Job
+from sidecar.core.extensions.budgets.budgets import Shortage
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
+from sidecar.core.kernel.costs import WhenSpent
+from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
-from sidecar.core.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
 from sidecar.core.wiring import CLUSTER_ACTOR
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.translate.job_views import Views

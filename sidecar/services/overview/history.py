@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from tenure.v1 import overview_pb2
 
-from sidecar.core.events import Event, Kind
-from sidecar.core.jobs import Job
-from sidecar.core.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.kernel.events import Event, Kind
 
 if TYPE_CHECKING:
     from sidecar.runtime import Runtime

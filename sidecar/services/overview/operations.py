@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 from tenure.v1 import cluster_pb2, job_pb2, overview_pb2
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
-from sidecar.core.occurrence_rows import ENDED, OccurrenceState
-from sidecar.core.specification import Delivery
+from sidecar.core.jobs.occurrence_rows import ENDED, OccurrenceState
+from sidecar.core.jobs.specification import Delivery
 from sidecar.services import audit
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Caller, allows_empty_tenant

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import Message
 from tenure.v1 import lease_pb2, session_pb2
 
-from sidecar.core import commands, field_bounds, results
-from sidecar.core.identity import Role
-from sidecar.core.results import Reason, Refused
-from sidecar.core.sessions import Session
+from sidecar.core import commands
+from sidecar.core.coordination.sessions import Session
+from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.results import Reason, Refused
 from sidecar.proposer import Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants

@@ -20,15 +20,15 @@ from typing import TYPE_CHECKING
 
 from tenure.v1 import session_pb2
 
-from sidecar.core.events import Event, Kind
-from sidecar.core.runs import Run
+from sidecar.core.jobs.runs import Run
+from sidecar.core.kernel.events import Event, Kind
 from sidecar.services.translate.budget_views import run_share
 from sidecar.services.translate.reasons import why
 
 if TYPE_CHECKING:
-    from sidecar.core.leases import Lease
+    from sidecar.core.coordination.leases import Lease
+    from sidecar.core.coordination.sessions import Session
     from sidecar.core.machine import Machine
-    from sidecar.core.sessions import Session
 
 NOTIFICATIONS_MAX = 4_096
 REPEAT_FOR_TTLS = 3

@@ -38,11 +38,12 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 from tenure.v1 import session_pb2
 
-from sidecar.core import commands, results
+from sidecar.core import commands
 from sidecar.core.commands import DeliverRun
-from sidecar.core.events import Event, Kind
-from sidecar.core.results import Done, Reason, Refused, SessionsRenewed
-from sidecar.core.sessions import Session
+from sidecar.core.coordination.sessions import Session
+from sidecar.core.kernel import results
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Done, Reason, Refused, SessionsRenewed
 from sidecar.proposer import Failed, Failure, Outcome
 from sidecar.services.calls import disconnects
 from sidecar.services.calls import fields as check

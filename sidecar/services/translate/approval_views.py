@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tenure.v1 import approval_pb2, job_pb2
 
-from sidecar.core.approval_facts import Facts, Requester, format_payload
-from sidecar.core.approvals import describe_change
+from sidecar.core.extensions.approvals.approvals import describe_change
+from sidecar.core.extensions.approvals.facts import Facts, Requester, format_payload
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.waits import Cause
 from sidecar.core.machine import Machine
-from sidecar.core.occurrence_rows import Occurrence
-from sidecar.core.waits import Cause
 from sidecar.services.translate.budget_specs import cost_message
 
 # A list has hundreds of approvals, so it includes only this much of each.

@@ -7,16 +7,16 @@ from collections.abc import Collection, Iterable, Iterator
 
 from tenure.v1 import budget_pb2, job_pb2
 
-from sidecar.core import overruns
-from sidecar.core.budgets import Budget
-from sidecar.core.costs import NOTHING, Cap, Cost, Unit, format_amount
-from sidecar.core.jobs import Job
+from sidecar.core.extensions.budgets import overruns
+from sidecar.core.extensions.budgets.budgets import Budget
+from sidecar.core.extensions.budgets.run_caps import OPTIONS, UNCAPPED
+from sidecar.core.extensions.budgets.run_costs import RunCost
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.runs import Run
+from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.kernel.costs import NOTHING, Cap, Cost, Unit, format_amount
+from sidecar.core.kernel.ordering import Key
 from sidecar.core.machine import Machine
-from sidecar.core.ordering import Key
-from sidecar.core.run_caps import OPTIONS, UNCAPPED
-from sidecar.core.run_costs import RunCost
-from sidecar.core.runs import Run
-from sidecar.core.specification import JobSpec
 from sidecar.services.translate.budget_specs import budget_message, cap_message, cost_message
 
 UNSETTLED_SHOWN_MAX, SPENDERS_SHOWN_MAX, RUNS_SHOWN_PER_CAP = 20, 10, 5

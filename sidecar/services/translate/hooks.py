@@ -6,19 +6,19 @@ from collections.abc import Iterator, Sequence
 from shlex import quote
 from urllib.parse import urlsplit
 
-from sidecar.core.approval_policies import notify_of
 from sidecar.core.commands import JobDefinition
-from sidecar.core.hooks import is_job
-from sidecar.core.jobs import Job
+from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.receivers import Receiver, check_options, has_unknown_options, receiver_of
+from sidecar.core.extensions.notifications.webhooks import is_job
+from sidecar.core.jobs.approval_policies import notify_of
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.specification import URL_BYTES_MAX, JobSpec
 from sidecar.core.machine import Machine
-from sidecar.core.notifications import Told
-from sidecar.core.receivers import Receiver, check_options, has_unknown_options, receiver_of
-from sidecar.core.specification import URL_BYTES_MAX, JobSpec
 from sidecar.duties import webhook_urls
 from sidecar.duties.webhooks import NEEDS_KEY
 from sidecar.services.calls import fields as check
+from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.calls.errors import Problem
-from sidecar.services.calls.secret_text import secret
 from sidecar.text.redacted import hide_url, is_placeholder
 
 

@@ -13,10 +13,11 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 from tenure.v1 import job_pb2
 
-from sidecar.core import bounds, field_bounds
-from sidecar.core import specification as s
-from sidecar.core.costs import AMOUNT_MAX
-from sidecar.core.specification import JobSpec, Retry, Schedule, ScheduleKind
+from sidecar.core import bounds
+from sidecar.core.jobs import specification as s
+from sidecar.core.jobs.specification import JobSpec, Retry, Schedule, ScheduleKind
+from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.costs import AMOUNT_MAX
 from sidecar.scheduling import expected, schedules, zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import ApiError, Problem, problem, shorten

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 from tenure.v1 import job_pb2, session_pb2, switch_pb2
 
 from sidecar.core.commands import JobDefinition, SwitchMode
-from sidecar.core.jobs import Job, JobRevision
-from sidecar.core.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin, Step
-from sidecar.core.results import AppliedJob, JobChange
-from sidecar.core.runs import Run
-from sidecar.core.specification import JobSpec, Overlap
-from sidecar.core.switches import Switch
+from sidecar.core.coordination.switches import Switch
+from sidecar.core.jobs.jobs import Job, JobRevision
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin, Step
+from sidecar.core.jobs.runs import Run
+from sidecar.core.jobs.specification import JobSpec, Overlap
+from sidecar.core.kernel.results import AppliedJob, JobChange
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.progress import count_progress

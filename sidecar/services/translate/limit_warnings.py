@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from sidecar.core.jobs.specification import JobSpec
     from sidecar.core.machine import Machine
-    from sidecar.core.specification import JobSpec
 
 
 def unset(name: str) -> str:

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from sidecar.core.runs import NO_ACKNOWLEDGEMENT
-from sidecar.core.switches import WORDS as SWITCHED
+from sidecar.core.coordination.switches import WORDS as SWITCHED
+from sidecar.core.jobs.runs import NO_ACKNOWLEDGEMENT
 
 OVERLAPPED = ("overlap", "overlap_buffer_full")
 

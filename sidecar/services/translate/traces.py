@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from hashlib import blake2b
 
-from sidecar.core.occurrence_rows import OccurrenceRef, legacy_idempotency_key
+from sidecar.core.jobs.occurrence_rows import OccurrenceRef, legacy_idempotency_key
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem
 

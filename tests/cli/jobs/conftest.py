@@ -11,7 +11,7 @@ import pytest
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
 from sidecar.cli.app import run
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.support import sidecars
 from tests.support.waiting import eventually
 

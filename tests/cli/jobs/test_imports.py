@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from tenure.v1 import job_pb2
 
 from sidecar.cli.app import run
-from sidecar.files import cronjob as import_cronjob
-from sidecar.files import crontab as import_crontab
 from sidecar.files.errors import FileError
-from sidecar.files.imported import Imported, Report, file_of, number_duplicates, valid_name, validate_jobs
 from sidecar.files.job_files import Reader
+from sidecar.migrate import cronjob as import_cronjob
+from sidecar.migrate import crontab as import_crontab
+from sidecar.migrate.imported import Imported, Report, file_of, number_duplicates, valid_name, validate_jobs
 
 OWN = ("acme", "ops", "https://example.org/r")
 

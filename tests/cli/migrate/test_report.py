@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 from tenure.v1 import job_pb2
 
 from sidecar.cli import app
-from sidecar.cli.migrate.pairing import Comparison, Span
-from sidecar.files import old_runs, times
+from sidecar.files import times
 from sidecar.files.errors import FileError
+from sidecar.migrate import old_runs
+from sidecar.migrate.pairing import Comparison, Span
 from sidecar.services.translate import job_specs
 from tests.support import sidecars
 from tests.support.waiting import wait_until

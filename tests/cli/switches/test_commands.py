@@ -10,7 +10,7 @@ from tenure.v1 import switch_pb2
 
 from sidecar.cli.switches import reports
 from sidecar.cli.terminal.target import Target
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import agent
 from tests.cli.console import Console
 from tests.support import sidecars

@@ -15,7 +15,7 @@ from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.dashboard_url import find_dashboard
 from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.target import Target
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.web.server import DashboardServer
 from tests.support import sidecars

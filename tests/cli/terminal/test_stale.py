@@ -12,7 +12,7 @@ import pytest
 from tenure.v1 import cluster_pb2
 
 from sidecar.cli.app import run
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
 from sidecar.dev.relays import relay_environment, voter_environment
 from sidecar.dev.state_dir import StateDir

@@ -10,7 +10,7 @@ from tenure.v1 import job_pb2
 
 from sidecar.core.commands import DelaySource
 from tests.client.sidecar_helpers import until_ended, working
-from tests.core.test_deferrals import defer, started
+from tests.core.jobs.test_deferrals import defer, started
 
 
 @pytest.mark.parametrize("source", [DelaySource.HANDLER, DelaySource.PROVIDER])

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import grpc.aio
 import pytest
 import tenure
-from tenure import _quota_log
+from tenure._connection import quota_log as _quota_log
 from tenure.v1 import tenant_pb2, tenant_pb2_grpc
 
 from tests.client.sidecar_helpers import options, until_ended, until_served, working

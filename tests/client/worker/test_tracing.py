@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from tenure import testing
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.client.sidecar_helpers import MANUAL, until_ended, until_served, working
 from tests.support.sidecars import Process, one
 from tests.support.waiting import eventually

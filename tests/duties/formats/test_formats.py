@@ -5,8 +5,8 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from sidecar.core import notifications as kinds
-from sidecar.core.notifications import Told
+from sidecar.core.extensions.notifications import notifications as kinds
+from sidecar.core.extensions.notifications.notifications import Told
 from sidecar.duties.formats import Sender, render, render_test
 from tests.support.receivers import CHATS, ROUTING_KEY, PagerDuty, read_slack
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tenure.v1 import error_pb2
 
 from scripts.docs.tables import render_errors
-from sidecar.core.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Refused
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls import errors
 from sidecar.services.calls.rejection import MESSAGE_BYTES_MAX, number_of

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tenure.v1 import dedup_pb2, lease_pb2, session_pb2, switch_pb2
 
-from sidecar.core import field_bounds
+from sidecar.core.kernel import field_bounds
 from sidecar.services.calls import fields as check
 from sidecar.services.calls import pages
 from sidecar.services.calls.errors import ApiError

@@ -7,7 +7,8 @@ import unicodedata
 import pytest
 from tenure.v1 import dedup_pb2, job_pb2, lease_pb2
 
-from sidecar.core import commands, specification
+from sidecar.core import commands
+from sidecar.core.jobs import specification
 from tests.services.api import DEADLINE_S, acquire, agent, open_session, refused
 from tests.services.cluster import Cluster
 from tests.services.work import BY, apply, definition, get_job, machine, worker

@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
-from sidecar.core import commands, results
+from sidecar.core import commands
 from sidecar.core.commands import CancelWait, RequestKey, Stamp
-from sidecar.core.events import Kind
+from sidecar.core.coordination.records import RecordState
+from sidecar.core.kernel import results
+from sidecar.core.kernel.events import Kind
 from sidecar.core.machine import Machine
-from sidecar.core.records import RecordState
 from sidecar.proposer import Failed, Failure, Outcome
 from sidecar.services.calls import waiting
 from sidecar.services.calls.errors import ApiError

@@ -8,7 +8,7 @@ from typing import Any
 
 from tenure.v1 import overview_pb2, overview_pb2_grpc
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import Agent
 from tests.services.api import DEADLINE_S, open_session
 from tests.services.cluster import Cluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tenure.v1 import switch_pb2
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import Agent
 from tests.client.test_budgets_sidecar import set_budget
 from tests.services.api import open_session

@@ -8,7 +8,7 @@ from typing import Any
 
 from tenure.v1 import job_pb2, overview_pb2, overview_pb2_grpc, switch_pb2
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.services.overview.history import EVERY_MS, _spread
 from tests.services.api import DEADLINE_S, Code, acquire, agent, open_session, refused
 from tests.services.cluster import Cluster, Sidecar, Stubs

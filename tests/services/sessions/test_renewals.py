@@ -11,7 +11,7 @@ from tenure.v1 import job_pb2, lease_pb2, session_pb2, switch_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import Stamp
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.machine import Machine
 from sidecar.services.sessions.pushes import Notifications
 from tests.client.test_budgets_sidecar import set_budget

@@ -11,11 +11,11 @@ from tenure.v1 import job_pb2, session_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import RequestKey
-from sidecar.core.costs import ShareChange
-from sidecar.core.events import Event, Kind
-from sidecar.core.occurrence_rows import Origin
-from sidecar.core.results import Done, Reason, Refused
-from sidecar.core.runs import NO_ACKNOWLEDGEMENT, Run
+from sidecar.core.jobs.occurrence_rows import Origin
+from sidecar.core.jobs.runs import NO_ACKNOWLEDGEMENT, Run
+from sidecar.core.kernel.costs import ShareChange
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Done, Reason, Refused
 from sidecar.services.jobs import RetryWhileBehind
 from sidecar.services.sessions import run_feed
 from sidecar.services.sessions.run_feed import RunFeed

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from tenure.v1 import cluster_pb2, tenant_pb2
 
-from sidecar.core.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.duties.webhook_urls import check_allowed, check_url
 from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.cluster import Stubs, running_cluster

@@ -26,7 +26,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from tenure._compat import AliasFinder
+from tenure._compat.forwarding import AliasFinder
 
 # Import the function `fingerprint` eagerly. Otherwise, a later import of the module `tenure.fingerprint` would bind
 # that name to the module instead of the function.

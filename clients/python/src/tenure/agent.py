@@ -22,11 +22,11 @@ from types import TracebackType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
 from tenure import errors
-from tenure._compat import forward_old_names
+from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
 from tenure._connection.connection import Connection
-from tenure._definitions.messages import ShortTraceback
-from tenure._job_calls import FINISH_TIMEOUT, JobDecorator, handler_spec
+from tenure._jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
+from tenure._jobs.messages import ShortTraceback
 from tenure._runtime import forks
 from tenure._runtime.async_with import NeedsAsyncWith
 from tenure._runtime.scopes import wait_uninterrupted

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Protocol
 
 from tenure import errors
-from tenure._compat import forward_old_names
+from tenure._compat.forwarding import forward_old_names
 from tenure._metering.account import Account
 from tenure._metering.request_log import RequestLog
 from tenure.durations import Seconds, seconds

@@ -19,12 +19,12 @@ import grpc
 import grpc.aio
 
 from tenure import dedup, durations, errors
-from tenure._compat import forward_old_names
+from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
 from tenure._connection.connection import CALL_MAX, Connection, Options
 from tenure._connection.session import ACQUIRE, CHECK, GET_LEASE, GET_RECORD, Session, Timing
 from tenure._effects.doubts import EffectInDoubt, list_doubts, settle
-from tenure._job_calls import JobCalls, resolve_actor
+from tenure._jobs.calls import JobCalls, resolve_actor
 from tenure._names import normalize_name
 from tenure._runtime import forks, loop
 from tenure._runtime.async_with import NeedsAsyncWith

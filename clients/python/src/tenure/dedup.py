@@ -16,18 +16,18 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast
 
 from tenure import errors
 from tenure._codec.codec import is_tagged
-from tenure._compat import forward_old_names
+from tenure._compat.forwarding import forward_old_names
 from tenure._connection.session import BEGIN, COMPLETE, FAIL, Kind, Session
 from tenure._effects.calls import Call
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.path import Admission
+from tenure._effects.serialization import JsonSerializer, ResultSerializer, Serializer, yields
 from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, owner_of
-from tenure._error_outcomes import outcome_of
 from tenure._metering.notices import warn_once
 from tenure._names import normalize_name
+from tenure._providers.error_outcomes import outcome_of
 from tenure._runtime.loop import IOThread
 from tenure._runtime.spawned import SpawnTracker
-from tenure._serialization import JsonSerializer, ResultSerializer, Serializer, yields
 from tenure._stored_response import ErrorResponse, error_for, status_of
 from tenure.durations import Seconds, parse_milliseconds, resolve_timeout, seconds
 from tenure.fingerprint import fingerprint as fingerprint_of

@@ -9,14 +9,14 @@ from contextlib import suppress
 from typing import Any, TypeVar, overload
 
 from tenure import errors
-from tenure._compat import forward_old_names
+from tenure._compat.effects import FINGERPRINT_DIGITS, InDoubt, bind, effect_options, once_effect
+from tenure._compat.forwarding import forward_old_names
 from tenure._effects import path
 from tenure._effects.arguments import captured_by, digest
 from tenure._effects.calls import Call, call_id, current_call
 from tenure._effects.definitions import Caller, Definition, Identity, Key
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.effects import Effect
-from tenure._effects.released import FINGERPRINT_DIGITS, InDoubt, bind, effect_options, once_effect
 from tenure._effects.state import EffectRun, current, has_active_runs
 from tenure._effects.steps import Step
 from tenure._effects.unawaited import as_coroutine_function

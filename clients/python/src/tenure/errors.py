@@ -13,7 +13,7 @@ from typing import Protocol
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from tenure._compat import forward_old_names
+from tenure._compat.forwarding import forward_old_names
 from tenure._escaping import escape_lines
 from tenure.v1 import error_pb2
 

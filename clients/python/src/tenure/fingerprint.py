@@ -14,7 +14,7 @@ from pathlib import PurePath
 from typing import Any, get_origin
 from uuid import UUID
 
-from tenure._serialization import type_hints
+from tenure._effects.serialization import type_hints
 
 __all__ = ["fingerprint"]
 

@@ -27,7 +27,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from tenure import errors
-from tenure._compat import forward_old_names
+from tenure._compat.forwarding import forward_old_names
 from tenure._connection.session import ACQUIRE, CHECK, GET_LEASE, RELEASE, TRANSFER, Operation, Session
 from tenure._runtime.async_with import NeedsAsyncWith
 from tenure._runtime.loop import on_io_thread

@@ -13,9 +13,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from tenure import errors
-from tenure._compat import forward_old_names
-from tenure._deferrals import belongs_to_block
-from tenure._provider_errors import mark_left_limit
+from tenure._compat.forwarding import forward_old_names
+from tenure._providers.deferrals import belongs_to_block
+from tenure._providers.errors import mark_left_limit
 from tenure._runtime.async_with import NeedsAsyncWith
 from tenure.durations import Seconds, milliseconds, seconds
 from tenure.effects import current

@@ -19,8 +19,8 @@ from types import EllipsisType, TracebackType
 from typing import Any, TypeVar, overload
 
 from tenure import errors
-from tenure._compat import forward_old_names
-from tenure._provider_errors import classify, has_left_limit, retry_after
+from tenure._compat.forwarding import forward_old_names
+from tenure._providers.errors import classify, has_left_limit, retry_after
 from tenure._worker.handlers import is_async
 from tenure.run import NotNow, Permanent, Retry, check_limit
 

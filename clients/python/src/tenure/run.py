@@ -19,21 +19,21 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from tenure import durations, errors
-from tenure._compat import forward_old_names
+from tenure._compat.effects import InDoubt, bind_arguments, effect_options, once_effect, run_step
+from tenure._compat.forwarding import forward_old_names
 from tenure._connection.session import CHECKPOINT, Session
 from tenure._effects.arguments import captured_by
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.effects import Effect
-from tenure._effects.released import InDoubt, bind_arguments, effect_options, once_effect, run_step
+from tenure._effects.serialization import JsonSerializer
 from tenure._effects.state import RunState
 from tenure._effects.unawaited import must_be_awaited
 from tenure._metering.account import Account
 from tenure._metering.notices import warn_once
 from tenure._names import file_name
-from tenure._provider_errors import Verdict, find_delay, has_left_limit, mark_left_limit
-from tenure._retry_after import Answer
-from tenure._serialization import JsonSerializer
+from tenure._providers.errors import Verdict, find_delay, has_left_limit, mark_left_limit
+from tenure._providers.retry_after import Answer
 from tenure.budgets import Reservation, amounts, warn_unreadable
 from tenure.dedup import Classify, ErrorOutcome
 from tenure.durations import Seconds

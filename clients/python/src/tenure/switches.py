@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Literal, NoReturn, Protocol
 
 from tenure import errors
-from tenure._compat import forward_old_names
+from tenure._compat.forwarding import forward_old_names
 from tenure._names import normalize_name
 from tenure._runtime.async_with import NeedsAsyncWith
 from tenure._runtime.loop import IOThread

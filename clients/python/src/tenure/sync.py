@@ -18,9 +18,9 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
 from tenure import errors
-from tenure._compat import forward_old_names
-from tenure._definitions.messages import ShortTraceback
-from tenure._job_calls import FINISH_TIMEOUT, JobDecorator
+from tenure._compat.forwarding import forward_old_names
+from tenure._jobs.calls import FINISH_TIMEOUT, JobDecorator
+from tenure._jobs.messages import ShortTraceback
 from tenure._runtime import forks
 from tenure._runtime import loop as io_loop
 from tenure._runtime.loop import IOThread

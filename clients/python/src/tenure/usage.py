@@ -8,7 +8,7 @@ from decimal import Decimal
 from typing import NamedTuple
 
 from tenure import errors
-from tenure._compat import forward_old_names
+from tenure._compat.forwarding import forward_old_names
 from tenure._metering import prices
 from tenure._metering.formats import Call, UnreadableUsage, read_calls
 from tenure._metering.notices import warn_once

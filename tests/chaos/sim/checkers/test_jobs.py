@@ -32,9 +32,7 @@ from sidecar.core.commands import (
     SwitchMode,
     Tick,
 )
-from sidecar.core.events import Event, Kind
-from sidecar.core.results import AppliedJob, Done, JobChange, JobsApplied, Result, SwitchIsSet
-from sidecar.core.specification import (
+from sidecar.core.jobs.specification import (
     Delivery,
     DstPolicy,
     HolderLoss,
@@ -45,6 +43,8 @@ from sidecar.core.specification import (
     Schedule,
     ScheduleKind,
 )
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import AppliedJob, Done, JobChange, JobsApplied, Result, SwitchIsSet
 from sidecar.duties.scheduler import Scheduler
 from sidecar.scheduling.schedules import compile_schedule
 

@@ -13,8 +13,8 @@ from chaos.sim.profiles import SECOND, Shape
 from chaos.sim.simulation import simulate
 from chaos.sim.world.world import World
 from sidecar.core.commands import AcquireLease, CancelWait, OpenSession, Request, RequestKey, Stamp, Tick
-from sidecar.core.events import Event, Kind
-from sidecar.core.results import Done, LeaseGranted, Result, SessionOpened
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Done, LeaseGranted, Result, SessionOpened
 
 # ---- made-up histories --------------------------------------------------------------------------------
 

@@ -8,8 +8,8 @@ from chaos.sim.checkers.tenants import TenantChecker
 from chaos.sim.profiles import Shape
 from chaos.sim.world.world import World
 from sidecar.core.commands import OpenSession, Request, RequestKey, SetShares
-from sidecar.core.events import Event, Kind
-from sidecar.core.results import Done
+from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import Done
 
 
 def set_quota(sessions: int, name: str) -> Request:

@@ -34,10 +34,10 @@ import grpc.aio
 from tenure import clock, errors
 from tenure._connection import addresses
 from tenure._connection.jitter import negative_jitter, positive_jitter
+from tenure._connection.quota_log import log_if_exhausted
 from tenure._connection.session import CLOSE, Feed, Hooks, Kind, Operation, Request, Response, Session, Timing
 from tenure._connection.stream import Stream
 from tenure._connection.switch_cache import Switches
-from tenure._quota_log import log_if_exhausted
 from tenure._runtime import forks
 from tenure._runtime import loop as io_loop
 from tenure.v1 import session_pb2, session_pb2_grpc

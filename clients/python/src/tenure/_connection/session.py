@@ -23,7 +23,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from tenure import errors
-from tenure._quota_log import log_if_exhausted
+from tenure._connection.quota_log import log_if_exhausted
 from tenure.clock import Clock, ClusterClock, Validity
 from tenure.v1 import budget_pb2, dedup_pb2, error_pb2, job_pb2, lease_pb2, session_pb2, switch_pb2
 

@@ -10,8 +10,8 @@ import grpc.aio
 
 from tenure import errors
 from tenure._connection import addresses
+from tenure._connection.quota_log import log_if_exhausted
 from tenure._connection.session import Session
-from tenure._quota_log import log_if_exhausted
 from tenure._runtime import forks
 from tenure.clock import Clock
 from tenure.v1 import session_pb2, session_pb2_grpc

@@ -9,8 +9,8 @@ import threading
 from collections.abc import Iterator
 from contextvars import ContextVar
 
-from tenure._error_outcomes import NOT_DONE, outcome_of, outcome_of_response
-from tenure._retry_after import status_of
+from tenure._providers.error_outcomes import NOT_DONE, outcome_of, outcome_of_response
+from tenure._providers.retry_after import status_of
 from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
 
 __all__ = ["Call", "Numbers", "call_id", "current_call"]

@@ -14,7 +14,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._effects.arguments import NAME_BYTES_MAX, captured_by, comparable_fields, digest, fields_of, summarize
-from tenure._serialization import yields
+from tenure._effects.serialization import yields
 
 __all__ = ["Caller", "Definition", "Key", "is_current"]
 

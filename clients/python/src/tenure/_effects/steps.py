@@ -23,8 +23,8 @@ from tenure._effects.arguments import NAME_BYTES_MAX, shorten
 from tenure._effects.calls import Call
 from tenure._effects.drivers import Driver
 from tenure._effects.path import Admission
+from tenure._effects.serialization import return_hint
 from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, EffectRun, persist
-from tenure._serialization import return_hint
 from tenure.dedup import RESULT_BYTES_MAX, Attempt
 from tenure.v1 import dedup_pb2, job_pb2
 

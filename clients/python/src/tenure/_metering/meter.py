@@ -15,7 +15,7 @@ from tenure import errors
 from tenure._metering.request_log import current_logs
 from tenure._metering.requests import Assumptions, ModelRequest, read_request
 from tenure._metering.responses import stored_sizes
-from tenure._provider_errors import classify_response
+from tenure._providers.errors import classify_response
 from tenure.durations import Seconds, seconds
 from tenure.effects import current
 from tenure.limits import Limit

@@ -9,9 +9,9 @@ from __future__ import annotations
 from contextvars import ContextVar
 
 from tenure import errors
-from tenure._error_outcomes import IN_DOUBT, NOT_DONE, outcome_of, outcome_of_response, outcome_of_status
 from tenure._metering.rejections import rejection_in
-from tenure._retry_after import attribute, status_of
+from tenure._providers.error_outcomes import IN_DOUBT, NOT_DONE, outcome_of, outcome_of_response, outcome_of_status
+from tenure._providers.retry_after import attribute, status_of
 from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
 
 __all__ = ["RequestLog", "current_logs", "was_rejected"]

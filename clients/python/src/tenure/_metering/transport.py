@@ -13,12 +13,12 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, Self
 
-from tenure._error_outcomes import outcome_of, outcome_of_status
 from tenure._metering.meter import Call, Meter
 from tenure._metering.rejections import carried
 from tenure._metering.requests import kind_of
 from tenure._metering.responses import ResponseReader
-from tenure._provider_errors import LEFT_LIMIT
+from tenure._providers.error_outcomes import outcome_of, outcome_of_status
+from tenure._providers.errors import LEFT_LIMIT
 
 __all__ = ["AsyncTransport", "Transport", "bind"]
 

@@ -14,12 +14,12 @@ from types import FunctionType
 from typing import Any
 
 from tenure import errors
+from tenure._effects.serialization import yields
 from tenure._effects.state import enter
 from tenure._names import normalize_name
 from tenure._runtime import forks
 from tenure._runtime.mailbox import Mailbox
 from tenure._runtime.spawned import SpawnTracker
-from tenure._serialization import yields
 from tenure._worker import deadlines
 from tenure._worker.tracing import in_span
 from tenure.run import Permanent, Run, SyncRun

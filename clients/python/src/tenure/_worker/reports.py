@@ -17,7 +17,7 @@ Rules:
   at-most-once occurrence starts again. Only a kill or another deliberate interrupt cancels it.
 * A deferral (`NotNow`) is not a failure and does not count as an attempt. If the handler raises an exception group with
   both a deferral and a real failure, the run is retried as an ordinary failure.
-* A deferral holds a shared limit before it is reported (_deferrals.py), so that no other run takes its slot first.
+* A deferral holds a shared limit before it is reported (deferrals.py), so that no other run takes its slot first.
 * An exhausted budget or a full shared limit also defers the run, even if an SDK has wrapped the error.
 * A run is reported after its effects have finished, so that the cluster already knows which of them are in doubt.
 * A handler that returns without awaiting a step or an effect has failed, because that work never ran.
@@ -35,8 +35,8 @@ from typing import Any
 from tenure import errors
 from tenure._connection.connection import Connection
 from tenure._connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
-from tenure._deferrals import delay_source, find_hold
 from tenure._metering.notices import warn_once
+from tenure._providers.deferrals import delay_source, find_hold
 from tenure._worker.handler_errors import is_deferral, unwrap
 from tenure.limits import Limit
 from tenure.run import Permanent, Retry, Run, encode_value

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from tenure import errors
 from tenure._connection.connection import Connection
-from tenure._job_listing import OccurrenceFilter, fetch_jobs, iterate_occurrences
+from tenure._jobs.listing import OccurrenceFilter, fetch_jobs, iterate_occurrences
 from tenure.v1 import job_pb2, job_pb2_grpc
 
 __all__ = ["Load", "SlotWarning"]

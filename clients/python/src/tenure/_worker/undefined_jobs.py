@@ -9,7 +9,7 @@ from contextlib import suppress
 from tenure import errors
 from tenure._connection.connection import Connection
 from tenure._connection.session import GET_JOB
-from tenure._job_listing import fetch_jobs
+from tenure._jobs.listing import fetch_jobs
 from tenure.v1 import job_pb2
 
 __all__ = ["log_unknown", "unknown"]

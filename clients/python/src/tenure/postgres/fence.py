@@ -11,7 +11,8 @@ from functools import cache
 from typing import Any, TypeVar, cast
 
 from tenure import errors
-from tenure._compat import forward_old_names
+from tenure._compat.forwarding import forward_old_names
+from tenure._effects.serialization import serializer_for
 from tenure._fencing import (
     Right,
     await_if_needed,
@@ -21,7 +22,6 @@ from tenure._fencing import (
     run_without_loop,
     stale_token_error,
 )
-from tenure._serialization import serializer_for
 from tenure.clock import now
 from tenure.postgres.drivers import Database, sqlstate_of
 from tenure.run import Run

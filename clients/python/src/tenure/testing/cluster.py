@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from tenure import clock, durations
-from tenure._compat import forward_old_names
+from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
 from tenure._runtime import forks, loop
 from tenure.client import Client

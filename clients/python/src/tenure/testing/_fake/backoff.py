@@ -1,4 +1,4 @@
-"""The delay before the next attempt in the fake cluster, without jitter. It follows ``sidecar/core/deferrals.py``."""
+"""The delay before the next attempt in the fake cluster, without jitter. It follows ``core/jobs/deferrals.py``."""
 
 from __future__ import annotations
 

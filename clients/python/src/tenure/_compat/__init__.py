@@ -1,0 +1,1 @@
+"""Everything that only programs, records and sidecars of older releases need."""

@@ -1,0 +1,139 @@
+"""The identities and defaults of ``run.step``, ``run.once`` and ``tenure.once``, which predate the decorators.
+
+* A name and the arguments identify a call. If a ``key`` is given, it is used instead of the arguments.
+* Identical calls of a step are one step.
+* An exception that no rule covers counts as not done, unless ``other_errors`` changes that.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, cast
+
+from tenure import errors
+from tenure._effects.arguments import captured_by, step_identity, summarize
+from tenure._effects.calls import Call
+from tenure._effects.definitions import Caller
+from tenure._effects.drivers import Driver
+from tenure._effects.effects import Effect
+from tenure._effects.serialization import JsonSerializer
+from tenure._effects.state import EffectRun
+from tenure._effects.steps import Step
+from tenure._metering.notices import warn_once
+from tenure.dedup import Classify, ErrorOutcome, Idempotency
+from tenure.fingerprint import fingerprint
+
+__all__ = ["InDoubt", "bind", "bind_arguments", "effect_options", "once_effect", "run_step"]
+
+InDoubt = Literal["raise", "repeat"] | Callable[..., Any]
+# The number of hex digits of the fingerprint in an effect's key. It only has to be unique within one occurrence.
+FINGERPRINT_DIGITS = 24
+
+
+async def run_step(
+    run: EffectRun, driver: Driver, name: str, function: Callable[..., Any], args: Any, kwargs: Any, key: object
+) -> Any:
+    require_function(function, "run.step(name, function, *arguments)")
+    if not isinstance(name, str) or not name:
+        raise errors.InvalidArgument(f"a step's name must be non-empty text, not {name!r}", facts={"field": "name"})
+    # If `function` is itself a partial, this merges in its arguments, so that they help to identify the step.
+    bound, state = functools.partial(function, *args, **kwargs), run._state
+    args, kwargs = bound.args, bound.keywords
+    state.unawaited.reject([args, kwargs])
+    shown = [*args, kwargs] if args and kwargs else kwargs or (args[0] if len(args) == 1 else args)
+    call = Call(run.key(f"step-{step_identity(name, [args, kwargs], key)}"), name, summarize(shown, key))
+
+    def check() -> None:
+        # An example is ``run.step("draft", lambda: ask(customer))`` in a loop. All would get the first result.
+        first = state.callers.get(call.key)
+        if first is not None and first.difference(Caller(None, captured_by(function))):
+            message = (
+                f"step {name!r} was called again with a function that uses other values, and it would return "
+                "the first result. Pass those values as arguments, run.step(name, function, value), or pass key=..."
+            )
+            raise errors.InvalidArgument(message, facts={"field": "key"})
+        if call.key in state.saved_steps:
+            warn_once("run.step returns the first result of %r again. With @tenure.step, every call counts", name)
+
+    value = await Step(run, call, bound).run(driver, check)
+    if key is None and not args and not kwargs and call.key in state.saved_steps:
+        state.callers.setdefault(call.key, Caller(None, captured_by(function)))
+    return value
+
+
+def effect_options(
+    in_doubt: InDoubt, classify: Classify | None = None, other_errors: ErrorOutcome = "not_done", strict: bool = False
+) -> Idempotency:
+    if not callable(in_doubt) and in_doubt not in ("raise", "repeat"):
+        message = f"in_doubt must be 'raise', 'repeat' or a function that checks the outcome, not {in_doubt!r}"
+        raise errors.InvalidArgument(message, facts={"field": "in_doubt"})
+    owner_loss: Literal["unknown", "retry"] = "unknown" if in_doubt == "raise" else "retry"
+    return Idempotency(str, str, JsonSerializer(), owner_loss, (), classify, other_errors, strict)
+
+
+def once_effect(
+    run: EffectRun,
+    name: str,
+    arguments: object,
+    function: Callable[[], Any],
+    caller: Caller,
+    key: str | None,
+    in_doubt: InDoubt,
+    options: Idempotency,
+) -> Effect:
+    run._state.unawaited.reject(arguments)
+    try:
+        which = fingerprint(arguments).hex()[:FINGERPRINT_DIGITS] if key is None else key
+    except TypeError as error:
+        message = f"the arguments of effect {name!r} cannot identify it ({error}). Pass key=... to identify it"
+        raise errors.UnsupportedType(message, facts={"field": "key"}) from None
+    call = Call(run.key(f"{name}/{which}"), str(name), summarize(arguments, key))
+
+    def look_up() -> Any:
+        return bind_arguments(cast(Callable[..., Any], in_doubt), arguments)()
+
+    return Effect(run, call, caller, options.of(function), function, look_up if callable(in_doubt) else None)
+
+
+def require_function(function: object, usage: str) -> None:
+    """Raise an error if the user passed the result of a call, such as ``send()``, instead of the function ``send``."""
+    if callable(function):
+        return
+    if inspect.iscoroutine(function):
+        function.close()
+    kind = type(function).__name__
+    raise errors.UnsupportedType(f"expected a function, not a {kind}. Pass it without calling it: {usage}")
+
+
+def bind_arguments(function: Callable[..., Any], arguments: object) -> Callable[[], Any]:
+    """Bind ``arguments`` to ``function``, and return a callable without parameters.
+
+    A mapping becomes keyword arguments, and a list or tuple becomes positional arguments. If the signature does not
+    accept those, the function receives the value as its only argument, or else no argument.
+    """
+    require_function(function, "run.once(name, arguments, function)")
+    ways: list[tuple[tuple[Any, ...], dict[str, Any]]] = [((arguments,), {}), ((), {})]
+    if isinstance(arguments, Mapping):
+        ways.insert(0, ((), dict(arguments)))
+    elif isinstance(arguments, (list, tuple)):
+        ways.insert(0, (tuple(arguments), {}))
+    signature = inspect.signature(function)
+    for args, kwargs in ways:
+        try:
+            signature.bind(*args, **kwargs)
+        except TypeError:
+            continue
+        return bind(function, args, kwargs)
+    raise errors.UnsupportedType(f"{function!r} does not take {arguments!r}")
+
+
+def bind(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
+    """Return a function without parameters that has the name and the annotations of ``function``."""
+
+    async def call_async() -> Any:
+        return await function(*args, **kwargs)
+
+    call = call_async if inspect.iscoroutinefunction(function) else lambda: function(*args, **kwargs)
+    return functools.wraps(function)(call)

@@ -1,0 +1,1 @@
+"""Calls that manage and list jobs, and the validation of job definitions."""

@@ -1,0 +1,1 @@
+"""What the errors and responses of other libraries mean."""

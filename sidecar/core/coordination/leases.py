@@ -1,0 +1,713 @@
+"""Leases. A lease has as many slots as its capacity, and each slot is held by at most one session.
+
+Rules
+  * One counter issues the fencing tokens of all leases, and every grant increments it. The tokens of a lease therefore
+    always increase, even though a lease is stored only while it has holders, waiters or lock delays.
+  * A free slot goes to the first waiter in the queue (by priority, then arrival) whose session is live and whose wait
+    has not timed out. Both conditions are checked against the batch's timestamp, so a caller that has stopped waiting
+    is never granted the lease.
+  * A session holds at most one slot of a lease. Acquiring the lease again returns the same fencing token, and replaces
+    the metadata if the request has any. A session may be queued more than once (by two tasks of one process), and is
+    skipped while it holds a slot.
+  * A lock delay applies after a session expires, never after a release or transfer. It starts at the session's deadline
+    and blocks only the lost slot. An acquire that finds no other slot and does not wait gets LOCK_DELAY.
+  * All concurrent users of a lease must state the same capacity.
+  * A transfer atomically moves a slot to another session, with a new fencing token. If the target is queued, the
+    transfer grants its wait. If the target is not queued, the slot keeps its lock delay and loses its metadata.
+  * A fencing token is stale if no current holder has it. A token that is larger than any ever granted
+    is reported as unknown.
+  * While the fleet or the tenant is killed, nothing is granted. The queues are kept, and resume when the kill ends.
+
+Older feature levels
+  * At level 1, acquiring a held lease again does not replace its metadata (``_reacquire_replaces_metadata``).
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, insort
+from collections.abc import Container
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.commands import AcquireLease, CancelWait, ReleaseLease, RequestKey, TransferLease
+from sidecar.core.coordination.requests import Requests
+from sidecar.core.coordination.sessions import Session, Sessions, not_found
+from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.context import Context, reject_at_capacity
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.ordering import SortedKeys
+from sidecar.core.kernel.part import EndedSession, Handlers, Part
+from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, LeaseTransferred, Reason, Refused, Result
+from sidecar.core.kernel.snapshot import Saved, Table, Value
+
+# The longest retry delay to suggest for a held lease. It is short because the holder may release at any moment.
+HELD_RETRY_DELAY_MAX_MS = 1_000
+
+
+class Holder(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    session: str
+    token: int
+    granted_ms: int
+    lock_delay_ms: int = 0
+    metadata: str = ""
+    # The waiter name and request key of the acquire call that received this slot. CancelWait uses them to release the
+    # slot only if it was granted to the call that is being cancelled.
+    waiter: str = ""
+    request: RequestKey | None = None
+    # The value of the cluster's kill counter when the slot was granted. If the tenant or the fleet is killed at a
+    # higher value, the fencing token is stale.
+    kill_epoch: int = 0
+
+
+class Waiter(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    session: str
+    waiter: str
+    priority: int
+    queued_ms: int
+    deadline_ms: int
+    order: int  # cluster-wide arrival number, for FIFO order within a priority
+    lock_delay_ms: int = 0
+    metadata: str = ""
+    # The key of the waiting request. When the wait ends, the grant or the rejection is cached under this key, so that a
+    # retry receives it.
+    request: RequestKey | None = None
+
+
+class Lease(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """A lease. Its row exists only while it has holders, waiters or lock delays."""
+
+    tenant: str
+    name: str
+    capacity: int
+    holders: tuple[Holder, ...] = ()  # ordered by fencing token
+    # The queue, ordered by priority and then arrival. Only the copies that queries return have it. In stored rows it is
+    # empty, because ``Leases`` keeps the queues separately.
+    waiters: tuple[Waiter, ...] = ()
+    # One entry per slot that is under a lock delay: the cluster time at which the delay ends. Sorted.
+    delays: tuple[int, ...] = ()
+
+    @property
+    def delayed_until_ms(self) -> int:
+        """The time at which the next lock delay ends, or 0 if there is none."""
+        return self.delays[0] if self.delays else 0
+
+
+LeaseKey = tuple[str, str]  # tenant, name
+WaiterKey = tuple[str, str, str, str]  # tenant, name, session, waiter
+WaiterRow = tuple[str, str, Waiter]  # how a waiter is written to a snapshot
+QueueEntry = tuple[int, int, str, str]  # sort key in a queue: negated priority, arrival, session, waiter
+
+
+LEASES = Table(1, list[Lease])
+WAITERS = Table(2, list[WaiterRow])
+LAST_TOKEN = Value(3, int, 0)
+
+
+class Leases(Part):
+    """The table of leases and their queues.
+
+    Queues are stored outside of the immutable lease rows, so that joining or leaving a long queue does not copy it.
+    """
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._sessions, self._switches = context.part(Sessions), context.part(Switches)
+        self._requests = context.part(Requests)
+        self._wait_ends = context.agenda.kind(Rank.LEASE_WAIT, self._wait_due_ms, self._end_wait)
+        self._delay_ends = context.agenda.kind(Rank.LOCK_DELAY, self._delay_due_ms, self._end_delay)
+        usages = context.part(Tenants).usage
+        self._names, self._holders, self._waiters = usages["leases"], usages["holders"], usages["waiters"]
+        self.last_token = context.stored.value(LAST_TOKEN)
+        self.table = {(row.tenant, row.name): row for row in context.stored.rows(LEASES)}
+        waiters = context.stored.rows(WAITERS)
+        self.waiters = {(tenant, name, row.session, row.waiter): row for tenant, name, row in waiters}
+        self._index()
+
+    def _index(self) -> None:
+        """Rebuild the derived indexes from the tables of leases and waiters."""
+        self._order = SortedKeys(self.table)
+        self._queues: dict[LeaseKey, list[QueueEntry]] = {}
+        # For each session: the leases that it holds, with their fencing tokens, and its waits.
+        self.held: dict[str, dict[LeaseKey, int]] = {}
+        self._waits: dict[str, dict[WaiterKey, None]] = {}
+        for key, lease in self.table.items():
+            self._names.add(lease.tenant, 1)
+            self._holders.add(lease.tenant, len(lease.holders))
+            for holder in lease.holders:
+                self.held.setdefault(holder.session, {})[key] = holder.token
+            for end_ms in lease.delays[:1]:
+                self._delay_ends.arm(key, end_ms)
+        for waiter_key, waiter in self.waiters.items():
+            self._waiters.add(waiter_key[0], 1)
+            self._queues.setdefault(waiter_key[:2], []).append(_queue_entry(waiter))
+            self._waits.setdefault(waiter.session, {})[waiter_key] = None
+            self._wait_ends.arm(waiter_key, waiter.deadline_ms)
+        for queue in self._queues.values():
+            queue.sort()
+
+    def handlers(self) -> Handlers:
+        return {CancelWait: self.cancel, ReleaseLease: self.release, TransferLease: self.transfer}
+
+    def collect_state(self) -> Saved:
+        return {
+            LEASES: list(self.table.values()),
+            WAITERS: [(key[0], key[1], row) for key, row in self.waiters.items()],
+            LAST_TOKEN: self.last_token,
+        }
+
+    def next_token(self) -> int:
+        """Issue the next fencing token. Runs and leases share this counter, so the tokens of both always increase."""
+        self.last_token += 1
+        return self.last_token
+
+    # ---- commands ------------------------------------------------------------------------------------------------
+
+    def acquire(self, command: AcquireLease, request: RequestKey | None) -> Result:
+        session = self._sessions.find(command.tenant, command.session)
+        if isinstance(session, Refused):
+            return session
+        killed = self._switches.active_kill(command.tenant)
+        if killed is not None:
+            return switched_off(killed, self._context.level)
+        key = (command.tenant, command.name)
+        lease = self.table.get(key)
+        if lease is None:
+            refusal = self._names.refusal(command.tenant)
+            if refusal is not None:
+                return refusal
+            lease = Lease(tenant=command.tenant, name=command.name, capacity=command.capacity)
+        if lease.capacity != command.capacity:
+            return _capacity_mismatch(lease, command.capacity)
+        token = self.held.get(command.session, {}).get(key)
+        if token is not None:
+            return self._acquire_again(lease, token, session, command, request)
+        waiting = self.waiters.get((*key, command.session, command.waiter))
+        if waiting is not None:
+            return self._queued_result(waiting)
+        if _free_slots(lease):
+            return self._acquire_now(lease, session, command, request)
+        if command.wait_ms == 0:
+            return self._held_refusal(lease)
+        return self._enqueue(lease, command, request)
+
+    def _acquire_again(
+        self, lease: Lease, token: int, session: Session, command: AcquireLease, request: RequestKey | None
+    ) -> Result:
+        """Handle an acquire by a session that already holds the lease.
+
+        The session keeps its fencing token. If a kill has made that token stale, the session gets a new one for its
+        slot.
+        """
+        holder = _known_holder(lease, token)
+        key = (lease.tenant, lease.name)
+        if not self._killed_by(lease, holder):
+            if command.metadata and self._reacquire_replaces_metadata():
+                self._rewrite(key, lease, holder, replace(holder, metadata=command.metadata))
+            return self._granted_result(session, token, already_held=True)
+        self._take_from(key, holder)
+        self._context.emit(Kind.LEASE_RELEASED, *key, session=holder.session, token=token, cause="killed")
+        new = self._grant(
+            self.table[key], holder.session, command.waiter, command.lock_delay_ms, command.metadata, request
+        )
+        return self._granted_result(session, new)
+
+    def _acquire_now(self, lease: Lease, session: Session, command: AcquireLease, request: RequestKey | None) -> Result:
+        """Grant a free slot to the caller.
+
+        This is fair to the queue: if any waiter could take the slot, the slot would not be free.
+        """
+        refusal = self._holders.refusal(command.tenant)
+        if refusal is not None:
+            return refusal
+        token = self._grant(lease, command.session, command.waiter, command.lock_delay_ms, command.metadata, request)
+        return self._granted_result(session, token)
+
+    def _enqueue(self, lease: Lease, command: AcquireLease, request: RequestKey | None) -> Result:
+        limits = self._context.limits
+        key = (lease.tenant, lease.name)
+        queue = self._queues.get(key, [])
+        if len(queue) >= limits.waiters_per_lease_max:
+            limit = limits.waiters_per_lease_max
+            return reject_at_capacity(Reason.WAITERS_FULL, "no room in the line", "waiters_per_lease_max", limit)
+        refusal = self._waiters.refusal(command.tenant)
+        if refusal is not None:
+            return refusal
+        revision = self._context.emit(Kind.LEASE_WAITING, *key, session=command.session, waiter=command.waiter)
+        waiter = Waiter(
+            session=command.session,
+            waiter=command.waiter,
+            priority=command.priority,
+            queued_ms=self._context.now_ms,
+            deadline_ms=self._context.now_ms + command.wait_ms,
+            order=revision,
+            lock_delay_ms=command.lock_delay_ms,
+            metadata=command.metadata,
+            request=request,
+        )
+        self._add_waiter(key, waiter)
+        return self._queued_result(waiter)
+
+    def cancel(self, command: CancelWait) -> Done | Refused:
+        """Remove a waiter from the queue, or release the slot if the waiter has been granted one.
+
+        Also drop the request's cached result. Otherwise a retry would receive the fencing token that was just released.
+        """
+        key = (command.tenant, command.name)
+        waiter = self.waiters.get((*key, command.session, command.waiter))
+        if waiter is not None:
+            self._remove_waiter(key, waiter)
+            self._emit_wait_ended(key, waiter, "cancelled")
+            self._requests.forget(waiter.request)
+            self._drop_if_unused(key)
+            return Done(revision=self._context.revision)
+        token = self.held.get(command.session, {}).get(key)
+        holder = None if token is None else _holder(self.table[key], token)
+        if holder is None or not command.waiter or holder.waiter != command.waiter:
+            return Refused(reason=Reason.WAIT_NOT_FOUND, message="no wait and no grant of that name")
+        self._requests.forget(holder.request)
+        self._end_hold(key, holder, Kind.LEASE_RELEASED, cause="cancelled")
+        return Done(revision=self._context.revision)
+
+    def release(self, command: ReleaseLease) -> Done | Refused:
+        holder = self._authorized_holder(command.tenant, command.name, command.token, command.session)
+        if isinstance(holder, Refused):
+            return holder
+        self._end_hold(
+            (command.tenant, command.name),
+            holder,
+            Kind.LEASE_RELEASED,
+            cause="released" if command.session else "operator",
+            actor=command.actor,
+            reason=command.reason,
+        )
+        return Done(revision=self._context.revision)
+
+    def transfer(self, command: TransferLease) -> LeaseTransferred | Refused:
+        key = (command.tenant, command.name)
+        holder = self._authorized_holder(*key, command.token, command.session)
+        if isinstance(holder, Refused):
+            return holder
+        # A transfer grants the lease to the target, and nothing is granted during a kill. The transfer is also rejected
+        # if a past kill has made the holder's fencing token stale.
+        killed = self._switches.active_kill(command.tenant)
+        if killed is not None:
+            return switched_off(killed, self._context.level)
+        if self._killed_by(self.table[key], holder):
+            return self._token_stale(key, command.token)
+        target = self._sessions.find(command.tenant, command.to_session)
+        if isinstance(target, Refused):
+            return Refused(reason=Reason.TRANSFER_TARGET_INVALID, message=target.message)
+        if key in self.held.get(command.to_session, {}):
+            message = f"session {command.to_session} holds the lease already"
+            return Refused(reason=Reason.TRANSFER_TARGET_INVALID, message=message)
+        self._take_from(key, holder)
+        self._context.emit(
+            Kind.LEASE_TRANSFERRED,
+            *key,
+            session=holder.session,
+            token=holder.token,
+            cause="transferred" if command.session else "operator",
+            actor=command.actor,
+            reason=command.reason,
+        )
+        token = self._grant_to_target(key, target, holder.lock_delay_ms)
+        revision = self._context.revision
+        # The previous holder may also be waiting in the queue, where it was skipped while it held a slot. It can now be
+        # granted another free slot.
+        self._grant_free_slots(key)
+        return LeaseTransferred(token=token, revision=revision)
+
+    def _grant_to_target(self, key: LeaseKey, target: Session, lock_delay_ms: int) -> int:
+        """Grant a transferred slot to the target session.
+
+        If the target is queued, its first wait is granted. Otherwise the target inherits the
+        previous holder's lock delay.
+        """
+        entries = sorted(
+            _queue_entry(self.waiters[wait]) for wait in self._waits.get(target.session, {}) if wait[:2] == key
+        )
+        if not entries:
+            return self._grant(self.table[key], target.session, "", lock_delay_ms, "", None, cause="transfer")
+        return self._grant_waiter(key, self.waiters[(*key, *entries[0][2:])], target, cause="transfer")
+
+    # ---- expiry and cleanup --------------------------------------------------------------------------------------
+
+    def end_session(self, ended: EndedSession) -> None:
+        """Remove the session from all queues, then release its leases in the order of their fencing tokens."""
+        waits = self._waits.get(ended.session, {})
+        for wait in sorted(waits, key=lambda wait: self.waiters[wait].order):
+            waiter = self.waiters[wait]
+            self._remove_waiter(wait[:2], waiter)
+            self._emit_wait_ended(wait[:2], waiter, "session_ended")
+            self._requests.amend(waiter.request, not_found(ended.session))
+            self._drop_if_unused(wait[:2])
+        held = self.held.get(ended.session, {})
+        for key, token in sorted(held.items(), key=lambda item: item[1]):
+            holder = _known_holder(self.table[key], token)
+            if ended.expired:
+                delay_ends_ms = ended.deadline_ms + holder.lock_delay_ms
+                self._end_hold(key, holder, Kind.LEASE_EXPIRED, cause="session_expired", delay_ends_ms=delay_ends_ms)
+            else:
+                self._end_hold(key, holder, Kind.LEASE_RELEASED, cause="session_closed")
+
+    def _end_wait(self, wait: WaiterKey) -> None:
+        key = wait[:2]
+        waiter = self.waiters[wait]
+        self._remove_waiter(key, waiter)
+        self._emit_wait_ended(key, waiter, "timeout")
+        killed = self._switches.active_kill(key[0])
+        refusal = self._held_refusal(self.table[key]) if killed is None else switched_off(killed, self._context.level)
+        self._requests.amend(waiter.request, refusal)
+        self._drop_if_unused(key)
+
+    def _end_delay(self, key: LeaseKey) -> None:
+        lease = self.table[key]
+        left = tuple(end_ms for end_ms in lease.delays if end_ms > self._context.now_ms)
+        self.table[key] = replace(lease, delays=left)
+        if left:
+            self._delay_ends.arm(key, left[0])
+        self._grant_free_slots(key)
+
+    def resume_after_kill(self, tenant: str) -> None:
+        """Resume granting leases to waiters after a kill of the tenant has ended. Tenant "" means the fleet."""
+        for key in sorted(self._queues):
+            if tenant in ("", key[0]):
+                self._grant_free_slots(key)
+
+    def _wait_due_ms(self, wait: WaiterKey) -> int | None:
+        waiter = self.waiters.get(wait)
+        return None if waiter is None else waiter.deadline_ms
+
+    def _delay_due_ms(self, key: LeaseKey) -> int | None:
+        lease = self.table.get(key)
+        return lease.delays[0] if lease is not None and lease.delays else None
+
+    # ---- retried requests ----------------------------------------------------------------------------------------
+
+    def rename(
+        self, command: AcquireLease, request: RequestKey, remembered: LeaseQueued | LeaseGranted
+    ) -> LeaseQueued | LeaseGranted:
+        """Move a request's queue position or grant to the waiter name of its retry.
+
+        The original call may still send a CancelWait with the old name. After the move, that cancel cannot undo the
+        retry's result. The retry also sets the wait's deadline, because the retry knows how much time its caller has
+        left.
+        """
+        key = (command.tenant, command.name)
+        if isinstance(remembered, LeaseGranted):
+            self._rename_holder(key, remembered.token, command.waiter, request)
+            return remembered
+        old, new = (*key, command.session, remembered.waiter), (*key, command.session, command.waiter)
+        if old not in self.waiters or new in self.waiters or not command.waiter:
+            return remembered
+        waiter = self.waiters[old]
+        self._remove_waiter(key, waiter)
+        deadline_ms = self._context.now_ms + command.wait_ms if command.wait_ms else waiter.deadline_ms
+        self._add_waiter(key, replace(waiter, waiter=command.waiter, deadline_ms=deadline_ms))
+        return replace(remembered, waiter=command.waiter, deadline_ms=deadline_ms)
+
+    def _rename_holder(self, key: LeaseKey, token: int, waiter: str, request: RequestKey) -> None:
+        lease = self.table.get(key)
+        holder = None if lease is None else _holder(lease, token)
+        # Rename the grant only if this request created it. A request that acquired an already held lease again must not
+        # take over the grant of the earlier request.
+        if lease is None or holder is None or holder.request != request or not waiter:
+            return
+        self._rewrite(key, lease, holder, replace(holder, waiter=waiter))
+
+    def _rewrite(self, key: LeaseKey, lease: Lease, old: Holder, new: Holder) -> None:
+        """Replace a holder's row in the lease, keeping its position."""
+        self.table[key] = replace(lease, holders=tuple(new if each is old else each for each in lease.holders))
+
+    # ---- reads ---------------------------------------------------------------------------------------------------
+
+    def view(self, key: LeaseKey) -> Lease | None:
+        lease = self.table.get(key)
+        queue = self._queues.get(key)
+        if lease is None or not queue:
+            return lease
+        return replace(lease, waiters=tuple(self.waiters[(*key, entry[2], entry[3])] for entry in queue))
+
+    def page(self, tenant: str, prefix: str, after: str, limit: int) -> list[Lease]:
+        keys = islice(self._order.after(tenant, prefix, after), limit)
+        return [lease for key in keys if (lease := self.view(key)) is not None]
+
+    def longest_queues(self, tenants: Container[str], limit: int) -> list[Lease]:
+        """Return the leases of these tenants that have the most waiters."""
+        waiting = (key for key, queue in self._queues.items() if queue and key[0] in tenants)
+        longest = heapq.nlargest(limit, waiting, key=lambda key: len(self._queues[key]))
+        return [lease for key in longest if (lease := self.view(key)) is not None]
+
+    def held_by(self, session: str) -> list[tuple[Lease, int]]:
+        held = sorted(self.held.get(session, {}).items())
+        return [(lease, token) for key, token in held if (lease := self.view(key)) is not None]
+
+    def is_current(self, tenant: str, name: str, token: int) -> bool:
+        lease = self.table.get((tenant, name))
+        holder = None if lease is None else _holder(lease, token)
+        return lease is not None and holder is not None and not self._killed_by(lease, holder)
+
+    def current_facts(self, tenant: str, name: str) -> tuple[tuple[str, str], ...]:
+        """Return the lease's current holder and fencing token, to include in the rejection of a wrong token."""
+        lease = self.table.get((tenant, name))
+        if lease is None or not lease.holders:
+            return (("current_token", "0"),)
+        newest = lease.holders[-1]
+        killed_by = self._killed_by(lease, newest)
+        if killed_by:
+            return (("current_token", "0"), ("holder", newest.session), ("killed_by", killed_by))
+        return (("current_token", str(newest.token)), ("holder", newest.session))
+
+    def _killed_by(self, lease: Lease, holder: Holder) -> str:
+        return self._switches.killed_by(lease.tenant, holder.kill_epoch)
+
+    # ---- grants --------------------------------------------------------------------------------------------------
+
+    def _grant(
+        self,
+        lease: Lease,
+        session: str,
+        waiter: str,
+        lock_delay_ms: int,
+        metadata: str,
+        request: RequestKey | None,
+        cause: str = "",
+    ) -> int:
+        assert _free_slots(lease), f"{lease.name} has no free slot"
+        key = (lease.tenant, lease.name)
+        token = self.next_token()
+        holder = Holder(
+            session=session,
+            token=token,
+            granted_ms=self._context.now_ms,
+            lock_delay_ms=lock_delay_ms,
+            metadata=metadata,
+            waiter=waiter,
+            request=request,
+            kill_epoch=self._switches.kill_epoch,
+        )
+        self._put(key, replace(lease, holders=(*lease.holders, holder)))
+        self._holders.add(lease.tenant, 1)
+        self.held.setdefault(session, {})[key] = token
+        self._context.emit(Kind.LEASE_GRANTED, *key, session=session, token=token, waiter=waiter, cause=cause)
+        return token
+
+    def _grant_waiter(self, key: LeaseKey, waiter: Waiter, session: Session, cause: str = "") -> int:
+        self._remove_waiter(key, waiter)
+        token = self._grant(
+            self.table[key],
+            waiter.session,
+            waiter.waiter,
+            waiter.lock_delay_ms,
+            waiter.metadata,
+            waiter.request,
+            cause,
+        )
+        self._requests.amend(waiter.request, self._granted_result(session, token))
+        return token
+
+    def _grant_free_slots(self, key: LeaseKey) -> None:
+        """Grant free slots to the first eligible waiters, then drop the lease if it is unused."""
+        while key in self._queues and _free_slots(self.table[key]):
+            chosen = self._first_eligible(key)
+            if chosen is None:
+                break
+            self._grant_waiter(key, *chosen)
+        self._drop_if_unused(key)
+
+    def _first_eligible(self, key: LeaseKey) -> tuple[Waiter, Session] | None:
+        """Return the first waiter that may be granted a slot, with its session. Return None while the tenant is killed.
+
+        Skip a waiter if its session or its wait expires at the current timestamp, or if its session holds a slot.
+        """
+        if self._switches.active_kill(key[0]) is not None:
+            return None
+        now_ms = self._context.now_ms
+        for entry in self._queues.get(key, ()):
+            session = self._sessions.table.get(entry[2])
+            waiter = self.waiters[(*key, entry[2], entry[3])]
+            if session is None or session.deadline_ms <= now_ms or waiter.deadline_ms <= now_ms:
+                continue
+            if key not in self.held.get(entry[2], {}):
+                return waiter, session
+        return None
+
+    def _end_hold(
+        self,
+        key: LeaseKey,
+        holder: Holder,
+        kind: Kind,
+        *,
+        cause: str,
+        actor: str = "",
+        reason: str = "",
+        delay_ends_ms: int = 0,
+    ) -> None:
+        """Free a holder's slot, either now or at ``delay_ends_ms`` if that is in the future."""
+        self._take_from(key, holder)
+        self._context.emit(
+            kind, *key, session=holder.session, token=holder.token, cause=cause, actor=actor, reason=reason
+        )
+        if delay_ends_ms > self._context.now_ms:
+            lease = self.table[key]
+            delays = tuple(sorted((*lease.delays, delay_ends_ms)))
+            self.table[key] = replace(lease, delays=delays)
+            self._delay_ends.arm(key, delays[0])
+        self._grant_free_slots(key)
+
+    def _take_from(self, key: LeaseKey, holder: Holder) -> None:
+        lease = self.table[key]
+        index = lease.holders.index(holder)
+        self.table[key] = replace(lease, holders=lease.holders[:index] + lease.holders[index + 1 :])
+        self._holders.add(lease.tenant, -1)
+        held = self.held[holder.session]
+        del held[key]
+        if not held:
+            del self.held[holder.session]
+
+    def _authorized_holder(self, tenant: str, name: str, token: int, session: str) -> Holder | Refused:
+        """Return the holder of a fencing token if ``session`` may release or transfer it. Session "" is an operator."""
+        lease = self.table.get((tenant, name))
+        holder = None if lease is None else _holder(lease, token)
+        if holder is None:
+            if token > self.last_token:
+                facts = self.current_facts(tenant, name)
+                message = f"token {token} was never granted; it comes from elsewhere"
+                return Refused(reason=Reason.TOKEN_UNKNOWN, message=message, facts=facts)
+            return self._token_stale((tenant, name), token)
+        if session and holder.session != session:
+            message = f"token {token} belongs to another session"
+            return Refused(reason=Reason.NOT_HOLDER, message=message, facts=(("holder", holder.session),))
+        return holder
+
+    def _token_stale(self, key: LeaseKey, token: int) -> Refused:
+        facts = self.current_facts(*key)
+        message = f"token {token} is not current: the lease was released, lost or granted anew"
+        if facts[-1][0] == "killed_by":
+            message = f"token {token} is not current: a kill has made it stale"
+        return Refused(reason=Reason.TOKEN_STALE, message=message, facts=facts)
+
+    # ---- the queue -----------------------------------------------------------------------------------------------
+
+    def _add_waiter(self, key: LeaseKey, waiter: Waiter) -> None:
+        wait = (*key, waiter.session, waiter.waiter)
+        if key not in self.table:
+            raise AssertionError(f"a queue for {key}, which is free")
+        self.waiters[wait] = waiter
+        self._waiters.add(key[0], 1)
+        insort(self._queues.setdefault(key, []), _queue_entry(waiter))
+        self._waits.setdefault(waiter.session, {})[wait] = None
+        self._wait_ends.arm(wait, waiter.deadline_ms)
+
+    def _remove_waiter(self, key: LeaseKey, waiter: Waiter) -> None:
+        wait = (*key, waiter.session, waiter.waiter)
+        del self.waiters[wait]
+        self._waiters.add(key[0], -1)
+        queue = self._queues[key]
+        del queue[bisect_left(queue, _queue_entry(waiter))]
+        if not queue:
+            del self._queues[key]
+        waits = self._waits[waiter.session]
+        del waits[wait]
+        if not waits:
+            del self._waits[waiter.session]
+        self._wait_ends.disarm(wait)
+
+    def _emit_wait_ended(self, key: LeaseKey, waiter: Waiter, cause: str) -> None:
+        self._context.emit(Kind.LEASE_WAIT_ENDED, *key, session=waiter.session, waiter=waiter.waiter, cause=cause)
+
+    # ---- the table -----------------------------------------------------------------------------------------------
+
+    def _put(self, key: LeaseKey, lease: Lease) -> None:
+        if key not in self.table:
+            self._order.add(key)
+            self._names.add(key[0], 1)
+        self.table[key] = lease
+
+    def _drop_if_unused(self, key: LeaseKey) -> None:
+        lease = self.table[key]
+        if not lease.holders and not lease.delays and key not in self._queues:
+            del self.table[key]
+            self._order.remove(key)
+            self._names.add(key[0], -1)
+
+    # ---- results -------------------------------------------------------------------------------------------------
+
+    def _granted_result(self, session: Session, token: int, *, already_held: bool = False) -> LeaseGranted:
+        return LeaseGranted(
+            token=token, already_held=already_held, ttl_ms=session.ttl_ms, revision=self._context.revision
+        )
+
+    def _queued_result(self, waiter: Waiter) -> LeaseQueued:
+        return LeaseQueued(waiter=waiter.waiter, deadline_ms=waiter.deadline_ms, revision=self._context.revision)
+
+    def _held_refusal(self, lease: Lease) -> Refused:
+        now_ms = self._context.now_ms
+        if lease.delays:
+            left_ms = lease.delays[0] - now_ms
+            message = f"a holder's session expired, and nobody is granted its place for {left_ms} ms more"
+            facts = (("delayed_until_ms", str(lease.delays[0])), ("remaining_ms", str(left_ms)))
+            return Refused(reason=Reason.LOCK_DELAY, message=message, facts=facts, retry_delay_ms=max(1, left_ms))
+        # The lease can be without a holder here if the holder's session ended at the same moment as the wait.
+        if not lease.holders:
+            message = "the wait ended before the lease was granted"
+            return Refused(reason=Reason.LEASE_HELD, message=message, retry_delay_ms=1)
+        newest = lease.holders[-1]
+        session = self._sessions.table[newest.session]
+        remaining_ms = max(0, session.deadline_ms - now_ms)
+        return Refused(
+            reason=Reason.LEASE_HELD,
+            message=f"held by {newest.session} with token {newest.token}",
+            facts=(
+                ("holder", newest.session),
+                ("token", str(newest.token)),
+                ("remaining_ms", str(remaining_ms)),
+                ("holders", str(len(lease.holders))),
+                ("capacity", str(lease.capacity)),
+                ("agent", session.agent),
+                ("host", session.host),
+            ),
+            retry_delay_ms=max(1, min(remaining_ms, HELD_RETRY_DELAY_MAX_MS)),
+        )
+
+    # ---- older feature levels ------------------------------------------------------------------------------------
+
+    def _reacquire_replaces_metadata(self) -> bool:
+        return self._context.level >= 2
+
+
+def _free_slots(lease: Lease) -> int:
+    free = lease.capacity - len(lease.holders) - len(lease.delays)
+    assert free >= 0, f"{lease.name} has more holders than slots"
+    return free
+
+
+def _holder(lease: Lease, token: int) -> Holder | None:
+    for holder in lease.holders:
+        if holder.token == token:
+            return holder
+    return None
+
+
+def _known_holder(lease: Lease, token: int) -> Holder:
+    """Return the holder that has this fencing token. Such a holder must exist."""
+    holder = _holder(lease, token)
+    assert holder is not None, f"token {token} is not among the holders of {lease.name}"
+    return holder
+
+
+def _queue_entry(waiter: Waiter) -> QueueEntry:
+    return (-waiter.priority, waiter.order, waiter.session, waiter.waiter)
+
+
+def _capacity_mismatch(lease: Lease, capacity: int) -> Refused:
+    return Refused(
+        reason=Reason.LEASE_CAPACITY_MISMATCH,
+        message=f"the lease is in use with capacity {lease.capacity}, not {capacity}",
+        facts=(("capacity", str(lease.capacity)),),
+    )

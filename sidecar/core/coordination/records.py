@@ -1,0 +1,609 @@
+"""Idempotency records, which store the state and outcome of each idempotency key.
+
+Rules
+  * Exactly one caller per attempt receives NEW. Attempt n+1 begins only after attempt n has ended as retryable.
+  * ``complete`` and ``fail`` name their attempt and session, so a call for an earlier attempt changes nothing.
+    Completing an attempt again with the same result also changes nothing.
+  * A record can be fenced by a lease. Both ``begin`` and ``complete`` then check that the fencing token is current. Any
+    session may hold the lease.
+  * When the session of a running attempt expires or closes, the record's policy decides the outcome: the record becomes
+    retryable, or stays unknown until an operator resolves it. An attempt that reports its effect as in doubt also
+    leaves the record unknown.
+  * An operator can delete a completed record, but cannot change its result.
+  * The retention starts when an attempt has an outcome. Retryable records expire too. After that, the key's next
+    attempt has the number 1 again. Running and unknown records never expire.
+  * Records are never evicted early. At a limit, new keys are rejected.
+  * If the caller chose no retention, the record is kept for a month. It is kept for only a day if records already use a
+    quarter of their capacity.
+  * If the work was done but its result cannot be stored, the record is completed with an error that explains why. A
+    later ``begin`` receives that error as a failure.
+  * Once an attempt has begun, there is always capacity for its error, or for a result of up to 4,096 bytes.
+  * An expired record is invisible to all requests and reads from the exact millisecond of its expiry. If many records
+    expire together, their rows are removed gradually, so that no apply takes long.
+  * The record of an occurrence's effect (progress.py) is kept past its retention while the occurrence can continue.
+  * An effect can stand for an earlier one (progress.py). If an operator resolves it as completed without a result, it
+    gets the result of that effect. If the operator resolves it for a retry and accepts the new path, it is *cleared*.
+  * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
+    still complete.
+
+Older feature levels
+  * At level 1, the default retention is always a day.
+  * Below level 3, and with clients of release 0.2.0, an effect in doubt is reported as a final failure with a special
+    error text. ``_is_legacy_doubt`` recognizes that text.
+  * Below level 4, an effect does not record the revision at which it ended.
+"""
+
+from __future__ import annotations
+
+import heapq
+from enum import IntEnum, unique
+from itertools import islice
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.commands import (
+    NO_PLACEMENT,
+    BeginRecord,
+    CompleteRecord,
+    FailRecord,
+    OwnerLoss,
+    Placement,
+    Resolution,
+    ResolveRecord,
+)
+from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.sessions import Sessions
+from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.deadlines import Deadlines
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.field_bounds import ERROR_BYTES_MAX, RETENTION_LONG_MS
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import SortedKeys
+from sidecar.core.kernel.part import EndedSession, Handlers, Part
+from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, RecordCompleted, Refused, Result
+from sidecar.core.kernel.snapshot import Saved, Table
+
+# Each record counts this many bytes against ``record_bytes_max``, in addition to its key, fingerprint, result and
+# error.
+RECORD_OVERHEAD_BYTES = 256
+# Reserved for the outcome of each running attempt, so that any error, or a result of up to this size, always fits.
+OUTCOME_RESERVE_BYTES = ERROR_BYTES_MAX
+# The most expired records that one request or one tick removes. After a long time without a leader, a million records
+# may have expired, and removing them all at once would stall the node.
+FORGOTTEN_PER_REQUEST_MAX = 10
+FORGOTTEN_PER_TICK_MAX = 2_000
+NOT_KEPT = "it is done, and its result was not kept"
+# An expired record is kept while the occurrence that began it can still be retried. Its expiry is then postponed by
+# this much at a time.
+RETAINED_MS = 86_400_000
+
+# Identifies the occurrence that steps and effects belong to: tenant, job, due time, and the sequence of a trigger
+# (otherwise 0). Occurrences that share an idempotency key also share this key.
+ProgressKey = tuple[str, str, int, int]
+
+
+@unique
+class RecordState(IntEnum):
+    IN_PROGRESS = 1
+    COMPLETED = 2
+    FAILED = 3
+    UNKNOWN = 4
+    RETRYABLE = 5
+
+
+class Effect(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """The link from a record to the occurrence that caused the effect."""
+
+    occurrence: ProgressKey
+    # The last run that began the effect, or that tried to begin it while the effect had no outcome.
+    run: str
+    name: str
+    detail: str
+    begun_wall_ms: int
+    # When the effect's outcome became unknown. The record's ``ended_ms`` cannot be used for this, because it is
+    # overwritten when the outcome is resolved.
+    stopped_ms: int = 0
+    placement: Annotated[Placement, Since(4)] = NO_PLACEMENT
+    # The revision at which the last attempt stopped running. Clients compare it with that of the checkpoint.
+    ended_revision: Annotated[int, Since(4)] = 0
+    # True if the effect is retryable, and its owner has stated that no attempt can have happened.
+    rejected: Annotated[bool, Since(4)] = False
+    # True if an operator has accepted the new path on which the effect was held.
+    cleared: Annotated[bool, Since(4)] = False
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    tenant: str
+    key: str
+    state: RecordState
+    attempt: int
+    owner: str
+    fingerprint: bytes
+    owner_loss: OwnerLoss
+    retention_ms: int
+    begun_ms: int
+    ended_ms: int = 0
+    expires_ms: int = 0
+    result: bytes = b""
+    error: str = ""
+    fence_lease: str = ""
+    fence_token: int = 0
+    effect: Annotated[Effect | None, Since(3)] = None
+
+
+RecordKey = tuple[str, str]  # tenant, idempotency key
+
+_KNOWN = {
+    RecordState.IN_PROGRESS: BeginOutcome.IN_PROGRESS,
+    RecordState.COMPLETED: BeginOutcome.COMPLETED,
+    RecordState.FAILED: BeginOutcome.FAILED,
+    RecordState.UNKNOWN: BeginOutcome.UNKNOWN,
+}
+_AWAITING_OUTCOME = (RecordState.IN_PROGRESS, RecordState.UNKNOWN)
+
+
+RECORDS = Table(3, list[Record])
+
+
+class Records(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._sessions, self._leases = context.part(Sessions), context.part(Leases)
+        self._switches = context.part(Switches)
+        self.table = {(row.tenant, row.key): row for row in context.stored.rows(RECORDS)}
+        # The remaining attributes are derived from the table.
+        usages = context.part(Tenants).usage
+        self._rows, self._bytes = usages["records"], usages["record_bytes"]
+        keys_by_state: dict[RecordState, list[RecordKey]] = {state: [] for state in RecordState}
+        self._running: dict[str, dict[RecordKey, None]] = {}
+        # ``_effects`` holds the record keys of each occurrence's effects, ``_doubts`` those with an unknown outcome,
+        # and ``_decorated`` the decorated ones. ``retained`` counts, per occurrence, the rows that may run again and
+        # therefore still need these records.
+        self._effects: dict[ProgressKey, dict[RecordKey, None]] = {}
+        self._doubts: dict[ProgressKey, dict[RecordKey, None]] = {}
+        self._decorated: dict[ProgressKey, dict[RecordKey, None]] = {}
+        self.retained: dict[ProgressKey, int] = {}
+        self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
+        for key, row in self.table.items():
+            self._rows.add(row.tenant, 1)
+            self._bytes.add(row.tenant, _size(row))
+            keys_by_state[row.state].append(key)
+            self._index_effect(key, row)
+            if row.state is RecordState.IN_PROGRESS:
+                self._running.setdefault(row.owner, {})[key] = None
+            if row.expires_ms:
+                self.expiries.arm(key, row.expires_ms)
+        self._order = {state: SortedKeys(keys) for state, keys in keys_by_state.items()}
+
+    def handlers(self) -> Handlers:
+        # BeginRecord and ResolveRecord are handled in progress.py, which calls ``begin`` and ``resolve``.
+        return {CompleteRecord: self.complete, FailRecord: self.fail}
+
+    def collect_state(self) -> Saved:
+        return {RECORDS: list(self.table.values())}
+
+    # ---- commands ------------------------------------------------------------------------------------------------
+
+    def begin(self, command: BeginRecord) -> RecordBegun | Refused:
+        session = self._sessions.find(command.tenant, command.session)
+        if isinstance(session, Refused):
+            return session
+        # Check for a kill before looking up the record, so that a kill also stops callers whose key already has a
+        # result.
+        killed = self._switches.active_kill(command.tenant)
+        if killed is not None:
+            return switched_off(killed, self._context.level)
+        # Check the fencing token before returning a stored result. A caller that has lost its lease must be rejected,
+        # even if another caller has completed the work.
+        stale = self._stale_fence(command.tenant, command.fence_lease, command.fence_token)
+        if stale is not None:
+            return stale
+        record = self._current(command.tenant, command.key)
+        if record is not None and record.fingerprint != command.fingerprint:
+            message = "the key was used before, for another payload (the fingerprints differ)"
+            return Refused(reason=Reason.RECORD_MISMATCH, message=message)
+        if record is not None and record.state is not RecordState.RETRYABLE:
+            return self._begin_result(record)
+        return self._begin_attempt(command, record)
+
+    def _begin_attempt(self, command: BeginRecord, before: Record | None) -> RecordBegun | Refused:
+        refusal = self._rows.refusal(command.tenant, int(before is None))
+        if refusal is not None:
+            return refusal
+        keep_long = command.keep_long and self._has_ample_capacity()
+        effect = None if before is None else before.effect
+        record = Record(
+            tenant=command.tenant,
+            key=command.key,
+            state=RecordState.IN_PROGRESS,
+            attempt=before.attempt + 1 if before is not None else 1,
+            owner=command.session,
+            fingerprint=command.fingerprint,
+            owner_loss=command.owner_loss,
+            retention_ms=RETENTION_LONG_MS if keep_long else command.retention_ms,
+            begun_ms=self._context.now_ms,
+            fence_lease=command.fence_lease,
+            fence_token=command.fence_token,
+            effect=effect and replace(effect, stopped_ms=0, ended_revision=0, rejected=False),
+        )
+        refusal = self._check_capacity(record, extra=_placement_size(command.placement))
+        if refusal is not None:
+            return refusal
+        self._put(record)
+        revision = self._emit(Kind.RECORD_BEGUN, record)
+        return RecordBegun(outcome=BeginOutcome.NEW, attempt=record.attempt, owner=record.owner, revision=revision)
+
+    def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
+        """Mark a record as an effect of an occurrence.
+
+        ``begun`` is the result of ``begin`` for that record. Return it, updated if the record turns out to be in doubt.
+        """
+        record = self.table[(tenant, key)]
+        if record.effect is not None and begun.outcome is not BeginOutcome.NEW:
+            if record.state not in _AWAITING_OUTCOME:
+                return begun
+            effect = replace(record.effect, run=effect.run)
+        elif record.effect is not None and record.effect.cleared and not effect.placement.stands_for:
+            effect = replace(effect, cleared=True)
+        record = replace(record, effect=effect)
+        if record.state is RecordState.FAILED and _is_legacy_doubt(record.error):
+            record = self._with_outcome(record, RecordState.UNKNOWN, error=record.error)
+            begun = self._begin_result(record)
+        self._put(record)
+        return begun
+
+    def put_in_doubt(self, tenant: str, key: str, error: str) -> RecordBegun:
+        """Mark the outcome of an attempt that has just begun as unknown. Return the result that ``begin`` now gives."""
+        record = self._with_outcome(self.table[(tenant, key)], RecordState.UNKNOWN, error=error)
+        self._put(record)
+        self._emit(Kind.RECORD_FAILED, record, cause="in doubt")
+        return self._begin_result(record)
+
+    def complete(self, command: CompleteRecord) -> RecordCompleted | Refused:
+        record = self._attempt(command.tenant, command.key, command.session, command.attempt)
+        if isinstance(record, Refused):
+            return record
+        if record.state is RecordState.COMPLETED:
+            if record.result == command.result:
+                return RecordCompleted(already_completed=True, revision=self._context.revision)
+            message = "this attempt was completed before, with another result"
+            return Refused(reason=Reason.RECORD_RESULT_MISMATCH, message=message)
+        if record.state is not RecordState.IN_PROGRESS:
+            return _not_running(record)
+        stale = self._stale_fence(record.tenant, record.fence_lease, record.fence_token)
+        if stale is not None:
+            return stale
+        ended = self._with_outcome(record, RecordState.COMPLETED, result=command.result)
+        refusal = self._check_capacity(ended)
+        if refusal is not None:
+            return refusal
+        self._put(ended)
+        return RecordCompleted(already_completed=False, revision=self._emit(Kind.RECORD_COMPLETED, ended))
+
+    def fail(self, command: FailRecord) -> Done | Refused:
+        """End an attempt without a result. The fencing token is not checked, because giving up does no harm."""
+        record = self._attempt(command.tenant, command.key, command.session, command.attempt)
+        if isinstance(record, Refused):
+            return record
+        if record.state is not RecordState.IN_PROGRESS:
+            return _not_running(record)
+        if command.took_effect:
+            ended = self._with_outcome(record, RecordState.COMPLETED, error=command.error or NOT_KEPT)
+            self._put(ended)
+            return Done(revision=self._emit(Kind.RECORD_COMPLETED, ended, cause="result not kept"))
+        legacy_doubt = record.effect is not None and not command.retryable and _is_legacy_doubt(command.error)
+        if command.in_doubt or legacy_doubt:
+            ended = self._with_outcome(record, RecordState.UNKNOWN, error=command.error)
+            self._put(ended)
+            return Done(revision=self._emit(Kind.RECORD_FAILED, ended, cause="in doubt"))
+        state = RecordState.RETRYABLE if command.retryable else RecordState.FAILED
+        if command.retryable and command.rejected and record.effect is not None:
+            record = replace(record, effect=replace(record.effect, rejected=True))
+        ended = self._with_outcome(record, state, error=command.error)
+        self._put(ended)
+        return Done(revision=self._emit(Kind.RECORD_FAILED, ended, cause="retryable" if command.retryable else "final"))
+
+    def resolve(self, command: ResolveRecord) -> Done | Refused:
+        record = self._current(command.tenant, command.key)
+        if record is None:
+            return _not_found(command.key)
+        if record.attempt != command.attempt:
+            return _attempt_stale(record, command.attempt)
+        audit = {"actor": command.actor, "reason": command.reason}
+        if command.resolution is Resolution.FORGET:
+            self._remove(record)
+            return Done(revision=self._emit(Kind.RECORD_FORGOTTEN, record, cause="operator", **audit))
+        if record.state is RecordState.COMPLETED:
+            message = "the record is completed, and completes once: it can only be forgotten"
+            return Refused(reason=Reason.RECORD_NOT_RUNNING, message=message, facts=(("state", record.state.name),))
+        state = {
+            Resolution.COMPLETED: RecordState.COMPLETED,
+            Resolution.FAILED: RecordState.FAILED,
+            Resolution.RETRY: RecordState.RETRYABLE,
+        }[command.resolution]
+        result, error = (command.result, "") if state is RecordState.COMPLETED else (b"", command.error)
+        if (effect := record.effect) is not None:
+            if state is RecordState.RETRYABLE and effect.placement.stands_for:
+                effect = replace(effect, cleared=command.new_path)
+            record = replace(record, effect=replace(effect, rejected=False))
+        earlier = self.stood_for(record)
+        if earlier is not None and not result and state is earlier.state is RecordState.COMPLETED:
+            result, error = earlier.result, earlier.error
+        ended = self._with_outcome(record, state, result=result, error=error)
+        refusal = self._check_capacity(ended)
+        if refusal is not None:
+            return refusal
+        self._put(ended)
+        cause = command.resolution.name.lower()
+        return Done(revision=self._emit(Kind.RECORD_RESOLVED, ended, cause=cause, **audit))
+
+    def refill(self, command: BeginRecord, begun: RecordBegun) -> Result:
+        """Rebuild the result of a retried ``begin`` from the record, because the cached result omits the payload."""
+        record = self.find(command.tenant, command.key)
+        if record is not None and record.attempt == begun.attempt and _outcome_of(record) is begun.outcome:
+            return self._begin_result(record)
+        message = "the record was known when the request was first answered, and has been forgotten since"
+        return Refused(reason=Reason.RECORD_NOT_FOUND, message=message)
+
+    # ---- expiry and cleanup --------------------------------------------------------------------------------------
+
+    def end_session(self, ended: EndedSession) -> None:
+        for key in sorted(self._running.get(ended.session, {})):
+            record = self.table[key]
+            retry = record.owner_loss is OwnerLoss.RETRY
+            lost = self._with_outcome(record, RecordState.RETRYABLE if retry else RecordState.UNKNOWN)
+            self._put(lost)
+            self._emit(Kind.RECORD_OWNER_LOST, lost, cause="retry" if retry else "unknown")
+
+    def remove_expired(self, *, is_tick: bool) -> None:
+        """Remove a batch of expired records, including retryable ones."""
+        if not self.expiries.could_be_due(self._context.now_ms):
+            return
+        for _ in range(FORGOTTEN_PER_TICK_MAX if is_tick else FORGOTTEN_PER_REQUEST_MAX):
+            if not self._forget_first():
+                return
+
+    def next_expiry_ms(self) -> int | None:
+        return self.expiries.next_ms()
+
+    def _forget_first(self) -> bool:
+        """Remove the first expired record, or postpone its expiry if its occurrence still needs it.
+
+        Return False if no record has expired.
+        """
+        now_ms = self._context.now_ms
+        key = self.expiries.pop(now_ms) if self.expiries.could_be_due(now_ms) else None
+        if key is None:
+            return False
+        record = self.table[key]
+        if self._is_retained(record):
+            self._put(replace(record, expires_ms=now_ms + RETAINED_MS))
+        else:
+            self._forget(record)
+        return True
+
+    def _forget(self, record: Record) -> None:
+        self._remove(record)
+        self._emit(Kind.RECORD_FORGOTTEN, record, cause="retention")
+
+    def _expires_ms(self, key: RecordKey) -> int | None:
+        record = self.table.get(key)
+        return None if record is None or not record.expires_ms else record.expires_ms
+
+    # ---- reads ---------------------------------------------------------------------------------------------------
+
+    def find(self, tenant: str, key: str) -> Record | None:
+        record = self.table.get((tenant, key))
+        return None if record is None or self._is_expired(record) else record
+
+    def _is_expired(self, record: Record) -> bool:
+        return 0 < record.expires_ms <= self._context.now_ms and not self._is_retained(record)
+
+    def _is_retained(self, record: Record) -> bool:
+        return record.effect is not None and record.effect.occurrence in self.retained
+
+    def effects(self, occurrence: ProgressKey) -> list[Record]:
+        return [self.table[key] for key in self._effects.get(occurrence, ())]
+
+    def effect_count(self, occurrence: ProgressKey) -> int:
+        return len(self._effects.get(occurrence, ()))
+
+    def doubts(self, occurrence: ProgressKey) -> int:
+        """Return how many effects of an occurrence are in doubt."""
+        return len(self._doubts.get(occurrence, ()))
+
+    def has_path(self, occurrence: ProgressKey) -> bool:
+        """Return whether an occurrence has a decorated effect."""
+        return occurrence in self._decorated
+
+    def stood_for(self, record: Record) -> Record | None:
+        """Return the earlier effect that a record stands for. It must belong to the same occurrence."""
+        if record.effect is None:
+            return None
+        key = (record.tenant, record.effect.placement.stands_for)
+        return self.table[key] if key in self._effects.get(record.effect.occurrence, ()) else None
+
+    def page(self, tenant: str, prefix: str, after: str, limit: int, state: RecordState | None) -> list[Record]:
+        states = tuple(RecordState) if state is None else (state,)
+        keys = heapq.merge(*(self._order[each].after(tenant, prefix, after) for each in states))
+        records = (self.table[key] for key in keys)
+        return list(islice((record for record in records if not self._is_expired(record)), limit))
+
+    # ---- helpers -------------------------------------------------------------------------------------------------
+
+    def _current(self, tenant: str, key: str) -> Record | None:
+        """Return the record for a command to act on. If the record has expired, remove it and return None."""
+        record = self.table.get((tenant, key))
+        if record is not None and self._is_expired(record):
+            self._forget(record)
+            return None
+        return record
+
+    def _attempt(self, tenant: str, key: str, session: str, attempt: int) -> Record | Refused:
+        """Return the record if ``attempt`` is its latest attempt and belongs to the session, or else a rejection."""
+        record = self._current(tenant, key)
+        if record is None:
+            return _not_found(key)
+        if record.attempt != attempt:
+            return _attempt_stale(record, attempt)
+        if record.owner != session:
+            message = f"attempt {attempt} belongs to session {record.owner}"
+            return Refused(reason=Reason.RECORD_OWNED_BY_OTHER, message=message, facts=(("owner", record.owner),))
+        return record
+
+    def _stale_fence(self, tenant: str, lease: str, token: int) -> Refused | None:
+        if not lease or self._leases.is_current(tenant, lease, token):
+            return None
+        return Refused(
+            reason=Reason.FENCE_STALE,
+            message=f"token {token} of lease {lease} is not current",
+            facts=(("lease", lease), *self._leases.current_facts(tenant, lease)),
+        )
+
+    def _begin_result(self, record: Record) -> RecordBegun:
+        return RecordBegun(
+            outcome=_outcome_of(record),
+            attempt=record.attempt,
+            owner=record.owner,
+            result=record.result,
+            error=record.error,
+            expires_ms=record.expires_ms,
+            revision=self._context.revision,
+        )
+
+    def _with_outcome(self, record: Record, state: RecordState, *, result: bytes = b"", error: str = "") -> Record:
+        """Return a copy of the record with its outcome. The retention starts now, unless the outcome is unknown."""
+        now_ms = self._context.now_ms
+        expires_ms = 0 if state is RecordState.UNKNOWN else now_ms + record.retention_ms
+        if state is RecordState.UNKNOWN and record.effect is not None:
+            record = replace(record, effect=replace(record.effect, stopped_ms=record.ended_ms or now_ms))
+        if record.state is RecordState.IN_PROGRESS and record.effect is not None and self._context.level >= 4:
+            record = replace(record, effect=replace(record.effect, ended_revision=self._context.revision + 1))
+        return replace(record, state=state, ended_ms=now_ms, expires_ms=expires_ms, result=result, error=error)
+
+    def _has_ample_capacity(self) -> bool:
+        return all(usage.total < usage.limit // 4 for usage in (self._rows, self._bytes))
+
+    def _check_capacity(self, record: Record, extra: int = 0) -> Refused | None:
+        """Return a rejection if storing the record would exceed the byte limit, even after removing expired records."""
+        before = self.table.get((record.tenant, record.key))
+        growth = _size(record) + extra - (_size(before) if before is not None else 0)
+        while (refusal := self._bytes.refusal(record.tenant, growth)) is not None:
+            if not self._forget_first():
+                return refusal
+        return None
+
+    # ---- the table -----------------------------------------------------------------------------------------------
+
+    def _put(self, record: Record) -> None:
+        key = (record.tenant, record.key)
+        before = self.table.get(key)
+        if before is not None:
+            self._forget_derived(key, before)
+        else:
+            self._rows.add(record.tenant, 1)
+        self.table[key] = record
+        self._bytes.add(record.tenant, _size(record))
+        self._order[record.state].add(key)
+        self._index_effect(key, record)
+        if record.state is RecordState.IN_PROGRESS:
+            self._running.setdefault(record.owner, {})[key] = None
+        if record.expires_ms:
+            self.expiries.arm(key, record.expires_ms)
+
+    def _index_effect(self, key: RecordKey, record: Record) -> None:
+        if record.effect is not None:
+            self._effects.setdefault(record.effect.occurrence, {})[key] = None
+            if record.state is RecordState.UNKNOWN:
+                self._doubts.setdefault(record.effect.occurrence, {})[key] = None
+            if record.effect.placement.decorated:
+                self._decorated.setdefault(record.effect.occurrence, {})[key] = None
+
+    def _remove(self, record: Record) -> None:
+        key = (record.tenant, record.key)
+        self._forget_derived(key, record)
+        self._rows.add(record.tenant, -1)
+        del self.table[key]
+
+    def _forget_derived(self, key: RecordKey, record: Record) -> None:
+        self._bytes.add(record.tenant, -_size(record))
+        self._order[record.state].remove(key)
+        self.expiries.disarm(key)
+        if record.effect is not None:
+            for index in (self._effects, self._doubts, self._decorated):
+                keys = index.get(record.effect.occurrence, {})
+                keys.pop(key, None)
+                if not keys:
+                    index.pop(record.effect.occurrence, None)
+        if record.state is RecordState.IN_PROGRESS:
+            running = self._running[record.owner]
+            del running[key]
+            if not running:
+                del self._running[record.owner]
+
+    def _emit(self, kind: Kind, record: Record, *, cause: str = "", actor: str = "", reason: str = "") -> int:
+        return self._context.emit(
+            kind,
+            record.tenant,
+            record.key,
+            session=record.owner,
+            attempt=record.attempt,
+            cause=cause,
+            actor=actor,
+            reason=reason,
+        )
+
+
+def _outcome_of(record: Record) -> BeginOutcome:
+    if record.state is RecordState.COMPLETED and record.error:
+        # The work was done, but its result could not be stored. The caller receives the error that explains why.
+        return BeginOutcome.FAILED
+    return _KNOWN[record.state]
+
+
+def _size(record: Record) -> int:
+    """Return the number of bytes that a record counts against record_bytes_max."""
+    reserve = OUTCOME_RESERVE_BYTES if record.state in _AWAITING_OUTCOME else 0
+    texts = len(record.key.encode()) + len(record.error.encode())
+    if record.effect is not None:
+        texts += len((record.effect.name + record.effect.detail).encode()) + _placement_size(record.effect.placement)
+    return RECORD_OVERHEAD_BYTES + texts + len(record.fingerprint) + len(record.result) + reserve
+
+
+def _placement_size(placement: Placement) -> int:
+    return len((placement.key_definition + placement.inside + placement.stands_for).encode())
+
+
+def _not_found(key: str) -> Refused:
+    return Refused(reason=Reason.RECORD_NOT_FOUND, message=f"nothing is known of the key {key}")
+
+
+def _attempt_stale(record: Record, attempt: int) -> Refused:
+    return Refused(
+        reason=Reason.ATTEMPT_STALE,
+        message=f"attempt {attempt} is not the current one, which is {record.attempt}",
+        facts=(("attempt", str(record.attempt)), ("state", record.state.name)),
+    )
+
+
+def _not_running(record: Record) -> Refused:
+    return Refused(
+        reason=Reason.RECORD_NOT_RUNNING,
+        message=f"attempt {record.attempt} is over: the record is {record.state.name}",
+        facts=(("attempt", str(record.attempt)), ("state", record.state.name)),
+    )
+
+
+# ---- older feature levels ----------------------------------------------------------------------------------------
+
+
+def _is_legacy_doubt(error: str) -> bool:
+    """Return whether an error text is the old way to report an effect in doubt.
+
+    Clusters at level 2 and clients of release 0.2.0 report such an effect as a final failure with a special text.
+    """
+    return error.startswith("interrupted (")

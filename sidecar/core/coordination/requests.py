@@ -1,0 +1,240 @@
+"""The cache of request results, which makes every request with a key exactly-once.
+
+Rules
+  * The result of a unary request is kept for the request retention. The result of a stream operation is kept until the
+    client acknowledges it or the session ends.
+  * When the cache is full, the oldest unary result is evicted if it has reached a minimum age. Otherwise the new
+    request is rejected before it runs, unless its tenant is small enough for the reserve (tenants.py).
+  * Rejections are cached like any other result, so a caller needs a new request key to try again. The exceptions are
+    listed in ``UNCACHED_REASONS``.
+  * When a wait ends, the waiter's cached result is replaced by the grant or the rejection. The result of a cancelled
+    request is dropped. A retry of a waiting request takes over its queue position, with a new waiter name and deadline.
+  * A retried ``BeginRecord`` reads the outcome from the record again, so that a payload is stored only once.
+
+Older feature levels
+  * Below level 3, a full cache has no reserve.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from hashlib import blake2b
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.commands import (
+    AcquireLease,
+    ApplyFile,
+    BeginRecord,
+    Command,
+    HoldSharedLimit,
+    OpenSession,
+    RequestKey,
+    SetBudget,
+    TakeFromLimit,
+    TriggerJob,
+)
+from sidecar.core.coordination.sessions import Sessions
+from sidecar.core.coordination.tenants import fits_reserve
+from sidecar.core.kernel.context import Context, reject_at_capacity
+from sidecar.core.kernel.levels import omit_added_defaults
+from sidecar.core.kernel.part import EndedSession, Part
+from sidecar.core.kernel.results import Reason, Refused, Result
+from sidecar.core.kernel.snapshot import Items, Saved, Table
+
+_FINGERPRINT_BYTES = 16
+
+_ENCODER = msgspec.msgpack.Encoder()
+
+
+class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A cached result. The fingerprint detects a different request that reuses the same key."""
+
+    fingerprint: bytes
+    answered_ms: int
+    result: Result
+
+
+UnaryKey = tuple[str, str]  # tenant, the caller's request id
+StreamKey = tuple[str, int]  # session, the operation's id
+
+
+# The fields that may differ between a request and its retry. Before a command is hashed, these fields are set to the
+# values given here, so that the request and its retry get the same fingerprint.
+_VARYING_FIELDS: dict[type[Command], dict[str, object]] = {
+    OpenSession: {"suffix": "", "connection": "", "node": "", "generation": 1, "of_operator": False},
+    TriggerJob: {"for_fleet": False},
+    AcquireLease: {"wait_ms": 0, "waiter": ""},
+    BeginRecord: {"keep_long": False},
+    SetBudget: {"offsets": ()},
+    TakeFromLimit: {"wait_max_ms": 0},
+    HoldSharedLimit: {"held_by": "", "identity": ""},
+}
+
+
+def fingerprint_of(command: Command) -> bytes:
+    """Return a hash that is equal for a command and its retries."""
+    if placeholders := _VARYING_FIELDS.get(type(command)):
+        command = replace(command, **placeholders)
+    elif type(command) is ApplyFile:
+        command = replace(command, budgets=tuple(replace(each, offsets=()) for each in command.budgets))
+    return blake2b(_ENCODER.encode(omit_added_defaults(command)), digest_size=_FINGERPRINT_BYTES).digest()
+
+
+UNARY = Table(4, list[tuple[UnaryKey, Answer]])
+STREAM = Table(5, list[tuple[StreamKey, Answer]])
+ACKNOWLEDGED = Table(6, list[tuple[str, int]])
+
+
+class Requests(Part):
+    """The cached results, by request key."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        # Both tables are in insertion order. For unary results, that is also the order of expiry.
+        self.unary = dict(context.stored.rows(UNARY))
+        self.stream = dict(context.stored.rows(STREAM))
+        # For each session, the highest acknowledged operation id. Operations up to that id can no longer be retried.
+        self.acknowledged = dict(context.stored.rows(ACKNOWLEDGED))
+        # The keys of ``unary``, in the same order. Expiry uses this copy, because repeatedly removing the first entry
+        # of a plain dict is slow.
+        self._queue: OrderedDict[UnaryKey, None] = OrderedDict.fromkeys(self.unary)
+        self._operations: dict[str, dict[int, None]] = {}
+        for session, sequence in self.stream:
+            self._operations.setdefault(session, {})[sequence] = None
+        # Derived: the tenant of each session in ``_operations``, and the number of results of each tenant.
+        sessions = context.part(Sessions).table
+        self._tenant_of = {session: sessions[session].tenant for session in self._operations if session in sessions}
+        self.used = Counter(tenant for tenant, _ in self.unary)
+        for session, tenant in self._tenant_of.items():
+            self.used[tenant] += len(self._operations[session])
+
+    def collect_state(self) -> Saved:
+        return {UNARY: Items(self.unary), STREAM: Items(self.stream), ACKNOWLEDGED: Items(self.acknowledged)}
+
+    def __len__(self) -> int:
+        return len(self.unary) + len(self.stream)
+
+    def recall(self, key: RequestKey, fingerprint: bytes) -> Result | None:
+        """Return the request's cached result, or None if the request is new.
+
+        Return a rejection if the key was used for another command, or if the client has acknowledged the result.
+        """
+        if key.origin:
+            if key.acknowledged > self.acknowledged.get(key.origin, 0):
+                self._acknowledge(key.origin, key.acknowledged)
+            answer = self.stream.get((key.origin, key.sequence))
+            if answer is None and key.sequence <= self.acknowledged.get(key.origin, 0):
+                message = f"operation {key.sequence} was acknowledged by the client itself"
+                return Refused(reason=Reason.REQUEST_FORGOTTEN, message=message)
+        else:
+            answer = self.unary.get((key.tenant, key.name))
+        if answer is None:
+            return None
+        if answer.fingerprint != fingerprint:
+            message = "this request id was used before, for another request"
+            return Refused(reason=Reason.REQUEST_ID_REUSED, message=message)
+        return answer.result
+
+    def last_operation(self, session: str) -> int:
+        """Return the highest known operation id of a session, or 0 if there is none."""
+        return max(self.acknowledged.get(session, 0), *self._operations.get(session, (0,)), 0)
+
+    def ensure_capacity(self, key: RequestKey) -> Refused | None:
+        """Free capacity for a request's result, or return a rejection.
+
+        Call this before running the command, because a command whose result cannot be cached must not run.
+        """
+        limits = self._context.limits
+        if key.origin and len(self._operations.get(key.origin, ())) >= limits.stream_requests_max:
+            limit = limits.stream_requests_max
+            return reject_at_capacity(Reason.REQUESTS_FULL, "unacknowledged operations", "stream_requests_max", limit)
+        while len(self.unary) + len(self.stream) >= limits.requests_max:
+            if not self._drop_oldest(limits.request_retention_min_ms):
+                if self._has_reserve and fits_reserve(limits.requests_max, len(self) + 1, self.used[key.tenant] + 1):
+                    return None
+                return reject_at_capacity(
+                    Reason.REQUESTS_FULL, "no room for a request", "requests_max", limits.requests_max
+                )
+        return None
+
+    @property
+    def _has_reserve(self) -> bool:
+        return self._context.level >= 3
+
+    def remember(self, key: RequestKey, fingerprint: bytes, result: Result) -> None:
+        answer = Answer(fingerprint, self._context.now_ms, result)
+        self.used[key.tenant] += 1
+        if key.origin:
+            self._tenant_of[key.origin] = key.tenant
+            self.stream[(key.origin, key.sequence)] = answer
+            self._operations.setdefault(key.origin, {})[key.sequence] = None
+        else:
+            self.unary[(key.tenant, key.name)] = answer
+            self._queue[(key.tenant, key.name)] = None
+
+    def amend(self, key: RequestKey | None, result: Result) -> None:
+        """Replace a provisional result, such as "queued", with the final result."""
+        if key is None:
+            return
+        if key.origin:
+            answer = self.stream.get((key.origin, key.sequence))
+            if answer is not None:
+                self.stream[(key.origin, key.sequence)] = replace(answer, result=result)
+        else:
+            answer = self.unary.get((key.tenant, key.name))
+            if answer is not None:
+                self.unary[(key.tenant, key.name)] = replace(answer, result=result)
+
+    def forget(self, key: RequestKey | None) -> None:
+        if key is None:
+            return
+        if not key.origin:
+            if self.unary.pop((key.tenant, key.name), None) is not None:
+                del self._queue[(key.tenant, key.name)]
+                self.used[key.tenant] -= 1
+        elif self.stream.pop((key.origin, key.sequence), None) is not None:
+            self._drop_operation(key.origin, key.sequence)
+
+    def remove_expired(self, *, is_tick: bool) -> None:
+        while self._queue and self._drop_oldest(self._context.limits.request_retention_ms):
+            pass
+
+    def end_session(self, ended: EndedSession) -> None:
+        session = ended.session
+        for sequence in list(self._operations.get(session, ())):
+            del self.stream[(session, sequence)]
+            self._drop_operation(session, sequence)
+        self.acknowledged.pop(session, None)
+
+    def _acknowledge(self, session: str, acknowledged: int) -> None:
+        before = self.acknowledged.get(session, 0)
+        self.acknowledged[session] = acknowledged
+        operations = self._operations.get(session, {})
+        # Loop over either the newly acknowledged ids or the cached operations, whichever are fewer. Always looping over
+        # the ids would let a client stall the node by acknowledging a huge id.
+        if acknowledged - before <= len(operations):
+            done = [sequence for sequence in range(before + 1, acknowledged + 1) if sequence in operations]
+        else:
+            done = [sequence for sequence in operations if sequence <= acknowledged]
+        for sequence in done:
+            del self.stream[(session, sequence)]
+            self._drop_operation(session, sequence)
+
+    def _drop_operation(self, session: str, sequence: int) -> None:
+        operations = self._operations[session]
+        del operations[sequence]
+        self.used[self._tenant_of[session]] -= 1
+        if not operations:
+            del self._operations[session], self._tenant_of[session]
+
+    def _drop_oldest(self, age_min_ms: int) -> bool:
+        if not self._queue:
+            return False
+        oldest = next(iter(self._queue))
+        if self._context.now_ms - self.unary[oldest].answered_ms < age_min_ms:
+            return False
+        del self.unary[oldest], self._queue[oldest]
+        self.used[oldest[0]] -= 1
+        return True

@@ -1,0 +1,230 @@
+"""Sessions, each of which tracks the liveness of one agent process.
+
+Rules
+  * A session ends when it is closed or its deadline passes. A renewal or an attach sets the deadline to one TTL after
+    the batch's timestamp.
+  * A detach shortens the deadline to the disconnect grace period, if the broken stream is the one that carries the
+    session. A grace period of 0 ends the session immediately. If the agent may not have noticed the disconnect, the
+    deadline is not shortened.
+  * A unary renewal always counts, even for a detached session, because its sender is alive. A keepalive counts only
+    while its stream carries the session, because a keepalive that was in flight when the stream broke proves nothing.
+  * An attach is rejected if a later stream of the same client has already attached.
+  * A session receives no work while the leader has no contact with the node that it is connected to.
+
+Older feature levels
+  * At level 1, every detach shortens the deadline, and the leader does not report unreachable nodes.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from itertools import islice
+from typing import Annotated, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.commands import AttachSession, DetachSession, OpenSession, RenewSessions
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.context import Context, reject_at_capacity
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import SortedKeys
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Reason, Refused, SessionAttached, SessionOpened, SessionsRenewed
+from sidecar.core.kernel.snapshot import Saved, Table, Value
+
+
+class Session(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    session: str
+    tenant: str
+    agent: str
+    version: str
+    host: str
+    labels: tuple[tuple[str, str], ...]
+    ttl_ms: int
+    disconnect_grace_ms: int
+    opened_ms: int
+    deadline_ms: int
+    connection: str = ""
+    node: str = ""
+    # The number that the client gave to the session's latest stream, or 0 if the session never had a stream.
+    generation: int = 0
+    of_operator: Annotated[bool, Since(3)] = False  # an operator opened the session, so agents cannot use it
+
+
+SESSIONS = Table(0, list[Session])
+NODES_AWAY = Value[tuple[str, ...]](9, tuple[str, ...], (), since=2)
+
+
+class SessionCallbacks(Protocol):
+    """The calls that ``Sessions`` makes to parts that are constructed after it. See wiring.py."""
+
+    @abstractmethod
+    def expire_session(self, row: Session) -> None:
+        """End a session whose deadline has passed, and release everything that it holds."""
+
+
+class Sessions(Part):
+    """The table of live sessions. When a session ends, the machine notifies the other parts."""
+
+    def __init__(self, context: Context, callbacks: SessionCallbacks) -> None:
+        super().__init__(context)
+        self._callbacks = callbacks
+        # The agenda must be told only when a session's deadline moves to an earlier time. A renewal moves it to a later
+        # time, which the agenda discovers through ``_due_ms``.
+        self._deadlines = context.agenda.kind(
+            Rank.SESSION, self._due_ms, lambda session: self._callbacks.expire_session(self.table[session])
+        )
+        self.table = {row.session: row for row in context.stored.rows(SESSIONS)}
+        self.nodes_away = context.stored.value(NODES_AWAY)
+        self.connected = 0
+        self._usage = context.part(Tenants).usage["sessions"]
+        for row in self.table.values():
+            self._count(row, 1)
+            self._arm(row)
+        self._order = SortedKeys((row.tenant, row.session) for row in self.table.values())
+
+    def handlers(self) -> Handlers:
+        return {OpenSession: self.open, RenewSessions: self.renew}
+
+    def collect_state(self) -> Saved:
+        return {SESSIONS: list(self.table.values()), NODES_AWAY: self.nodes_away}
+
+    def can_be_given_work(self, session: str) -> bool:
+        """Return whether the session has a stream to a node that the leader is in contact with."""
+        row = self.table.get(session)
+        return row is not None and bool(row.connection) and row.node not in self.nodes_away
+
+    def find(self, tenant: str, session: str) -> Session | Refused:
+        found = self.table.get(session)
+        if found is None:
+            return not_found(session)
+        if found.tenant != tenant:
+            return Refused(reason=Reason.SESSION_FOREIGN, message=f"session {session} belongs to another tenant")
+        return found
+
+    def count_of(self, tenant: str) -> int:
+        return self._usage.used.get(tenant, 0)
+
+    def open(self, command: OpenSession) -> SessionOpened | Refused:
+        context, limits = self._context, self._context.limits
+        refusal = self._usage.refusal(command.tenant)
+        if refusal is not None:
+            return refusal
+        if self.count_of(command.tenant) >= limits.sessions_per_tenant_max:
+            limit = limits.sessions_per_tenant_max
+            return reject_at_capacity(Reason.SESSIONS_FULL, "no room for a session", "sessions_per_tenant_max", limit)
+        # The revision makes the session id unique, and the random suffix makes it hard to guess.
+        session = f"s{context.revision + 1}-{command.suffix}"
+        row = Session(
+            session=session,
+            tenant=command.tenant,
+            agent=command.agent,
+            version=command.version,
+            host=command.host,
+            labels=command.labels,
+            ttl_ms=command.ttl_ms,
+            disconnect_grace_ms=command.disconnect_grace_ms,
+            opened_ms=context.now_ms,
+            deadline_ms=context.now_ms + command.ttl_ms,
+            connection=command.connection,
+            node=command.node,
+            generation=command.generation if command.connection else 0,
+            of_operator=command.of_operator,
+        )
+        self.table[session] = row
+        self._order.add((row.tenant, session))
+        self._count(row, 1)
+        self._arm(row)
+        revision = context.emit(Kind.SESSION_OPENED, row.tenant, session, session=session)
+        return SessionOpened(session=session, opened_ms=row.opened_ms, deadline_ms=row.deadline_ms, revision=revision)
+
+    def renew(self, command: RenewSessions) -> SessionsRenewed:
+        table, now_ms = self.table, self._context.now_ms
+        ended: list[str] = []
+        superseded: list[str] = []
+        connections = command.connections or ("",) * len(command.sessions)
+        for session, connection in zip(command.sessions, connections, strict=True):
+            row = table.get(session)
+            if row is None:
+                ended.append(session)
+            elif connection and connection != row.connection:
+                superseded.append(session)
+            else:
+                # There is no need to update the agenda. When the old deadline passes, the agenda reads the new one from
+                # this row.
+                table[session] = replace(row, deadline_ms=now_ms + row.ttl_ms)
+        return SessionsRenewed(ended=tuple(ended), superseded=tuple(superseded))
+
+    def attach(self, command: AttachSession) -> SessionAttached | Refused:
+        row = self.find(command.tenant, command.session)
+        if isinstance(row, Refused):
+            return row
+        if command.generation and command.generation < row.generation:
+            message = f"stream {command.generation} of the session was overtaken by stream {row.generation}"
+            return Refused(reason=Reason.SESSION_TAKEN_OVER, message=message)
+        context = self._context
+        deadline_ms = context.now_ms + row.ttl_ms
+        moved = (row.connection, row.node) != (command.connection, command.node)
+        attached = replace(
+            row,
+            connection=command.connection,
+            node=command.node,
+            deadline_ms=deadline_ms,
+            generation=max(row.generation, command.generation),
+        )
+        self._replace(row, attached)
+        if moved:
+            context.emit(Kind.SESSION_ATTACHED, row.tenant, row.session, session=row.session)
+        return SessionAttached(deadline_ms=deadline_ms, ttl_ms=row.ttl_ms, revision=context.revision)
+
+    def detach(self, command: DetachSession) -> None:
+        """Detach a session from its broken stream. With a grace period of 0, the session expires in this apply."""
+        row = self.table.get(command.session)
+        if row is None or not row.connection or row.connection != command.connection:
+            return
+        context = self._context
+        deadline_ms = row.deadline_ms
+        if not command.agent_unaware:
+            deadline_ms = min(deadline_ms, context.now_ms + row.disconnect_grace_ms)
+        cut = replace(row, connection="", node="", deadline_ms=deadline_ms)
+        self._replace(row, cut)
+        self._arm(cut)
+        context.emit(Kind.SESSION_DETACHED, row.tenant, row.session, session=row.session)
+
+    def remove(self, row: Session) -> None:
+        self._deadlines.disarm(row.session)
+        del self.table[row.session]
+        self._order.remove((row.tenant, row.session))
+        self._count(row, -1)
+
+    def page(self, tenant: str, after: str, limit: int) -> list[Session]:
+        return [self.table[key[1]] for key in islice(self._order.after(tenant, "", after), limit)]
+
+    def _arm(self, row: Session) -> None:
+        self._deadlines.arm(row.session, row.deadline_ms)
+
+    def _due_ms(self, session: str) -> int | None:
+        row = self.table.get(session)
+        return None if row is None else row.deadline_ms
+
+    def _replace(self, row: Session, by: Session) -> None:
+        self.connected += bool(by.connection) - bool(row.connection)
+        self.table[row.session] = by
+        if by.node:
+            self._context.nodes_served[by.node] = None
+
+    def _count(self, row: Session, change: int) -> None:
+        self.connected += change * bool(row.connection)
+        if row.node:
+            self._context.nodes_served[row.node] = None
+        self._usage.add(row.tenant, change)
+
+
+def not_found(session: str) -> Refused:
+    return Refused(
+        reason=Reason.SESSION_NOT_FOUND,
+        message=f"session {session} does not live: it expired, was closed, or never was",
+    )

@@ -1,0 +1,527 @@
+"""Switches (pause, drain and kill), and the kill epoch.
+
+Rules
+  * Each scope (the fleet, a tenant or a job) has at most one active switch. A new switch replaces a weaker or equal
+    one. The strongest switch over a job applies, and the widest scope wins a tie.
+  * A switch skips recurring occurrences instead of delaying them, so clearing it replays nothing. Accepted work (such
+    as a trigger; see occurrences.py) and occurrences between two attempts wait for the end of a pause or a drain. A
+    recurring due time that falls within a switch's lifetime is skipped, even if the leader processes it after the
+    switch was cleared.
+  * A pause blocks all starts, even if a wider scope is draining. A drain lets retries continue. A kill interrupts runs
+    and cancels retries.
+  * The *kill epoch* is a counter that every kill increments. The new epoch becomes the *floor* of the kill's scope,
+    which is the lowest epoch that is still valid there. A fencing token from an epoch below the floor is stale forever.
+    Its holder keeps the lease's slot, but can use the token only to release that slot. Acquiring the lease again issues
+    a new token.
+  * During a kill, clients can still release leases, renew sessions, and fail or complete unfenced work.
+  * To clear or replace a switch, a caller needs at least the role that set it. To end another caller's switch, a caller
+    also needs at least the operator role. A switch that was set without a role counts as an operator's.
+  * To override pauses with a trigger, a caller needs the right to end each of them.
+  * Switches that agents set do not count against an operator's capacity, so agents cannot prevent a kill.
+  * The latest ended switches are kept. The tenant that has the most loses its oldest one first.
+
+Older feature levels
+  * Below level 3, all switches of a tenant count against its capacity.
+  * Below level 3, the oldest ended switch of all tenants is forgotten first.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterator
+from typing import Annotated, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.commands import ClearSwitch, SetSwitch, SwitchMode
+from sidecar.core.coordination.sessions import Sessions
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.identity import Author, Role, describe_author
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.results import Reason, Refused, SwitchIsSet
+from sidecar.core.kernel.snapshot import Saved, Table, Value
+
+# The number of ended switches to keep, across all scopes.
+ENDED_MAX = 200
+
+WORDS = {SwitchMode.PAUSE: "paused", SwitchMode.DRAIN: "draining", SwitchMode.KILL: "killed"}
+
+
+class Switch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """An active or ended switch. Its id is ``k`` followed by the revision that set it.
+
+    ``job`` is empty for a tenant switch. ``tenant`` and ``job`` are both empty for a fleet switch.
+    """
+
+    switch: str
+    tenant: str
+    job: str
+    mode: SwitchMode
+    actor: str
+    reason: str
+    set_ms: int
+    set_wall_ms: int
+    expires_ms: int = 0  # cluster time; 0 if the switch stays active until it is cleared
+    kill_epoch: int = 0  # for a kill, the value to which it raised the kill counter; otherwise 0
+    runs_at_set: int = 0
+    # Statistics on the runs that this switch interrupted: how many have ended, how many ended without acknowledging the
+    # interrupt, and the longest time that a run took to end.
+    runs_ended: int = 0
+    runs_unacknowledged: int = 0
+    effect_ms: int = 0
+    suppressed: int = 0
+    ended_ms: int = 0  # 0 while the switch is active
+    ended_wall_ms: int = 0
+    end_cause: str = ""  # cleared, expired or replaced
+    end_actor: str = ""
+    end_reason: str = ""
+    # The authenticated identity and role of the caller that set the switch. ``actor``, by contrast, is unverified.
+    identity: Annotated[str, Since(2)] = ""
+    role: Annotated[Role, Since(2)] = Role.NOBODY
+    # The number of waiting occurrences that a kill ended when it was set.
+    cancelled: Annotated[int, Since(3)] = 0
+    end_identity: Annotated[str, Since(3)] = ""  # authenticated, unlike ``end_actor``
+
+    def describe_setter(self, level: int) -> str:
+        """Name the switch's author in a rejection. Below level 3, rejections name only the actor."""
+        return describe_author(self.identity, self.actor) if self.identity and level >= 3 else self.actor
+
+    def may_be_ended_by(self, identity: str, role: Role) -> bool:
+        """Return whether a caller may clear or replace this switch."""
+        return role >= max(self.role, Role.OPERATOR) or (role is self.role and identity == self.identity)
+
+    @property
+    def scope(self) -> str:
+        return "job" if self.job else "tenant" if self.tenant else "fleet"
+
+    @property
+    def why(self) -> str:
+        """The reason recorded on an occurrence that this switch suppressed."""
+        return f"{WORDS[self.mode]} {self.switch}"
+
+
+FLEET = ("", "")
+
+
+SWITCHES = Table(8, list[Switch])
+KILL_EPOCH = Value(4, int, 0)
+FLOORS = Value[list[tuple[str, int]]](5, list[tuple[str, int]], [])
+
+
+class SwitchCallbacks(Protocol):
+    """The calls that ``Switches`` makes to parts that are constructed after it. See wiring.py."""
+
+    @abstractmethod
+    def on_switch_ended(self, row: Switch) -> None:
+        """Resume the work that an ended switch was blocking."""
+
+
+class Switches(Part):
+    """The table of active and recently ended switches.
+
+    This class does not act on occurrences or runs. ``set``, ``clear`` and ``expire`` return what changed, and the
+    machine applies the consequences.
+    """
+
+    def __init__(self, context: Context, callbacks: SwitchCallbacks) -> None:
+        super().__init__(context)
+        self._callbacks = callbacks
+        self._sessions = context.part(Sessions)
+        self._deadlines = context.agenda.kind(
+            Rank.SWITCH, self._due_ms, lambda switch: self._callbacks.on_switch_ended(self.expire(switch))
+        )
+        # The kill epoch is a counter that every kill increments. A fencing token is stale if it was issued in an epoch
+        # before the last kill of its tenant or of the fleet.
+        self.kill_epoch = context.stored.value(KILL_EPOCH)
+        # For each tenant, the epoch of its last kill, called its floor. Tenant "" holds the last kill of the fleet.
+        floors = context.stored.value(FLOORS)
+        self.floors = dict(floors)
+        # Switches by id. A switch is inserted when it is set, and moves to the end of the table when it ends.
+        self.table = {row.switch: row for row in context.stored.rows(SWITCHES)}
+        # The remaining attributes are derived from the table. ``_active`` holds the ids of active switches by tenant
+        # and job. Job "" stands for the whole tenant, and tenant "" for the fleet. ``_ended`` lists switches in the
+        # order in which they ended. ``_kills`` maps each kill epoch to its switch id.
+        self._active: dict[str, dict[str, str]] = {}
+        self._usage = context.part(Tenants).usage["switches"]
+        self._ended: dict[str, None] = {}
+        self._numbers = sorted(map(_number, self.table))
+        self._kills: dict[int, str] = {}
+        for row in self.table.values():
+            if row.kill_epoch:
+                self._kills[row.kill_epoch] = row.switch
+            if row.ended_ms:
+                self._ended[row.switch] = None
+            else:
+                self._activate(row)
+
+    def collect_state(self) -> Saved:
+        return {SWITCHES: list(self.table.values()), KILL_EPOCH: self.kill_epoch, FLOORS: list(self.floors.items())}
+
+    # ---- commands ------------------------------------------------------------------------------------------------
+
+    def set(self, command: SetSwitch, runs_at_set: int) -> SwitchIsSet | Refused:
+        """Set a switch. ``runs_at_set`` is the number of active runs in its scope; the caller must interrupt them."""
+        context = self._context
+        before = self.of_scope(command.tenant, command.job)
+        refusal = self.check_set(command, context.by)
+        if refusal is not None:
+            return refusal
+        if before is not None:
+            self._end(before, "replaced", command.actor, command.reason)
+        kill = command.mode is SwitchMode.KILL
+        if kill:
+            self._raise_epoch(command)
+        row = Switch(
+            switch=f"k{context.revision + 1}",
+            tenant=command.tenant,
+            job=command.job,
+            mode=command.mode,
+            actor=command.actor,
+            reason=command.reason,
+            set_ms=context.now_ms,
+            set_wall_ms=context.stamp.wall_ms,
+            expires_ms=context.now_ms + command.expires_after_ms if command.expires_after_ms else 0,
+            kill_epoch=self.kill_epoch if kill else 0,
+            runs_at_set=runs_at_set,
+            identity=context.by.identity if context.by else "",
+            role=context.by.sets_as if context.by else Role.NOBODY,
+        )
+        self.table[row.switch] = row
+        self._numbers.append(_number(row.switch))
+        if kill:
+            self._kills[row.kill_epoch] = row.switch
+        self._activate(row)
+        revision = self._emit_set(row, row.actor, row.reason)
+        return SwitchIsSet(switch=row.switch, replaced="" if before is None else before.switch, revision=revision)
+
+    def check_set(self, command: SetSwitch, by: Author | None) -> Refused | None:
+        before = self.of_scope(command.tenant, command.job)
+        if before is None:
+            return self._check_capacity(command, by)
+        return _check_strength(before, command) or self._check_role(before, by)
+
+    def explain(self, command: SetSwitch) -> SwitchIsSet | Refused:
+        """Replace the reason of an active switch, so that an operator can stop something first and explain later."""
+        row = self.find_changeable(command.tenant, command.reason_for, self._context.by)
+        if isinstance(row, Refused):
+            return row
+        self.table[row.switch] = replace(row, reason=command.reason)
+        return SwitchIsSet(switch=row.switch, replaced="", revision=self._emit_set(row, command.actor, command.reason))
+
+    def _emit_set(self, row: Switch, actor: str, reason: str) -> int:
+        cause, count = row.mode.name.lower(), row.runs_at_set
+        return self._context.emit(
+            Kind.SWITCH_SET, row.tenant, row.switch, cause=cause, actor=actor, reason=reason, count=count
+        )
+
+    def clear(self, command: ClearSwitch) -> Switch | Refused:
+        """Clear an active switch, and return its final row."""
+        row = self.find_changeable(command.tenant, command.switch, self._context.by)
+        return row if isinstance(row, Refused) else self._end(row, "cleared", command.actor, command.reason)
+
+    def make_way_for_restore(self) -> bool:
+        """Prepare to pause the fleet after a restore from a backup, and return whether the pause is needed.
+
+        An active drain of the fleet ends. An active kill stays, but no longer expires, and only an
+        operator can clear it.
+        """
+        row = self.of_scope(*FLEET)
+        if row is not None and row.mode is SwitchMode.KILL:
+            self._deadlines.disarm(row.switch)
+            self.table[row.switch] = replace(row, expires_ms=0, role=max(row.role, Role.OPERATOR))
+            return False
+        if row is not None and row.mode is SwitchMode.DRAIN:
+            self._end(row, "replaced")
+        return True
+
+    def find_changeable(self, tenant: str, switch: str, by: Author | None) -> Switch | Refused:
+        row = self.find(tenant, switch)
+        if row is None:
+            message = f"no switch {switch} is known here: it never was, or ended long ago"
+            return Refused(reason=Reason.SWITCH_NOT_FOUND, message=message)
+        return self._stale_refusal(row) if row.ended_ms else self._check_role(row, by) or row
+
+    def _stale_refusal(self, row: Switch) -> Refused:
+        now = self.of_scope(row.tenant, row.job)
+        follows = f"{now.switch} is in force now" if now is not None else "none of its scope is in force now"
+        return Refused(
+            reason=Reason.SWITCH_STALE,
+            message=f"switch {row.switch} has ended ({row.end_cause}); {follows}",
+            facts=(("current_switch_id", now.switch if now is not None else ""), ("end_cause", row.end_cause)),
+        )
+
+    def _check_role(self, row: Switch, by: Author | None) -> Refused | None:
+        if by is None or row.may_be_ended_by(by.identity, by.role):
+            return None
+        needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
+        return Refused(
+            reason=Reason.SWITCH_PROTECTED,
+            message=f"switch {row.switch} of {row.describe_setter(self._context.level)} is in force "
+            f"({row.reason}). To end or replace it needs the "
+            f"role {needed}, and {by.identity} has {role}",
+            facts=(("switch_id", row.switch), ("needs", needed), ("role", role)),
+        )
+
+    # ---- expiry --------------------------------------------------------------------------------------------------
+
+    def _due_ms(self, switch: str) -> int | None:
+        row = self.table.get(switch)
+        return None if row is None or row.ended_ms or not row.expires_ms else row.expires_ms
+
+    def expire(self, switch: str) -> Switch:
+        """End a switch whose time has run out, and return its final row."""
+        return self._end(self.table[switch], "expired")
+
+    # ---- active switches -----------------------------------------------------------------------------------------
+
+    def of_scope(self, tenant: str, job: str) -> Switch | None:
+        switch = self._active.get(tenant, {}).get(job)
+        return None if switch is None else self.table[switch]
+
+    def effective(self, tenant: str, job: str) -> Switch | None:
+        """Return the strongest active switch over a job. The widest scope wins a tie."""
+        return self.blocking_switch(tenant, job, retrying=False)
+
+    def blocking_switch(self, tenant: str, job: str, *, retrying: bool) -> Switch | None:
+        """Return the strongest switch that blocks a job from starting a run, or None.
+
+        Drains are ignored for a retry, but a pause or kill of any scope still blocks it.
+        """
+        if not self._active:
+            return None
+        strongest = None
+        for row in (self.of_scope(*FLEET), self.of_scope(tenant, ""), self.of_scope(tenant, job)):
+            if row is None or (retrying and row.mode is SwitchMode.DRAIN):
+                continue
+            if strongest is None or row.mode > strongest.mode:
+                strongest = row
+        return strongest
+
+    def pauses_over(self, tenant: str, job: str) -> list[Switch]:
+        """Return the active pauses that cover a job, the widest first."""
+        rows = (self.of_scope(*FLEET), self.of_scope(tenant, ""), self.of_scope(tenant, job))
+        return [row for row in rows if row is not None and row.mode is SwitchMode.PAUSE]
+
+    def check_override(self, tenant: str, job: str, by: Author, *, for_fleet: bool) -> Refused | None:
+        """Return a rejection unless ``by`` may end every pause over a job. ``for_fleet``: its role is fleet-wide."""
+        for row in self.pauses_over(tenant, job):
+            if row.may_be_ended_by(by.identity, by.role) and (row.tenant or for_fleet):
+                continue
+            needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
+            return Refused(
+                reason=Reason.SWITCH_PROTECTED,
+                message=f"job {job} is paused by switch {row.switch} of {row.describe_setter(self._context.level)}. "
+                "Overriding that pause needs the "
+                f"role {needed}{'' if row.tenant else ' in all tenants'}, and {by.identity} has the role {role}"
+                f"{'' if for_fleet else f' in tenant {tenant}'}",
+                facts=(("switch_id", row.switch), ("needs", needed), ("role", role)),
+            )
+        return None
+
+    def active_kill(self, tenant: str) -> Switch | None:
+        """Return the active kill of the fleet or of the whole tenant, or None."""
+        row = self.effective(tenant, "")
+        return row if row is not None and row.mode is SwitchMode.KILL else None
+
+    def refusal(self, tenant: str, job: str) -> Refused | None:
+        row = self.effective(tenant, job)
+        return None if row is None else switched_off(row, self._context.level)
+
+    def floor(self, tenant: str) -> int:
+        """Return the kill epoch (the kill counter's value) at the last kill of the tenant or the fleet.
+
+        Fencing tokens from lower epochs are stale.
+        """
+        return max(self.floors.get("", 0), self.floors.get(tenant, 0))
+
+    def killed_by(self, tenant: str, kill_epoch: int) -> str:
+        """Return the id of the kill that invalidated fencing tokens issued in ``kill_epoch``, or "" if none did."""
+        floor = self.floor(tenant)
+        return "" if kill_epoch >= floor else self._kills.get(floor, f"epoch {floor}")
+
+    def concerning(self, tenant: str) -> list[Switch]:
+        """Return the active switches of the fleet, of the tenant, and of the tenant's jobs (by name), in that order."""
+        fleet = [self.table[switch] for switch in self._active.get("", {}).values()]
+        if not tenant:
+            return fleet
+        jobs = sorted(self._active.get(tenant, {}).items())
+        return fleet + [self.table[switch] for _, switch in jobs]
+
+    def ended_since(self, wall_ms: int) -> list[Switch]:
+        """Return the switches that ended after a wall time, latest first. This is cheap when there are none."""
+        found: list[Switch] = []
+        for switch in reversed(self._ended):
+            row = self.table[switch]
+            if row.ended_wall_ms <= wall_ms:
+                break
+            found.append(row)
+        return found
+
+    # ---- statistics ----------------------------------------------------------------------------------------------
+
+    def count_suppressed(self, switch: str, count: int) -> None:
+        """Add ``count`` to the number of occurrences that a switch has suppressed."""
+        row = self.table.get(switch)
+        if row is not None and count:
+            self.table[switch] = replace(row, suppressed=row.suppressed + count)
+
+    def count_cancelled(self, switch: str, count: int) -> None:
+        row = self.table[switch]
+        self.table[switch] = replace(row, cancelled=row.cancelled + count)
+
+    def run_ended(self, switch: str, *, acknowledged: bool) -> None:
+        """Record the end of a run that a switch interrupted. Do nothing if the switch has been evicted since."""
+        row = self.table.get(switch)
+        if row is not None:
+            self.table[switch] = replace(
+                row,
+                runs_ended=row.runs_ended + 1,
+                runs_unacknowledged=row.runs_unacknowledged + (not acknowledged),
+                effect_ms=max(row.effect_ms, self._context.now_ms - row.set_ms),
+            )
+
+    # ---- reads ---------------------------------------------------------------------------------------------------
+
+    def find(self, tenant: str, switch: str) -> Switch | None:
+        row = self.table.get(switch)
+        return row if row is not None and row.tenant == tenant else None
+
+    def page(self, tenant: str | None, include_ended: bool, after: str, limit: int) -> list[Switch]:
+        """Return a page of switches that are older than the switch ``after``, newest first.
+
+        ``tenant`` selects one tenant's switches. "" selects the fleet's switches, and None selects all.
+        """
+        chosen: list[Switch] = []
+        for row in self._older_than(after):
+            if len(chosen) >= limit:
+                break
+            if (include_ended or not row.ended_ms) and tenant in (None, row.tenant):
+                chosen.append(row)
+        return chosen
+
+    def _older_than(self, after: str) -> Iterator[Switch]:
+        end = bisect_left(self._numbers, _number(after)) if after else len(self._numbers)
+        for index in range(end - 1, -1, -1):
+            yield self.table[f"k{self._numbers[index]}"]
+
+    # ---- helpers -------------------------------------------------------------------------------------------------
+
+    def _check_capacity(self, command: SetSwitch, by: Author | None) -> Refused | None:
+        """Return a rejection if the tenant has no capacity for another switch. A fleet switch is always allowed."""
+        refusal = self._usage.refusal(command.tenant) if command.tenant else None
+        if refusal is None or by is None or by.role < Role.OPERATOR or self._legacy_shared_capacity():
+            return refusal
+        active = self._active.get(command.tenant, {}).values()
+        of_agents = sum(self.table[switch].role is Role.AGENT for switch in active)
+        return None if self._usage.fits(command.tenant, 1 - of_agents) else refusal
+
+    def _legacy_shared_capacity(self) -> bool:
+        return self._context.level < 3
+
+    def _raise_epoch(self, command: SetSwitch) -> None:
+        self.kill_epoch += 1
+        if not command.tenant:
+            # A fleet kill makes the fencing tokens of all tenants stale, so the entries for single tenants are no
+            # longer needed.
+            self.floors = {"": self.kill_epoch}
+        elif not command.job:
+            self.floors[command.tenant] = self.kill_epoch
+            if len(self.floors) > self._context.limits.switches_max:
+                self._forget_floors()
+
+    def _forget_floors(self) -> None:
+        """Bound the size of ``floors`` by dropping the tenants that have no sessions.
+
+        Their entries are not needed, because only a session can hold a fencing token from before a kill.
+        """
+        used = {tenant: epoch for tenant, epoch in self.floors.items() if not tenant or self._sessions.count_of(tenant)}
+        self.floors = used
+
+    # ---- the table -----------------------------------------------------------------------------------------------
+
+    def _activate(self, row: Switch) -> None:
+        self._active.setdefault(row.tenant, {})[row.job] = row.switch
+        self._usage.add(row.tenant, 1)
+        if row.expires_ms:
+            self._deadlines.arm(row.switch, row.expires_ms)
+
+    def _end(self, row: Switch, cause: str, actor: str = "", reason: str = "") -> Switch:
+        context = self._context
+        # ended_ms is at least 1, because 0 marks an active switch.
+        ended = replace(
+            row,
+            ended_ms=max(1, context.now_ms),
+            ended_wall_ms=context.stamp.wall_ms,
+            end_cause=cause,
+            end_actor=actor,
+            end_identity=context.caller_identity if actor else "",
+            end_reason=reason,
+        )
+        self._deadlines.disarm(row.switch)
+        of_tenant = self._active[row.tenant]
+        del of_tenant[row.job], self.table[row.switch]
+        if not of_tenant:
+            del self._active[row.tenant]
+        self._usage.add(row.tenant, -1)
+        self.table[row.switch] = ended
+        self._ended[row.switch] = None
+        if len(self._ended) > ENDED_MAX:
+            self._forget(self._ended_to_forget())
+        context.emit(Kind.SWITCH_CLEARED, row.tenant, row.switch, cause=cause, actor=actor, reason=reason)
+        return ended
+
+    @property
+    def _evicts_from_largest(self) -> bool:
+        return self._context.level >= 3
+
+    def _ended_to_forget(self) -> str:
+        if not self._evicts_from_largest:
+            return next(iter(self._ended))
+        ((largest, _),) = Counter(self.table[switch].tenant for switch in self._ended).most_common(1)
+        return next(switch for switch in self._ended if self.table[switch].tenant == largest)
+
+    def _forget(self, switch: str) -> None:
+        row = self.table.pop(switch)
+        del self._ended[switch]
+        self._kills.pop(row.kill_epoch, None)
+        del self._numbers[bisect_left(self._numbers, _number(switch))]
+
+
+def switched_off(row: Switch, level: int) -> Refused:
+    """Build the rejection for a command that an active switch forbids."""
+    whole = {"fleet": "the whole fleet", "tenant": f"tenant {row.tenant}", "job": f"job {row.job}"}[row.scope]
+    return Refused(
+        reason=Reason.SWITCHED_OFF,
+        message=f"{whole} is {WORDS[row.mode]} by switch {row.switch} of {row.describe_setter(level)}: {row.reason}",
+        facts=(
+            ("switch_id", row.switch),
+            ("scope", row.scope),
+            ("mode", row.mode.name.lower()),
+            ("reason", row.reason),
+            ("actor", row.actor),
+            ("since_wall_ms", str(row.set_wall_ms)),
+        ),
+    )
+
+
+def _check_strength(before: Switch, command: SetSwitch) -> Refused | None:
+    if command.mode >= before.mode:
+        return None
+    return Refused(
+        reason=Reason.SWITCH_STRONGER,
+        message=f"switch {before.switch} is in force, and {before.mode.name.lower()} is stronger: clear it first",
+        facts=(("switch_id", before.switch), ("mode", before.mode.name.lower())),
+    )
+
+
+def _number(switch: str) -> int:
+    """Return the number in a switch id. For a malformed id, return 0, which sorts before every switch."""
+    digits = switch[1:]
+    return int(digits) if digits.isascii() and digits.isdigit() and len(digits) <= 19 else 0

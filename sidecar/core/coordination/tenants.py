@@ -1,0 +1,262 @@
+"""Each tenant's usage of the cluster's limits, tenant quotas, and fairness between tenants.
+
+Rules
+  * The values in ``Limits`` apply to the whole cluster. A tenant may have a quota (``Shares``) for each kind of
+    resource, and never exceeds it. A tenant without a quota may use whatever the other tenants leave, unless the
+    kind has a built-in quota.
+  * Each limit has an extra reserve of 25% for small tenants. When the limit is reached, a tenant may still grow while
+    it uses less than a quarter of the remaining reserve. One tenant that fills a limit therefore does not block the
+    others, and many small tenants fit into the reserve.
+  * A new quota applies from the next request on. The tenant keeps what it already has.
+  * Tenants take turns starting runs (``turn``). Priorities apply only within a tenant.
+
+Older feature levels
+  * Level 1 has no quotas, reserve or turns, so only the cluster's limits apply (``Tenants.fairness_enabled``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from sidecar.core.commands import Limits, SetShares
+from sidecar.core.kernel.context import FULL_RETRY_DELAY_MS, Context
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.kernel.snapshot import Saved, Table, Value
+
+# Each cluster limit has an extra reserve for small tenants, whose size is the limit divided by this number. A tenant
+# may draw on the reserve while its total usage is at most the unused reserve divided by this number.
+RESERVE_PART = 4
+# The most tenants for which the time of their last run start is stored.
+TURNS_MAX = 1_000
+
+# For each kind of resource: the field of ``Limits`` that bounds it, and the reason and message of the rejection.
+KINDS = {
+    "sessions": ("sessions_max", Reason.SESSIONS_FULL, "no room for a session"),
+    "leases": ("leases_max", Reason.LEASES_FULL, "no room for a lease"),
+    "holders": ("leases_max", Reason.LEASES_FULL, "no room for a holder"),
+    "waiters": ("waiters_max", Reason.WAITERS_FULL, "no room for a waiter"),
+    "records": ("records_max", Reason.RECORDS_FULL, "no room for a record"),
+    "record_bytes": ("record_bytes_max", Reason.RECORDS_FULL, "no room for the record"),
+    "step_bytes": ("step_bytes_max", Reason.STEPS_FULL, "the step does not fit"),
+    "jobs": ("jobs_max", Reason.JOBS_FULL, "no room for a job"),
+    "job_bytes": ("job_bytes_max", Reason.JOBS_FULL, "no room for a specification"),
+    "occurrences": ("occurrences_max", Reason.OCCURRENCES_FULL, "no room for an occurrence"),
+    "switches": ("switches_max", Reason.SWITCHES_FULL, "no room for a switch"),
+    "tokens": ("tokens_max", Reason.TOKENS_FULL, "cannot create an access token"),
+}
+# The cluster's limits that are not settings, and so are not in ``Limits``.
+FIXED_LIMITS = {"tokens_max": 5_000}
+# The quotas that apply to a tenant for which no quota of that kind is set.
+BUILT_IN_QUOTAS = {"tokens": 1_000}
+# The name of the quota on a tenant's write requests per second. Each node counts these requests itself, so the counts
+# are not replicated.
+REQUESTS = "requests"
+# The quotas on a tenant's open watches and lease observers. Each node counts these itself (sidecar/stream_quotas.py).
+WATCHES, OBSERVERS = "watches", "observers"
+# The quota on a tenant's retained events. Exceeding it evicts events, and rejects nothing (event_history.py).
+EVENTS = "events"
+# The quota on a tenant's pending notifications. A new one beyond it evicts the tenant's oldest (hooks.py).
+NOTIFICATIONS_KIND = "notifications"
+# Every kind for which a tenant can have a quota.
+QUOTA_KINDS = (*KINDS, REQUESTS, WATCHES, OBSERVERS, EVENTS, NOTIFICATIONS_KIND)
+# The kinds that feature level 2 knows. A quota of any other kind needs level 3.
+LEVEL_2_KINDS = frozenset((
+    "sessions", "leases", "holders", "waiters", "records", "record_bytes", "step_bytes", "jobs", "job_bytes",
+    "occurrences", "switches", REQUESTS,
+))  # fmt: skip
+
+
+def fits_reserve(limit: int, total: int, used: int) -> bool:
+    """Return whether a tenant may grow to ``used`` in the reserve, if all tenants then use ``total`` of ``limit``."""
+    return used * RESERVE_PART <= limit // RESERVE_PART - (total - limit)
+
+
+class Shares(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """The quotas of a tenant. Tenant "" holds the default quotas for tenants that have none of their own."""
+
+    tenant: str
+    most: tuple[tuple[str, int], ...]  # sorted (kind, maximum) pairs; see KINDS
+    actor: str = ""
+    reason: str = ""
+    wall_ms: int = 0
+
+
+SHARES = Table(14, list[Shares], since=2)
+# A tenant that has started no run for this long may use the reserved part of the start rate (start_rate.py).
+QUIET_MS = 500
+
+Turn = tuple[str, int]  # a tenant, and the cluster time at which its last run started
+# Ordered by last start, oldest first.
+TURNS = Value[list[Turn]](10, list[Turn], [], since=2)
+
+
+class Usage:
+    """The usage of one kind of resource, per tenant and in total, with the checks against its limit and quotas."""
+
+    __slots__ = ("_tenants", "kind", "limit_name", "reason", "total", "used", "what")
+
+    def __init__(self, tenants: Tenants, kind: str) -> None:
+        self._tenants, self.kind = tenants, kind
+        self.limit_name, self.reason, self.what = KINDS[kind]
+        self.total = 0
+        self.used: dict[str, int] = {}
+
+    @property
+    def limit(self) -> int:
+        limit: int = FIXED_LIMITS.get(self.limit_name) or getattr(self._tenants.limits, self.limit_name)
+        return limit
+
+    def copy(self) -> Usage:
+        """Return an independent copy, in which a dry run can count its changes."""
+        copy = Usage(self._tenants, self.kind)
+        copy.total, copy.used = self.total, dict(self.used)
+        return copy
+
+    def most(self, tenant: str) -> int:
+        """Return the most that a tenant may use: its quota or the cluster's limit, whichever is lower."""
+        share = self._tenants.share(tenant, self.kind)
+        return self.limit if share is None else min(share, self.limit)
+
+    def add(self, tenant: str, change: int) -> None:
+        """Add ``change``, which may be negative, to a tenant's usage."""
+        if not change:
+            return
+        self.total += change
+        used = self.used.get(tenant, 0) + change
+        if used:
+            self.used[tenant] = used
+        else:
+            self.used.pop(tenant, None)
+
+    def tenant_to_evict(self, tenant: str, growth: int) -> str:
+        """Return the tenant that must free capacity before ``tenant`` can grow by ``growth``, or "" if the growth fits.
+
+        The extra reserve for small tenants is not considered.
+        """
+        share = self._tenants.share(tenant, self.kind)
+        if share is not None and self.used.get(tenant, 0) + growth > share:
+            return tenant
+        return self.largest_user() if self.total + growth > self.limit and self.used else ""
+
+    def fits(self, tenant: str, growth: int, beside: int = 0) -> bool:
+        """Return whether a tenant may grow by ``growth``.
+
+        ``beside`` is the amount by which other tenants grow in the same command.
+        """
+        used = self.used.get(tenant, 0) + growth
+        share = self._tenants.share(tenant, self.kind)
+        if share is not None and used > share:
+            return False
+        limit, total = self.limit, self.total + growth + beside
+        return total <= limit or (self._tenants.fairness_enabled and fits_reserve(limit, total, used))
+
+    def refusal_of(self, growths: Mapping[str, int]) -> Refused | None:
+        """Return a rejection unless all of these tenants can grow by the given amounts at once."""
+        total = sum(growths.values())
+        refusals = (self.refusal(tenant, growth, beside=total - growth) for tenant, growth in growths.items())
+        return next((refusal for refusal in refusals if refusal is not None), None)
+
+    def refusal(self, tenant: str, growth: int = 1, what: str = "", beside: int = 0) -> Refused | None:
+        """Return a rejection if the tenant cannot grow by ``growth``, or None. A growth of 0 or less always fits."""
+        if growth <= 0 or self.fits(tenant, growth, beside):
+            return None
+        name, limit, used = self.limit_name, self.limit, self.used.get(tenant, 0)
+        share = self._tenants.share(tenant, self.kind)
+        message = f"{what or self.what}: the limit {name} of {limit} is reached"
+        facts = [("limit", name), ("limit_value", str(limit))]
+        if share is not None and used + growth > share:
+            message = f"{what or self.what}: tenant {tenant} uses {used} of its share of {share} {self.kind}"
+            facts = [("limit", f"share of {self.kind}"), ("limit_value", str(share))]
+        elif self._tenants.fairness_enabled and self.used:
+            largest_user = self.largest_user()
+            message += (
+                f"; tenant {tenant} uses {used} of it, and tenant {largest_user} the most, {self.used[largest_user]}"
+            )
+            facts += [("most_used_by", largest_user), ("most_used", str(self.used[largest_user]))]
+        if self._tenants.fairness_enabled:
+            facts += [("tenant", tenant), ("used", str(used))]
+        return Refused(reason=self.reason, message=message, facts=tuple(facts), retry_delay_ms=FULL_RETRY_DELAY_MS)
+
+    def largest_user(self) -> str:
+        """Return the tenant that uses the most."""
+        return max(self.used, key=lambda tenant: (self.used[tenant], tenant))
+
+
+class Tenants(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.shares = {row.tenant: row for row in context.stored.rows(SHARES)}
+        # For each tenant: the sequence number and cluster time of its last run start.
+        turns = context.stored.value(TURNS)
+        self._turns = {tenant: (number, at_ms) for number, (tenant, at_ms) in enumerate(turns, 1)}
+        self._last_turn = len(self._turns)
+        # Derived: each part reports its own usage to these counters.
+        self.usage = {kind: Usage(self, kind) for kind in KINDS}
+        self._update_event_quotas()
+
+    def handlers(self) -> Handlers:
+        return {SetShares: self.set_shares}
+
+    def collect_state(self) -> Saved:
+        return {
+            SHARES: list(self.shares.values()),
+            TURNS: [(tenant, at_ms) for tenant, (_, at_ms) in self._turns.items()],
+        }
+
+    @property
+    def limits(self) -> Limits:
+        return self._context.limits
+
+    @property
+    def fairness_enabled(self) -> bool:
+        """True if small tenants have a capacity reserve and tenants take turns starting runs (feature level 2 on)."""
+        return self._context.level >= 2
+
+    def set_shares(self, command: SetShares) -> Done:
+        """Set a tenant's quotas. An empty list returns the tenant to the default quotas."""
+        self.shares.pop(command.tenant, None)
+        if command.most:
+            self.shares[command.tenant] = Shares(
+                tenant=command.tenant,
+                most=command.most,
+                actor=command.actor,
+                reason=command.reason,
+                wall_ms=self._context.stamp.wall_ms,
+            )
+        self._update_event_quotas()
+        return Done(revision=self._context.revision)
+
+    def _update_event_quotas(self) -> None:
+        self._context.history.quotas = {tenant: self.share(tenant, EVENTS) for tenant in self.shares}
+
+    def share(self, tenant: str, kind: str) -> int | None:
+        """Return a tenant's quota for a kind of resource, or None if it has none."""
+        built_in = BUILT_IN_QUOTAS.get(kind)
+        if not self.shares:
+            return built_in
+        shares = self.shares.get(tenant) or self.shares.get("")
+        return built_in if shares is None else next((most for name, most in shares.most if name == kind), built_in)
+
+    # ---- turns ---------------------------------------------------------------------------------------------------
+
+    def turn(self, tenant: str) -> int:
+        """Return a tenant's position in the order in which tenants start runs. The lowest position goes next.
+
+        The position is 0 if no recent start of the tenant is stored.
+        """
+        return self._turns.get(tenant, (0, 0))[0]
+
+    def has_been_quiet(self, tenant: str) -> bool:
+        return tenant not in self._turns or self._turns[tenant][1] + QUIET_MS <= self._context.now_ms
+
+    def record_start(self, tenant: str) -> None:
+        if not self.fairness_enabled:
+            return
+        self._turns.pop(tenant, None)
+        self._last_turn += 1
+        self._turns[tenant] = (self._last_turn, self._context.now_ms)
+        if len(self._turns) > TURNS_MAX:
+            del self._turns[next(iter(self._turns))]

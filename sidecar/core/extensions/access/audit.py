@@ -1,0 +1,232 @@
+"""The audit log. It has one row for each change that names its author, including changes that were rejected.
+
+Rules
+  * A row is written in the same apply as its change, and is kept after the changed object is deleted.
+  * Each tenant has partitions with separate capacity: one for people, and one for each kind of call by agents
+    (``Section``). A tenant therefore cannot evict another tenant's rows, an agent cannot evict the record of what an
+    operator did to it, and a flood of one kind of call cannot evict the other kinds.
+  * A full partition evicts its oldest row. When the whole log is full, the largest partition evicts a row.
+  * Among agents' deletions of the last 30 days, that of the job with the shortest life is evicted first. So creating
+    and deleting many jobs does not hide the deletion of an established one.
+  * Applying a job without changing it writes no row.
+
+Older feature levels
+  * Below level 3, all calls by a tenant's agents share one partition, and a rejected ApplyJobs has no tenant.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from enum import IntEnum, unique
+from itertools import islice
+from typing import Annotated, Any
+
+import msgspec
+
+from sidecar.core.commands import ApplyFile, ApplyJobs, ClearSwitch, Command, NoteAct, SetSwitch
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import format_change
+from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import Sorted
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import (
+    Done,
+    JobChange,
+    JobDeleted,
+    JobsApplied,
+    PauseOverridden,
+    Reason,
+    Refused,
+    Result,
+    RunCorrected,
+    TokenRevoked,
+)
+from sidecar.core.kernel.snapshot import Saved, Table
+
+# The most rows that one tenant's partition for people, and each of its partitions for agents, can hold. A row that
+# names several objects, such as three jobs, counts as that many rows.
+PEOPLE_PARTITION_MAX, AGENT_PARTITION_MAX = 10_000, 1_000
+# The partition for agents' job definitions is larger, because one call can name 1,000 jobs.
+DEFINITIONS_PARTITION_MAX = 5_000
+# An agent's deletion that is older than this is evicted first, however long its job had existed.
+DELETION_AGE_MS = 30 * 86_400_000
+# The most rows in all partitions together. Without this limit, the log would grow with the number of tenants.
+ALL_PARTITIONS_MAX = 200_000
+# The most jobs that the row of a rejected call names.
+REJECTED_OBJECTS_MAX = 10
+# Rejections with these reasons are not written to the audit log, because the sidecar retries the command by itself.
+UNAUDITED_REASONS = (Reason.JOB_BEHIND.name,)
+
+
+@unique
+class Section(IntEnum):
+    """The partitions of a tenant. The numbers are stored in the state."""
+
+    PEOPLE = 0
+    AGENTS = 1  # calls by agents that belong to no other section, such as triggers
+    REJECTIONS = 2
+    DEFINITIONS = 3
+    DELETIONS = 4
+    SWITCHES = 5
+
+
+Partition = tuple[str, Section]
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    number: int  # rows are numbered in the order of the log
+    wall_ms: int
+    identity: str
+    role: Role
+    address: str
+    call: str
+    tenant: str  # empty for a change to the fleet or the cluster
+    objects: tuple[str, ...]
+    note: str  # the actor's name as the caller gave it, unverified
+    reason: str
+    refusal: str = ""  # the reason code of a rejection; empty if the change was applied
+    detail: Annotated[str, Since(3)] = ""  # the old and the new value, or the pauses that a trigger overrode
+    section: Annotated[Section, Since(3)] = Section.AGENTS  # used only for rows of agents
+    job_age_ms: Annotated[int, Since(3)] = 0  # for a deletion, how long the job had existed
+
+    @property
+    def _partition(self) -> Partition:
+        return self.tenant, self.section if self.role <= Role.AGENT else Section.PEOPLE
+
+
+CHANGES = Table(15, list[Change], since=2)
+
+
+def capacity_of(section: Section) -> int:
+    larger = {Section.PEOPLE: PEOPLE_PARTITION_MAX, Section.DEFINITIONS: DEFINITIONS_PARTITION_MAX}
+    return larger.get(section, AGENT_PARTITION_MAX)
+
+
+def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
+    """Return the names of the jobs that a command defines."""
+    inner = command.jobs if isinstance(command, ApplyFile) else command
+    names: dict[str, list[str]] = {}
+    for job in inner.jobs if isinstance(inner, ApplyJobs) else ():
+        names.setdefault(job.tenant, []).append(job.name)
+    return names
+
+
+def detail_of(result: object) -> str:
+    if isinstance(result, TokenRevoked) and result.descendants:
+        return f"descendants revoked: {len(result.descendants)}"
+    if isinstance(result, PauseOverridden):
+        return f"overrode pause {', '.join(result.switches)}"
+    return f"{result.job}: {format_change(result.before, result.after)}" if isinstance(result, RunCorrected) else ""
+
+
+class Audit(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.table = {row.number: row for row in context.stored.rows(CHANGES)}
+        # Derived from the table: each partition's row numbers (oldest first), each partition's size, and the partitions
+        # sorted by size (largest first).
+        self._partitions: dict[Partition, deque[int]] = {}
+        self._used: dict[Partition, int] = {}
+        self._by_size: Sorted[tuple[int, str, Section]] = Sorted()
+        self._total = 0
+        for row in self.table.values():
+            self._count(row)
+
+    def collect_state(self) -> Saved:
+        return {CHANGES: list(self.table.values())}
+
+    def handlers(self) -> Handlers:
+        return {NoteAct: lambda _: Done(revision=self._context.revision)}
+
+    def note(self, by: Author, command: Command, result: Result) -> None:
+        objects: dict[str, list[str]] = {}
+        if isinstance(result, JobsApplied):
+            for job in result.jobs:
+                if job.change is not JobChange.UNCHANGED:
+                    objects.setdefault(job.tenant, []).append(job.name)
+        elif not (isinstance(result, Refused) and result.reason.name in UNAUDITED_REASONS):
+            defined = {} if self._legacy_partitions() else jobs_by_tenant(command)
+            objects = defined or {getattr(command, "tenant", ""): [by.object]}
+        for tenant, names in objects.items():
+            self._add(by, command, result, tenant, tuple(names))
+
+    def used(self, partition: Partition) -> int:
+        return self._used.get(partition, 0)
+
+    def since(self, wall_ms: int, before: int) -> Iterator[Change]:
+        """Yield the changes since ``wall_ms``, newest first. If ``before`` is not 0, start below that row number."""
+        for number in reversed(self.table):
+            row = self.table[number]
+            if row.wall_ms < wall_ms:
+                return
+            if not before or number < before:
+                yield row
+
+    def _add(self, by: Author, command: Any, result: Result, tenant: str, objects: tuple[str, ...]) -> None:
+        refusal = result.reason.name if isinstance(result, Refused) else ""
+        objects = objects[:REJECTED_OBJECTS_MAX] if refusal else objects
+        row = Change(
+            number=next(reversed(self.table), 0) + 1,
+            wall_ms=self._context.stamp.wall_ms,
+            identity=by.identity,
+            role=by.role,
+            address=by.address,
+            call=by.call,
+            tenant=tenant,
+            objects=objects,
+            note=command.actor,
+            reason=command.reason,
+            refusal=refusal,
+            detail=detail_of(result),
+            section=Section.AGENTS if self._legacy_partitions() else _section_of(command, result),
+            job_age_ms=result.age_ms if isinstance(result, JobDeleted) else 0,
+        )
+        while self._total + len(objects) > ALL_PARTITIONS_MAX:
+            _, largest, section = next(iter(self._by_size))
+            self._evict((largest, section))
+        self.table[row.number] = row
+        self._count(row)
+        partition = row._partition
+        limit = capacity_of(partition[1])
+        while self._used[partition] > limit and len(self._partitions[partition]) > 1:
+            self._evict(partition)
+
+    def _count(self, row: Change) -> None:
+        self._partitions.setdefault(row._partition, deque()).append(row.number)
+        self._resize(row._partition, len(row.objects))
+
+    def _evict(self, partition: Partition) -> None:
+        numbers = self._partitions[partition]
+        number = numbers[0]
+        is_recent = self.table[number].wall_ms > self._context.stamp.wall_ms - DELETION_AGE_MS
+        if partition[1] is Section.DELETIONS and is_recent:
+            earlier = islice(numbers, len(numbers) - 1)  # the newest row stays, because row numbers continue from it
+            number = min(earlier, key=lambda each: self.table[each].job_age_ms, default=number)
+        numbers.remove(number)
+        self._resize(partition, -len(self.table.pop(number).objects))
+        if not numbers:
+            del self._partitions[partition], self._used[partition]
+
+    def _resize(self, partition: Partition, change: int) -> None:
+        before = self._used.get(partition, 0)
+        self._used[partition] = now = before + change
+        self._total += change
+        if before:
+            self._by_size.remove((-before, *partition))
+        if now:
+            self._by_size.add((-now, *partition))
+
+    def _legacy_partitions(self) -> bool:
+        return self._context.level < 3
+
+
+def _section_of(command: Command, result: Result) -> Section:
+    if isinstance(result, Refused):
+        return Section.REJECTIONS
+    if isinstance(result, JobDeleted):
+        return Section.DELETIONS
+    if isinstance(result, JobsApplied):
+        return Section.DEFINITIONS
+    return Section.SWITCHES if isinstance(command, SetSwitch | ClearSwitch) else Section.AGENTS

@@ -1,0 +1,184 @@
+"""Access tokens, which users and the dashboard present instead of a client certificate.
+
+Rules
+  * The state stores only the hash of an access token. The token itself stays with its creator.
+  * An access token has a role in one tenant, or in all tenants. Names are unique among a tenant's valid tokens.
+  * An access token is valid until its expiry (in wall time) or until it is revoked. Its row is then removed.
+  * A token that was created with another token is that token's child. It outlives its creator, unless the creator is
+    revoked with ``cascade``, which revokes all descendants. Tokens refer to each other by id, because names are reused.
+  * The children of a removed token pass to its parent, and remember the removed token (``Token.ended``). A cascade can
+    therefore also start from a token that has expired or been revoked.
+  * A tenant's tokens count against its quota (tenants.py). Tokens for all tenants have a separate limit.
+
+Older feature levels
+  * Level 2 records no creators, and has one limit for all tokens (``Tokens.tracks_creators``).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from hashlib import sha256
+from typing import Annotated, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.commands import MakeToken, RevokeToken
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.kernel.context import Context, reject_at_capacity
+from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done, Reason, Refused, TokenRevoked
+from sidecar.core.kernel.snapshot import Saved, Table
+
+# The limit of tokens for all tenants. At level 2, it is the limit of all tokens together.
+TOKENS_MAX = 1_000
+# The most removed ancestors that a token remembers. A token that replaces itself daily has ever more of them.
+ENDED_MAX = 8
+
+
+class Ancestor(NamedTuple):
+    tenant: str
+    name: str
+    token_id: str
+
+
+class Token(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    tenant: str  # empty means all tenants
+    name: str
+    digest: bytes
+    role: Role
+    made_by: str
+    made_wall_ms: int
+    expires_wall_ms: int
+    creator: Annotated[str, Since(3)] = ""  # the id of the token that created this one
+    parent: Annotated[str, Since(3)] = ""  # the id of the nearest ancestor that still has a row
+    # The removed ancestors between ``parent`` and this token, oldest first.
+    ended: Annotated[tuple[Ancestor, ...], Since(3)] = ()
+
+    @property
+    def id(self) -> str:
+        """A public identifier that, unlike the name, is not reused."""
+        return sha256(self.digest + str(self.made_wall_ms).encode()).hexdigest()[:16]
+
+
+TOKENS = Table(16, list[Token], since=2)
+
+
+class Tokens(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.table: dict[tuple[str, str], Token] = {}
+        self._by_digest: dict[bytes, Token] = {}
+        self._usage = context.part(Tenants).usage["tokens"]
+        for row in context.stored.rows(TOKENS):
+            self._add(row)
+
+    def handlers(self) -> Handlers:
+        return {MakeToken: self.make, RevokeToken: self.revoke}
+
+    def collect_state(self) -> Saved:
+        return {TOKENS: list(self.table.values())}
+
+    @property
+    def tracks_creators(self) -> bool:
+        """True if tokens record their creators and count against tenant quotas (feature level 3 on)."""
+        return self._context.level >= 3
+
+    def valid(self, digest: bytes, wall_ms: int) -> Token | None:
+        row = self._by_digest.get(digest)
+        return row if row is not None and wall_ms < row.expires_wall_ms else None
+
+    def descendants(self, token_id: str, wall_ms: int) -> list[Token]:
+        """Return the valid tokens that a token has created, directly or through others. It may have been removed."""
+        children: dict[str, list[Token]] = defaultdict(list)
+        for row in self.table.values():
+            removed = any(each.token_id == token_id for each in row.ended)
+            children[token_id if removed else row.parent].append(row)
+        found = children.pop(token_id, [])
+        for row in found:  # The list grows during the loop.
+            found.extend(children.pop(row.id, ()))
+        return [row for row in found if wall_ms < row.expires_wall_ms]
+
+    def make(self, command: MakeToken) -> Done | Refused:
+        now_ms = self._context.stamp.wall_ms
+        self._remove([row for row in self.table.values() if row.expires_wall_ms <= now_ms])
+        creator = self._by_digest.get(command.creator)
+        if command.creator and creator is None:  # Otherwise a request in flight would escape a cascade.
+            message = "cannot create an access token: the caller's own token has expired or been revoked"
+            return Refused(reason=Reason.TOKEN_CREATOR_INVALID, message=message)
+        if (command.tenant, command.name) in self.table or command.digest in self._by_digest:
+            message = f"there is a token {command.name}: revoke it first, or choose another name"
+            return Refused(reason=Reason.TOKEN_EXISTS, message=message)
+        if (refusal := self._check_capacity(command.tenant)) is not None:
+            return refusal
+        by, creator_id = self._context.by, "" if creator is None else creator.id
+        row = Token(
+            tenant=command.tenant,
+            name=command.name,
+            digest=command.digest,
+            role=command.role,
+            made_by=by.identity if by is not None else command.actor,
+            made_wall_ms=now_ms,
+            expires_wall_ms=now_ms + command.expires_after_ms,
+            creator=creator_id,
+            parent=creator_id,
+        )
+        self._add(row)
+        return Done(revision=self._context.revision)
+
+    def _check_capacity(self, tenant: str) -> Refused | None:
+        if self.tracks_creators and tenant:
+            return self._usage.refusal(tenant)
+        if len(self.table) - (self._usage.total if self.tracks_creators else 0) >= TOKENS_MAX:
+            return reject_at_capacity(Reason.TOKENS_FULL, "no room for a token", "tokens_max", TOKENS_MAX)
+        return None
+
+    def revoke(self, command: RevokeToken) -> Done | TokenRevoked | Refused:
+        row = self.table.get((command.tenant, command.name))
+        rows = [row] if row is not None and command.token_id in ("", row.id) else []
+        ids = [each.id for each in rows] or (self._find_ended(command) if command.cascade else [])
+        if not ids:
+            which = f"{command.name} with the id {command.token_id}" if command.token_id else command.name
+            message = f"there is no token {which}: it never was, has expired, or was revoked"
+            return Refused(reason=Reason.TOKEN_NOT_FOUND, message=message)
+        if len(ids) > 1:
+            listed = ", ".join(ids[:ENDED_MAX])
+            message = f"{len(ids)} earlier access tokens had the name {command.name}; select one by its id: {listed}"
+            return Refused(reason=Reason.TOKEN_AMBIGUOUS, message=message)
+        # Expired descendants go too, because a node whose clock is behind still accepts them.
+        descendants = self.descendants(ids[0], 0) if command.cascade else []
+        self._remove(rows + descendants)
+        if not self.tracks_creators:
+            return Done(revision=self._context.revision)
+        return TokenRevoked(token_id=ids[0], descendants=tuple((each.tenant, each.name) for each in descendants))
+
+    def _find_ended(self, command: RevokeToken) -> list[str]:
+        """Return the ids of the removed tokens that match the command and still have descendants."""
+        ended = dict.fromkeys(each for row in self.table.values() for each in row.ended)
+        named = (each.token_id for each in ended if (each.tenant, each.name) == (command.tenant, command.name))
+        return sorted(each for each in named if command.token_id in ("", each))
+
+    def _add(self, row: Token) -> None:
+        self.table[(row.tenant, row.name)] = self._by_digest[row.digest] = row
+        if row.tenant:
+            self._usage.add(row.tenant, 1)
+
+    def _remove(self, rows: list[Token]) -> None:
+        """Remove tokens, and pass their children to the nearest ancestor that remains."""
+        if not rows:
+            return
+        keys, removed = dict.fromkeys((row.tenant, row.name) for row in rows), dict[str, Token]()
+        # The table is in order of creation, so each parent is updated before its children.
+        for key, row in list(self.table.items()):
+            if (parent := removed.get(row.parent)) is not None:
+                ended = (*parent.ended[: ENDED_MAX - 1], Ancestor(parent.tenant, parent.name, row.parent), *row.ended)
+                self.table[key] = self._by_digest[row.digest] = replace(
+                    row, parent=parent.parent, ended=ended[:ENDED_MAX]
+                )
+            if key in keys:
+                removed[row.id] = self.table.pop(key)
+                del self._by_digest[row.digest]
+                if row.tenant:
+                    self._usage.add(row.tenant, -1)

@@ -1,0 +1,1 @@
+"""Approvals, which make an occurrence wait for a person's decision."""

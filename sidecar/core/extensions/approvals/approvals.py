@@ -1,0 +1,206 @@
+"""Approvals: occurrences that wait for a person's decision.
+
+Rules
+  * The approval request (``Question``) is stored in the occurrence's row. It takes no worker slot, and it ends when the
+    occurrence ends.
+  * The first decision counts. If there is none by the deadline, the policy's default decision applies.
+  * A rejected occurrence is skipped. If nobody decided and the default decision rejects it, the occurrence is recorded
+    as missed, so that webhooks and alerts report it.
+  * An approval covers one occurrence, including its retries. It is valid for only one revision of the job. Changing the
+    job withdraws the open requests and creates new ones with new ids. So an approver approves only the definition that
+    they saw.
+  * Whether a change to a job needs an approval depends on the job's policy before that change. So a change cannot
+    exempt itself by removing the policy.
+  * An approval to exceed a budget covers one attempt, one budget and the requested amount. Its default decision is
+    always to reject. Accepted work (such as a trigger or a backfill) is then held for review, because an exhausted
+    budget must not drop it.
+  * A timeout never approves a change that weakens the policy (approval_policies.py).
+  * With ``after_change``, a payload that differs from the job's needs an approval too, unless an operator triggered it.
+  * Only a target that an operator has chosen gets approval links and payloads: the budget's ``notify``, or else the
+    job's trusted ``approval.notify`` (jobs.py). Any other target is notified without them.
+  * The trusted target is notified even if an agent has since replaced or removed it.
+  * The state stores only the hash of each approval link.
+
+Older feature levels
+  * Below level 3, the old policy alone judges a change, payloads need no approval, and no target is trusted.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from sidecar.core.commands import AddApprovalLink, DecideApproval, TrustApprovalTarget
+from sidecar.core.extensions.budgets.budgets import Budgets
+from sidecar.core.jobs.approval_policies import DEFAULT_POLICY, notify_of, policy_for_change
+from sidecar.core.jobs.jobs import Job, Jobs, job_not_found
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.specification import Approval, Decision, Mode, Required
+from sidecar.core.jobs.waits import Cause, Question, Wait
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done, Reason, Refused
+
+LINKS_MAX = 64  # The most approval links per approval request. Creating one more link removes the oldest.
+
+
+class ApprovalCallbacks(Protocol):
+    """The calls that ``Approvals`` makes to parts that are constructed after it. See wiring.py."""
+
+    @abstractmethod
+    def on_approval_requested(self, job: Job, row: Occurrence, question: Question, target: str) -> None:
+        """Queue a notification of the new approval request for the webhook ``target``."""
+
+
+class Approvals(Part):
+    def __init__(self, context: Context, callbacks: ApprovalCallbacks) -> None:
+        super().__init__(context)
+        self._callbacks = callbacks
+        self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
+        self._budgets = context.part(Budgets)
+
+    def handlers(self) -> Handlers:
+        return {DecideApproval: self.decide, AddApprovalLink: self.add_link, TrustApprovalTarget: self.trust_target}
+
+    def find(self, approval: str) -> Occurrence | None:
+        key = self._occurrences.by_approval.get(approval)
+        return None if key is None else self._occurrences.table[key]
+
+    def _find_open(self, command: DecideApproval | AddApprovalLink) -> Occurrence | Refused:
+        name = command.approval
+        row, facts = self.find(name), (("approval_id", name),)
+        if row is None or row.tenant != command.tenant:
+            message = f"there is no open approval {name}: it was decided, its time is over, or its job has changed"
+            return Refused(reason=Reason.APPROVAL_NOT_FOUND, message=message, facts=facts)
+        if row.approval_request()[0].concerns_fleet and not command.for_fleet:
+            message = f"approval {name} is about a budget of the fleet, so it needs an operator of all tenants"
+            return Refused(reason=Reason.APPROVAL_PROTECTED, message=message, facts=facts)
+        return row
+
+    # ---- requesting approvals ----------------------------------------------------------------------------------------
+
+    def review(self, row: Occurrence, job: Job) -> bool:
+        """Request an approval if the job requires one for this occurrence. Return whether a request was made."""
+        policy = job.unapproved or job.spec.approval
+        if policy is None or job.spec.mode is Mode.SHADOW or row.approved_revision == job.revision:
+            return False
+        if job.unapproved is not None:
+            if self._legacy_rules():
+                text = f"{job.changed_by} has changed the job, and nobody has approved revision {job.revision} yet"
+            else:
+                text, policy = describe_change(job), policy_for_change(policy, job.spec.approval)
+                policy = replace(policy, notify=job.trusted_notify or policy.notify)
+            self._ask(row, job, policy, Wait(), Cause.CHANGE, text)
+            return True
+        if policy.required is Required.ALWAYS:
+            self._ask(row, job, policy, Wait(), Cause.RUN, "each due time of this job needs an approval")
+            return True
+        if self._has_unapproved_payload(row, job):
+            self._ask(row, job, policy, Wait(), Cause.RUN, "its payload differs from the job's approved payload")
+            return True
+        return False
+
+    def _has_unapproved_payload(self, row: Occurrence, job: Job) -> bool:
+        policy = job.spec.approval
+        if self._legacy_rules() or policy is None or policy.required is not Required.AFTER_CHANGE:
+            return False
+        return row.payload not in (None, job.spec.payload) and not row.by_operator
+
+    def ask_to_exceed(self, row: Occurrence, job: Job, wait: Wait, text: str) -> None:
+        policy = replace(job.spec.approval or DEFAULT_POLICY, otherwise=Decision.REJECT)
+        policy = replace(policy, within_ms=max(policy.within_ms, job.within_floor_ms))
+        self._ask(row, job, policy, wait, Cause.BUDGET, text)
+
+    def _ask(self, row: Occurrence, job: Job, policy: Approval, wait: Wait, cause: Cause, text: str) -> None:
+        context = self._context
+        name = f"a{context.revision + 1}"
+        self._occurrences.emit(Kind.APPROVAL_ASKED, row, cause=cause.name.lower(), reason=name)
+        question = Question(
+            approval=name, cause=cause, text=text, wall_ms=context.stamp.wall_ms, otherwise=policy.otherwise
+        )
+        row = self._occurrences.with_timeline_entry(row, "approval_asked", cause=name, reason=text)
+        self._occurrences.set_aside(row, replace(wait, question=question), context.now_ms + policy.within_ms)
+        for target in dict.fromkeys((self._budget_target(wait), job.trusted_notify, policy.notify)):
+            self._callbacks.on_approval_requested(job, row, question, target)
+
+    # ---- links -------------------------------------------------------------------------------------------------------
+
+    def _budget_target(self, wait: Wait) -> str:
+        budget = None if wait.budget is None else self._budgets.table.get(wait.budget)
+        return "" if budget is None else budget.spec.notify
+
+    def trusted_target(self, row: Occurrence) -> str:
+        """Return the only notification target that may decide the occurrence's open request, or "" if there is none."""
+        wait = row.approval_request()[0]
+        of_job = "" if wait.concerns_fleet else self._jobs.table[(row.tenant, row.job)].trusted_notify
+        return self._budget_target(wait) or of_job
+
+    def trust_target(self, command: TrustApprovalTarget) -> Done | Refused:
+        job = self._jobs.table.get((command.tenant, command.name))
+        if job is None:
+            return job_not_found(command.name)
+        if notify_of(job.spec) != command.notify:
+            message = f"that address is not the approval.notify of job {job.name}"
+            return Refused(reason=Reason.APPROVAL_TARGET_MISMATCH, message=message, facts=(("job", job.name),))
+        self._jobs.trust_notify(job)
+        return Done(revision=self._context.revision)
+
+    def add_link(self, command: AddApprovalLink) -> Done | Refused:
+        row = self._find_open(command)
+        if isinstance(row, Refused):
+            return row
+        wait, question = row.approval_request()
+        by = command.actor if self._context.by is None else self._context.by.identity
+        links = (*question.links, (command.digest, by))[-LINKS_MAX:]
+        self._occurrences.put(replace(row, wait=replace(wait, question=replace(question, links=links))))
+        return Done(revision=self._context.revision)
+
+    # ---- decisions ---------------------------------------------------------------------------------------------------
+
+    def decide(self, command: DecideApproval) -> Done | Refused:
+        row = self._find_open(command)
+        if isinstance(row, Refused):
+            return row
+        self._decide(row, command.decision, command.actor, command.reason)
+        return Done(revision=self._context.revision)
+
+    def on_timeout(self, row: Occurrence) -> None:
+        self._decide(row, row.approval_request()[1].otherwise, "", "nobody decided in time")
+
+    def _decide(self, row: Occurrence, decision: Decision, actor: str, reason: str) -> None:
+        word = "approved" if decision is Decision.APPROVE else "rejected"
+        self._occurrences.emit(Kind.APPROVAL_DECIDED, row, cause=word, actor=actor, reason=reason)
+        row = self._occurrences.with_timeline_entry(row, word, actor=actor, reason=reason)
+        if decision is Decision.APPROVE:
+            self._approve(row, self._jobs.table[(row.tenant, row.job)])
+        elif actor:
+            self._occurrences.end(row, OccurrenceState.SKIPPED, f"rejected: by {actor}")
+        elif row.approval_request()[1].cause is Cause.BUDGET and self._occurrences.is_accepted(row):
+            self._occurrences.end(row, OccurrenceState.UNKNOWN, "not_approved", held=True)
+        else:
+            self._occurrences.end(row, OccurrenceState.MISSED, "not_approved")
+
+    def _approve(self, row: Occurrence, job: Job) -> None:
+        wait, question = row.approval_request()
+        if wait.budget is not None:
+            row = replace(row, may_exceed=(*row.may_exceed, wait.budget), needed=wait.need)
+        self._occurrences.resume(replace(row, approved_revision=job.revision))
+        if question.cause is Cause.CHANGE:
+            job = self._jobs.mark_approved(job)
+            if job.spec.approval is None or job.spec.approval.required is not Required.ALWAYS:
+                for other in self._occurrences.unfinished((job.tenant, job.name)):
+                    if other.question is not None:
+                        resumed = self._occurrences.resume(other)
+                        if self._has_unapproved_payload(resumed, job):
+                            self.review(resumed, job)
+
+    def _legacy_rules(self) -> bool:
+        return self._context.level < 3
+
+
+def describe_change(job: Job) -> str:
+    return f"the job has changed, and nobody has approved revision {job.revision} yet"

@@ -1,0 +1,139 @@
+"""The facts that an approver needs: who asks, with which payload, and what has changed since the last approval.
+
+The API and the notifications are both built from these facts. They are derived from the state and never stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from enum import IntEnum
+from typing import NamedTuple
+
+import msgspec
+
+from sidecar.core.extensions.budgets.windows import format_utc
+from sidecar.core.jobs.approval_policies import notify_of, weakenings
+from sidecar.core.jobs.jobs import Job, JobRevision
+from sidecar.core.jobs.occurrence_rows import Occurrence, Origin
+from sidecar.core.jobs.specification import JobSpec, ScheduleKind
+from sidecar.core.kernel.costs import Cost
+
+# The keys that job files use, where they are not simply the field's name without "_ms".
+_FILE_KEYS = {
+    "misfire": "misfire_policy",
+    "overlap": "overlap_policy",
+    "schedule.dst": "schedule.dst_policy",
+    "schedule.interval_ms": "schedule.every",
+    "schedule.at_ms": "schedule.once",
+    "schedule.kind": "schedule.manual",
+}
+_TIMES = ("at_ms", "anchor_ms", "start_ms", "end_ms")
+_UNITS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1))
+
+
+class Requester(NamedTuple):
+    """The author of a trigger, a backfill or a change. ``identity`` is empty if none was recorded."""
+
+    identity: str
+    unverified_actor: str
+    reason: str
+    wall_ms: int
+    job_revision: int = 0
+
+
+class FieldChange(NamedTuple):
+    field: str
+    before: str
+    after: str
+
+
+class Facts(NamedTuple):
+    triggered_by: Requester | None
+    payload: bytes
+    payload_differs: bool
+    # The revision that ``changes`` starts from. It is 0 if nothing has changed, or if that revision is not known.
+    approved_revision: int
+    changed_by: tuple[Requester, ...]
+    # The number of unapproved revisions that are no longer kept. ``changes`` includes their effect.
+    revisions_omitted: int
+    changes: tuple[FieldChange, ...]
+    warnings: tuple[str, ...]
+    estimate: Cost
+
+
+def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimate: Cost) -> Facts:
+    payload = job.spec.payload if row.payload is None else row.payload
+    warnings, changes, unapproved = [], [], []
+    approved = next((each for each in revisions if each.revision == job.approved_revision), None)
+    if job.unapproved is not None:
+        warnings = weakenings(job.unapproved, job.spec.approval)
+        unapproved = [each for each in revisions if each.revision > job.approved_revision]
+        changes = list(_compare(approved.spec if approved else None, job.spec))
+        if approved is None:
+            warnings.append("The last approved revision is not known, so the whole definition is shown as changed.")
+    notify = notify_of(job.spec)
+    is_in_diff = job.unapproved is not None and job.unapproved.notify == job.trusted_notify
+    if job.trusted_notify not in ("", notify) and not is_in_diff:
+        what = "replaced" if notify else "removed"
+        warnings.append(f"An agent or code has {what} the approval.notify that an operator had set.")
+    if payload != job.spec.payload:
+        warnings.append("This occurrence has its own payload, which differs from the job's.")
+    triggered_by = None
+    if row.origin in (Origin.TRIGGER, Origin.BACKFILL):
+        triggered_by = Requester(row.triggered_by, row.steps[0].actor, row.steps[0].reason, row.created_wall_ms)
+    return Facts(
+        triggered_by=triggered_by,
+        payload=payload,
+        payload_differs=payload != job.spec.payload,
+        approved_revision=approved.revision if approved else 0,
+        changed_by=tuple(Requester(r.identity, r.actor, r.reason, r.wall_ms, r.revision) for r in unapproved),
+        revisions_omitted=job.revision - approved.revision - len(unapproved) if approved else 0,
+        changes=tuple(changes),
+        warnings=tuple(warnings),
+        estimate=estimate,
+    )
+
+
+def _compare(before: JobSpec | None, after: JobSpec) -> Iterator[FieldChange]:
+    """Yield every field that differs. The approval policy and the payload come first, because lists are cut short."""
+    old, new = dict(_flatten(before)) if before else {}, dict(_flatten(after))
+    for name in sorted(old | new, key=lambda name: (not name.startswith(("approval", "payload")), name)):
+        if old.get(name) != new.get(name) and (before or new[name]):
+            label = _FILE_KEYS.get(name, name.removesuffix("_ms"))
+            yield FieldChange(label, _format(name, old.get(name)), _format(name, new.get(name)))
+
+
+def _flatten(struct: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, object]]:
+    for name in struct.__struct_fields__:
+        value = getattr(struct, name)
+        if isinstance(value, msgspec.Struct):
+            yield from _flatten(value, f"{prefix}{name}.")
+        elif isinstance(value, ScheduleKind):  # The other kinds show in their own fields.
+            if value is ScheduleKind.MANUAL:
+                yield prefix + name, True
+        elif name in (*_TIMES, "interval_ms", "after_ms") and value <= 0:
+            continue  # not set
+        elif value not in (None, "", (), b""):
+            yield prefix + name, value
+
+
+def _format(name: str, value: object) -> str:
+    if value is None:
+        return ""
+    if isinstance(value, bytes):
+        return format_payload(value)
+    if isinstance(value, IntEnum):
+        return value.name.lower()
+    if isinstance(value, int) and name.endswith(_TIMES):
+        return format_utc(value)
+    if isinstance(value, int) and value > 0 and name.endswith("_ms"):
+        return next(f"{value // size}{unit}" for unit, size in _UNITS if value % size == 0)
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
+
+
+def format_payload(payload: bytes) -> str:
+    """Return the whole payload as text. If it is not UTF-8, say so, and escape the bytes that are not ASCII."""
+    try:
+        return payload.decode()
+    except UnicodeDecodeError:
+        return f"(binary, {len(payload):,} bytes) {repr(payload)[2:-1]}"

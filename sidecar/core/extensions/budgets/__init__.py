@@ -1,0 +1,1 @@
+"""Budgets, which cap what runs spend."""

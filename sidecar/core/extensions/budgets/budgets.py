@@ -1,0 +1,471 @@
+"""Budgets: their definitions, their time windows, and the amounts spent and reserved in each window.
+
+Rules
+  * A job is covered by the budget that it names, by all budgets with ``all_jobs``, and by the parents of these budgets.
+    If the tenant and the fleet both have a budget of that name, both apply. So a tenant cannot override a fleet budget.
+  * Every budget tracks spending per hour, day and month, whichever caps it has. Changing the caps resets nothing.
+  * Windows follow the wall time in the log. If the clock steps back, no money is freed. If the clock later returns to
+    the window that it left, the spending in that window still counts.
+  * A reservation is the amount that is set aside for an active run. Reservations are derived from the runs and are not
+    stored, so none can outlive its run. A reservation counts in every window during which the run is active.
+  * A budget cannot be removed while a job or another budget refers to it.
+  * In a fleet budget, a tenant's overrun of its own cap does not count against other tenants (overruns.py).
+
+Older feature levels
+  * Below level 3, neither overruns nor the portions of runs (portions.py) are recorded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.commands import RaiseBudget, SetBudget
+from sidecar.core.extensions.budgets import overruns, windows
+from sidecar.core.extensions.budgets.overruns import Overruns
+from sidecar.core.extensions.budgets.portions import PORTIONS, Booked, Portions
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.kernel.context import Context, reject_at_capacity
+from sidecar.core.kernel.costs import NOTHING, SUM_MAX, BudgetSpec, Cap, Cost, Unit, Window, format_amount
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.kernel.snapshot import Saved, Table
+
+BUDGETS_MAX = 200  # per tenant
+REVISIONS_MAX = 10
+# A new leader's clock may be behind the old leader's. A budget returns to its previous time window only if the clock is
+# more than this far before the start of the current window.
+SKEW_MS = 60_000
+
+
+class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """A budget's spending in one window. Times are wall times."""
+
+    window: Window
+    start_ms: int
+    end_ms: int
+    opened: int  # the revision of the state when the window began
+    spent: Cost = NOTHING
+    in_doubt: Cost = NOTHING  # the part of ``spent`` that was provisionally charged for lost runs
+    # The start time of the previous window, and the spending to count again if the clock steps back into that window.
+    previous: tuple[int, Cost] | None = None
+    overruns: Annotated[Overruns, Since(3)] = ()  # parts of ``spent``
+    previous_overruns: Annotated[Overruns, Since(3)] = ()  # parts of ``previous``
+
+    def seen_by(self, tenant: str) -> Account:
+        own = overruns.of_tenant(self.overruns, tenant)
+        spent = self.spent - (overruns.total(self.overruns) - own)
+        return replace(self, spent=spent, overruns=overruns.with_amount((), tenant, own))
+
+    def with_overrun(self, tenant: str, amount: Cost) -> Account:
+        return replace(self, overruns=overruns.with_amount(self.overruns, tenant, amount))
+
+
+class BudgetRevision(msgspec.Struct, frozen=True, array_like=True):
+    revision: int
+    spec: BudgetSpec
+    actor: str
+    reason: str
+    wall_ms: int
+
+
+class Raise(msgspec.Struct, frozen=True, array_like=True):
+    by: Cost = NOTHING
+    until_wall_ms: int = 0
+    actor: str = ""
+    reason: str = ""
+
+
+class Budget(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    tenant: str  # empty for a fleet budget
+    name: str
+    revisions: tuple[BudgetRevision, ...] = ()  # newest first
+    source: str = ""
+    offsets: windows.Offsets = windows.UTC
+    accounts: tuple[Account, ...] = ()  # hour, day, month
+    raised: Raise = Raise()
+    skipped: int = 0
+
+    @property
+    def key(self) -> Key:
+        return self.tenant, self.name
+
+    @property
+    def spec(self) -> BudgetSpec:
+        return self.revisions[0].spec
+
+    def account(self, cap: Cap) -> Account:
+        return self.accounts[cap.window - 1]
+
+    def seen_by(self, tenant: str) -> Budget:
+        """Return the budget as it limits a tenant's runs: without the overruns of other tenants."""
+        if not any(each.overruns for each in self.accounts):
+            return self
+        return replace(self, accounts=tuple(each.seen_by(tenant) for each in self.accounts))
+
+    def most(self, cap: Cap) -> int:
+        return cap.amount + self.raised.by.of(cap.unit)
+
+    def remaining_under(self, cap: Cap, reserved: Cost = NOTHING) -> int:
+        return max(0, self.most(cap) - self.account(cap).spent.of(cap.unit) - reserved.of(cap.unit))
+
+    def remaining(self, reserved: Cost = NOTHING) -> Cost:
+        """Return the amount that is left under the tightest cap of each unit."""
+        left = {Unit.USD_MICROS: SUM_MAX, Unit.TOKENS: SUM_MAX}
+        for cap in self.spec.caps:
+            left[cap.unit] = min(left[cap.unit], self.remaining_under(cap, reserved))
+        return Cost(*left.values())
+
+    def at(self, wall_ms: int, revision: int) -> Budget:
+        """Return a copy of the budget as it is at ``wall_ms``.
+
+        The copy counts spending in the hour, day and month of ``wall_ms``. A temporary increase of the caps is removed
+        if it has expired by then.
+        """
+        accounts = tuple(_roll_window(each, self.offsets, wall_ms, revision) for each in self.accounts)
+        return replace(self, accounts=accounts, raised=self.raised if wall_ms < self.raised.until_wall_ms else Raise())
+
+
+class Spender(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The amount that one job has spent from a budget. It covers the current time window of the budget's first cap."""
+
+    budget: Key
+    job: Key
+    spent: Cost
+
+
+class Shortage(NamedTuple):
+    """A spending cap that has too little left to cover the amount ``need``."""
+
+    budget: Budget
+    cap: Cap
+    need: int
+    reserved: Cost
+
+    @property
+    def is_spent(self) -> bool:
+        """True if the cap would have too little left even without the amounts that other runs have reserved."""
+        return self.need > self.budget.remaining_under(self.cap)
+
+    @property
+    def can_ever_fit(self) -> bool:
+        return self.need <= self.cap.amount
+
+    @property
+    def ends_wall_ms(self) -> int:
+        return self.budget.account(self.cap).end_ms
+
+    @property
+    def text(self) -> str:
+        row, cap = self.budget, self.cap
+        amounts = (row.remaining_under(cap, self.reserved), row.most(cap), self.need, self.reserved.of(cap.unit))
+        left, most, need, held = (format_amount(cap.unit, each) for each in amounts)
+        overrun = overruns.total(row.account(cap).overruns).of(cap.unit)
+        after = f" after this tenant's overrun of {format_amount(cap.unit, overrun)}" if overrun else ""
+        text = f"{row.name} has {left} left of {most}{after}, this run needs about {need}"
+        if not self.is_spent:
+            return f"{text}, other runs have reserved {held}"
+        if not self.can_ever_fit:
+            return f"{text}, which is more than a whole window has"
+        hour, minute = divmod(windows.local_ms(row.offsets, self.ends_wall_ms) % windows.DAY_MS // 60_000, 60)
+        day = " on the 1st" if cap.window is Window.MONTH else ""
+        return f"{text}, new window{day} at {hour:02}:{minute:02} {row.spec.zone}"
+
+
+BUDGETS = Table(23, list[Budget], since=2)
+SPENDERS = Table(24, list[Spender], since=2)
+
+
+class Budgets(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._jobs = context.part(Jobs)
+        self.table = {row.key: row for row in context.stored.rows(BUDGETS)}
+        self.spenders: dict[Key, dict[Key, Spender]] = {key: {} for key in self.table}
+        for spender in context.stored.rows(SPENDERS):
+            self.spenders[spender.budget][spender.job] = spender
+        self.portions = Portions(context.stored.rows(PORTIONS))
+        # Derived from the runs: the reserved (USD micros, model tokens) of each budget.
+        self._reserved: dict[Key, tuple[int, int]] = {}
+        # These two attributes tell ``Gates`` when to recheck the occurrences that wait for a budget. ``changed`` holds
+        # the budgets whose remaining amount changed in this apply. ``renewed`` is True if a definition or time window
+        # changed.
+        self.changed: dict[Key, None] = {}
+        self.renewed = False
+        self._index()
+
+    def handlers(self) -> Handlers:
+        return {SetBudget: self.set, RaiseBudget: self.raise_}
+
+    def collect_state(self) -> Saved:
+        spenders = [row for key in self.table for row in self.spenders[key].values()]
+        return {BUDGETS: list(self.table.values()), SPENDERS: spenders, PORTIONS: self.portions.rows()}
+
+    def _index(self) -> None:
+        rows = self.table.values()
+        self._of_all_jobs: dict[str, list[Key]] = {}
+        for row in rows:
+            if row.spec.all_jobs:
+                self._of_all_jobs.setdefault(row.tenant, []).append(row.key)
+        # From ``_from_wall_ms`` to ``until_wall_ms``, no budget starts a new window and no temporary increase expires.
+        # ``follow_clock`` has nothing to do in that period.
+        self._from_wall_ms = max((each.start_ms for row in rows for each in row.accounts), default=0) - SKEW_MS
+        ends = [each.end_ms for row in rows for each in row.accounts]
+        self.until_wall_ms = min(ends + [row.raised.until_wall_ms for row in rows if row.raised.by], default=0)
+
+    # ---- commands ------------------------------------------------------------------------------------------------
+
+    def set(self, command: SetBudget) -> Done | Refused:
+        key, spec, context = (command.tenant, command.name), command.spec, self._context
+        if spec is None:
+            return self.check_removal(command) or self._remove(key)
+        refusal = self._check_spec(key, spec)
+        if refusal is not None:
+            return refusal
+        row = self.table.get(key) or Budget(tenant=command.tenant, name=command.name)
+        kept = row.revisions
+        if not kept or row.spec.caps[0].window is not spec.caps[0].window:
+            self.spenders[key] = {}
+        if not kept or row.spec != spec:
+            number = kept[0].revision + 1 if kept else 1
+            kept = (BudgetRevision(number, spec, command.actor, command.reason, context.stamp.wall_ms), *kept)
+        accounts = list(row.accounts) or [
+            Account(window=each, start_ms=0, end_ms=0, opened=context.revision) for each in Window
+        ]
+        # Recompute the start and end of each window, because the command may have changed the budget's time zone.
+        for at, account in enumerate(accounts):
+            wall_ms = max(context.stamp.wall_ms, account.start_ms)
+            start_ms, end_ms = windows.around(account.window, command.offsets, wall_ms)
+            accounts[at] = replace(account, start_ms=start_ms, end_ms=end_ms)
+        row = replace(row, revisions=kept[:REVISIONS_MAX], source=command.source, offsets=command.offsets)
+        self.table[key] = replace(row, accounts=tuple(accounts))
+        return self._reindex()
+
+    def refusal_of(self, commands: Iterable[SetBudget]) -> Refused | None:
+        """Return a rejection if the budgets cannot all be set in this order. The check runs on a copy of the table."""
+        kept, self.table = self.table, dict(self.table)
+        try:
+            for command in commands:
+                key = (command.tenant, command.name)
+                assert command.spec is not None, "a file removes no budget"
+                if refusal := self._check_spec(key, command.spec):
+                    return refusal
+                revision = BudgetRevision(0, command.spec, "", "", 0)
+                self.table[key] = Budget(tenant=command.tenant, name=command.name, revisions=(revision,))
+            return None
+        finally:
+            self.table = kept
+
+    def _check_spec(self, key: Key, spec: BudgetSpec) -> Refused | None:
+        tenant, name = key
+        if key not in self.table and sum(each == tenant for each, _ in self.table) >= BUDGETS_MAX:
+            return reject_at_capacity(Reason.BUDGETS_FULL, "no room for a budget", "budgets_max", BUDGETS_MAX)
+        parents = self.keys_for_name(tenant, spec.parent)
+        if spec.parent and not parents:
+            return _not_found(spec.parent)
+        if key in self.with_parents(parents):
+            message = f"{spec.parent} cannot be the parent of {name}, because it counts in {name} itself"
+            return Refused(reason=Reason.BUDGET_IN_USE, message=message, facts=(("budget", name),))
+        return None
+
+    def check_removal(self, command: SetBudget) -> Refused | None:
+        key, name = (command.tenant, command.name), command.name
+        if key not in self.table:
+            return _not_found(name)
+        users = [("budget", *each) for each, row in self.table.items() if row.spec.parent == name]
+        users += [("job", *each) for each, job in self._jobs.table.items() if job.spec.budget == name]
+        for kind, tenant, user in users:
+            if self.keys_for_name(tenant, name) == [key]:
+                message = f"{kind} {user} names budget {name}: change or remove the {kind} first"
+                return Refused(reason=Reason.BUDGET_IN_USE, message=message, facts=(("budget", name),))
+        return None
+
+    def _remove(self, key: Key) -> Done | Refused:
+        del self.table[key], self.spenders[key]
+        for window in Window:
+            self.portions.close(key, window)
+        return self._reindex()
+
+    def raise_(self, command: RaiseBudget) -> Done | Refused:
+        row = self.table.get((command.tenant, command.name))
+        if row is None:
+            return _not_found(command.name)
+        raised = Raise(command.by, self._context.stamp.wall_ms + command.for_ms, command.actor, command.reason)
+        self.table[row.key] = replace(row, raised=raised if command.by else Raise())
+        return self._reindex()
+
+    def _reindex(self) -> Done:
+        self.renewed = True
+        self._index()
+        return Done(revision=self._context.revision)
+
+    def follow_clock(self) -> None:
+        """Start new budget windows and end expired temporary increases. This is the first step of every apply."""
+        wall_ms = self._context.stamp.wall_ms
+        if not self.table or self._from_wall_ms <= wall_ms < self.until_wall_ms:
+            return
+        for key, before in self.table.items():
+            self.table[key] = row = before.at(wall_ms, self._context.revision)
+            for old, new in zip(before.accounts, row.accounts, strict=True):
+                if new.start_ms > old.start_ms and new.previous is not None:
+                    self.portions.close(key, new.window)
+            if not row.account(row.spec.caps[0]).spent:
+                self.spenders[key] = {}
+        self._reindex()
+
+    # ---- finding the budgets of a job ----------------------------------------------------------------------------
+
+    def keys_for_name(self, tenant: str, name: str) -> list[Key]:
+        return [key for key in dict.fromkeys(((tenant, name), ("", name))) if key in self.table]
+
+    def covering(self, tenant: str, name: str) -> tuple[Key, ...]:
+        """Return the keys of all budgets that cover a job, starting with the budget ``name``, if the job names one."""
+        if not self.table:
+            return ()
+        wide = self._of_all_jobs
+        return self.with_parents([*self.keys_for_name(tenant, name), *wide.get(tenant, ()), *wide.get("", ())])
+
+    def with_parents(self, keys: list[Key]) -> tuple[Key, ...]:
+        found: dict[Key, None] = {}
+        for key in keys:  # ``keys`` grows during this loop, so that the parents of parents are visited too.
+            if key not in found:
+                found[key] = None
+                keys += self.keys_for_name(key[0], self.table[key].spec.parent)
+        return tuple(found)
+
+    def rows(self, keys: Iterable[Key]) -> list[Budget]:
+        """Return the budgets with these keys. Skip missing ones, because a run can outlive a budget that covered it."""
+        return [self.table[key] for key in keys if key in self.table]
+
+    def seen_by(self, tenant: str, keys: Iterable[Key]) -> list[Budget]:
+        """Return the budgets as they limit a tenant's runs. Use this instead of ``rows`` to find what is left."""
+        return [row.seen_by(tenant) for row in self.rows(keys)]
+
+    # ---- amounts -------------------------------------------------------------------------------------------------
+
+    def reserved(self, key: Key) -> Cost:
+        return Cost(*(min(each, SUM_MAX) for each in self._reserved.get(key, ())))
+
+    def reserve(self, keys: Iterable[Key], amount: Cost, sign: int) -> None:
+        """Add (``sign`` 1) or release (``sign`` -1) a run's reservation in each of the budgets."""
+        for key in keys:
+            micros, tokens = self._reserved.pop(key, (0, 0))
+            held = (micros + sign * amount.usd_micros, tokens + sign * amount.tokens)
+            if any(held):
+                self._reserved[key] = held
+            if sign < 0:
+                self.changed[key] = None
+
+    def charge(
+        self, keys: Iterable[Key], job: Key, run: str, amount: Cost, *, reserved: Cost, in_doubt: Cost = NOTHING
+    ) -> None:
+        """Charge a run's cost to the current windows. ``reserved`` is the amount that the run had reserved for it."""
+        rows, tenant, legacy = self.rows(keys) if amount else [], job[0], self._legacy_totals_only()
+        overrun = NOTHING if legacy or amount.fits(reserved) else overruns.overrun_in(amount, reserved, _own_left(rows))
+        for row in rows:
+            accounts = [replace(a, spent=a.spent + amount, in_doubt=a.in_doubt + in_doubt) for a in row.accounts]
+            if overrun and not row.tenant:
+                accounts = [a.with_overrun(tenant, overruns.of_tenant(a.overruns, tenant) + overrun) for a in accounts]
+            self._book(row, accounts, job, amount, NOTHING)
+            if not legacy:
+                self.portions.add(run, row.key, amount, in_doubt)
+
+    def correct(
+        self, changes: Mapping[Key, Sequence[tuple[Booked, Booked]]], job: Key, revision: int, before: Cost, after: Cost
+    ) -> None:
+        """Change the cost of a run that ended at ``revision`` from ``before`` to ``after``.
+
+        ``changes`` has the run's old and new portion in the hour, the day and the month of each budget. Windows that
+        began after ``revision`` never contained the run, and do not change.
+        """
+        rows, tenant = self.rows(changes), job[0]
+        left = {} if self._legacy_totals_only() else _own_left(rows, revision, before)
+        added = overruns.overrun_in(after - before, NOTHING, left)
+        for row in rows:
+            accounts, more, less = list(row.accounts), NOTHING, NOTHING
+            for at, (old, new) in enumerate(changes[row.key]):
+                if (account := accounts[at]).opened >= revision:
+                    continue
+                spent, in_doubt = account.spent - old.spent + new.spent, account.in_doubt - old.in_doubt + new.in_doubt
+                accounts[at] = replace(account, spent=spent, in_doubt=in_doubt)
+                if not row.tenant:
+                    overrun = overruns.of_tenant(account.overruns, tenant) - (old.spent - new.spent) + added
+                    # An overrun in a unit that the tenant does not cap ends with the overrun that it came from.
+                    is_over = not left or any(overrun.of(unit) for unit in left)
+                    accounts[at] = accounts[at].with_overrun(tenant, overrun if is_over else NOTHING)
+                if account.window is row.spec.caps[0].window:
+                    more, less = new.spent, old.spent
+            self._book(row, accounts, job, more, less)
+
+    def _legacy_totals_only(self) -> bool:
+        return self._context.level < 3
+
+    def _book(self, row: Budget, accounts: Iterable[Account], job: Key, more: Cost, less: Cost) -> None:
+        self.table[row.key] = replace(row, accounts=tuple(accounts))
+        self.changed[row.key] = None
+        before = self.spenders[row.key].pop(job, None)
+        spent = (before.spent if before else NOTHING) - less + more
+        if spent and job in self._jobs.table:
+            self.spenders[row.key][job] = Spender(row.key, job, spent)
+
+    def count_skipped(self, key: Key) -> None:
+        self.table[key] = replace(self.table[key], skipped=self.table[key].skipped + 1)
+
+    def job_gone(self, job: Key) -> None:
+        for spenders in self.spenders.values():
+            spenders.pop(job, None)
+
+    def shortage(self, tenant: str, keys: Iterable[Key], need: Cost, own: Cost = NOTHING) -> Shortage | None:
+        """Return a cap of these budgets that has less than ``need`` left for the tenant, or None.
+
+        ``own`` is the amount that the run has already reserved, and ``need`` is in addition to it.
+
+        If several caps have too little left, prefer a cap that is spent to one that is only reserved by other runs.
+        Break ties by the budget's ``when_spent`` policy, and then prefer the cap whose window ends last.
+        """
+        found = self._shortages(self.seen_by(tenant, keys), need, own)
+        return min(found, key=lambda s: (not s.is_spent, s.budget.spec.when_spent, -s.ends_wall_ms), default=None)
+
+    def _shortages(self, rows: Iterable[Budget], need: Cost, own: Cost) -> Iterator[Shortage]:
+        for row in rows:
+            reserved = self.reserved(row.key)
+            for cap in row.spec.caps:
+                if need.of(cap.unit) > row.remaining_under(cap, reserved):
+                    yield Shortage(row, cap, (need + own).of(cap.unit), reserved - own)
+
+
+def _roll_window(old: Account, offsets: windows.Offsets, wall_ms: int, revision: int) -> Account:
+    if old.start_ms - SKEW_MS <= wall_ms < old.end_ms:
+        return old
+    start_ms, end_ms = windows.around(old.window, offsets, wall_ms)
+    new = replace(old, start_ms=start_ms, end_ms=end_ms, previous_overruns=())
+    if old.previous is not None and old.previous[0] == start_ms:
+        both = overruns.merged(old.overruns, old.previous_overruns)
+        return replace(new, spent=old.spent + old.previous[1], previous=None, overruns=both)
+    if wall_ms < old.start_ms:
+        return replace(new, previous=(old.start_ms, NOTHING))
+    new = replace(new, overruns=(), previous_overruns=old.overruns)
+    return replace(new, opened=revision, spent=NOTHING, in_doubt=NOTHING, previous=(old.start_ms, old.spent))
+
+
+def _own_left(rows: Iterable[Budget], revision: int | None = None, of_run: Cost = NOTHING) -> dict[Unit, int]:
+    """Return what the tenant's own budgets among ``rows`` have left, for each unit that they cap.
+
+    With ``revision``, use the windows of that revision. A window that has since ended is known to hold only ``of_run``.
+    """
+    left: dict[Unit, int] = {}
+    for row in rows:
+        for cap in row.spec.caps if row.tenant else ():
+            is_open = revision is None or row.account(cap).opened < revision
+            amount = row.remaining_under(cap) if is_open else max(0, row.most(cap) - of_run.of(cap.unit))
+            left[cap.unit] = min(amount, left.get(cap.unit, amount))
+    return left
+
+
+def _not_found(name: str) -> Refused:
+    return Refused(reason=Reason.BUDGET_NOT_FOUND, message=f"there is no budget {name}", facts=(("budget", name),))

@@ -1,0 +1,181 @@
+"""Corrections of the costs of ended runs.
+
+Rules
+  * An operator can set the cost of any run that has a row (run_costs.py) or appears in the timeline of an occurrence,
+    up or down and repeatedly. A unit that the operator omits does not change, and stays in doubt if it was.
+  * An active run cannot be corrected, because its worker's next report would undo the correction.
+  * A session can settle only a run that it has lost, only once, and not after an operator. It cannot lower what it had
+    reported.
+  * A correction changes only the budget windows that were charged (portions.py). It also changes the costs of the
+    occurrence and the job, the job's estimate, and what is left of the occurrence's own cap (run_caps.py).
+
+Older feature levels
+  * Below level 3, only a lost run can be settled, and only once. An operator is bound like the run's session.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.commands import SettleRun
+from sidecar.core.extensions.budgets.budgets import Budgets
+from sidecar.core.extensions.budgets.estimates import Estimates
+from sidecar.core.extensions.budgets.portions import Booked, Portion
+from sidecar.core.extensions.budgets.run_costs import Charge, Correction, RunCost, RunCosts
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import NOTHING, Cost, Unit, Window
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done, Reason, Refused, RunCorrected
+
+
+class Corrections(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._budgets, self._estimates = context.part(Budgets), context.part(Estimates)
+        self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
+        self._costs = context.part(RunCosts)
+
+    def handlers(self) -> Handlers:
+        return {SettleRun: self.settle}
+
+    def record(
+        self, run: str, key: OccurrenceKey, charge: Charge, *, in_doubt: Cost = NOTHING, lost_by: str = ""
+    ) -> None:
+        """Record an ended run, and add its reported cost to its occurrence and its job.
+
+        The caller has charged the budgets with ``charge.total``, of which ``in_doubt`` is provisional. ``lost_by`` is
+        the session that held the run, if the run was lost.
+        """
+        self._count_in_occurrence(key, NOTHING, charge.reported)
+        self._estimates.add_cost(key[:2], charge.reported, charge.reported)
+        row = RunCost(run, lost_by, key, charge, self._context.revision, self._context.stamp.wall_ms)
+        if self._legacy_only_lost_runs():
+            if lost_by and charge.budgets:
+                self._costs.put(row)
+            return
+        if charge.reported and (occurrence := self._occurrences.table.get(key)) and not occurrence.reports_costs:
+            self._occurrences.put(replace(occurrence, reports_costs=True))
+        charged, whole = self._budgets.portions.take(run), Booked(charge.total, in_doubt)
+        budgets = tuple(dict.fromkeys((*charge.budgets, *(budget for budget, _ in charged))))
+        if budgets or charge.total:
+            held = ((each, window, charged.get((each, window), Booked())) for each in budgets for window in Window)
+            portions = tuple(Portion(*each) for each in held if each[2] != whole)
+            charge = replace(charge, budgets=budgets)
+            row = replace(row, charge=charge, doubt=in_doubt, portions=portions, lost=bool(lost_by))
+            self._costs.put(row)
+            self._count_lost(key, NOTHING, row.lost_allowance)
+
+    def settle(self, command: SettleRun) -> Done | RunCorrected | Refused:
+        if command.session or self._legacy_only_lost_runs():
+            return self._settle_lost(command)
+        row = self._costs.get(command.tenant, command.run) or self._find_in_history(command)
+        return row if isinstance(row, Refused) else self._correct(row, _amounts_of(command, row))
+
+    def _settle_lost(self, command: SettleRun) -> Done | Refused:
+        row, facts = self._costs.get(command.tenant, command.run), (("run", command.run),)
+        if row is None or not row.session:
+            message = f"run {command.run} has no cost in doubt: it was not lost under a budget, or it is settled"
+            return Refused(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
+        if command.session not in ("", row.session):
+            return Refused(reason=Reason.RUN_STALE, message=f"run {row.run} belonged to another session", facts=facts)
+        total, certain = command.spent.at_least(row.reported), row.booked.certain
+        in_doubt = command.in_doubt.at_least(row.reported - certain).at_most(total - certain)
+        self._rebook(row, Correction(Booked(total, in_doubt), total))
+        self._count_in_occurrence(row.occurrence, row.reported, total)
+        self._estimates.add_cost(row.occurrence[:2], total - row.reported, total)
+        return Done(revision=self._context.revision)
+
+    def _find_in_history(self, command: SettleRun) -> RunCost | Refused:
+        """Return a new row for a run that had neither a cost nor a budget, or the reason why there can be none."""
+        run, facts = command.run, (("run", command.run),)
+        for key, row in self._occurrences.table.items():
+            if key[0] != command.tenant:
+                continue
+            if row.run == run and row.state is OccurrenceState.RUNNING:
+                message = f"run {run} is still running: settle it after it has ended, or interrupt it first"
+                return Refused(reason=Reason.RUN_ACTIVE, message=message, facts=facts)
+            steps = [step for step in row.steps if step.run == run]
+            if steps and steps[-1].wall_ms < self._context.feature.wall_ms:
+                message = (
+                    f"run {run} ended before the cluster's upgrade was finished, so it is not known which budget "
+                    "windows hold its cost: raise the budget instead"
+                )
+                return Refused(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
+            if steps:
+                return RunCost(run, "", key, Charge(), self._context.revision, steps[-1].wall_ms, NOTHING)
+        message = f"tenant {command.tenant} has no run {run} in its history: check the run id and the tenant"
+        return Refused(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
+
+    def _correct(self, row: RunCost, amounts: dict[Unit, int]) -> RunCorrected:
+        before, key = row.booked, row.occurrence
+        after = Booked(before.spent.replacing(amounts), before.in_doubt.replacing(dict.fromkeys(amounts, 0)))
+        reported = row.reported.replacing(amounts)
+        self._rebook(row, Correction(after, reported))
+        self._count_in_occurrence(key, row.reported, reported)
+        if self._has_job(row):
+            self._correct_job(row, reported, amounts)
+            self._release_waiting(row, row.reported - reported)
+        return RunCorrected(job=key[1], before=before.spent, after=after.spent, revision=self._context.revision)
+
+    def _rebook(self, row: RunCost, correction: Correction) -> None:
+        new = replace(row, session="", correction=correction)
+        changes = {
+            budget: [(row.held_by(budget, window), new.held_by(budget, window)) for window in Window]
+            for budget in row.charge.budgets
+        }
+        job = row.occurrence[:2] if self._has_job(row) or self._legacy_only_lost_runs() else (row.occurrence[0], "")
+        self._budgets.correct(changes, job, row.revision, row.booked.spent, correction.booked.spent)
+        self._costs.put(new)
+        self._count_lost(row.occurrence, row.lost_allowance, new.lost_allowance)
+
+    def _has_job(self, row: RunCost) -> bool:
+        """Return whether the run's job still exists, and is not a later job of the same name."""
+        job = self._jobs.table.get(row.occurrence[:2])
+        return job is not None and job.created_wall_ms <= row.wall_ms
+
+    def _count_in_occurrence(self, key: OccurrenceKey, before: Cost, after: Cost) -> None:
+        row = self._occurrences.table.get(key)
+        if row is not None and before != after:
+            self._occurrences.put(replace(row, cost=row.cost - before + after))
+
+    def _count_lost(self, key: OccurrenceKey, before: Cost, after: Cost) -> None:
+        """Change the amount that the occurrence's lost runs may have spent unreported (run_caps.py)."""
+        row = self._occurrences.table.get(key)
+        if row is not None and before != after:
+            self._occurrences.put(replace(row, lost_allowance=row.lost_allowance - before + after))
+
+    def _correct_job(self, row: RunCost, reported: Cost, amounts: dict[Unit, int]) -> None:
+        job, occurrence = row.occurrence[:2], self._occurrences.table.get(row.occurrence)
+        others = (each for each in self._costs.rows() if each.occurrence[:2] == job and each.run != row.run)
+        is_last = not any(each.reported and each.wall_ms > row.wall_ms for each in others)
+        self._estimates.correct_total(job, row.reported, reported, is_last=is_last)
+        state = occurrence.state if occurrence is not None and _last_run(occurrence) == row.run else None
+        succeeded = state is OccurrenceState.SUCCEEDED
+        self._estimates.correct_success(job, row.run, row.booked.certain, amounts, succeeded=succeeded)
+
+    def _release_waiting(self, row: RunCost, less: Cost) -> None:
+        """Check the job's waiting occurrences again, because what they need was derived from the wrong cost."""
+        for each in self._occurrences.unfinished(row.occurrence[:2]) if less else ():
+            if each.needed and _last_run(each) == row.run:
+                each = replace(each, needed=each.needed - less)
+                self._occurrences.put(each)
+            if each.wait is not None and each.wait.budget is not None:
+                self._occurrences.resume(each)
+
+    def _legacy_only_lost_runs(self) -> bool:
+        return self._context.level < 3
+
+
+def _amounts_of(command: SettleRun, row: RunCost) -> dict[Unit, int]:
+    """Return the amounts that an operator sets. In ``spent``, which cannot omit a unit, 0 means "as reported"."""
+    if command.usd_micros is None and command.tokens is None:
+        return {unit: command.spent.of(unit) or row.reported.of(unit) for unit in Unit}
+    stated = zip(Unit, (command.usd_micros, command.tokens), strict=True)
+    return {unit: amount for unit, amount in stated if amount is not None}
+
+
+def _last_run(row: Occurrence) -> str:
+    return next((step.run for step in reversed(row.steps) if step.run), "")

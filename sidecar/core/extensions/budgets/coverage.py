@@ -1,0 +1,184 @@
+"""The effect of changed budgets and jobs on the runs that are already active.
+
+Rules
+  * The budgets that cover a job also cover its active runs, from the log entry that changes the budget or the job. A
+    budget is charged with everything that a run reports afterwards. Costs that were already reported do not move.
+  * A removed budget leaves its runs at once. A budget that still exists leaves a run after the holder's next report,
+    and is charged with that report, because the cost may date from before the change. If the job was deleted or names a
+    missing budget, the run keeps its budgets.
+  * A run's allowance is *withdrawn* in one unit, down to what the run has spent, if the unit was not capped before. It
+    is also withdrawn if a budget that is new to the run, or whose cap has fallen, cannot hold all its reservations. The
+    holder must then ask before it spends more. Other allowances stay valid.
+  * Each change raises the version of the run's allowance and emits RUN_SHARE_CHANGED, which notifies the holder.
+  * A withdrawn amount stays reserved, and is charged if the run is lost, because the holder may not have received the
+    change. In a newly capped unit, the job's estimate is reserved. The reservation is replaced only when the holder
+    confirms the current version, and states the amount that it has in use.
+
+Older feature levels
+  * Below level 3, a run keeps the budgets and the allowance that it started with. When the cluster reaches level 3, the
+    active runs get the budgets of their jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from sidecar.core.commands import ExtendShare
+from sidecar.core.extensions.budgets.budgets import Budget, Budgets
+from sidecar.core.extensions.budgets.spending import Spending
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.runs import Run, Runs
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import NOTHING, Cost, ShareChange, Unit, Window
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Refused, ShareExtended
+
+
+class Terms(NamedTuple):
+    """The parts of a budget that matter to an active run. ``caps`` includes a temporary raise."""
+
+    caps: dict[tuple[Unit, Window], int]
+    parent: str
+    all_jobs: bool
+
+
+class Coverage(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._budgets, self._spending = context.part(Budgets), context.part(Spending)
+        self._jobs, self._runs = context.part(Jobs), context.part(Runs)
+        # The terms and the level that the active runs were last adjusted to. Between applies they are the current ones.
+        self._terms, self._level = self._read_terms(), context.level
+        self._has_raise = any(row.raised.by for row in self._budgets.table.values())
+        self._changed_jobs: dict[Key, None] = {}
+
+    def handlers(self) -> Handlers:
+        return {ExtendShare: self.extend}
+
+    def on_job_changed(self, job: Key) -> None:
+        self._changed_jobs[job] = None
+
+    def next_ms(self) -> int | None:
+        """Return a cluster time no later than the end of the next raise, or None if no run can be affected by one."""
+        if not self._has_raise or not self._runs.table or self._legacy_fixed_budgets():
+            return None
+        return self._context.now_ms + self._budgets.until_wall_ms - self._context.stamp.wall_ms
+
+    # ---- changes of budgets and jobs -----------------------------------------------------------------------------
+
+    def update(self) -> None:
+        """Adjust the active runs to the changes since the last call. Each run is visited at most once."""
+        upgraded = self._level < 3 <= self._context.level
+        if not (self._budgets.renewed or self._changed_jobs or upgraded):
+            return
+        before, jobs = self._terms, self._changed_jobs
+        self._level, self._changed_jobs = self._context.level, {}
+        if self._budgets.renewed:
+            self._terms = self._read_terms()
+            self._has_raise = any(row.raised.by for row in self._budgets.table.values())
+        if self._legacy_fixed_budgets():
+            return
+        if upgraded or (self._terms is not before and self._terms != before):
+            self._adjust(list(self._runs.table.values()), before)
+        else:
+            self._adjust([run for job in jobs for run in self._runs.of_job(job)], before)
+
+    def _read_terms(self) -> dict[Key, Terms]:
+        terms = {}
+        for key, row in self._budgets.table.items():
+            caps = {(cap.unit, cap.window): row.most(cap) for cap in row.spec.caps}
+            terms[key] = Terms(caps, row.spec.parent, row.spec.all_jobs)
+        return terms
+
+    def _adjust(self, runs: list[Run], before: dict[Key, Terms]) -> None:
+        # Move all reservations first, so that the decision about one run does not depend on the order of the runs.
+        moved = [(run, *self._move(run, before)) for run in runs]
+        for old, new, is_moved in moved:
+            was_capped, capped = _units(before, old.share.budgets), _units(self._terms, new.share.budgets)
+            withdrawn = capped - was_capped
+            for row in self._budgets.seen_by(new.tenant, new.share.budgets):
+                known = before.get(row.key) if row.key in old.share.budgets else None
+                withdrawn += _flags(self._overcommitted_units(row, known))
+            allowed = _choose(withdrawn, new.share.spent, old.allowance)
+            is_reduced = allowed != old.allowance or bool(capped - was_capped)
+            if is_moved or is_reduced or capped != was_capped:
+                change = ShareChange(old.change.version + 1, allowed, old.change.unconfirmed or is_reduced)
+                self._runs.announce_share(self._runs.set_share(new, new.share, change))
+
+    def _move(self, run: Run, before: dict[Key, Terms]) -> tuple[Run, bool]:
+        """Add the run to its new budgets. Return the new row, and whether a budget has come, gone or is leaving."""
+        share, covering = run.share, self._covering(run)
+        kept = (key for key in share.budgets if key in self._terms)
+        keys = tuple(dict.fromkeys((*covering, *kept)))
+        job = self._jobs.table.get((run.tenant, run.job))
+        granted, new_units = share.granted, _units(self._terms, keys) - _units(before, share.budgets)
+        if new_units and job is not None:
+            expected = (share.spent + self._spending.estimate(job).granted).at_most(share.cap)
+            granted = _choose(new_units, granted.at_least(expected), granted)
+        if sorted(keys) != sorted(share.budgets) or granted != share.granted:
+            return self._runs.set_share(run, replace(share, budgets=keys, granted=granted), run.change), True
+        # A run with ``allowed`` set loses its leaving budgets with its next report anyway.
+        return run, len(keys) > len(covering) and run.change.allowed is None
+
+    def _covering(self, run: Run) -> tuple[Key, ...]:
+        job = self._jobs.table.get((run.tenant, run.job))
+        if job is not None and (not job.spec.budget or self._budgets.keys_for_name(run.tenant, job.spec.budget)):
+            return self._spending.estimate(job).budgets
+        kept = (key for key in run.share.budgets if key in self._terms)
+        return self._budgets.with_parents([*kept, *self._budgets.covering(run.tenant, "")])
+
+    def _overcommitted_units(self, row: Budget, known: Terms | None) -> Iterator[Unit]:
+        """Yield the units of the caps that are new or lower than ``known``, and cannot hold all reservations."""
+        for cap in row.spec.caps:
+            was = None if known is None else known.caps.get((cap.unit, cap.window))
+            is_stricter = was is None or row.most(cap) < was
+            if is_stricter and self._budgets.reserved(row.key).of(cap.unit) > row.remaining_under(cap):
+                yield cap.unit
+
+    # ---- requests of the holder ----------------------------------------------------------------------------------
+
+    def extend(self, command: ExtendShare) -> ShareExtended | Refused:
+        """Handle a holder's report and request. After a change, judge the request by the withdrawn allowance."""
+        run = self._runs.held_by(command)
+        if isinstance(run, Refused):
+            return run
+        if run.change.allowed is None:
+            return self._runs.extend_share(command)
+        version, allowance = run.change.version, run.allowance
+        at_risk = command.in_use if command.share_version == version else run.share.granted
+        covering = self._covering(run)
+        if len(covering) < len(run.share.budgets):
+            self._runs.extend_share(replace(command, needed=NOTHING, wanted=NOTHING))
+            run = self._runs.table[run.run]
+        share = replace(run.share, budgets=covering, granted=allowance.at_least(run.share.spent))
+        self._runs.set_share(run, share, run.change)
+        result = self._runs.extend_share(command, withdrawn=run.share.granted - share.granted)
+        run = self._runs.table[run.run]
+        allowance, granted = run.share.granted, run.share.granted.at_least(at_risk)
+        change = ShareChange(version, None if allowance == granted else allowance)
+        self._runs.set_share(run, replace(run.share, granted=granted), change)
+        return result
+
+    def _legacy_fixed_budgets(self) -> bool:
+        """Return whether a run keeps the budgets that it started with, as it does below level 3."""
+        return self._context.level < 3
+
+
+def _flags(units: Iterable[Unit]) -> Cost:
+    """Return a set of units as an amount that is nonzero in exactly those units."""
+    found = list(units)
+    return Cost(*(int(unit in found) for unit in Unit))
+
+
+def _units(terms: dict[Key, Terms], keys: Iterable[Key]) -> Cost:
+    """Return the flags of the units that these budgets cap."""
+    return _flags(unit for key in keys if key in terms for unit, _ in terms[key].caps)
+
+
+def _choose(flags: Cost, chosen: Cost, other: Cost) -> Cost:
+    """Return ``chosen`` in the flagged units, and ``other`` in the rest."""
+    return Cost(*((chosen if flags.of(unit) else other).of(unit) for unit in Unit))

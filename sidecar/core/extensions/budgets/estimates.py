@@ -1,0 +1,183 @@
+"""The cost history of jobs, and the estimated cost of their next runs.
+
+Rules
+  * Each unit (money, model tokens) is estimated separately. The estimate is the mean cost of the job's recent
+    successful runs that reported a cost. The fallbacks are the job's own estimate, then the budget's default estimate,
+    then a *guess*: a hundredth of the smallest cap. The mean is limited to the smallest cap, so that one expensive run
+    cannot block a job forever. No estimate exceeds the job's own cap (run_caps.py).
+  * An amount in doubt does not count toward the estimate.
+  * A guess applies only to a job that names a budget or has reported a cost. The runs of any other job reserve nothing,
+    and so are charged nothing. Such a run must extend its allowance before its first paid call, which keeps that call
+    within the caps, and in doubt if the run is lost. It starts only if its budgets have something left.
+  * The runs of a free job reserve nothing either, and start even if a budget is exhausted. If the last one had a cost
+    after all, the next one starts only if its budgets have something left in that unit.
+  * A run that reserved nothing may turn out to have a cost, but report it in only one unit. The guess then applies to
+    the other unit (``fallback``), unless the job is free.
+
+Older feature levels
+  * Below level 3, the guess applies to every job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.extensions.budgets.budgets import Budget, Budgets
+from sidecar.core.extensions.budgets.run_caps import cap_of
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import NOTHING, Cost, Unit
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.snapshot import Saved, Table
+
+RECENT_MAX = 8
+# If a run has no other cost estimate, its estimate is the smallest budget cap divided by this number.
+DEFAULT_PART = 100
+
+
+class JobCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    job: Key
+    total: Cost = NOTHING
+    last: Cost = NOTHING
+    recent: tuple[Cost, ...] = ()
+    unreported: int = 0
+    # The cost of the last run, if the job was declared free.
+    despite_free: Annotated[Cost, Since(3)] = NOTHING
+    # The ids of the runs behind the last entries of ``recent``. Entries from level 2 have none.
+    recent_runs: Annotated[tuple[str, ...], Since(3)] = ()
+    # The sum of the amounts by which corrections have lowered ``total``.
+    refunded: Annotated[Cost, Since(3)] = NOTHING
+
+
+JOB_COSTS = Table(25, list[JobCost], since=2)
+
+
+class Estimates(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._budgets, self._jobs = context.part(Budgets), context.part(Jobs)
+        self.costs = {row.job: row for row in context.stored.rows(JOB_COSTS)}
+
+    def collect_state(self) -> Saved:
+        return {JOB_COSTS: list(self.costs.values())}
+
+    def history(self, job: Key) -> JobCost:
+        return self.costs.get(job) or JobCost(job)
+
+    def next_run(self, job: Key, spec: JobSpec) -> Cost:
+        """Return the estimated cost of the job's next run, which that run reserves when it starts."""
+        budgets, known = self._budgets.rows(self._budgets.covering(job[0], spec.budget)), self.history(job)
+        stated = Cost(spec.estimated_cost_micros, spec.estimated_tokens)
+        may_guess = spec.budget or known.total or self._legacy_always_guesses()
+
+        def of(unit: Unit) -> int:
+            caps = _caps(budgets, unit)
+            if known.recent:
+                amount = min([sum(each.of(unit) for each in known.recent) // len(known.recent), *caps])
+            elif not (amount := stated.of(unit) or _default_estimate(budgets, unit)):
+                return _guess(budgets, unit) if may_guess else 0
+            # An estimate of 0 would fit even into an exhausted budget, so estimate at least 1 if there is a cap.
+            return max(amount, 1) if caps else amount
+
+        return NOTHING if spec.free else Cost(of(Unit.USD_MICROS), of(Unit.TOKENS)).at_most(cap_of(spec))
+
+    def least_to_start(self, job: Key, spec: JobSpec) -> Cost:
+        """Return the amount that the job's budgets must have left even for a run that reserves nothing."""
+        if self._legacy_always_guesses():
+            return NOTHING
+        budgets = self._budgets.rows(self._budgets.covering(job[0], spec.budget))
+        least = Cost(*(int(bool(_caps(budgets, unit))) for unit in Unit))
+        return least.at_most(self.history(job).despite_free) if spec.free else least
+
+    def is_free(self, job: Key) -> bool:
+        return job in self._jobs.table and self._jobs.table[job].spec.free
+
+    def fallback(self, keys: Iterable[Key], granted: Cost) -> Cost:
+        """Return the amounts to assume for the units that the budgets limit and the allowance ``granted`` lacks."""
+        if self._legacy_always_guesses():
+            return NOTHING
+        budgets = self._budgets.rows(keys)
+
+        def of(unit: Unit) -> int:
+            lacking = _caps(budgets, unit) and not granted.of(unit)
+            return _default_estimate(budgets, unit) or _guess(budgets, unit) if lacking else 0
+
+        return Cost(of(Unit.USD_MICROS), of(Unit.TOKENS))
+
+    def add_cost(self, job: Key, more: Cost, of_run: Cost) -> None:
+        """Add ``more`` to the job's total, if the job still exists. ``of_run`` is the whole cost of the run."""
+        if more and job in self._jobs.table:
+            known = self.history(job)
+            self.costs[job] = replace(known, total=known.total + more, last=of_run)
+        if job in self.costs:
+            despite_free = of_run if self._jobs.table[job].spec.free else NOTHING
+            self.costs[job] = replace(self.costs[job], despite_free=despite_free)
+
+    def add_success(self, job: Key, run: str, spent: Cost | None, in_doubt: Cost) -> None:
+        """Record the cost of a successful run. ``spent`` is None if the run reported no cost."""
+        if job not in self._jobs.table or (in_doubt and spent == in_doubt):
+            return
+        if spent is not None and in_doubt:
+            # A unit that is wholly in doubt keeps its estimate. Counting it as 0 would make the job free in that unit.
+            certain, before = spent - in_doubt, self.next_run(job, self._jobs.table[job].spec)
+            spent = Cost(*(certain.of(unit) or min(before.of(unit), in_doubt.of(unit)) for unit in Unit))
+        known = self.history(job)
+        if spent is None:
+            self.costs[job] = replace(known, unreported=known.unreported + 1)
+        else:
+            self._add_recent(replace(known, unreported=0), run, spent)
+
+    def _add_recent(self, known: JobCost, run: str, spent: Cost) -> None:
+        runs = (*known.recent_runs, run)[-RECENT_MAX:] if self._context.level >= 3 else ()
+        self.costs[known.job] = replace(known, recent=(*known.recent, spent)[-RECENT_MAX:], recent_runs=runs)
+
+    def correct_total(self, job: Key, before: Cost, after: Cost, *, is_last: bool) -> None:
+        """Change the cost of one run in the job's total. ``is_last`` is true if no later run has had a cost."""
+        known = self.history(job)
+        total, refunded = known.total - before + after, known.refunded + (before - after).at_most(known.total)
+        if is_last:
+            # An empty ``despite_free`` after a run with a cost means that a later run was free again.
+            still_counts = self._jobs.table[job].spec.free and (known.despite_free or not before)
+            known = replace(known, last=after, despite_free=after if still_counts else NOTHING)
+        self.costs[job] = replace(known, total=total, refunded=refunded)
+
+    def correct_success(
+        self, job: Key, run: str, certain: Cost, amounts: Mapping[Unit, int], *, succeeded: bool
+    ) -> None:
+        """Correct a run's cost in the estimate. Add the run if it is a recent success whose cost was unknown."""
+        known = self.history(job)
+        if run in known.recent_runs:
+            recent, at = list(known.recent), known.recent_runs.index(run) - len(known.recent_runs)
+            recent[at] = recent[at].replacing(amounts)
+            self.costs[job] = replace(known, recent=tuple(recent))
+        elif succeeded and (len(known.recent_runs) < RECENT_MAX or int(run[1:]) > int(known.recent_runs[0][1:])):
+            # A unit that is still unknown keeps its estimate.
+            before = self.next_run(job, self._jobs.table[job].spec)
+            spent = Cost(*(certain.of(unit) or before.of(unit) for unit in Unit))
+            self._add_recent(known, run, spent.replacing(amounts))
+
+    def job_gone(self, job: Key) -> None:
+        self.costs.pop(job, None)
+
+    def _legacy_always_guesses(self) -> bool:
+        return self._context.level < 3
+
+
+def _caps(budgets: Sequence[Budget], unit: Unit) -> list[int]:
+    return [cap.amount for row in budgets for cap in row.spec.caps if cap.unit is unit]
+
+
+def _default_estimate(budgets: Sequence[Budget], unit: Unit) -> int:
+    return next(filter(None, (row.spec.default_estimate.of(unit) for row in budgets)), 0)
+
+
+def _guess(budgets: Sequence[Budget], unit: Unit) -> int:
+    caps = _caps(budgets, unit)
+    return max(1, min(caps) // DEFAULT_PART) if caps else 0

@@ -1,0 +1,50 @@
+"""Overruns: the amounts that tenants have spent from a fleet budget beyond their own caps.
+
+Rules
+  * A cost is an overrun if no run had reserved it, and a budget of the tenant that covers the run could not hold it. A
+    reserved amount was admitted by the fleet budget, so it counts for everybody. That includes the allowance of a lost
+    run, and an amount that an approver has allowed.
+  * If the tenant caps only one unit, the same fraction of the other unit is an overrun too.
+  * An overrun counts as spent, but only against its own tenant. It stays until the fleet budget's window ends, even if
+    the tenant's own window ends earlier or its cap is raised. So a tenant cannot overrun anew in each of its windows.
+  * Lowering the cost of any of the tenant's runs lowers its overrun first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from sidecar.core.kernel.costs import NOTHING, Cost, Unit
+
+# Each tenant's overrun in one budget window, sorted by tenant.
+Overruns = tuple[tuple[str, Cost], ...]
+
+
+def overrun_in(amount: Cost, reserved: Cost, left: Mapping[Unit, int]) -> Cost:
+    """Return the overrun in ``amount``. ``left`` has what the tenant's own caps can hold, for each capped unit."""
+    over = {unit: max(0, amount.of(unit) - max(most, reserved.of(unit))) for unit, most in left.items()}
+
+    def of(unit: Unit) -> int:
+        if unit in over:
+            return over[unit]
+        return max((amount.of(unit) * part // amount.of(other) for other, part in over.items() if part), default=0)
+
+    return Cost(*map(of, Unit)).at_most(amount - reserved)
+
+
+def total(overruns: Overruns) -> Cost:
+    return sum((amount for _, amount in overruns), NOTHING)
+
+
+def of_tenant(overruns: Overruns, tenant: str) -> Cost:
+    return dict(overruns).get(tenant, NOTHING)
+
+
+def with_amount(overruns: Overruns, tenant: str, amount: Cost) -> Overruns:
+    return tuple((name, each) for name, each in sorted((dict(overruns) | {tenant: amount}).items()) if each)
+
+
+def merged(overruns: Overruns, others: Overruns) -> Overruns:
+    for tenant, amount in others:
+        overruns = with_amount(overruns, tenant, of_tenant(overruns, tenant) + amount)
+    return overruns

@@ -1,0 +1,80 @@
+"""The portions of a run's cost that each budget window holds.
+
+Rules
+  * A window holds only part of a run's cost if the run was active when the window began, or when the budget started to
+    cover it. Portions are counted as the run is charged, so that a correction frees no more than a window holds.
+  * A correction first removes the cost in doubt. Below that, a window keeps its portion up to the corrected total,
+    because nobody knows which of the run's reports was wrong.
+  * An increase counts in the windows in which the run ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from sidecar.core.kernel.costs import NOTHING, Cost, Window
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.snapshot import Table
+
+
+class Booked(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    spent: Cost = NOTHING
+    in_doubt: Cost = NOTHING  # part of ``spent``
+
+    @property
+    def certain(self) -> Cost:
+        return self.spent - self.in_doubt
+
+
+class Portion(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    budget: Key
+    window: Window
+    booked: Booked
+
+
+PORTIONS = Table(32, list[tuple[str, Portion]], since=3)
+
+
+class Portions:
+    """The amounts that active runs have been charged in the current windows of their budgets."""
+
+    def __init__(self, rows: Iterable[tuple[str, Portion]]) -> None:
+        self._of_run: dict[str, dict[tuple[Key, Window], Booked]] = {}
+        for run, row in rows:
+            self._of_run.setdefault(run, {})[row.budget, row.window] = row.booked
+
+    def rows(self) -> list[tuple[str, Portion]]:
+        return [(run, Portion(*at, booked)) for run, each in self._of_run.items() for at, booked in each.items()]
+
+    def add(self, run: str, budget: Key, amount: Cost, in_doubt: Cost) -> None:
+        portions = self._of_run.setdefault(run, {})
+        for window in Window:
+            old = portions.get((budget, window))
+            portions[budget, window] = (
+                Booked(amount, in_doubt) if old is None else Booked(old.spent + amount, old.in_doubt + in_doubt)
+            )
+
+    def close(self, budget: Key, window: Window) -> None:
+        """Drop the portions of a window that has ended."""
+        for run, portions in list(self._of_run.items()):
+            if portions.pop((budget, window), None) is not None and not portions:
+                del self._of_run[run]
+
+    def take(self, run: str) -> dict[tuple[Key, Window], Booked]:
+        """Remove and return the portions of a run that has ended."""
+        return self._of_run.pop(run, {})
+
+
+def corrected_portion(portion: Booked, original: Booked, current: Booked) -> Booked:
+    """Return what a window holds of a run whose cost was corrected from ``original`` to ``current``.
+
+    ``portion`` is the window's part of ``original``. The result does not depend on earlier corrections, so a mistaken
+    correction can be undone exactly.
+    """
+    certain = portion.certain.at_most(current.spent)
+    confirmed = portion.in_doubt.at_most(current.spent - original.certain)
+    spent = certain + confirmed + (current.spent - original.spent)
+    doubt_elsewhere = original.in_doubt - portion.in_doubt
+    return Booked(spent, (current.in_doubt - doubt_elsewhere).at_most(spent))

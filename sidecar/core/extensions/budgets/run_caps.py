@@ -1,0 +1,57 @@
+"""The cap on the cost of one occurrence, which a job sets with ``max_cost_micros`` and ``max_tokens``.
+
+Rules
+  * All attempts of an occurrence share one cap, so deferrals and retries do not multiply it. That includes a retry by
+    command. The unreported allowance of a lost attempt counts too, until its real cost is known.
+  * An attempt may spend what the earlier ones have left of the cap. That amount is fixed when the attempt starts, and
+    its allowance is never extended beyond it. The cap needs no budget.
+  * Waiting cannot help an occurrence that has reached its cap. It fails if an attempt is deferred after the cap denied
+    it a larger allowance, or if nothing is left for the next attempt. If the last attempt was lost, the outcome is
+    unknown instead.
+"""
+
+from __future__ import annotations
+
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.kernel.costs import SUM_MAX, Cost, Unit, format_amount
+
+UNCAPPED = Cost(SUM_MAX, SUM_MAX)
+OPTIONS = {Unit.USD_MICROS: "max_cost_micros", Unit.TOKENS: "max_tokens"}
+OVER_CAP = "over_cap"
+
+
+def cap_of(spec: JobSpec) -> Cost:
+    return Cost(spec.max_cost_micros or SUM_MAX, spec.max_tokens or SUM_MAX)
+
+
+def remaining(spec: JobSpec, row: Occurrence) -> Cost:
+    """Return the most that the occurrence's next attempt may spend. A unit without a cap has ``SUM_MAX``."""
+    if not (spec.max_cost_micros or spec.max_tokens):
+        return UNCAPPED
+    left = cap_of(spec) - row.cost - row.lost_allowance
+    return Cost(left.usd_micros if spec.max_cost_micros else SUM_MAX, left.tokens if spec.max_tokens else SUM_MAX)
+
+
+def exceeded_unit(cap: Cost, needed: Cost) -> Unit | None:
+    return next((unit for unit in Unit if needed.of(unit) > cap.of(unit)), None)
+
+
+def exhausted_unit(spec: JobSpec, row: Occurrence) -> Unit | None:
+    left = remaining(spec, row)
+    return None if left is UNCAPPED else exceeded_unit(left, Cost(1, 1))
+
+
+def describe_refusal(unit: Unit, cap: Cost, needed: Cost) -> str:
+    most, need = format_amount(unit, cap.of(unit)), format_amount(unit, needed.of(unit))
+    return f"the job's {OPTIONS[unit]} lets this attempt spend {most}, and it needs at least {need}. {_remedy(unit)}"
+
+
+def describe_exhaustion(unit: Unit, spec: JobSpec, row: Occurrence) -> str:
+    most, spent, lost = (format_amount(unit, each.of(unit)) for each in (cap_of(spec), row.cost, row.lost_allowance))
+    doubt = f", and lost attempts may have spent {lost} more" if row.lost_allowance.of(unit) else ""
+    return f"the job's {OPTIONS[unit]} is {most}. Earlier attempts have spent {spent}{doubt}. {_remedy(unit)}"
+
+
+def _remedy(unit: Unit) -> str:
+    return f"Raise {OPTIONS[unit]}, then retry the occurrence"

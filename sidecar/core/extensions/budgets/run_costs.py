@@ -1,0 +1,214 @@
+"""The costs of ended runs, which are kept so that they can be corrected (corrections.py).
+
+Rules
+  * A run that had a cost or a budget has a row while it appears in the timeline of its occurrence. Each such row counts
+    against ``job_bytes_max``.
+  * The row then *retires*. A job keeps its most expensive retired rows of the last 32 days, which covers the longest
+    window. So the cheap runs of a busy job cannot evict an expensive one.
+  * When there are too many retired rows in total, the tenant with the most loses its cheapest ones.
+  * The latest runs with a cost in doubt are kept in a separate table, whatever happens to their occurrences.
+
+Older feature levels
+  * Below level 3, only lost runs have a row, and only until they are settled.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import chain
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.extensions.budgets.portions import Booked, Portion, corrected_portion
+from sidecar.core.extensions.budgets.windows import DAY_MS
+from sidecar.core.jobs.occurrence_rows import TIMELINE_MAX, OccurrenceKey
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import NOTHING, Cost, Unit, Window
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.snapshot import Saved, Table
+
+UNSETTLED_MAX = 500  # per tenant
+RETIRED_PER_JOB, RETIRED_MAX, RETIRED_MS = 16, 10_000, 32 * DAY_MS
+ROW_BYTES = 300
+
+
+class Charge(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The amounts that were booked when a run ended."""
+
+    budgets: tuple[Key, ...] = ()
+    total: Cost = NOTHING  # charged to the budgets, including the amount in doubt
+    reported: Cost = NOTHING  # the part of ``total`` that counts in the costs of the occurrence and the job
+
+
+class Correction(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    booked: Booked
+    reported: Cost
+
+
+class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    run: str
+    session: str  # the session that lost the run, while it may still settle it
+    occurrence: OccurrenceKey
+    charge: Charge
+    revision: int  # the revision at which the run ended
+    wall_ms: int
+    # The part of ``charge.total`` that was in doubt. None in rows from level 2, where it is the unreported part.
+    doubt: Annotated[Cost | None, Since(3)] = None
+    # The windows that were charged less than the whole cost.
+    portions: Annotated[tuple[Portion, ...], Since(3)] = ()
+    correction: Annotated[Correction | None, Since(3)] = None
+    retired: Annotated[bool, Since(3)] = False
+    lost: Annotated[bool, Since(3)] = False
+
+    @property
+    def original(self) -> Booked:
+        return Booked(self.charge.total, self.charge.total - self.charge.reported if self.doubt is None else self.doubt)
+
+    @property
+    def booked(self) -> Booked:
+        return self.original if self.correction is None else self.correction.booked
+
+    @property
+    def reported(self) -> Cost:
+        return self.charge.reported if self.correction is None else self.correction.reported
+
+    @property
+    def lost_allowance(self) -> Cost:
+        """The amount that counts against the cap of the occurrence although the run never reported it."""
+        return self.booked.spent - self.reported if self.lost else NOTHING
+
+    def held_by(self, budget: Key, window: Window) -> Booked:
+        """Return the part of the run's cost that counts in the budget window in which the run ended."""
+        portion = original = self.original
+        if self.doubt is None:
+            # Level 2 did not record in which windows the run's reports were charged.
+            portion = Booked(original.in_doubt, original.in_doubt)
+        for each in self.portions:
+            if (each.budget, each.window) == (budget, window):
+                portion = each.booked
+        return portion if self.correction is None else corrected_portion(portion, original, self.correction.booked)
+
+
+UNSETTLED = Table(26, list[RunCost], since=2)
+RUN_COSTS = Table(31, list[RunCost], since=3)
+
+
+class RunCosts(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._occurrences, self._bytes = context.part(Occurrences), context.part(Tenants).usage["job_bytes"]
+        # Each row is in one of these two. ``unsettled`` is keyed by tenant and then by run, oldest first.
+        self.unsettled: dict[str, dict[str, RunCost]] = {}
+        self.table: dict[str, RunCost] = {}
+        # Derived from ``table``: the ids of the retired runs by job, and of the other runs by occurrence.
+        self._retired: dict[Key, list[str]] = {}
+        self._of_occurrence: dict[OccurrenceKey, list[str]] = {}
+        self._retired_count = 0
+        for row in context.stored.rows(UNSETTLED):
+            self.unsettled.setdefault(row.occurrence[0], {})[row.run] = row
+        for row in context.stored.rows(RUN_COSTS):
+            self._insert(row)
+
+    def collect_state(self) -> Saved:
+        unsettled = [row for tenant in sorted(self.unsettled) for row in self.unsettled[tenant].values()]
+        return {UNSETTLED: unsettled, RUN_COSTS: list(self.table.values())}
+
+    def get(self, tenant: str, run: str) -> RunCost | None:
+        row = self.unsettled.get(tenant, {}).get(run) or self.table.get(run)
+        return row if row is not None and row.occurrence[0] == tenant else None
+
+    def rows(self) -> Iterator[RunCost]:
+        return chain(self.table.values(), *(rows.values() for rows in self.unsettled.values()))
+
+    def put(self, row: RunCost) -> None:
+        """Insert or replace a row."""
+        tenant = row.occurrence[0]
+        if row.run in self.table:
+            self.table[row.run] = row
+        elif row.session or row.booked.in_doubt:
+            rows = self.unsettled.setdefault(tenant, {})
+            rows[row.run] = row
+            if len(rows) > UNSETTLED_MAX:
+                self._keep(rows.pop(next(iter(rows))))
+        else:
+            self.unsettled.get(tenant, {}).pop(row.run, None)
+            self._keep(row)
+
+    def on_occurrence_removed(self, key: OccurrenceKey) -> None:
+        for run in list(self._of_occurrence.get(key, ())):
+            self._retire(self._remove(run))
+
+    def _keep(self, row: RunCost) -> None:
+        if self._context.level < 3:
+            return
+        occurrence = self._occurrences.table.get(row.occurrence)
+        if occurrence is None:
+            self._retire(row)
+            return
+        runs = self._of_occurrence.get(row.occurrence, ())
+        if len(runs) >= TIMELINE_MAX:
+            shown = dict.fromkeys(step.run for step in occurrence.steps)
+            for run in [each for each in runs if each not in shown]:
+                self._retire(self._remove(run))
+        self._insert(row)
+
+    def _retire(self, row: RunCost) -> None:
+        if not _peak(row):
+            return
+        self._insert(replace(row, retired=True))
+        runs = self._retired[row.occurrence[:2]]
+        if len(runs) > RETIRED_PER_JOB:
+            self._evict(runs, RETIRED_PER_JOB)
+        if self._retired_count > RETIRED_MAX:
+            counts = Counter(job[0] for job, runs in self._retired.items() for _ in runs)
+            largest = max(counts, key=lambda tenant: (counts[tenant], tenant))
+            runs = [run for job, runs in self._retired.items() if job[0] == largest for run in runs]
+            # Evict a tenth at once, so that this scan is rare.
+            self._evict(runs, len(runs) * 9 // 10)
+
+    def _evict(self, runs: list[str], keep: int) -> None:
+        """Keep at most ``keep`` of the runs: the most expensive in money and the most expensive in model tokens."""
+        since_ms = self._context.stamp.wall_ms - RETIRED_MS
+        peaks = [(row, _peak(row)) for row in map(self.table.__getitem__, runs) if row.wall_ms >= since_ms]
+        rankings = [
+            sorted(((peak.of(unit), row.revision, row.run) for row, peak in peaks), reverse=True) for unit in Unit
+        ]
+        ranked = dict.fromkeys(run for places in zip(*rankings, strict=True) for amount, _, run in places if amount)
+        kept = dict.fromkeys(list(ranked)[:keep])
+        for run in [each for each in runs if each not in kept]:
+            self._remove(run)
+
+    def _insert(self, row: RunCost) -> None:
+        self.table[row.run] = row
+        if row.retired:
+            self._retired.setdefault(row.occurrence[:2], []).append(row.run)
+            self._retired_count += 1
+        else:
+            self._of_occurrence.setdefault(row.occurrence, []).append(row.run)
+            self._bytes.add(row.occurrence[0], ROW_BYTES)
+
+    def _remove(self, run: str) -> RunCost:
+        row = self.table.pop(run)
+        if row.retired:
+            self._retired[row.occurrence[:2]].remove(run)
+            self._retired_count -= 1
+            if not self._retired[row.occurrence[:2]]:
+                del self._retired[row.occurrence[:2]]
+        else:
+            self._of_occurrence[row.occurrence].remove(run)
+            self._bytes.add(row.occurrence[0], -ROW_BYTES)
+            if not self._of_occurrence[row.occurrence]:
+                del self._of_occurrence[row.occurrence]
+        return row
+
+
+def _peak(row: RunCost) -> Cost:
+    """Return the higher of the original and the corrected cost, so that lowering a cost does not evict its row."""
+    return row.charge.total.at_least(row.booked.spent)

@@ -1,0 +1,162 @@
+"""The reservations and spending of runs.
+
+Rules
+  * When a run starts, it receives an allowance (``Share``) equal to its estimated cost (estimates.py). The allowance
+    is stored in the run's row.
+  * A worker reports running totals, and a total never decreases, so nothing is counted twice. A reported cost is
+    charged in full, even if it exceeds the allowance.
+  * A cost is booked in the windows in which its report arrives. Until then it is part of the run's reservation, which
+    counts in every window. A late report within the allowance therefore lets no window exceed its cap.
+  * A cost is *in doubt* if it may not have been billed. It counts as spent until it is settled (corrections.py), but
+    not toward the job's estimate. A report states which part of its total is in doubt.
+  * A run that is lost, or ends without reporting a cost, is charged its whole allowance. The unreported part is in
+    doubt.
+  * A run that succeeds without reporting a cost is free if an earlier attempt of its occurrence reported one. Its
+    handler does report costs, so it has only reused stored results. Such a run does not change the job's estimate.
+
+Older feature levels
+  * Below level 3, only the unreported part of a lost run is in doubt (``_legacy_doubts``). No occurrence is marked
+    as ``reports_costs``, so every run without a report is charged.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.commands import ExtendShare
+from sidecar.core.extensions.budgets.budgets import Budgets, Shortage
+from sidecar.core.extensions.budgets.corrections import Corrections
+from sidecar.core.extensions.budgets.estimates import Estimates
+from sidecar.core.extensions.budgets.run_caps import UNCAPPED
+from sidecar.core.extensions.budgets.run_costs import Charge
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import OccurrenceKey
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import NOTHING, Cost
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Part
+
+# A run that requests a larger allowance may get a spare amount on top of what it needs. The spare amount is at most the
+# remaining budget divided by SPARE_PART.
+SPARE_PART = 4
+
+
+class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The amount that a run may spend from its budgets. The amounts are totals, and ``granted`` includes ``spent``."""
+
+    budgets: tuple[Key, ...] = ()
+    granted: Cost = NOTHING
+    spent: Cost = NOTHING
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    # The most that the job's own cap lets the run spend, and whether it denied the last extension (run_caps.py).
+    cap: Annotated[Cost, Since(3)] = UNCAPPED
+    cap_reached: Annotated[bool, Since(3)] = False
+
+    @property
+    def held(self) -> Cost:
+        return self.granted - self.spent
+
+
+NO_SHARE = Share()
+
+
+class Spending(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._budgets, self._estimates = context.part(Budgets), context.part(Estimates)
+        self._corrections, self._occurrences = context.part(Corrections), context.part(Occurrences)
+
+    def estimate(self, job: Job) -> Share:
+        """Return the allowance that the job's next run would start with."""
+        granted = self._estimates.next_run((job.tenant, job.name), job.spec)
+        return Share(self._budgets.covering(job.tenant, job.spec.budget), granted)
+
+    def hold(self, share: Share, sign: int) -> None:
+        """Reserve (``sign`` 1) or release (``sign`` -1) the unspent part of a run's allowance."""
+        if share.budgets:
+            self._budgets.reserve(share.budgets, share.held, sign)
+
+    def extend(self, job: Key, before: Share, command: ExtendShare, withdrawn: Cost) -> tuple[Share, Shortage | None]:
+        """Charge a run's spending and try to extend its allowance.
+
+        Return the new allowance, and the shortage if a cap prevented the extension to ``needed``. ``withdrawn`` was
+        reserved for the run until this request, in addition to ``before`` (coverage.py).
+        """
+        needed, wanted = command.needed, command.wanted
+        share = self._exchange(
+            before, self._report(job, command.run, before, command.spent, command.in_doubt, withdrawn)
+        )
+        more = needed - share.granted
+        # The run may already have spent all that it requests, which makes ``more`` 0. Check the budget for at least 1
+        # unit anyway. Otherwise the check would always pass, and an exhausted budget would never stop the run.
+        asked = needed - before.granted
+        shortage = self._budgets.shortage(job[0], share.budgets, more.at_least(asked.at_most(Cost(1, 1))), share.held)
+        if shortage is not None:
+            unit = shortage.cap.unit
+            return share, shortage if more.of(unit) else shortage._replace(need=asked.of(unit))
+        if needed and not self._estimates.is_free(job):
+            wanted = wanted.at_least(self._estimates.fallback(share.budgets, share.granted + more))
+        spare = (wanted - share.granted - more).at_most((share.cap - share.granted - more) // SPARE_PART)
+        for row in self._budgets.seen_by(job[0], share.budgets):
+            spare = spare.at_most((row.remaining(self._budgets.reserved(row.key)) - more) // SPARE_PART)
+        return self._exchange(share, replace(share, granted=share.granted + more + spare)), None
+
+    def _exchange(self, old: Share, new: Share) -> Share:
+        self.hold(old, -1)
+        self.hold(new, 1)
+        return new
+
+    def _report(
+        self, job: Key, run: str, share: Share, spent: Cost, in_doubt: Cost, withdrawn: Cost = NOTHING
+    ) -> Share:
+        more = spent - share.spent
+        doubt = (in_doubt - share.in_doubt).at_most(more)
+        self._budgets.charge(share.budgets, job, run, more, reserved=share.held + withdrawn, in_doubt=doubt)
+        granted = share.granted.at_least(spent)
+        return replace(share, granted=granted, spent=share.spent + more, in_doubt=share.in_doubt + doubt)
+
+    # ---- the end of a run ----------------------------------------------------------------------------------------
+
+    def charge_ended_run(
+        self, key: OccurrenceKey, share: Share, run: str, spent: Cost | None, in_doubt: Cost, *, succeeded: bool
+    ) -> None:
+        """Charge a run that its worker has ended. ``spent`` is the reported total, or None if there was no report."""
+        job = key[:2]
+        if spent is None and succeeded and not share.spent and self._occurrences.table[key].reports_costs:
+            self._corrections.record(run, key, Charge(share.budgets))
+            return
+        if spent is None:
+            self._charge_allowance(key, share, run, in_doubt=not self._legacy_doubts())
+        else:
+            share = self._report(job, run, share, spent, in_doubt)
+            self._corrections.record(run, key, Charge(share.budgets, share.spent, share.spent), in_doubt=share.in_doubt)
+        # A run that reserved nothing in a capped unit may have had a cost in it, so it must not set the estimate to 0.
+        incomplete = share.spent and self._estimates.fallback(share.budgets, share.granted)
+        if succeeded and (spent is not None or share.budgets) and not incomplete:
+            self._estimates.add_success(job, run, None if spent is None else share.spent, share.in_doubt)
+
+    def charge_lost_run(self, key: OccurrenceKey, share: Share, run: str, session: str) -> None:
+        self._charge_allowance(key, share, run, in_doubt=True, lost_by=session)
+
+    def _charge_allowance(
+        self, key: OccurrenceKey, share: Share, run: str, *, in_doubt: bool, lost_by: str = ""
+    ) -> None:
+        """Charge the part of an ended run's allowance that it has not reported."""
+        charge, doubt = Charge(share.budgets, share.granted, share.spent), share.held if in_doubt else NOTHING
+        self._budgets.charge(share.budgets, key[:2], run, share.held, reserved=share.held, in_doubt=doubt)
+        self._corrections.record(run, key, charge, in_doubt=share.in_doubt + doubt, lost_by=lost_by)
+
+    def forget_undelivered_run(self, run: str) -> None:
+        self._budgets.portions.take(run)
+
+    def _legacy_doubts(self) -> bool:
+        return self._context.level < 3
+
+    def job_gone(self, job: Key) -> None:
+        self._estimates.job_gone(job)
+        self._budgets.job_gone(job)

@@ -1,0 +1,162 @@
+"""The last checks before a run starts: its approval, then its budgets.
+
+Rules
+  * A run starts only if its estimated cost fits into every budget that covers it. An occurrence that fails a check is
+    set aside, so it does not block other jobs.
+  * If the budget has enough left but other runs have reserved it, the occurrence waits for those runs to end. It waits
+    until its starting deadline, whatever the budget's policy.
+  * If the budget is spent, its policy applies: skip, wait or ask. For a waiting occurrence, the starting deadline
+    counts from the start of the next budget window, unless the run costs more than any window allows. Accepted work
+    (such as a trigger or a backfill) is never skipped: it waits instead.
+  * A job that names a missing budget does not run, because a typo must not remove a spending cap.
+  * An occurrence that has used up its job's own cap fails before any of these checks (run_caps.py).
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterator
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from sidecar.core.extensions.approvals.approvals import Approvals
+from sidecar.core.extensions.budgets import run_caps
+from sidecar.core.extensions.budgets.budgets import Budgets, Shortage
+from sidecar.core.extensions.budgets.estimates import Estimates
+from sidecar.core.extensions.budgets.spending import NO_SHARE, Share, Spending
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.waits import Wait
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import Cost, WhenSpent
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Part
+
+OVER_BUDGET = "over_budget"
+
+
+class GateCallbacks(Protocol):
+    """The calls that ``Gates`` makes to parts that are constructed after it. See wiring.py."""
+
+    @abstractmethod
+    def on_budget_blocked(self, job: Job, row: Occurrence, shortage: Shortage | None) -> None:
+        """Notify people that an exhausted budget, or a missing one (None), blocks the occurrence."""
+
+
+class Gates(Part):
+    def __init__(self, context: Context, callbacks: GateCallbacks) -> None:
+        super().__init__(context)
+        self._callbacks = callbacks
+        self._occurrences, self._approvals = context.part(Occurrences), context.part(Approvals)
+        self._budgets, self._spending = context.part(Budgets), context.part(Spending)
+        self._estimates = context.part(Estimates)
+
+    def admit(self, row: Occurrence, job: Job) -> Share | None:
+        """Return the budget allowance for the run, or None if the occurrence must wait or has ended."""
+        if (unit := run_caps.exhausted_unit(job.spec, row)) is not None:
+            error = run_caps.describe_exhaustion(unit, job.spec, row)
+            self._occurrences.end(row, OccurrenceState.FAILED, run_caps.OVER_CAP, error=error)
+            return None
+        if self._approvals.review(row, job):
+            return None
+        name = job.spec.budget
+        if name and not self._budgets.keys_for_name(job.tenant, name):
+            self._occurrences.set_aside(row, Wait(budget=(job.tenant, name)), self._start_by_ms(row, job))
+            self._callbacks.on_budget_blocked(job, row, None)
+            return None
+        cap = run_caps.remaining(job.spec, row)
+        share = self._spending.estimate(job) if self._budgets.table else NO_SHARE
+        if not share.budgets:
+            return NO_SHARE if cap == run_caps.UNCAPPED else Share(cap=cap)
+        granted = (row.needed if row.may_exceed else share.granted.at_least(row.needed)).at_most(cap)
+        need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
+        shortage = self._budgets.shortage(job.tenant, (key for key in share.budgets if key not in row.may_exceed), need)
+        if shortage is None:
+            return replace(share, granted=granted, cap=cap)
+        self._stop(row, job, shortage, Wait(budget=shortage.budget.key, need=need, spent=shortage.is_spent))
+        return None
+
+    def _stop(self, row: Occurrence, job: Job, shortage: Shortage, wait: Wait) -> None:
+        policy = shortage.budget.spec.when_spent if wait.spent else WhenSpent.WAIT
+        if wait.spent:
+            self._callbacks.on_budget_blocked(job, row, shortage)
+        if policy is WhenSpent.SKIP and not self._occurrences.is_accepted(row):
+            self._budgets.count_skipped(shortage.budget.key)
+            self._occurrences.end(row, OccurrenceState.SKIPPED, f"{OVER_BUDGET}: {shortage.text}")
+        elif policy is WhenSpent.ASK:
+            self._approvals.ask_to_exceed(row, job, wait, shortage.text)
+        else:
+            by_ms = self._start_by_ms(row, job)
+            if wait.spent and shortage.can_ever_fit:
+                by_ms = max(by_ms, self._cluster_ms(shortage.ends_wall_ms) + job.spec.starting_deadline_ms)
+            if row.steps[-1].what != OVER_BUDGET:
+                row = self._occurrences.with_timeline_entry(row, OVER_BUDGET, reason=shortage.text)
+            self._occurrences.set_aside(row, wait, by_ms)
+
+    def _start_by_ms(self, row: Occurrence, job: Job) -> int:
+        if row.has_deadline and not row.awaits_report:
+            return row.start_by_ms
+        return self._context.now_ms + self._occurrences.starting_deadline_ms(row, job)
+
+    def _cluster_ms(self, wall_ms: int) -> int:
+        return self._context.now_ms + wall_ms - self._context.stamp.wall_ms
+
+    def waits_for(self, tenant: str, wait: Wait) -> str:
+        if wait.question is not None:
+            return f"approval {wait.question.approval}: {wait.question.text}"
+        assert wait.budget is not None, "it waits for nothing"
+        shortage = self._budgets.shortage(tenant, [wait.budget], wait.need)
+        if shortage is not None:
+            return f"budget: {shortage.text}"
+        return "budget" if wait.budget in self._budgets.table else f"budget: there is no budget {wait.budget[1]}"
+
+    # ---- resuming occurrences that wait for a budget -----------------------------------------------------------------
+
+    def next_ms(self) -> int | None:
+        """Return the cluster time of the next budget window, or None if no occurrence waits for a budget."""
+        waited_for = self._occurrences.budget_waiters and self._budgets.table
+        return self._cluster_ms(self._budgets.until_wall_ms) if waited_for else None
+
+    def reopen(self) -> Iterator[None]:
+        """Resume the occurrences whose budget has changed. The caller assigns runs at each yield and at the end.
+
+        When a new budget window starts or the budget is redefined, all waiting occurrences resume together and start in
+        the usual order. When a run ends, they resume one at a time, because the freed amount may be enough for only one
+        of thousands.
+        """
+        budgets = self._budgets
+        changed, renewed, budgets.changed, budgets.renewed = budgets.changed, budgets.renewed, {}, False
+        for key in sorted(self._occurrences.budget_waiters if renewed else changed):
+            if renewed:
+                self._reopen_all(key)
+            elif key in self._occurrences.budget_waiters and key in budgets.table:
+                yield from self._reopen_fitting(key)
+
+    def _reopen_all(self, key: Key) -> None:
+        budget = self._budgets.table.get(key)
+        for position, wait in sorted(self._occurrences.budget_waiters[key].items()):
+            asks = (
+                budget is not None
+                and budget.spec.when_spent is WhenSpent.ASK
+                and not wait.need.fits(budget.seen_by(position[2][0]).remaining())
+            )
+            if wait.question is None or not asks:
+                self._occurrences.resume(self._occurrences.table[position[2]])
+
+    def _reopen_fitting(self, key: Key) -> Iterator[None]:
+        budget = self._budgets.table[key]
+        left: dict[str, tuple[Cost, Cost]] = {}  # by tenant: what is unspent, and what is not reserved either
+        for position, wait in sorted(self._occurrences.budget_waiters[key].items()):
+            if (tenant := position[2][0]) not in left:
+                seen = budget.seen_by(tenant)
+                left[tenant] = seen.remaining(), seen.remaining(self._budgets.reserved(key))
+            unspent, free = left[tenant]
+            # Resume the occurrence if its cost now fits into the budget. Also resume it if it waited for a spent budget
+            # that is now only reserved by other runs, or the reverse. These two cases have different rules, so
+            # ``admit`` must decide again.
+            if wait.need.fits(free) or wait.spent == wait.need.fits(unspent):
+                self._occurrences.resume(self._occurrences.table[position[2]])
+                yield
+                left.clear()

@@ -1,0 +1,87 @@
+"""The alerts that are open in pagers.
+
+Rules
+  * A notification to a pager opens an alert, or repeats the open one. The alert is resolved at that same URL when its
+    cause ends, whatever the job's targets are by then.
+  * PagerDuty pages once for each alert. So if a tenant has three open alerts there from the last ten minutes, further
+    jobs share one. It accepts jobs for ten minutes, and is resolved with the last of them.
+  * Alerts are assigned before anything is sent, so every leader uses the same ones.
+  * A job or budget has a limited number of open alerts. One more resolves its oldest.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from itertools import islice
+
+from msgspec.structs import replace
+
+from sidecar.core.extensions.notifications.notifications import Alert, Told
+from sidecar.core.extensions.notifications.receivers import Receiver, receiver_of
+
+SEPARATE_MAX = 3
+SHARING_MS = 600_000
+OPEN_MAX = 32  # per job or budget
+CAUSE_MAX = 300
+
+
+class Alerts:
+    """Each open alert is stored as its latest notification, with the ``number`` and ``created_ms`` of its first."""
+
+    def __init__(self, rows: Iterable[Told]) -> None:
+        self.table: dict[int, Told] = {}
+        # Derived: the rows by (tenant, target) and by (tenant, job, budget), and the sizes of the shared alerts.
+        self.by_target: dict[tuple[str, str], dict[int, Told]] = {}
+        self._by_source: dict[tuple[str, str, str], dict[tuple[str, Alert], Told]] = {}
+        self._members: Counter[tuple[str, str, int]] = Counter()
+        for row in rows:
+            self._put(row)
+
+    def open(self, row: Told) -> tuple[Told, list[Told]]:
+        """Open or repeat an alert. Return the notification for it, and any alert that must be resolved instead."""
+        others = self._by_source.get((row.tenant, row.job, row.budget), {})
+        known = others.get((row.target, row.alert))
+        evicted = self._close([next(iter(others.values()))]) if known is None and len(others) >= OPEN_MAX else []
+        row = replace(row, shared_ms=known.shared_ms if known else self._choose_shared(row))
+        stored = replace(row, reason=row.reason[:CAUSE_MAX], error=row.error[:CAUSE_MAX])
+        self._put(replace(stored, number=known.number, created_ms=known.created_ms) if known else stored)
+        return row, evicted
+
+    def close(self, tenant: str, job: str, budget: str, has_ended: Callable[[Told], bool]) -> list[Told]:
+        """Close some alerts of a job or budget. Return those that must be resolved in their pagers."""
+        return self._close(list(filter(has_ended, self._by_source.get((tenant, job, budget), {}).values())))
+
+    def _choose_shared(self, row: Told) -> int:
+        if row.budget or receiver_of(row.target) is not Receiver.PAGERDUTY:
+            return 0
+        newest = list(islice(reversed(self.by_target.get((row.tenant, row.target), {}).values()), SEPARATE_MAX))
+        start_ms = row.created_ms - SHARING_MS
+        if len(newest) < SEPARATE_MAX or newest[-1].created_ms <= start_ms:
+            return 0
+        shared_ms = max(each.shared_ms for each in newest)
+        return shared_ms if shared_ms > max(start_ms, 0) else max(row.created_ms, 1)
+
+    def _put(self, row: Told) -> None:
+        if row.shared_ms and row.number not in self.table:
+            self._members[row.tenant, row.target, row.shared_ms] += 1
+        self.table[row.number] = self.by_target.setdefault((row.tenant, row.target), {})[row.number] = row
+        self._by_source.setdefault((row.tenant, row.job, row.budget), {})[row.target, row.alert] = row
+
+    def _close(self, rows: list[Told]) -> list[Told]:
+        resolved = []
+        for row in rows:
+            target, source = (row.tenant, row.target), (row.tenant, row.job, row.budget)
+            del self.table[row.number], self.by_target[target][row.number]
+            del self._by_source[source][row.target, row.alert]
+            if not self.by_target[target]:
+                del self.by_target[target]
+            if not self._by_source[source]:
+                del self._by_source[source]
+            shared = (*target, row.shared_ms)
+            if self._members[shared] > 1:
+                self._members[shared] -= 1
+            else:
+                self._members.pop(shared, None)
+                resolved.append(row)
+        return resolved

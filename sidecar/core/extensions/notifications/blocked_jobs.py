@@ -1,0 +1,192 @@
+"""Notifications that Tenure itself keeps a job from running.
+
+Rules
+  * A job is *held* at once if it is paused for ``pause_after_failures``, if its schedule cannot be computed, if its
+    budget is missing, or if an exhausted budget skips it or blocks it for more than a minute.
+  * A job is also held if no run starts for five minutes, and either a shared limit, other runs' reservations or an old
+    client is the cause, or later occurrences are dropped for overlap meanwhile. If a limit is on hold for at least that
+    long, the next occurrence of the job does not wait for the five minutes to pass.
+  * A switch and an approval request hold nothing, because a person has chosen them. An occurrence that is missed or
+    needs review has its own notification (hooks.py).
+  * The job's ``on_missed`` target is notified once for each cause, until an occurrence succeeds or fails.
+  * A success is no recovery while the job is still paused for its failures, or still waits for an exhausted budget.
+
+Older feature levels
+  * Below level 3, no job is held.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.coordination.switches import Switches
+from sidecar.core.extensions.budgets.budgets import Shortage
+from sidecar.core.extensions.notifications.webhooks import Hooks
+from sidecar.core.jobs.approval_policies import notify_of
+from sidecar.core.jobs.assignment import needed_limits
+from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.occurrence_rows import KEY_FORMAT, Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.shared_limits import SharedLimits
+from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import WhenSpent
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.snapshot import Saved, Table
+
+LONG_WAIT_MS = 300_000
+# A wait for a budget window that starts within this time is not worth a notification.
+SHORT_WAIT_MS = 60_000
+# The causes. Each is the first word of a notification's reason.
+BUDGET, LIMIT, OVERLAP, PAUSED, SCHEDULE = "budget", "limit", "overlap", "paused", "schedule"
+
+
+class Watch(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """A job with an ``on_missed`` target that has unfinished occurrences, or is held."""
+
+    tenant: str
+    job: str
+    check_ms: int = 0  # the cluster time at which its wait becomes long, or 0 if nothing waits
+    dropped: bool = False  # True if an occurrence was dropped for overlap while none was running
+    causes: tuple[str, ...] = ()  # the causes that the target was notified of
+
+
+WATCHES = Table(33, list[Watch], since=3)
+
+
+class HeldJobs(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
+        self._switches, self._limits = context.part(Switches), context.part(SharedLimits)
+        self._runs, self._hooks = context.part(Runs), context.part(Hooks)
+        self._alarms = context.agenda.kind(Rank.LONG_WAIT, self._check_ms, self._check_wait)
+        self.table: dict[Key, Watch] = {}
+        for row in context.stored.rows(WATCHES):
+            self._put(row)
+
+    def collect_state(self) -> Saved:
+        return {WATCHES: list(self.table.values())}
+
+    # ---- causes that hold a job at once --------------------------------------------------------------------------
+
+    def on_paused(self, job: Job, reason: str) -> None:
+        # Every automatic pause is news, because a person has ended the previous one.
+        self._put(replace(self._watch_of(job), causes=()))
+        self._hold(job, PAUSED, reason)
+
+    def on_schedule_failed(self, job: Job) -> None:
+        self._hold(job, SCHEDULE, "the leader cannot compute the job's due times; its log has the error")
+
+    def on_budget_blocked(self, job: Job, row: Occurrence, shortage: Shortage | None) -> None:
+        if shortage is None:
+            self._hold(job, BUDGET, f"there is no budget {job.spec.budget}", row)
+            return
+        spec = shortage.budget.spec
+        if spec.when_spent is WhenSpent.ASK and (spec.notify or job.trusted_notify or notify_of(job.spec)):
+            return  # the approval request is the notification
+        is_short = shortage.can_ever_fit and shortage.ends_wall_ms - self._context.stamp.wall_ms <= SHORT_WAIT_MS
+        if spec.when_spent is WhenSpent.SKIP or not is_short:
+            self._hold(job, BUDGET, shortage.text, row)
+
+    # ---- long waits ----------------------------------------------------------------------------------------------
+
+    def on_queued(self, job: Job, row: Occurrence) -> None:
+        if not self._is_watched(job):
+            return
+        watch, now_ms = self._watch_of(job), self._context.now_ms
+        if not watch.check_ms:
+            self._put(replace(watch, check_ms=max(now_ms, row.ready_ms) + LONG_WAIT_MS))
+        limit = self._limits.blocking_limit(job.tenant, needed_limits(job))
+        if limit is not None and limit.held_until_ms >= now_ms + LONG_WAIT_MS and not row.parked:
+            self._hold(job, LIMIT, f"{limit.name}: {self._limits.describe_block(limit)}", row)
+
+    def on_ended(self, row: Occurrence) -> bool:
+        """Update the job's row for an occurrence that has ended. Return whether the job is still held."""
+        key = (row.tenant, row.job)
+        watch = self.table.get(key)
+        if watch is None:
+            return False
+        index = self._occurrences.by_job[key]
+        if row.attempt:
+            check_ms = self._context.now_ms + LONG_WAIT_MS if index.unfinished else 0
+            watch = replace(watch, check_ms=check_ms, dropped=False)
+        elif row.reason.startswith(OVERLAP):
+            watch = replace(watch, dropped=watch.dropped or not index.running)
+        elif not index.unfinished:
+            watch = replace(watch, check_ms=0, dropped=False)
+        if row.state in (OccurrenceState.SUCCEEDED, OccurrenceState.FAILED) and not self._is_still_held(watch):
+            watch = replace(watch, causes=())
+        self._put(watch)
+        return bool(watch.causes)
+
+    def _is_still_held(self, watch: Watch) -> bool:
+        key = (watch.tenant, watch.job)
+        if PAUSED in watch.causes and self._switches.of_scope(*key) is not None:
+            return True
+        return BUDGET in watch.causes and any(row.wait and row.wait.spent for row in self._occurrences.unfinished(key))
+
+    def _check_ms(self, key: Key) -> int | None:
+        watch = self.table.get(key)
+        return watch.check_ms if watch is not None and watch.check_ms else None
+
+    def _check_wait(self, key: Key) -> None:
+        watch, index = self.table[key], self._occurrences.by_job.get(key)
+        if index is None or not index.unfinished:
+            self._put(replace(watch, check_ms=0, dropped=False))
+            return
+        self._put(replace(watch, check_ms=self._context.now_ms + LONG_WAIT_MS, dropped=False))
+        row = self._occurrences.table[(*key, *min(index.unfinished))]
+        if index.running or watch.causes or self._is_meant_to_wait(row):
+            return
+        job, waits_for = self._jobs.table[key], self._runs.waits_for(row)
+        cause, _, detail = waits_for.partition(" ")
+        if cause.rstrip(":") in (BUDGET, LIMIT):
+            self._hold(job, cause.rstrip(":"), detail, row)
+        elif cause == KEY_FORMAT:
+            too_old = "0.3.0" if row.needs_paths else "0.1.0"
+            self._hold(job, KEY_FORMAT, f"the next attempt needs a client newer than {too_old}", row)
+        elif watch.dropped:
+            why = waits_for or ("it is deferred" if row.is_deferred else "it has not got a worker")
+            self._hold(job, OVERLAP, f"occurrences are dropped while another one only waits ({why})", row)
+
+    def _is_meant_to_wait(self, row: Occurrence) -> bool:
+        """Return whether the occurrence waits for a person, or for the job's own jitter or backoff."""
+        if row.question is not None or self._switches.effective(row.tenant, row.job) is not None:
+            return True
+        if row.is_deferred:
+            return False
+        return row.ready_ms + (LONG_WAIT_MS if row.attempt else 0) > self._context.now_ms
+
+    # ---- the table -----------------------------------------------------------------------------------------------
+
+    def _is_watched(self, job: Job) -> bool:
+        target = job.spec.on_missed or (self._hooks.scopes and self._hooks.of(job).on_missed)
+        return bool(target) and self._context.level >= 3
+
+    def _watch_of(self, job: Job) -> Watch:
+        return self.table.get((job.tenant, job.name)) or Watch(tenant=job.tenant, job=job.name)
+
+    def _hold(self, job: Job, cause: str, detail: str, row: Occurrence | None = None) -> None:
+        watch = self._watch_of(job)
+        if cause not in watch.causes and self._is_watched(job):
+            self._put(replace(watch, causes=(*watch.causes, cause)))
+            self._hooks.on_held(job, f"{cause}: {detail}" if detail else cause, row)
+
+    def _put(self, watch: Watch) -> None:
+        key = (watch.tenant, watch.job)
+        if watch.check_ms or watch.causes:
+            self.table[key] = watch
+        else:
+            self.table.pop(key, None)
+        if watch.check_ms:
+            self._alarms.arm(key, watch.check_ms)
+        else:
+            self._alarms.disarm(key)
+
+    def job_gone(self, key: Key) -> None:
+        self.table.pop(key, None)
+        self._alarms.disarm(key)

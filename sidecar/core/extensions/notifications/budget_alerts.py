@@ -1,0 +1,183 @@
+"""Notifications that a budget has reached 80 % or 100 % of a cap, and that it has capacity again.
+
+Rules
+  * Each cap is judged by what is spent in its window. Reservations do not count, because they may be released. Neither
+    do the overruns of tenants in a fleet budget, because they limit nobody else.
+  * A cap gets one warning at 80 %, and one notification when it is exhausted: at 100 %, or from 80 % on when it blocks
+    a run that a whole window has capacity for. A cost that passes both marks causes only the second notification.
+  * The alert ends with a recovery when the window ends, the cap is removed or raised enough, or corrections bring the
+    spending below 70 %. The gap to 80 % keeps small corrections from causing a series of notifications.
+  * The target is the budget's ``notify``, or else the default ``on_missed`` of its tenant or of the fleet. A tenant's
+    budget without any of these notifies the ``on_missed`` URLs of the jobs that spent from it last. A fleet budget
+    never notifies a tenant's target, because its amounts include those of other tenants.
+  * A target job is not notified of a budget that only this job has spent from. Its runs could otherwise cause their own
+    triggers in every window.
+
+Older feature levels
+  * Below level 3, budgets cause no notifications.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.extensions.budgets.budgets import Budget, Budgets, Shortage
+from sidecar.core.extensions.notifications.notifications import BUDGET_EXHAUSTED, BUDGET_RECOVERED, BUDGET_WARNING, Told
+from sidecar.core.extensions.notifications.webhooks import Hooks, is_job
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import Cap, Unit, Window, format_amount
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.snapshot import Saved, Table
+
+WARNING_PERCENT, RECOVERY_PERCENT = 80, 70
+# The number of latest spenders whose targets are used if a budget has no other target.
+SPENDERS_MAX = 16
+
+
+class Alert(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """A warning or an exhaustion that was sent, and has not ended."""
+
+    budget: Key
+    cap: Cap  # its amount includes a temporary raise
+    opened: int  # identifies the window, see ``Account``
+    start_ms: int
+    end_ms: int
+    exhausted: bool
+    targets: tuple[str, ...]
+
+
+AlertKey = tuple[Key, Unit, Window]
+
+ALERTS = Table(34, list[Alert], since=3)
+
+
+class BudgetAlerts(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._jobs, self._budgets, self._hooks = context.part(Jobs), context.part(Budgets), context.part(Hooks)
+        self.table = {_key(row.budget, row.cap): row for row in context.stored.rows(ALERTS)}
+
+    def collect_state(self) -> Saved:
+        return {ALERTS: list(self.table.values())}
+
+    def next_ms(self) -> int | None:
+        """Return a cluster time no later than the end of the next window, or None if no alert can end with it."""
+        if not self.table:
+            return None
+        return self._context.now_ms + self._budgets.until_wall_ms - self._context.stamp.wall_ms
+
+    def update(self) -> None:
+        """Judge the budgets that have changed in this apply. Call this before ``Gates.reopen`` forgets them."""
+        if self._context.level < 3:
+            return
+        budgets = self._budgets
+        if budgets.renewed:
+            for key, alert in list(self.table.items()):
+                budget = budgets.table.get(alert.budget)
+                if budget is None or all(_key(budget.key, cap) != key for cap in budget.spec.caps):
+                    self._end(alert, 0, "the cap was removed")
+        for budget in budgets.seen_by("", budgets.table if budgets.renewed else budgets.changed):
+            for cap in budget.spec.caps:
+                self._judge(budget, cap)
+
+    def on_blocked(self, shortage: Shortage) -> None:
+        if self._context.level >= 3 and shortage.can_ever_fit:
+            budget = self._budgets.table[shortage.budget.key].seen_by("")
+            # A tenant may be blocked by its own overrun, which leaves the budget open to others.
+            if shortage.need > budget.remaining_under(shortage.cap):
+                self._judge(budget, shortage.cap, blocks=True)
+
+    def _judge(self, budget: Budget, cap: Cap, *, blocks: bool = False) -> None:
+        account, most, key = budget.account(cap), budget.most(cap), _key(budget.key, cap)
+        spent, alert = account.spent.of(cap.unit), self.table.get(key)
+        warns = spent > 0 and spent * 100 >= most * WARNING_PERCENT
+        if alert is None and not warns:
+            return
+        exhausted, cap = blocks or spent >= most, replace(cap, amount=most)
+        if alert is not None:
+            was, alert = alert, replace(alert, cap=cap, start_ms=account.start_ms, end_ms=account.end_ms)
+            self.table[key] = alert
+            if why := _why_ended(was, most, account.opened, spent):
+                self._end(alert, spent, f"{_describe(alert, spent)}: {why}")
+                alert = None
+        if not warns or (alert is not None and (alert.exhausted or not exhausted)):
+            return
+        targets = self._targets(budget)
+        if not targets:
+            return
+        self.table[key] = alert = Alert(
+            budget=budget.key,
+            cap=cap,
+            opened=account.opened,
+            start_ms=account.start_ms,
+            end_ms=account.end_ms,
+            exhausted=exhausted,
+            targets=tuple(dict.fromkeys((*(alert.targets if alert else ()), *targets))),
+        )
+        reason = _describe(alert, spent) + (", and the rest is too little for a run" if blocks and spent < most else "")
+        self._notify(alert, BUDGET_EXHAUSTED if exhausted else BUDGET_WARNING, spent, reason)
+
+    def _end(self, alert: Alert, spent: int, reason: str) -> None:
+        del self.table[_key(alert.budget, alert.cap)]
+        self._notify(alert, BUDGET_RECOVERED, spent, reason)
+
+    def _targets(self, budget: Budget) -> tuple[str, ...]:
+        tenant, spenders = budget.tenant, self._budgets.spenders[budget.key]
+        defaults = (scope.hooks.on_missed for each in (tenant, "") if (scope := self._hooks.scopes.get(each)))
+        for target in (budget.spec.notify, *defaults):
+            is_own_cause = len(spenders) == 1 and (tenant, target) in spenders
+            # A fleet budget has no tenant in which a job could be triggered.
+            if target and (not is_job(target) or (tenant and not is_own_cause)):
+                return (target,)
+        if not tenant:
+            return ()
+        found = (self._jobs.table[job].spec.on_missed for job in islice(reversed(spenders), SPENDERS_MAX))
+        return tuple(dict.fromkeys(target for target in found if not is_job(target)))
+
+    def _notify(self, alert: Alert, what: str, spent: int, reason: str) -> None:
+        notification = Told(
+            number=0,
+            target="",
+            what=what,
+            tenant=alert.budget[0],
+            job="",
+            owner="",
+            runbook_url="",
+            wall_ms=self._context.stamp.wall_ms,
+            since_ms=alert.start_ms,
+            due_ms=alert.end_ms,
+            reason=reason,
+            budget=alert.budget[1],
+            unit=alert.cap.unit.name.lower(),
+            window=alert.cap.window.name.lower(),
+            spent=spent,
+            cap=alert.cap.amount,
+        )
+        if (budget := self._budgets.table.get(alert.budget)) is not None:
+            notification = replace(notification, owner=budget.spec.owner, runbook_url=budget.spec.runbook_url)
+        for target in alert.targets:
+            self._hooks.add(replace(notification, target=target))
+
+
+def _key(budget: Key, cap: Cap) -> AlertKey:
+    return budget, cap.unit, cap.window
+
+
+def _why_ended(alert: Alert, most: int, opened: int, spent: int) -> str:
+    """Return why the alert no longer applies to a cap of ``most`` in the window ``opened``, or "" if it does."""
+    if opened != alert.opened:
+        return "a new window has started"
+    if most > alert.cap.amount and spent * 100 < most * (100 if alert.exhausted else WARNING_PERCENT):
+        return "the cap was raised"
+    return "costs were corrected" if spent * 100 < most * RECOVERY_PERCENT else ""
+
+
+def _describe(alert: Alert, spent: int) -> str:
+    cap = alert.cap
+    amounts = f"{format_amount(cap.unit, spent)} of {format_amount(cap.unit, cap.amount)}"
+    return f"{amounts} per {cap.window.name.lower()} is spent"

@@ -1,0 +1,88 @@
+"""The kinds of notification, and the row that the outbox (hooks.py) stores for each."""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from sidecar.core.kernel.levels import Since
+
+FAILED, MISSED, LATE, RECOVERED = "failed", "missed", "late", "recovered"
+NEEDS_APPROVAL = "needs_approval"
+HELD = "held"
+BUDGET_WARNING, BUDGET_EXHAUSTED, BUDGET_RECOVERED = "budget_warning", "budget_exhausted", "budget_recovered"
+
+
+class Subject(NamedTuple):
+    """The job, cap of a budget, or approval request that a notification is about, within its tenant."""
+
+    job: str
+    budget: str
+    unit: str
+    window: str
+    occurrence: str  # only for an approval request
+
+
+# The identity of an alert. A budget's warning and its exhaustion are two alerts, and a job has one for all causes.
+Alert = tuple[Subject, str]
+
+
+class Told(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """A notification for one target. ``created_ms`` and ``next_ms`` are cluster times, the others are wall times.
+
+    HELD means that Tenure keeps the job from running. ``reason`` has the cause, and RECOVERED ends it.
+
+    The BUDGET kinds are about one cap, which ``tenant``, ``budget``, ``unit`` and ``window`` identify. ``tenant`` is
+    empty for a fleet budget, and ``job`` is always empty. The window lasts from ``since_ms`` to ``due_ms``, and
+    ``reason`` states the amounts. BUDGET_RECOVERED ends a warning or an exhaustion, and goes to the same target.
+    """
+
+    number: int
+    target: str
+    what: str
+    tenant: str
+    job: str
+    owner: str
+    runbook_url: str
+    wall_ms: int
+    since_ms: int
+    due_ms: int  # for "late", the time by which the job should have succeeded
+    sequence: int = 0
+    count: int = 1
+    attempt: int = 0
+    reason: str = ""
+    error: str = ""
+    created_ms: int = 0
+    next_ms: int = 0  # the time of the next delivery attempt; -1 once delivery is abandoned
+    tries: int = 0
+    trouble: str = ""  # the error of the last delivery attempt
+    approval: str = ""
+    link: str = ""  # always empty in the state; the leader fills in the approval link when it sends the notification
+    # Like ``link``, this is filled in only for sending: a JSON object with the facts for the approver.
+    facts: Annotated[bytes, Since(3)] = b""
+    budget: Annotated[str, Since(3)] = ""
+    unit: Annotated[str, Since(3)] = ""  # "usd_micros" or "tokens"
+    window: Annotated[str, Since(3)] = ""  # "hour", "day" or "month"
+    spent: Annotated[int, Since(3)] = 0
+    cap: Annotated[int, Since(3)] = 0  # includes a temporary raise
+    # The number of events that the notification stands for, and how many of them have been delivered.
+    times: Annotated[int, Since(3)] = 1
+    times_sent: Annotated[int, Since(3)] = 0
+    takes_repeats: Annotated[bool, Since(3)] = False
+    quiet_ms: Annotated[int, Since(3)] = 0  # The receiver has asked for no message before this cluster time.
+    shared_ms: Annotated[int, Since(3)] = 0  # identifies an alert that several jobs share, by when it was opened
+    ends: Annotated[str, Since(3)] = ""  # for the end of an alert, the ``what`` that opened it
+
+    @property
+    def is_ending(self) -> bool:
+        return self.what in (RECOVERED, BUDGET_RECOVERED)
+
+    @property
+    def subject(self) -> Subject:
+        occurrence = f"{self.due_ms}-{self.sequence}" if self.approval else ""
+        return Subject(self.job, self.budget, self.unit, self.window, occurrence)
+
+    @property
+    def alert(self) -> Alert:
+        return self.subject, (self.ends or self.what) if self.budget else ""

@@ -1,0 +1,427 @@
+"""Webhooks: the notification targets of jobs, and the outbox of undelivered notifications.
+
+A notification reports that a job failed, was missed, is late, is held (held_jobs.py), has recovered, or needs approval,
+or that a budget is running out (budget_alerts.py).
+
+Rules
+  * A job can name a target for each kind of event. A target is a webhook URL or another job of the same tenant. If the
+    job names none, the tenant's default applies, and then the fleet's.
+  * A notification is queued in the same apply as its event. The leader delivers it (duties/hooks.py) and reports the
+    outcome of each attempt. Delivery is at-least-once: a leader change loses nothing, but may repeat a notification
+    with the same id.
+  * Delivery is retried for a day. Undelivered notifications stay visible for a week.
+  * A notification is also abandoned if its receiver is gone, or if a later one has overtaken it (duties/outbox.py).
+  * A job's repeated failure is counted in its pending notification to a chat or pager, so an outage does not fill the
+    outbox. Pagers also get the end of each alert (alerts.py).
+  * Each tenant has its own quota in the outbox. A tenant at its quota loses its oldest notification to a new one. The
+    end of an alert in PagerDuty goes later, because nothing else resolves that alert.
+  * A run that a notification started never triggers another job, and a job never notifies itself. Notifications
+    therefore cannot form a loop.
+
+Older feature levels
+  * Below level 3, all tenants share one outbox. When it is full, the tenant with the most loses its oldest one.
+  * Below level 3, chats and pagers are targets like any other: there are no alerts, and repeats are not counted.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.commands import HookTried, MessageTried, SetHooks, TellLate
+from sidecar.core.coordination.tenants import NOTIFICATIONS_KIND, Tenants
+from sidecar.core.extensions.notifications.alerts import Alerts
+from sidecar.core.extensions.notifications.notifications import (
+    BUDGET_RECOVERED,
+    FAILED,
+    HELD,
+    LATE,
+    MISSED,
+    NEEDS_APPROVAL,
+    RECOVERED,
+    Told,
+)
+from sidecar.core.extensions.notifications.receivers import PAGERS, Receiver, receiver_of
+from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.jobs.specification import HookTargets
+from sidecar.core.jobs.waits import Question
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done
+from sidecar.core.kernel.snapshot import Saved, Table, Value
+
+NOTIFICATIONS_MAX = 1_000  # per tenant
+RETRY_FOR_MS, KEPT_MS = 86_400_000, 7 * 86_400_000
+BACKOFF_MIN_MS, BACKOFF_MAX_MS = 5_000, 3_600_000
+TEXT_MAX = 1_024
+SPARED_MAX = 100  # the most notifications that one eviction skips
+OVERTAKEN = "a later notification was delivered first"
+# A run that a notification triggers records this name as its actor.
+BY_HOOK = "tenure-hook"
+
+_EVENT_OF_STATE = {
+    OccurrenceState.FAILED: FAILED,
+    OccurrenceState.UNKNOWN: FAILED,
+    OccurrenceState.MISSED: MISSED,
+}
+
+
+class Scope(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """The default notification targets for a tenant's jobs. Tenant "" holds the defaults of the fleet."""
+
+    tenant: str
+    hooks: HookTargets
+    actor: str
+    reason: str
+    wall_ms: int
+
+
+class Trouble(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """A job that failed, was missed or was late, and has not succeeded since.
+
+    Such a row exists only if the job has a notification target.
+    """
+
+    tenant: str
+    job: str
+    since_ms: int  # wall time
+    late_ms: int = 0  # the success deadline (wall time) that the last "late" notification was about
+
+
+SCOPES = Table(20, list[Scope], since=2)
+TROUBLES = Table(21, list[Trouble], since=2)
+NOTIFICATIONS = Table(22, list[Told], since=2)
+OPEN_ALERTS = Table(35, list[Told], since=3)
+LAST = Value(13, int, 0, since=2)
+
+
+class Hooks(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._jobs, self._tenants = context.part(Jobs), context.part(Tenants)
+        self.scopes = {row.tenant: row for row in context.stored.rows(SCOPES)}
+        self.troubles = {(row.tenant, row.job): row for row in context.stored.rows(TROUBLES)}
+        self.notifications = {row.number: row for row in context.stored.rows(NOTIFICATIONS)}
+        self._last = context.stored.value(LAST)
+        # Derived: the same rows by tenant, oldest first.
+        self.outboxes: dict[str, dict[int, Told]] = {}
+        # Derived: the numbers of each job's rows that take repeats, by target and kind.
+        self._repeated: dict[Key, dict[tuple[str, str], int]] = {}
+        for row in list(self.notifications.values()):
+            self._put(row)
+        self.alerts = Alerts(context.stored.rows(OPEN_ALERTS))
+
+    def handlers(self) -> Handlers:
+        return {
+            SetHooks: self.set,
+            TellLate: self.notify_late,
+            HookTried: self.record_attempt,
+            MessageTried: self.record_message,
+        }
+
+    def collect_state(self) -> Saved:
+        return {
+            SCOPES: list(self.scopes.values()),
+            TROUBLES: list(self.troubles.values()),
+            NOTIFICATIONS: list(self.notifications.values()),
+            OPEN_ALERTS: list(self.alerts.table.values()),
+            LAST: self._last,
+        }
+
+    def of(self, job: Job) -> HookTargets:
+        """Return a job's notification targets, falling back to the defaults of its tenant and then of the fleet."""
+        found = job.spec.hooks
+        for tenant in (job.tenant, ""):
+            scope = self.scopes.get(tenant)
+            if scope is not None:
+                found = HookTargets(*(own or wider for own, wider in zip(found, scope.hooks, strict=True)))
+        return found
+
+    def notified_late_ms(self, job: Job) -> int | None:
+        trouble = self.troubles.get((job.tenant, job.name))
+        return (trouble.late_ms if trouble is not None else 0) if any(self.of(job)) else None
+
+    @property
+    def _has_tenant_quotas(self) -> bool:
+        return self._context.level >= 3
+
+    def quota(self, tenant: str) -> int:
+        """Return the most notifications that a tenant can have. The newest one is always kept."""
+        share = self._tenants.share(tenant, NOTIFICATIONS_KIND) if self._has_tenant_quotas else None
+        return NOTIFICATIONS_MAX if share is None else max(1, min(share, NOTIFICATIONS_MAX))
+
+    # ---- commands ------------------------------------------------------------------------------------------------
+
+    def set(self, command: SetHooks) -> Done:
+        self.scopes.pop(command.tenant, None)
+        if any(command.hooks):
+            self.scopes[command.tenant] = Scope(
+                tenant=command.tenant,
+                hooks=command.hooks,
+                actor=command.actor,
+                reason=command.reason,
+                wall_ms=self._context.stamp.wall_ms,
+            )
+        return self._done_result()
+
+    def notify_late(self, command: TellLate) -> Done:
+        """Queue a "late" notification, once per missed deadline, unless the job has succeeded in the meantime."""
+        key = (command.tenant, command.name)
+        job, trouble = self._jobs.table.get(key), self.troubles.get(key)
+        known_ms = trouble.late_ms if trouble is not None else 0
+        if job is not None and job.met_ms == command.met_ms and command.by_ms > known_ms:
+            self._notify(job, LATE, command.by_ms)
+            if key in self.troubles:
+                self.troubles[key] = replace(self.troubles[key], late_ms=command.by_ms)
+        return self._done_result()
+
+    def record_attempt(self, command: HookTried) -> Done:
+        row = self.notifications.get(command.number)
+        if row is not None and row.tries == command.tries:
+            if command.trouble:
+                self._record_failure(row, command.trouble)
+            else:
+                self._remove(row)
+        return self._done_result()
+
+    def record_message(self, command: MessageTried) -> Done:
+        for number, tries, times in command.sent:
+            row = self.notifications.get(number)
+            if row is None or row.tries != tries:
+                continue
+            if command.trouble:
+                self._record_failure(row, command.trouble, command.retry_after_ms, gone=command.gone)
+            elif row.times <= times:
+                self._remove(row)
+            else:  # The event was repeated while the message was on its way.
+                self._put(replace(row, times_sent=max(times, row.times_sent), trouble=""))
+        for number in () if command.trouble else command.overtaken:
+            row = self.notifications.get(number)
+            if row is not None and row.next_ms >= 0:
+                self._put(replace(row, next_ms=-1, takes_repeats=False, trouble=row.trouble or OVERTAKEN))
+        return self._done_result()
+
+    def _record_failure(self, row: Told, trouble: str, retry_after_ms: int = 0, *, gone: bool = False) -> None:
+        now_ms = self._context.now_ms
+        next_ms = now_ms + max(retry_after_ms, min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20)))
+        if gone or next_ms > row.created_ms + RETRY_FOR_MS or (row.next_ms < 0 and self._context.level >= 3):
+            row, next_ms = replace(row, takes_repeats=False), -1
+        quiet_ms = now_ms + retry_after_ms if retry_after_ms else 0
+        self._put(replace(row, tries=row.tries + 1, trouble=trouble, next_ms=next_ms, quiet_ms=quiet_ms))
+
+    def _done_result(self) -> Done:
+        return Done(revision=self._context.revision)
+
+    # ---- events of jobs ------------------------------------------------------------------------------------------
+
+    def on_occurrence_ended(self, row: Occurrence) -> None:
+        key = (row.tenant, row.job)
+        job, what = self._jobs.table.get(key), _EVENT_OF_STATE.get(row.state)
+        if row.state is OccurrenceState.SUCCEEDED and key in self.troubles:
+            what = RECOVERED
+        if job is not None and what is not None:
+            self._notify(job, what, row.due_ms, row)
+        # An alert also ends if the job no longer has any target.
+        if row.state is OccurrenceState.SUCCEEDED:
+            self._stop_repeats(key)
+            if self.alerts.table:
+                self._resolve(self.alerts.close(*key, "", lambda alert: not alert.approval))
+
+    def end_approval_alerts(self, row: Occurrence) -> None:
+        """Resolve the alerts about the approval requests of an occurrence that has ended."""
+
+        def has_ended(alert: Told) -> bool:
+            return bool(alert.approval) and (alert.due_ms, alert.sequence) == (row.due_ms, row.sequence)
+
+        if self.alerts.table:
+            self._resolve(self.alerts.close(row.tenant, row.job, "", has_ended))
+
+    def on_held(self, job: Job, reason: str, row: Occurrence | None) -> None:
+        self._notify(job, HELD, self._context.stamp.wall_ms if row is None else row.due_ms, row, reason)
+
+    def _notify(self, job: Job, what: str, due_ms: int, row: Occurrence | None = None, reason: str = "") -> None:
+        key, hooks = (job.tenant, job.name), self.of(job)
+        if not any(hooks):
+            return
+        wall_ms = self._context.stamp.wall_ms
+        trouble = self.troubles.get(key) or Trouble(tenant=job.tenant, job=job.name, since_ms=wall_ms)
+        if what == RECOVERED:
+            del self.troubles[key]
+        else:
+            self.troubles[key] = trouble
+        target = {FAILED: hooks.on_failure, RECOVERED: hooks.on_recovery}.get(what, hooks.on_missed)
+        self._queue(job, target, what, due_ms, trouble.since_ms, row, reason=reason)
+
+    def on_approval_requested(self, job: Job, row: Occurrence, question: Question, target: str) -> None:
+        row = replace(row, reason=question.text)
+        self._queue(job, target, NEEDS_APPROVAL, row.due_ms, question.wall_ms, row, question.approval)
+
+    def _queue(
+        self,
+        job: Job,
+        target: str,
+        what: str,
+        due_ms: int,
+        since_ms: int,
+        row: Occurrence | None,
+        approval: str = "",
+        reason: str = "",
+    ) -> None:
+        if not target or (is_job(target) and (target == job.name or (row is not None and _is_by_hook(row)))):
+            return
+        notification = Told(
+            number=0,
+            target=target,
+            what=what,
+            tenant=job.tenant,
+            job=job.name,
+            owner=job.spec.owner,
+            runbook_url=job.spec.runbook_url,
+            wall_ms=self._context.stamp.wall_ms,
+            since_ms=since_ms,
+            due_ms=due_ms,
+            approval=approval,
+        )
+        if row is not None:
+            facts = {"sequence": row.sequence, "count": row.count, "attempt": row.attempt}
+            notification = replace(notification, **facts, reason=row.reason[:TEXT_MAX], error=row.error[:TEXT_MAX])
+        if reason:
+            notification = replace(notification, reason=reason[:TEXT_MAX])
+        if self._is_barred(job, target):
+            trouble = f"job {target} is protected, so only protected jobs and default webhooks can notify it"
+            notification = replace(notification, next_ms=-1, trouble=trouble)
+        self.add(notification)
+
+    def _is_barred(self, job: Job, target: str) -> bool:
+        """Return whether the target is a protected job that an agent may have chosen (protection.py)."""
+        receiver = self._jobs.table.get((job.tenant, target))
+        if receiver is None or not receiver.spec.protected or job.spec.protected:
+            return False
+        own = (*job.spec.hooks, *(policy.notify for policy in (job.spec.approval, job.unapproved) if policy))
+        own += (job.trusted_notify,)
+        scopes = (self.scopes.get(tenant) for tenant in (job.tenant, ""))
+        return target in own and not any(target in scope.hooks for scope in scopes if scope is not None)
+
+    def job_gone(self, key: Key) -> None:
+        self.troubles.pop(key, None)
+        self._stop_repeats(key)
+        self._resolve(self.alerts.close(*key, "", lambda alert: True))
+
+    # ---- chats and pagers ----------------------------------------------------------------------------------------
+
+    def add(self, row: Told) -> None:
+        """Queue a notification under the next number, or count it in a pending one."""
+        receiver = receiver_of(row.target) if self._context.level >= 3 else Receiver.GENERIC
+        if row.is_ending and receiver in PAGERS and (self._end_alerts(row) or row.budget):
+            return
+        if receiver in PAGERS and not row.is_ending:
+            self._last += 1
+            row, evicted = self.alerts.open(replace(row, number=self._last, created_ms=self._context.now_ms))
+            self._resolve(evicted)
+        if receiver is not Receiver.GENERIC and row.job and not (row.is_ending or row.approval):
+            row = replace(row, takes_repeats=True)
+            number = self._repeated.get((row.tenant, row.job), {}).get((row.target, row.what))
+            if number is not None:
+                pending = self.notifications[number]
+                self._put(
+                    replace(
+                        pending,
+                        times=pending.times + 1,
+                        wall_ms=row.wall_ms,
+                        due_ms=row.due_ms,
+                        reason=row.reason,
+                        error=row.error,
+                    )
+                )
+                return
+        self._append(row)
+
+    def _end_alerts(self, ending: Told) -> bool:
+        """Resolve the alerts that a notification ends. Return whether one of them was at its own target."""
+        ended: list[str] = []
+
+        def has_ended(alert: Told) -> bool:
+            if alert.subject == ending.subject:
+                ended.append(alert.target)
+            return alert.subject == ending.subject
+
+        self._resolve(self.alerts.close(ending.tenant, ending.job, ending.budget, has_ended))
+        return ending.target in ended
+
+    def _resolve(self, alerts: list[Told]) -> None:
+        for alert in alerts:
+            what = BUDGET_RECOVERED if alert.budget else RECOVERED
+            self._append(
+                replace(alert, what=what, ends=alert.what, wall_ms=self._context.stamp.wall_ms, reason="", error="")
+            )
+
+    def _stop_repeats(self, key: Key) -> None:
+        """Keep a job's next failure out of the notifications that precede its recovery."""
+        for number in self._repeated.pop(key, {}).values():
+            self._put(replace(self.notifications[number], takes_repeats=False))
+
+    # ---- eviction and cleanup ------------------------------------------------------------------------------------
+
+    def _append(self, row: Told) -> None:
+        self._evict_if_full(row.tenant)
+        self._last += 1
+        now_ms = self._context.now_ms
+        self._put(replace(row, number=self._last, created_ms=now_ms, next_ms=-1 if row.next_ms < 0 else now_ms))
+
+    def _put(self, row: Told) -> None:
+        self.notifications[row.number] = self.outboxes.setdefault(row.tenant, {})[row.number] = row
+        if row.takes_repeats:
+            self._repeated.setdefault((row.tenant, row.job), {})[row.target, row.what] = row.number
+        else:
+            self._unlist(row)
+
+    def _unlist(self, row: Told) -> None:
+        numbers = self._repeated.get((row.tenant, row.job), {})
+        if numbers.get((row.target, row.what)) == row.number:
+            del numbers[row.target, row.what]
+            if not numbers:
+                del self._repeated[row.tenant, row.job]
+
+    def _remove(self, row: Told) -> None:
+        self._unlist(row)
+        del self.notifications[row.number], self.outboxes[row.tenant][row.number]
+        if not self.outboxes[row.tenant]:
+            del self.outboxes[row.tenant]
+
+    def _evict_if_full(self, tenant: str) -> None:
+        if self._has_tenant_quotas:
+            # One for one, so that a lowered quota deletes no backlog.
+            if len(self.outboxes.get(tenant, ())) >= self.quota(tenant):
+                rows = self.outboxes[tenant].values()
+                expendable = (row for row in islice(rows, SPARED_MAX) if not _is_pending_resolve(row))
+                self._remove(next(expendable, next(iter(rows))))
+        elif len(self.notifications) >= NOTIFICATIONS_MAX:
+            ((largest, _),) = Counter(row.tenant for row in self.notifications.values()).most_common(1)
+            self._remove(next(iter(self.outboxes[largest].values())))
+
+    def remove_expired(self, *, is_tick: bool) -> None:
+        """Remove the notifications whose retention has passed. The table is ordered by creation time."""
+        while self.notifications:
+            first = next(iter(self.notifications.values()))
+            if first.created_ms + KEPT_MS > self._context.now_ms:
+                return
+            self._remove(first)
+
+
+def is_job(target: str) -> bool:
+    """Return whether a target is a job name and not a webhook URL."""
+    return "://" not in target
+
+
+def _is_pending_resolve(row: Told) -> bool:
+    return bool(row.ends) and row.next_ms >= 0 and receiver_of(row.target) is Receiver.PAGERDUTY
+
+
+def _is_by_hook(row: Occurrence) -> bool:
+    """Return whether a notification triggered the occurrence. A caller that types that name also has an identity."""
+    return bool(row.steps) and row.steps[0].actor == BY_HOOK and not row.steps[0].identity

@@ -1,0 +1,1 @@
+"""Scheduled jobs: their definitions, their occurrences, and the runs that attempt them."""

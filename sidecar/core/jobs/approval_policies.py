@@ -1,0 +1,44 @@
+"""Comparison of a job's approval policies before and after a change."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.jobs.specification import Approval, Decision, JobSpec, Required
+
+# The policy that applies to a budget's approval request if the job has none.
+DEFAULT_POLICY = Approval(required=Required.OVER_BUDGET)
+
+
+def notify_of(spec: JobSpec) -> str:
+    return spec.approval.notify if spec.approval else ""
+
+
+def within_ms_of(spec: JobSpec) -> int:
+    return (spec.approval or DEFAULT_POLICY).within_ms
+
+
+def weakenings(before: Approval, after: Approval | None) -> list[str]:
+    """Describe each way in which ``after`` gives approvers less control. The texts contain no user input."""
+    if after is None:
+        return ["This change removes the approval. Later runs and changes will need none."]
+    found = []
+    if after.required > before.required:
+        found.append(f"required goes from {before.required.name.lower()} to {after.required.name.lower()}")
+    if after.otherwise is Decision.APPROVE and before.otherwise is Decision.REJECT:
+        found.append("a request that nobody answers will be approved")
+    if after.within_ms < before.within_ms:
+        found.append("approvers get less time to decide")
+    if before.notify and after.notify != before.notify:
+        found.append("requests go to another address" if after.notify else "nobody is notified of requests")
+    return [f"This change weakens the approval: {each}." for each in found]
+
+
+def policy_for_change(before: Approval, after: Approval | None) -> Approval:
+    """Return the policy that judges a change, which is the stricter of the two in each respect.
+
+    A timeout never approves a weaker policy. Nor does a lax old policy let a run slip past a strict new one.
+    """
+    if after is None or weakenings(before, after):
+        return replace(before, otherwise=Decision.REJECT)
+    return replace(before, otherwise=after.otherwise, within_ms=after.within_ms)

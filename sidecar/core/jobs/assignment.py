@@ -1,0 +1,462 @@
+"""Matches ready occurrences with free workers. The rules are at the top of runs.py.
+
+All data here is derived from the replicated tables. Each apply ends with a *round* of matching. After a round, an
+occurrence that may start is left waiting only if no matching worker has a free slot, or if the start rate or a shared
+limit holds it back. So the next round checks only what has changed: jobs whose occurrences changed, workers that gained
+a free slot, and queues that a shared limit no longer blocks.
+
+Terms
+  * A *group* is a set of workers that serve the same jobs. It keeps its free workers in a heap, least busy first.
+  * A *demand* is the set of requirements that an occurrence has of a worker. A group has one queue per demand.
+  * A *lane* is one of a job's four lists of ready occurrences: first attempts or retries, each for canary workers or
+    for other workers.
+  * A *head* is the first occurrence of a lane. A queue is a heap of heads. Stale entries are skipped when they reach
+    the top of the heap.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Container, Iterable
+
+from sidecar.core.coordination.sessions import Session
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.occurrence_table import LANES, JobIndex, lane_of, position_of
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.shared_limits import SharedLimits
+from sidecar.core.jobs.specification import Canary, Mode
+from sidecar.core.kernel.ordering import Key
+
+# The sort key of a ready occurrence: negated priority, ready_ms, due_ms, tenant, job, sequence.
+Head = tuple[int, int, int, str, str, int]
+# What an occurrence requires of a worker: the job's selector, the job's canary rule, whether the worker must be a
+# canary, the names of the shared limits, whether the worker's client must form plain keys, and whether it must follow
+# recorded paths ("Older clients" in runs.py).
+Demand = tuple[tuple[tuple[str, tuple[str, ...]], ...], Canary | None, bool, tuple[str, ...], bool, bool]
+# The sort key of a worker with a free slot: its load, the revision of its last assignment, and its session id. The
+# worker with the smallest key gets the next run.
+Free = tuple[int, int, str]
+GroupKey = tuple[str, tuple[str, ...]]  # tenant, job names and prefixes
+QueueKey = tuple[GroupKey, Demand]
+
+# A session that polls for runs needs a group for the jobs that it requests, even if no worker serves these jobs. At
+# most this many such groups are cached.
+POLLED_GROUPS_MAX = 64
+_SLACK = 64
+
+
+class Group:
+    """The workers that serve the same jobs, and the occurrences that are queued for them."""
+
+    __slots__ = ("free", "key", "members", "queues", "queues_max")
+
+    def __init__(self, key: GroupKey) -> None:
+        self.key = key
+        self.members: dict[str, None] = {}
+        self.free: list[Free] = []
+        self.queues: dict[Demand, list[Head]] = {}
+        # When a queue grows to its length in this dict, the stale entries are removed from that queue.
+        self.queues_max: dict[Demand, int] = {}
+
+
+class Groups:
+    """All groups, indexed by the job names and prefixes that they serve."""
+
+    def __init__(self) -> None:
+        self.table: dict[GroupKey, Group] = {}
+        self._exact: dict[Key, dict[GroupKey, Group]] = {}
+        self._prefix: dict[Key, dict[GroupKey, Group]] = {}
+        # For each tenant, how many job name prefixes of each length its workers serve.
+        self._lengths: dict[str, dict[int, int]] = {}
+
+    def add(self, key: GroupKey) -> Group:
+        group = self.table[key] = Group(key)
+        for pattern in key[1]:
+            if pattern.endswith("*"):
+                self._prefix.setdefault((key[0], pattern[:-1]), {})[key] = group
+                lengths = self._lengths.setdefault(key[0], {})
+                lengths[len(pattern) - 1] = lengths.get(len(pattern) - 1, 0) + 1
+            else:
+                self._exact.setdefault((key[0], pattern), {})[key] = group
+        return group
+
+    def remove(self, key: GroupKey) -> None:
+        del self.table[key]
+        for pattern in key[1]:
+            table, name = (self._prefix, pattern[:-1]) if pattern.endswith("*") else (self._exact, pattern)
+            found = table[(key[0], name)]
+            del found[key]
+            if not found:
+                del table[(key[0], name)]
+            if pattern.endswith("*"):
+                self._drop_length(key[0], len(name))
+
+    def _drop_length(self, tenant: str, length: int) -> None:
+        lengths = self._lengths[tenant]
+        lengths[length] -= 1
+        if not lengths[length]:
+            del lengths[length]
+            if not lengths:
+                del self._lengths[tenant]
+
+    def serving(self, tenant: str, job: str) -> list[Group]:
+        found: dict[GroupKey, Group] = dict(self._exact.get((tenant, job), ()))
+        for length in self._lengths.get(tenant, ()):
+            if length <= len(job):
+                found.update(self._prefix.get((tenant, job[:length]), ()))
+        return list(found.values())
+
+
+class Assignment:
+    def __init__(
+        self,
+        occurrences: Occurrences,
+        job: Callable[[Key], Job | None],
+        session: Callable[[str], Session | None],
+        free: Callable[[str], Free | None],
+        turn: Callable[[str], int],
+        limits: SharedLimits,
+        slash_workers: Container[str],
+        follows_paths: Callable[[str], bool],
+    ) -> None:
+        """Create an empty assignment that reads the state through the given functions.
+
+        ``free(session)`` returns the worker's sort key, or None if it has no free slot. ``turn(tenant)`` orders
+        tenants: the tenant with the lowest value starts the next run. ``slash_workers`` holds the sessions of 0.1.0
+        clients, which can extend an idempotency key only with a slash (see runs.py).
+        """
+        self._slash_workers, self._follows_paths = slash_workers, follows_paths
+        self._occurrences = occurrences
+        self._job, self._session, self._free, self._turn, self._limits = job, session, free, turn, limits
+        self.groups = Groups()
+        self._group_of: dict[str, Group] = {}
+        self._polled: dict[GroupKey, None] = {}
+        # ``_dirty`` holds the queues to recheck because they gained an occurrence or a free worker. ``_candidates`` is
+        # a heap with the first entry of each rechecked queue, ordered by which tenant goes next. That heap can also
+        # hold outdated entries, so ``_candidate_of`` maps each queue to its one valid entry.
+        self._dirty: dict[QueueKey, None] = {}
+        self._candidates: list[tuple[int, Head, int, QueueKey]] = []
+        self._candidate_of: dict[QueueKey, Head] = {}
+        self._count = 0
+        # The queues that are blocked by each shared limit.
+        self._limited: dict[Key, dict[QueueKey, None]] = {}
+        # The queues for which the current round of matching has found no free worker.
+        self._no_free_worker: dict[QueueKey, None] = {}
+
+    # ---- workers -------------------------------------------------------------------------------------------------
+
+    def join(self, session: str, tenant: str, jobs: Iterable[str]) -> None:
+        self.leave(session)
+        group = self._group((tenant, tuple(sorted(dict.fromkeys(jobs)))))
+        group.members[session] = None
+        self._group_of[session] = group
+        self.on_slot_freed(session)
+
+    def leave(self, session: str) -> None:
+        group = self._group_of.pop(session, None)
+        if group is not None:
+            del group.members[session]
+            self._drop_if_unused(group)
+
+    def on_slot_freed(self, session: str) -> None:
+        """Recheck a worker that may have gained a free slot."""
+        if self._list_free(session):
+            group = self._group_of[session]
+            for demand in group.queues:
+                self._dirty[(group.key, demand)] = None
+
+    def _list_free(self, session: str) -> bool:
+        group, free = self._group_of.get(session), self._free(session)
+        if group is None or free is None:
+            return False
+        heapq.heappush(group.free, free)
+        if len(group.free) > 2 * len(group.members) + _SLACK:
+            listed = [position for member in group.members if (position := self._free(member)) is not None]
+            heapq.heapify(listed)
+            group.free = listed
+        return True
+
+    def _group(self, key: GroupKey) -> Group:
+        group = self.groups.table.get(key)
+        if group is None:
+            group = self.groups.add(key)
+            for index in self._ready_jobs(key):
+                for head, demand in self._heads(index):
+                    heapq.heappush(group.queues.setdefault(demand, []), head)
+        return group
+
+    def _drop_if_unused(self, group: Group) -> None:
+        if not group.members and group.key not in self._polled:
+            self.groups.remove(group.key)
+
+    def _ready_jobs(self, key: GroupKey) -> Iterable[JobIndex]:
+        by_job, found = self._occurrences.by_job, dict[Key, JobIndex]()
+        for pattern in key[1]:
+            if pattern.endswith("*"):
+                found.update(
+                    (each, by_job[each]) for each in self._occurrences.ready_order.after(key[0], pattern[:-1], "")
+                )
+            elif (key[0], pattern) in by_job:
+                found[(key[0], pattern)] = by_job[(key[0], pattern)]
+        return found.values()
+
+    # ---- queues ------------------------------------------------------------------------------------------------------
+
+    def _heads(self, index: JobIndex) -> Iterable[tuple[Head, Demand]]:
+        """Yield the first occurrence of each of the job's ready lists (lanes), with its requirements for a worker.
+
+        Skip occurrences that a switch or the job's concurrency limit keeps from starting.
+        """
+        job = self._job(index.key)
+        if job is None or not index.ready:
+            return
+        for lane in LANES:
+            positions = index.ready.get(lane)
+            if positions and self._occurrences.may_start(index, lane[0]):
+                negated_priority, ready_ms, due_ms, sequence = positions[0]
+                row = self._occurrences.table[(*index.key, due_ms, sequence)]
+                demand = demand_of(job, lane[1], row.needs_plain_keys, row.needs_paths)
+                yield (negated_priority, ready_ms, due_ms, *index.key, sequence), demand
+
+    def _of(self, head: Head) -> Occurrence:
+        return self._occurrences.table[(head[3], head[4], head[2], head[5])]
+
+    def _row(self, head: Head, demand: Demand) -> Occurrence | None:
+        """Return the occurrence that a queue entry refers to, or None if the entry is stale.
+
+        An entry is stale if its occurrence is no longer first in its job's ready list, may not start, or now has other
+        requirements for a worker.
+        """
+        tenant, name = head[3:5]
+        index = self._occurrences.by_job.get((tenant, name))
+        if index is None or not index.ready:
+            return None
+        row = self._occurrences.table.get((tenant, name, head[2], head[5]))
+        if row is None:
+            return None
+        lane, position = lane_of(row), position_of(row)
+        positions = index.ready.get(lane)
+        if not positions or positions[0] != position or position[:2] != head[:2]:
+            return None
+        job = self._job(index.key)
+        if job is None or demand_of(job, row.canary, row.needs_plain_keys, row.needs_paths) != demand:
+            return None
+        return row if self._occurrences.may_start(index, lane[0]) else None
+
+    def _clear_stale(self, group: Group, demand: Demand) -> None:
+        queue = group.queues.get(demand, [])
+        if len(queue) > group.queues_max.get(demand, _SLACK):
+            queue = [each for each in dict.fromkeys(queue) if self._row(each, demand) is not None]
+            heapq.heapify(queue)
+            group.queues[demand] = queue
+            group.queues_max[demand] = 2 * len(queue) + _SLACK
+
+    def _best(self, group: Group, session: Session) -> Head | None:
+        """Return the first entry in the group's queues whose occurrence the session can run."""
+        best: Head | None = None
+        for demand in list(group.queues):
+            head = self._head(group, demand)
+            if head is None or self._limits.blocking_limit(group.key[0], demand[3]) is not None:
+                continue
+            if (best is None or head < best) and self._can_run(session, demand):
+                best = head
+        return best
+
+    def _can_run(self, session: Session, demand: Demand) -> bool:
+        return fits(session, demand) and (not demand[5] or self._follows_paths(session.session))
+
+    def _head(self, group: Group, demand: Demand) -> Head | None:
+        """Return the first valid entry of a queue, and discard the stale entries before it."""
+        queue = group.queues.get(demand, [])
+        while queue and self._row(queue[0], demand) is None:
+            heapq.heappop(queue)
+        if queue:
+            return queue[0]
+        group.queues.pop(demand, None)
+        group.queues_max.pop(demand, None)
+        return None
+
+    # ---- assignment rounds -------------------------------------------------------------------------------------------
+
+    def offer(self) -> None:
+        """Update the queues with the jobs and shared limits that have changed since the last call."""
+        changed = self._occurrences.changed
+        grown: dict[QueueKey, None] = {}
+        for key in changed:
+            index = self._occurrences.by_job.get(key)
+            if index is None or not index.ready:
+                continue
+            for head, demand in self._heads(index):
+                for group in self.groups.serving(*key):
+                    # Remove stale entries from each queue only once per call. The entries that this loop adds cannot be
+                    # stale.
+                    if (group.key, demand) not in grown:
+                        grown[(group.key, demand)] = None
+                        self._clear_stale(group, demand)
+                    heapq.heappush(group.queues.setdefault(demand, []), head)
+        changed.clear()
+        self._dirty |= grown
+        for limit in self._limits.opened:
+            self._dirty.update(self._limited.pop(limit, {}))
+        self._limits.opened.clear()
+
+    def next(self) -> tuple[Occurrence, Session] | None:
+        """Return the first occurrence that may start and its worker, or None if there is no such pair.
+
+        The same pair is returned again until the caller starts, ends or delays the occurrence.
+        """
+        self.offer()
+        for key in self._dirty:
+            self._nominate(key)
+        self._dirty.clear()
+        # The entry that ``_nominate`` last returned. It is known to be valid, so the loop does not validate it again.
+        just_checked = None
+        while self._candidates:
+            turn, head, count, key = self._candidates[0]
+            if self._candidate_of.get(key) == head:
+                now = self._turn(head[3])
+                # The tenant has started a run since this entry was added, so move the entry back to the tenant's new
+                # turn.
+                if now > turn:
+                    heapq.heapreplace(self._candidates, (now, head, count, key))
+                    continue
+                row = self._of(head) if head is just_checked else self._row(head, key[1])
+                worker = None if row is None or self._is_limited(key) else self._worker_for(row, key[1])
+                if row is not None and worker is not None:
+                    return row, worker
+                del self._candidate_of[key]
+                if row is None:
+                    heapq.heappop(self._candidates)
+                    just_checked = self._nominate(key)
+                    continue
+            heapq.heappop(self._candidates)
+        return None
+
+    def _is_limited(self, key: QueueKey) -> bool:
+        """Return whether a shared limit blocks the queue.
+
+        A blocked queue is remembered in ``_limited``, so that it is checked again when the limit has capacity.
+        """
+        (tenant, _), demand = key
+        limit = self._limits.blocking_limit(tenant, demand[3])
+        if limit is not None:
+            self._limited.setdefault(self._limits.watch(limit), {})[key] = None
+        return limit is not None
+
+    def _nominate(self, key: QueueKey) -> Head | None:
+        """Add the first entry of a queue to the candidates for the next start, and return that entry."""
+        group = self.groups.table.get(key[0])
+        head = None if group is None else self._head(group, key[1])
+        if head is not None and self._candidate_of.get(key) != head:
+            self._candidate_of[key] = head
+            self._count += 1  # a unique tie-breaker, so that the heap never compares queue keys
+            heapq.heappush(self._candidates, (self._turn(head[3]), head, self._count, key))
+        return head
+
+    def is_idle(self) -> bool:
+        """Return whether there is nothing new to match with workers, which is the case after most requests."""
+        return not (
+            self._occurrences.changed or self._limits.opened or self._dirty or self._candidates or self._no_free_worker
+        )
+
+    def begin_round(self) -> None:
+        self._no_free_worker.clear()
+        if not self._candidates:
+            return
+        # Sort the candidates again, because the order of tenants may have changed since the last round. ``Tenants``
+        # remembers a limited number of run starts, and a tenant whose last start it has forgotten moves to the front.
+        self._candidates = [(self._turn(head[3]), head, count, key) for _, head, count, key in self._candidates]
+        heapq.heapify(self._candidates)
+
+    def on_assigned(self, session: str) -> None:
+        """Update a worker's position in its group after it was assigned an occurrence."""
+        self._list_free(session)
+
+    def _worker_for(self, row: Occurrence, demand: Demand) -> Session | None:
+        """Return the least busy worker that can run the occurrence."""
+        best: Free | None = None
+        for group in self.groups.serving(row.tenant, row.job):
+            if (group.key, demand) in self._no_free_worker:
+                continue
+            free = self._first_free(group, demand)
+            if free is None:
+                self._no_free_worker[(group.key, demand)] = None
+            elif best is None or free < best:
+                best = free
+        return None if best is None else self._session(best[2])
+
+    def _first_free(self, group: Group, demand: Demand) -> Free | None:
+        passed: list[Free] = []
+        found: Free | None = None
+        while group.free and found is None:
+            free = group.free[0]
+            session = self._session(free[2])
+            if session is None or free[2] not in group.members or self._free(free[2]) != free:
+                heapq.heappop(group.free)
+            elif self._can_run(session, demand) and not (demand[4] and session.session in self._slash_workers):
+                found = free
+            else:
+                passed.append(heapq.heappop(group.free))
+        for free in dict.fromkeys(passed):
+            heapq.heappush(group.free, free)
+        return found
+
+    # ---- polling sessions --------------------------------------------------------------------------------------------
+
+    def poll(self, session: Session, jobs: Iterable[str]) -> Occurrence | None:
+        """Return the first occurrence of these jobs that may start and that the session can run."""
+        key = (session.tenant, tuple(sorted(dict.fromkeys(jobs))))
+        self.offer()
+        group = self._group(key)
+        self._polled.pop(key, None)
+        self._polled[key] = None
+        head = self._best(group, session)
+        if len(self._polled) > POLLED_GROUPS_MAX:
+            oldest = next(iter(self._polled))
+            del self._polled[oldest]
+            self._drop_if_unused(self.groups.table[oldest])
+        return None if head is None else self._of(head)
+
+    # ---- reads ---------------------------------------------------------------------------------------------------
+
+    def workers_of(self, job: Job, canary: bool | None) -> list[str]:
+        """Return the sessions that serve the job and match its selector.
+
+        ``canary`` selects the canary workers (True), the other workers (False), or both (None).
+        """
+        demands = [demand_of(job, each) for each in (False, True) if canary in (None, each)]
+        return [
+            member
+            for group in self.groups.serving(job.tenant, job.name)
+            for member in group.members
+            if (session := self._session(member)) is not None and any(fits(session, demand) for demand in demands)
+        ]
+
+
+def needed_limits(job: Job) -> tuple[str, ...]:
+    """Return the shared limits that the job's runs use. A shadow job uses none, because it never runs."""
+    limits: tuple[str, ...] = job.spec.limits
+    return () if limits and job.spec.mode is Mode.SHADOW else limits
+
+
+def demand_of(job: Job, canary: bool, plain_keys: bool = False, paths: bool = False) -> Demand:
+    return (job.spec.selector, job.spec.canary, canary, needed_limits(job), plain_keys, paths)
+
+
+def fits(session: Session, demand: Demand) -> bool:
+    """Return whether the session matches the job's selector and its canary requirement.
+
+    If the job has a canary rollout, canary occurrences need a canary worker, and the others need a non-canary worker.
+    """
+    selector, canary, wanted = demand[:3]
+    if canary is not None and ((canary.label, canary.value) in session.labels) != wanted:
+        return False
+    return not selector or all(_attribute(session, key) in values for key, values in selector)
+
+
+def _attribute(session: Session, key: str) -> str | None:
+    if key in ("agent", "version", "host"):
+        value: str = getattr(session, key)
+        return value
+    return next((value for label, value in session.labels if label == key), None)

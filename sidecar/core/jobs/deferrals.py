@@ -1,0 +1,45 @@
+"""The delay after a deferral.
+
+Rules
+  * A delay that a handler or a provider requests is a lower bound. If it passes the starting deadline, the occurrence
+    is missed immediately.
+  * Consecutive deferrals back off: the delay is at least 1 s, 2 s, 4 s and so on, up to a minute or the job's longest
+    backoff. Without a requested delay, the job's own backoff applies. A new step, effect or checkpoint restarts both.
+  * A handler that chooses a delay of at least ``POLL_MIN_MS`` is polling, and gets that delay every time.
+  * A backoff or a guessed delay is shortened so that the occurrence can still start before its deadline.
+  * A budget stop does not count as a consecutive deferral.
+
+Older feature levels
+  * Below level 3, a requested delay never grows, nothing restarts the job's backoff, and no delay is shortened.
+"""
+
+from __future__ import annotations
+
+from sidecar.core.commands import DelaySource, FailRun
+from sidecar.core.jobs.occurrence_rows import Occurrence, backoff_ms
+from sidecar.core.jobs.specification import Retry
+
+DELAY_MIN_MS, POLL_MIN_MS, BACKOFF_MAX_MS = 1_000, 5_000, 60_000
+DOUBLINGS_MAX = 32
+
+
+def backs_off(command: FailRun, level: int) -> bool:
+    """Return whether a deferral counts toward the backoff of consecutive deferrals."""
+    return level >= 3 and not command.needed
+
+
+def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, level: int) -> int:
+    """Return the delay before jitter. ``row`` already counts this deferral, and must start within ``left_ms``."""
+    named_ms, source = command.retry_after_ms, command.delay_source
+    if not backs_off(command, level):
+        return max(named_ms or backoff_ms(retry, row, step=row.postponed), DELAY_MIN_MS)
+    if not named_ms:
+        wanted_ms = backoff_ms(retry, row, step=row.deferrals_in_a_row)
+    elif named_ms >= POLL_MIN_MS and source in (DelaySource.UNKNOWN, DelaySource.HANDLER):
+        wanted_ms = named_ms
+    else:
+        doubled_ms = DELAY_MIN_MS << min(row.deferrals_in_a_row - 1, DOUBLINGS_MAX)
+        wanted_ms = max(named_ms, min(doubled_ms, max(BACKOFF_MAX_MS, retry.max_ms)))
+    if wanted_ms >= left_ms:
+        wanted_ms = left_ms * 3 // 4
+    return max(wanted_ms, 0 if source is DelaySource.GUESS else named_ms, DELAY_MIN_MS)

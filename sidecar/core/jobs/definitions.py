@@ -1,0 +1,326 @@
+"""Job definitions that come from the code of agents.
+
+Rules
+  * A job's definitions are ordered by when the cluster first saw them. Sending a known definition again does not make
+    it newer.
+  * The newest definition of any live session is the active one. Restarting an old replica therefore changes nothing.
+    After a rollback of the code, the old definition becomes active when the last session with the new one ends.
+  * A new definition updates only the fields that differ from the previous definition. Changes made outside of the code
+    are kept, unless the definition has ``replaces`` set.
+  * An older definition can become active again. It then does not overwrite fields that were edited outside of the code
+    after the cluster first saw that definition. So an operator's change or rollback survives while old and new replicas
+    restart in any order. A field stops counting as edited when a new definition changes it.
+  * After an operator deletes a job, the definitions known so far cannot create it again (tombstones.py).
+  * A definition never changes a protected job. It becomes active without an effect, so it does not take effect later
+    when the protection is removed.
+  * A job that was not created by code stays unchanged until the code changes.
+  * A definition stays pending while its job has past due times that the leader has not processed, or while there is no
+    capacity for the definition.
+
+Older feature levels
+  * Below level 3, edited fields are not recorded, and a delete blocks nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core import bounds
+from sidecar.core.commands import ApplyJobs, DefineJob, DeleteJob, JobDefinition
+from sidecar.core.coordination.sessions import Sessions
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.jobs import protection
+from sidecar.core.jobs.jobs import BY_CODE, Job, Jobs, size_of
+from sidecar.core.jobs.specification import JobSpec, Retry
+from sidecar.core.jobs.tombstones import Tombstones
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import EndedSession, Handlers, Part
+from sidecar.core.kernel.results import AppliedJob, JobChange, JobsApplied, Refused
+from sidecar.core.kernel.snapshot import Saved, Table
+
+# How many unused definitions each job keeps. If an old replica restarts and sends one of them, the cluster recognizes
+# it as old, so it does not replace a newer definition.
+REMEMBERED_MAX = 5
+
+
+class Definition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    tenant: str
+    name: str
+    number: int  # counts the job's definitions in the order in which the cluster first saw them
+    spec: JobSpec
+    # True for the active definition, which is the last one that was applied to the job.
+    counts: bool = False
+    # The fields, such as "retry.attempts_max", that were edited outside of the code after the cluster first saw this
+    # definition. Sorted.
+    edited: Annotated[tuple[str, ...], Since(3)] = ()
+
+
+class Definer(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """A row that records which definition of a job one session has sent."""
+
+    session: str
+    tenant: str
+    name: str
+    number: int
+    agent: str
+    replaces: bool = False
+    identity: Annotated[str, Since(3)] = ""
+
+
+DEFINITIONS = Table(17, list[Definition], since=2)
+DEFINERS = Table(18, list[Definer], since=2)
+
+
+class Definitions(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._sessions, self._jobs = context.part(Sessions), context.part(Jobs)
+        self._tombstones = context.part(Tombstones)
+        self._bytes = context.part(Tenants).usage["job_bytes"]
+        # For each job: its definitions in order of number, and the sessions that define it.
+        self._known: dict[Key, dict[int, Definition]] = {}
+        self._definers: dict[Key, dict[str, Definer]] = {}
+        # Derived: the jobs that each session defines, and the jobs whose newest definition is pending.
+        self._of_session: dict[str, dict[Key, None]] = {}
+        self._waiting: dict[Key, None] = {}
+        for row in context.stored.rows(DEFINITIONS):
+            self._known.setdefault((row.tenant, row.name), {})[row.number] = row
+            self._bytes.add(row.tenant, size_of(row.spec))
+        for definer in context.stored.rows(DEFINERS):
+            self._add(definer)
+        for key in self._definers:
+            self._update_pending(key)
+
+    def handlers(self) -> Handlers:
+        return {DefineJob: self.define}
+
+    def collect_state(self) -> Saved:
+        return {
+            DEFINITIONS: [row for rows in self._known.values() for row in rows.values()],
+            DEFINERS: [row for rows in self._definers.values() for row in rows.values()],
+        }
+
+    # ---- commands ------------------------------------------------------------------------------------------------
+
+    def define(self, command: DefineJob) -> JobsApplied | Refused:
+        session = self._sessions.find(command.tenant, command.session)
+        if isinstance(session, Refused):
+            return session
+        if command.spec.protected:
+            return protection.reject_option(command.name, "protected")
+        key = (command.tenant, command.name)
+        if key not in self._jobs.table and (refusal := self._tombstones.reject_if_blocked(key, command.spec)):
+            return refusal
+        known = self._known.get(key, {})
+        received = next((row for row in known.values() if row.spec == command.spec), None)
+        if received is None:
+            received = self._new_definition(key, command.spec)
+        definer = Definer(
+            session=session.session,
+            tenant=key[0],
+            name=key[1],
+            number=received.number,
+            agent=session.agent or session.session,
+            replaces=command.replaces,
+            identity=command.identity,
+        )
+        others = [row for row in self._definers.get(key, {}).values() if row.session != session.session]
+        newest = max([*others, definer], key=_rank)
+        applied = self._apply_definition(key, newest, {**known, received.number: received}[newest.number])
+        if isinstance(applied, Refused):
+            return applied
+        if received.number not in known:
+            self._known.setdefault(key, {})[received.number] = received
+            self._bytes.add(received.tenant, size_of(received.spec))
+        self._add(definer)
+        self._activate(key, newest.number)
+        return applied
+
+    def _new_definition(self, key: Key, spec: JobSpec) -> Definition:
+        """Return a numbered row for a definition that is not stored yet.
+
+        If the job's tombstone lists the definition, the definition gets its old number back.
+        """
+        old_number, edited = self._tombstones.number_of(key, spec), []
+        # The job was deleted, and an apply or a rollback has set its specification since. Mark the fields that differ
+        # as edited, so that this old definition does not overwrite them.
+        if old_number and not self._is_from_code(key):
+            edited = sorted(_changed_fields(spec, self._jobs.table[key].spec))
+        number = old_number or self._next_number(key)
+        return Definition(tenant=key[0], name=key[1], number=number, spec=spec, edited=tuple(edited))
+
+    def _next_number(self, key: Key) -> int:
+        return max(self._tombstones.last_number(key), max(self._known.get(key, {}), default=0)) + 1
+
+    def _apply_definition(self, key: Key, newest: Definer, definition: Definition) -> JobsApplied | Refused:
+        """Update the job with the fields that the newest definition has changed."""
+        job = self._jobs.table.get(key)
+        before = next((row for row in self._known.get(key, {}).values() if row.counts), None)
+        spec = definition.spec
+        # The schedule has a relative time such as "in 90 seconds", which became an absolute time when this definition
+        # was first applied. Keep that absolute time, so that the 90 seconds do not start again.
+        if job is not None and definition.counts and spec.schedule.after_ms >= 0:
+            spec = replace(spec, schedule=job.spec.schedule)
+        if job is not None and not newest.replaces:
+            base = before.spec if before is not None else job.spec if self._is_from_code(key) else spec
+            spec = _merge(base, job.spec, spec, definition.edited)
+        if job is not None and (spec == job.spec or job.spec.protected):
+            same = AppliedJob(*key, JobChange.UNCHANGED, job.revision)
+            return JobsApplied(jobs=(same,), revision=self._context.revision)
+        wanted = JobDefinition(tenant=key[0], name=key[1], spec=spec)
+        applied = self._jobs.apply(ApplyJobs(jobs=(wanted,), actor=newest.agent, reason=BY_CODE), newest.identity)
+        if job is not None and not isinstance(applied, Refused) and definition.number not in self._known.get(key, {}):
+            overwritten = _changed_fields(job.spec, spec)
+            self._set_edited(key, lambda row: (each for each in row.edited if each not in overwritten))
+        return applied
+
+    def _is_from_code(self, key: Key) -> bool:
+        """Return whether an agent's code made the job's current revision."""
+        return self._jobs.revisions[key][-1].reason == BY_CODE
+
+    # ---- decisions of operators ----------------------------------------------------------------------------------
+
+    def on_edited(self, job: Job, spec: JobSpec) -> None:
+        """Mark the fields that an apply or a rollback changes as edited, so no known definition overwrites them."""
+        key = (job.tenant, job.name)
+        if key in self._known and not self._legacy_forgets_edits():
+            changed = _changed_fields(job.spec, spec)
+            self._set_edited(key, lambda row: (*row.edited, *changed))
+
+    def _set_edited(self, key: Key, fields_of: Callable[[Definition], Iterable[str]]) -> None:
+        known = self._known.get(key, {})
+        for number, row in known.items():
+            known[number] = replace(row, edited=tuple(sorted(dict.fromkeys(fields_of(row)))))
+
+    def can_block(self, key: Key) -> bool:
+        return key in self._known or self._is_from_code(key) or self._tombstones.get(key) is not None
+
+    def block(self, command: DeleteJob) -> bool:
+        """Leave a tombstone for a job that is about to be deleted. Return False if no code has defined the job."""
+        key = (command.tenant, command.name)
+        specs = {number: row.spec for number, row in self._known.get(key, {}).items()}
+        # Feature level 1 stored no definitions. For a job that code defined back then, block its current specification.
+        if not specs and self._is_from_code(key):
+            specs = {self._next_number(key): self._jobs.table[key].spec}
+        return self._tombstones.add(command, specs)
+
+    # ---- cleanup -------------------------------------------------------------------------------------------------
+
+    def end_session(self, ended: EndedSession) -> None:
+        for key in self._of_session.pop(ended.session, {}):
+            definers = self._definers[key]
+            del definers[ended.session]
+            if not definers:
+                del self._definers[key]
+            self._update_pending(key)
+            self._trim(key)
+
+    def apply_pending(self) -> None:
+        """Retry the pending definitions. This runs after each request, because a request may unblock them."""
+        for key in sorted(self._waiting) if self._waiting else ():
+            # An earlier iteration of this loop deleted this job to free capacity for another job.
+            if key not in self._waiting:
+                continue
+            newest = self._newest(key)
+            if not isinstance(self._apply_definition(key, newest, self._known[key][newest.number]), Refused):
+                self._activate(key, newest.number)
+
+    def job_gone(self, key: Key, *, keep_tombstone: bool) -> None:
+        """Drop the definitions of a deleted job. Without a tombstone, any definition creates the job again."""
+        if not keep_tombstone:
+            self._tombstones.remove(key)
+        for row in self._known.pop(key, {}).values():
+            self._bytes.add(row.tenant, -size_of(row.spec))
+        for session in self._definers.pop(key, {}):
+            del self._of_session[session][key]
+        self._waiting.pop(key, None)
+
+    # ---- reads ---------------------------------------------------------------------------------------------------
+
+    def of(self, key: Key) -> tuple[bool, int]:
+        """Return whether code has ever defined the job, and how many live sessions define it."""
+        return key in self._known, len(self._definers.get(key, ()))
+
+    # ---- the tables ----------------------------------------------------------------------------------------------
+
+    def _newest(self, key: Key) -> Definer:
+        return max(self._definers[key].values(), key=_rank)
+
+    def _update_pending(self, key: Key) -> None:
+        """Mark the job as pending if its newest definition is not active yet, and unmark it otherwise."""
+        if key in self._definers and not self._known[key][self._newest(key).number].counts:
+            self._waiting[key] = None
+        else:
+            self._waiting.pop(key, None)
+
+    def _add(self, definer: Definer) -> None:
+        key = (definer.tenant, definer.name)
+        self._definers.setdefault(key, {})[definer.session] = definer
+        self._of_session.setdefault(definer.session, {})[key] = None
+
+    def _activate(self, key: Key, number: int) -> None:
+        self._known[key] = {each: replace(row, counts=each == number) for each, row in self._known[key].items()}
+        self._waiting.pop(key, None)
+        self._trim(key)
+
+    def _trim(self, key: Key) -> None:
+        known = self._known.get(key, {})
+        used = {row.number: None for row in self._definers.get(key, {}).values()}
+        unused = [row for row in known.values() if row.number not in used and not row.counts]
+        for row in unused[: max(0, len(unused) - REMEMBERED_MAX)]:
+            del known[row.number]
+            self._bytes.add(row.tenant, -size_of(row.spec))
+
+    # ---- older feature levels ------------------------------------------------------------------------------------
+
+    def _legacy_forgets_edits(self) -> bool:
+        return self._context.level < 3
+
+
+def _rank(row: Definer) -> tuple[int, bool, str]:
+    """Return the sort key that decides which session's definition applies; the highest key wins.
+
+    If two sessions have the same definition, the one that has ``replaces`` set wins.
+    """
+    return row.number, row.replaces, row.session
+
+
+S = TypeVar("S", bound=msgspec.Struct)
+
+
+def _merge(base: JobSpec, present: JobSpec, new: JobSpec, edited: tuple[str, ...]) -> JobSpec:
+    """Return ``present``, updated with the fields in which ``new`` differs from ``base``.
+
+    The ``edited`` fields keep their present values. If the merged specification is invalid, return ``present`` if it
+    has such edits, and otherwise ``new``.
+    """
+    merged = _with_changes(base, present, new, edited)
+    if not bounds.specification_problem(merged):
+        return merged
+    return present if edited else new
+
+
+def _with_changes(base: S, present: S, new: S, edited: tuple[str, ...], prefix: str = "") -> S:
+    changes: dict[str, Any] = {}
+    for name in base.__struct_fields__:
+        was, there, wanted = getattr(base, name), getattr(present, name), getattr(new, name)
+        if was != wanted and prefix + name not in edited:
+            is_nested = isinstance(wanted, Retry)
+            changes[name] = _with_changes(was, there, wanted, edited, f"{name}.") if is_nested else wanted
+    return replace(present, **changes)
+
+
+def _changed_fields(before: S, after: S, prefix: str = "") -> list[str]:
+    """Return the names of the fields that differ, in the form that ``Definition.edited`` uses."""
+    names: list[str] = []
+    for name in before.__struct_fields__:
+        was, now = getattr(before, name), getattr(after, name)
+        if was != now:
+            names += _changed_fields(was, now, f"{name}.") if isinstance(now, Retry) else [prefix + name]
+    return names

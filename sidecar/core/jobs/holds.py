@@ -1,0 +1,123 @@
+"""Holds: how an occurrence whose outcome is UNKNOWN gets an outcome or another attempt.
+
+Rules
+  * An operator can resolve an unknown outcome, or retry the occurrence unless a kill switch covers the job. The command
+    must name the occurrence's last attempt, so a stale decision is rejected.
+  * An effect is in doubt if nobody knows whether it happened. An occurrence that is held for such effects continues
+    automatically once all of them are resolved. If the occurrence was cancelled or its job was deleted, it ends as
+    cancelled instead.
+  * An at-most-once occurrence, or an occurrence under a kill switch, stays held until an operator continues it.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.commands import OccurrenceResolution, ResolveOccurrence, SwitchMode
+from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.jobs.jobs import Jobs, job_not_found
+from sidecar.core.jobs.occurrence_rows import (
+    IN_DOUBT,
+    IN_DOUBT_CANCELLED,
+    SETTLED,
+    Occurrence,
+    OccurrenceState,
+    append_to_timeline,
+    is_canary,
+)
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.specification import Delivery
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done, Reason, Refused
+
+
+class Holds(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._jobs, self._switches = context.part(Jobs), context.part(Switches)
+        self._occurrences = context.part(Occurrences)
+
+    def handlers(self) -> Handlers:
+        return {ResolveOccurrence: self.resolve}
+
+    def resolve(self, command: ResolveOccurrence) -> Done | Refused:
+        row = self._occurrences.table.get((command.tenant, command.job, command.due_ms, command.sequence))
+        if row is None:
+            return occurrence_not_found(command.job)
+        refusal = self._check_resolution(row, command)
+        if refusal is not None:
+            return refusal
+        retry = command.resolution is OccurrenceResolution.RETRY
+        state = OccurrenceState.RETRYING if retry else OccurrenceState[command.resolution.name]
+        row = replace(row, result=command.result, error=command.error)
+        return Done(
+            revision=self._leave_unknown(row, state, f"resolved by {command.actor}", command.actor, command.reason)
+        )
+
+    def _leave_unknown(self, row: Occurrence, state: OccurrenceState, ended_for: str, actor: str, reason: str) -> int:
+        """Give an occurrence whose outcome is unknown another attempt (RETRYING), or an outcome."""
+        cause = "retry" if state is OccurrenceState.RETRYING else state.name.lower()
+        step = self._occurrences.new_timeline_entry("resolved", row.attempt, cause=cause, actor=actor, reason=reason)
+        row = replace(row, held=False, cancelled_for="", steps=append_to_timeline(row.steps, step))
+        key = (row.tenant, row.job)
+        self._jobs.count(key, OccurrenceState.UNKNOWN.name.lower(), -1)
+        if state is OccurrenceState.RETRYING:
+            canary = is_canary(self._jobs.table[key].spec, *key, row.due_ms)
+            ready_ms = max(self._context.now_ms, row.ready_ms if row.reason == IN_DOUBT else 0)
+            again = replace(row, state=state, canary=canary, reason="", ready_ms=ready_ms)
+            self._occurrences.queue(replace(again, ended_ms=0, ended_wall_ms=0, expires_ms=0))
+        else:
+            self._occurrences.put_ended(row, state, ended_for)
+        revision = self._occurrences.emit(Kind.OCCURRENCE_RESOLVED, row, cause=cause, actor=actor, reason=reason)
+        self._occurrences.trim_history(key)
+        return revision
+
+    def on_doubts_settled(self, occurrence: ProgressKey, actor: str, reason: str) -> None:
+        """Continue an occurrence once none of its effects is in doubt any more, unless an operator must decide."""
+        for row in self._occurrences.sharing_progress(occurrence):
+            if not row.held or row.reason not in (IN_DOUBT, IN_DOUBT_CANCELLED):
+                continue
+            job, switch = self._jobs.table.get((row.tenant, row.job)), self._switches.effective(row.tenant, row.job)
+            if row.cancelled_for or job is None:
+                self._leave_unknown(row, OccurrenceState.CANCELLED, row.cancelled_for or "job_deleted", actor, reason)
+            elif job.spec.delivery is Delivery.AT_MOST_ONCE:
+                self._occurrences.put(replace(row, reason=f"{SETTLED}: at most once"))
+            elif switch is not None and switch.mode is SwitchMode.KILL:
+                self._occurrences.put(replace(row, reason=f"{SETTLED}: killed"))
+            else:
+                why = f"the last doubt was settled ({reason})"
+                self._leave_unknown(replace(row, result=b"", error=""), OccurrenceState.RETRYING, "", actor, why)
+
+    def hold_for_operator(self, reason: str) -> None:
+        """Require an operator's decision for every occurrence that is held for effects in doubt.
+
+        These occurrences no longer continue automatically when their effects are resolved.
+        """
+        for key in self._occurrences.held_keys():
+            if self._occurrences.table[key].reason == IN_DOUBT:
+                self._occurrences.put(replace(self._occurrences.table[key], reason=reason))
+
+    def _check_resolution(self, row: Occurrence, command: ResolveOccurrence) -> Refused | None:
+        facts = (("state", row.state.name), ("attempt", str(row.attempt)))
+        if row.state is not OccurrenceState.UNKNOWN:
+            message = f"only an unknown outcome can be resolved, and this one is {row.state.name.lower()}"
+            return Refused(reason=Reason.OCCURRENCE_NOT_HELD, message=message, facts=facts)
+        if row.attempt != command.attempt:
+            message = f"attempt {command.attempt} is not its last one, which is {row.attempt}"
+            return Refused(reason=Reason.ATTEMPT_STALE, message=message, facts=facts)
+        if command.resolution is not OccurrenceResolution.RETRY:
+            return None
+        if (row.tenant, row.job) not in self._jobs.table:
+            return job_not_found(row.job)
+        switch = self._switches.effective(row.tenant, row.job)
+        return (
+            switched_off(switch, self._context.level) if switch is not None and switch.mode is SwitchMode.KILL else None
+        )
+
+
+def occurrence_not_found(job: str) -> Refused:
+    message = f"job {job} has no such occurrence: it never was, or its history is over"
+    return Refused(reason=Reason.OCCURRENCE_NOT_FOUND, message=message, facts=(("job", job),))

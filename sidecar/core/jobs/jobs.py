@@ -1,0 +1,759 @@
+"""Jobs: their specifications and revisions, and the order in which the leader settles their due times.
+
+The leader *settles* a due time once that time has come: it creates an occurrence, or records the time as missed.
+
+Rules
+  * Due times are UTC wall time. All durations are measured in cluster time. The core does not compute due times: the
+    leader does, and proposes them in ``SettleDue``.
+  * A settlement is a compare-and-set on the job's revision and ``settled_ms``, and is ignored if either differs. So
+    each due time is handled once, despite leader changes, repeated proposals and clock jumps.
+  * A new job or a new schedule starts at the wall time of the apply. Earlier times are never due.
+  * As an exception, a one-shot job whose time has just passed is due immediately, because the clocks of the caller and
+    the leader can differ. If a job is changed back to a one-shot time that was already settled, the job
+    does not run again.
+  * A relative one-shot time ("in 90 seconds") counts from the log entry that applies the job.
+  * While a job has unsettled due times, changing its schedule or deleting it is rejected with JOB_BEHIND. The request
+    can be retried, because that rejection is not cached. The rule also holds while the job is paused, drained or
+    killed, because skipped due times are recorded. A change that keeps the schedule does not affect due times.
+  * ``ApplyJobs`` is atomic. A specification that equals the current one changes nothing, whatever revision was
+    expected. A rollback creates a new revision with an old specification.
+  * A job with ``remove_when_over`` is deleted once it will never be due again and its history has expired. It is
+    deleted before its history expires if a new job needs the capacity, unless it is protected (protection.py).
+  * A job can be expected to succeed within some time after each due time. The success of that occurrence, or of a later
+    one, meets the expectation. An occurrence that a switch stopped is not expected to succeed.
+  * Deleting a job cancels its waiting occurrences and interrupts its runs. Its history stays until it expires.
+  * If changes of a job need an approval, only an operator can delete it, and a job with an unapproved change is never
+    deleted automatically. Otherwise an agent could bypass the approval by creating the job again.
+  * While a change awaits approval, the last approved revision and the first change after it are kept, so that further
+    changes cannot hide them. A rollback to a revision that still awaits approval does not approve it.
+  * ``approval.notify`` is trusted if an operator has introduced the target, or has confirmed it (approvals.py). An
+    operator's edit or rollback that merely carries an agent's target along does not make it trusted. The trusted
+    target outlasts an agent's change of it, unless a person approves that change.
+
+Older feature levels
+  * Below level 3, neither identities, the last approved revision nor trusted targets are recorded.
+  * At level 1, a one-shot time that has passed is never due, jobs are not deleted automatically, ``last_success_ms`` is
+    not recorded, and snapshots store the current specification twice.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Annotated, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.commands import ApplyJobs, DeleteJob, JobDefinition, RollbackJob, SetSwitch, Settlement, SetTzdata
+from sidecar.core.coordination.tenants import Tenants, Usage
+from sidecar.core.jobs import protection
+from sidecar.core.jobs.approval_policies import notify_of, within_ms_of
+from sidecar.core.jobs.specification import Approval, JobSpec, Mode, Required, Schedule, ScheduleKind
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, round_robin
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import AppliedJob, Done, JobChange, JobRolledBack, JobsApplied, Reason, Refused
+from sidecar.core.kernel.snapshot import Saved, Table, Value
+
+NOT_COMPUTED = -1
+# The suggested retry delay for JOB_BEHIND. It is short, because the leader processes due times promptly.
+BEHIND_RETRY_DELAY_MS = 100
+# Each job revision counts this many bytes against ``job_bytes_max``, in addition to its texts and its payload.
+REVISION_OVERHEAD_BYTES = 512
+# The reason recorded on a job revision that an agent's code created.
+BY_CODE = "defined by the code of an agent"
+
+# The capacity that applying some job definitions would take, as (number of jobs, bytes) for each tenant.
+Growth = Mapping[str, tuple[int, int]]
+
+
+class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """A job at its current revision. Wall times are UTC milliseconds."""
+
+    tenant: str
+    name: str
+    revision: int
+    spec: JobSpec
+    created_wall_ms: int
+    changed_wall_ms: int
+    changed_by: str
+    # The leader has processed every due time up to this wall time: each became an occurrence or was missed.
+    settled_ms: int
+    # 0 if the job is never due again. NOT_COMPUTED until the leader has computed the time.
+    next_due_ms: int = NOT_COMPUTED
+    # The wall time since which the job has been in shadow mode or has had a canary. 0 if neither applies.
+    flag_since_ms: int = 0
+    # The value of the cluster's kill counter (kill epoch) after this job was last killed. A run receipt with a lower
+    # value predates that kill, and is rejected.
+    kill_floor: int = 0
+    # The number of occurrences with each outcome, over the job's lifetime.
+    succeeded: int = 0
+    failed: int = 0
+    skipped: int = 0
+    missed: int = 0
+    cancelled: int = 0
+    unknown: int = 0
+    last_success_ms: Annotated[int, Since(2)] = 0
+    # Failures since the last success or automatic pause. Counted only if the job has ``pause_after_failures``.
+    failed_in_row: Annotated[int, Since(2)] = 0
+    # The file from which the job was last applied.
+    source: Annotated[str, Since(2)] = ""
+    # Used if the job must succeed by a deadline. Due times up to this wall time have met that deadline or are exempt
+    # from it, so they are never reported as late.
+    met_ms: Annotated[int, Since(2)] = 0
+    # While a change to the job awaits approval, the approval policy that the job had before the change. Otherwise None.
+    unapproved: Annotated[Approval | None, Since(2)] = None
+    # While a change awaits approval, the revision before the first such change. 0 if it was made below level 3.
+    approved_revision: Annotated[int, Since(3)] = 0
+    # The ``approval.notify`` target that an operator has chosen. No other target of the job gets approval links.
+    trusted_notify: Annotated[str, Since(3)] = ""
+    # If an agent has shortened ``approval.within``, the earlier value. Requests to exceed a budget still use it.
+    within_floor_ms: Annotated[int, Since(3)] = 0
+
+    @property
+    def is_over(self) -> bool:
+        """True if the job will not be due again and may be deleted automatically."""
+        return (
+            self.spec.remove_when_over
+            and not self.next_due_ms
+            and self.spec.schedule.kind is not ScheduleKind.MANUAL
+            and self.unapproved is None
+        )
+
+
+class JobRevision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    tenant: str
+    name: str
+    revision: int
+    spec: JobSpec
+    wall_ms: int
+    actor: str
+    reason: str = ""
+    rolled_back_to: int = 0
+    # The authenticated author. ``actor`` is only the name that the caller has stated.
+    identity: Annotated[str, Since(3)] = ""
+    # True if an operator has chosen this revision's ``approval.notify``.
+    notify_trusted: Annotated[bool, Since(3)] = False
+
+
+# Snapshots store this placeholder instead of the specification of a job's current revision. The job's own row holds the
+# same specification, which would otherwise be stored twice.
+SAME_AS_JOB = JobSpec(owner="", runbook_url="", schedule=Schedule(kind=ScheduleKind.MANUAL))
+
+
+class RevisionRows:
+    """All stored revisions, for a snapshot. The rows are built lazily, because building all at once stalls the node."""
+
+    def __init__(self, revisions: Mapping[Key, tuple[JobRevision, ...]], *, repeat_spec: bool) -> None:
+        self._of_jobs, self._repeat_spec = list(revisions.values()), repeat_spec
+
+    def __len__(self) -> int:
+        return sum(map(len, self._of_jobs))
+
+    def __iter__(self) -> Iterator[JobRevision]:
+        for *earlier, present in self._of_jobs:
+            yield from earlier
+            yield present if self._repeat_spec else replace(present, spec=SAME_AS_JOB)
+
+
+JOBS = Table(9, list[Job])
+REVISIONS = Table(10, list[JobRevision])
+TZDATA = Value(7, str, "")
+
+
+class JobCallbacks(Protocol):
+    """The calls that ``Jobs`` makes to parts that are constructed after it. See wiring.py."""
+
+    @abstractmethod
+    def on_job_changed(self, job: Job) -> None:
+        """Apply a job's new revision to its existing occurrences."""
+
+    @abstractmethod
+    def on_edited(self, job: Job, spec: JobSpec) -> None:
+        """Record that an apply or a rollback is about to give the job this specification.
+
+        This is not called for changes that come from an agent's code.
+        """
+
+    @abstractmethod
+    def remove_job_if_idle(self, job: Job) -> None:
+        """Delete a job that will not be due again, unless it still has work to run.
+
+        Such work is an unfinished occurrence, or accepted work (such as a trigger) that is held for review.
+        """
+
+
+class Jobs(Part):
+    """The table of jobs and their revisions, with an index of their next due times."""
+
+    def __init__(self, context: Context, callbacks: JobCallbacks) -> None:
+        super().__init__(context)
+        self._callbacks = callbacks
+        self.tzdata = context.stored.value(TZDATA)
+        self.table = {(row.tenant, row.name): row for row in context.stored.rows(JOBS)}
+        # Each job's revisions, oldest first.
+        self.revisions: dict[Key, tuple[JobRevision, ...]] = {}
+        for revision in context.stored.rows(REVISIONS):
+            key = (revision.tenant, revision.name)
+            job = self.table[key]
+            if revision.revision == job.revision:
+                revision = replace(revision, spec=job.spec)
+            self.revisions[key] = (*self.revisions.get(key, ()), revision)
+        # The remaining attributes are derived from the tables.
+        usages = context.part(Tenants).usage
+        self._rows, self._bytes = usages["jobs"], usages["job_bytes"]
+        for key, kept in self.revisions.items():
+            self._rows.add(key[0], 1)
+            self._bytes.add(key[0], sum(size_of(each.spec) for each in kept))
+        self._order = SortedKeys(self.table)
+        self._over: Sorted[tuple[int, str, str]] = Sorted(
+            (row.changed_wall_ms, *key) for key, row in self.table.items() if row.is_over
+        )
+        self.expected = {key: None for key, row in self.table.items() if row.spec.is_expected}
+        # ``_due`` holds the computed next due times of all jobs. ``_due_of`` holds the same entries per tenant. It also
+        # lists the jobs whose next due time is NOT_COMPUTED, and these sort first.
+        self._due: Sorted[tuple[int, str, str]] = Sorted(
+            (row.next_due_ms, *key) for key, row in self.table.items() if row.next_due_ms > 0
+        )
+        self._due_of: dict[str, Sorted[tuple[int, str]]] = {}
+        for (tenant, name), row in self.table.items():
+            if row.next_due_ms:
+                self._due_of.setdefault(tenant, Sorted()).add((row.next_due_ms, name))
+
+    def handlers(self) -> Handlers:
+        return {ApplyJobs: self.apply, RollbackJob: self.rollback, SetTzdata: self.set_tzdata}
+
+    def collect_state(self) -> Saved:
+        return {
+            JOBS: list(self.table.values()),
+            REVISIONS: RevisionRows(self.revisions, repeat_spec=self._legacy_format()),
+            TZDATA: self.tzdata,
+        }
+
+    # ---- commands ------------------------------------------------------------------------------------------------
+
+    def apply(self, command: ApplyJobs, identity: str = "") -> JobsApplied | Refused:
+        """Create or update jobs atomically. All definitions are checked before any job changes.
+
+        ``identity`` names the author of a definition from code, whose request has no audited author.
+        """
+        by = self._context.by
+        definitions = [self._resolve(definition, by) for definition in command.jobs]
+        for definition in definitions:
+            job = self.table.get((definition.tenant, definition.name))
+            refusal = self._check_definition(definition, by)
+            if refusal is None and job is not None:
+                refusal = self._reject_if_behind(job, definition.spec.schedule)
+            if refusal is not None:
+                return refusal
+        refusal = self._check_capacity(definitions, self._rows, self._bytes, self._callbacks.remove_job_if_idle)
+        if refusal is not None:
+            return refusal
+        applied = tuple(self._apply(definition, command, identity) for definition in definitions)
+        for definition in definitions:
+            key = (definition.tenant, definition.name)
+            # The source decides which jobs an operator's prune deletes, so it is protected too.
+            if definition.source and not (definition.spec.protected and protection.is_agent(by)):
+                self.table[key] = replace(self.table[key], source=definition.source)
+        return JobsApplied(jobs=applied, revision=self._context.revision)
+
+    def check_apply(
+        self, command: ApplyJobs, by: Author, earlier: Growth, is_idle: Callable[[Job], bool]
+    ) -> Refused | None:
+        """Return the rejection that the command would get, or None. This changes nothing.
+
+        ``earlier`` is the capacity that the preceding commands of the same dry run would take.
+        """
+        definitions = [self._resolve(definition, by) for definition in command.jobs]
+        rows, sizes = self._rows.copy(), self._bytes.copy()
+        for tenant, (count, size) in earlier.items():
+            rows.add(tenant, count)
+            sizes.add(tenant, size)
+
+        def evict(job: Job) -> None:
+            if is_idle(job):
+                rows.add(job.tenant, -1)
+                sizes.add(job.tenant, -sum(size_of(each.spec) for each in self.revisions[(job.tenant, job.name)]))
+
+        refusal = next(filter(None, (self._check_definition(each, by) for each in definitions)), None)
+        return refusal or self._check_capacity(definitions, rows, sizes, evict)
+
+    def growth_of(self, command: ApplyJobs, earlier: Growth) -> Growth:
+        """Return ``earlier`` plus the jobs and bytes that the command would add.
+
+        The bytes of old revisions that the command would evict are subtracted.
+        """
+        growth = dict(earlier)
+        for definition in command.jobs:
+            kept = self.revisions.get((definition.tenant, definition.name), ())
+            if not kept or kept[-1].spec != definition.spec:
+                evicted = kept[: max(0, len(kept) + 1 - self._context.limits.job_revisions_max)]
+                count, size = growth.get(definition.tenant, (0, 0))
+                size += size_of(definition.spec) - sum(size_of(each.spec) for each in evicted)
+                growth[definition.tenant] = (count + (not kept), size)
+        return growth
+
+    def _spec_of(self, definition: JobDefinition) -> JobSpec | None:
+        job = self.table.get((definition.tenant, definition.name))
+        return None if job is None else job.spec
+
+    def _resolve(self, definition: JobDefinition, by: Author | None) -> JobDefinition:
+        spec = protection.effective_spec(self._spec_of(definition), definition.spec, by)
+        return self._with_absolute_time(replace(definition, spec=spec))
+
+    def _check_definition(self, definition: JobDefinition, by: Author | None) -> Refused | None:
+        mismatch = self._check_revision(definition)
+        return mismatch or protection.check_change(definition.name, self._spec_of(definition), definition.spec, by)
+
+    def _with_absolute_time(self, definition: JobDefinition) -> JobDefinition:
+        """Convert a relative one-shot time (``after_ms``) to an absolute time, counted from this log entry."""
+        schedule = definition.spec.schedule
+        if schedule.after_ms < 0:
+            return definition
+        dated = replace(schedule, at_ms=max(1, self._context.stamp.wall_ms + schedule.after_ms), after_ms=-1)
+        return replace(definition, spec=replace(definition.spec, schedule=dated))
+
+    def _check_revision(self, definition: JobDefinition) -> Refused | None:
+        job = self.table.get((definition.tenant, definition.name))
+        if job is not None and job.spec == definition.spec:
+            return None
+        found, expected = 0 if job is None else job.revision, definition.expected_revision
+        if expected not in (-1, found):
+            there_is = "there is none" if job is None else f"it has revision {found}"
+            wanted = f"revision {expected} was expected" if expected else "no such job was expected"
+            return _mismatch(definition.name, expected, found, f"{wanted}, {there_is}")
+        return None
+
+    def _apply(self, definition: JobDefinition, command: ApplyJobs, identity: str) -> AppliedJob:
+        tenant, name, spec = definition.tenant, definition.name, definition.spec
+        job = self.table.get((tenant, name))
+        if job is not None and job.spec == spec:
+            return AppliedJob(tenant, name, JobChange.UNCHANGED, job.revision)
+        if job is None:
+            updated, change = self._create(definition, command.actor), JobChange.CREATED
+        else:
+            if command.reason != BY_CODE:
+                self._callbacks.on_edited(job, spec)
+            marked = _mark_unapproved(job)
+            if marked.unapproved is not None and job.unapproved is None and not self._legacy_anonymous():
+                marked = replace(marked, approved_revision=job.revision)
+            updated, change = self._change(marked, spec, command.actor), JobChange.CHANGED
+        updated = self._track_policy(updated, job, from_code=command.reason == BY_CODE)
+        self._keep_revision(updated, command.actor, command.reason, cause=change.name.lower(), identity=identity)
+        return AppliedJob(tenant, name, change, updated.revision)
+
+    def _track_policy(self, job: Job, before: Job | None, *, from_code: bool = False) -> Job:
+        """Record which parts of a new revision's approval policy an operator has chosen, and store the job."""
+        if self._legacy_anonymous():
+            return job
+        by, notify = self._context.by, notify_of(job.spec)
+        by_operator = by is not None and by.role >= Role.OPERATOR and not from_code
+        trusted, floor_ms = job.trusted_notify, job.within_floor_ms
+        if by_operator and (before is None or notify != notify_of(before.spec)):
+            earlier = [
+                each for each in self.revisions.get((job.tenant, job.name), ()) if notify_of(each.spec) == notify
+            ]
+            if not notify or not earlier or earlier[-1].notify_trusted:
+                trusted = notify
+        if before is not None and within_ms_of(job.spec) != within_ms_of(before.spec):
+            floor_ms = 0 if by_operator else floor_ms or within_ms_of(before.spec)
+        job = replace(job, trusted_notify=trusted, within_floor_ms=floor_ms)
+        self.put(job)
+        return job
+
+    def trust_notify(self, job: Job) -> None:
+        """Record that an operator has confirmed the job's current ``approval.notify``."""
+        key = (job.tenant, job.name)
+        *earlier, current = self.revisions[key]
+        self.revisions[key] = (*earlier, replace(current, notify_trusted=True))
+        self.put(replace(job, trusted_notify=notify_of(job.spec)))
+
+    def mark_approved(self, job: Job) -> Job:
+        """Record that the job's current revision is approved. That does not make a new ``approval.notify`` trusted."""
+        trusted = job.trusted_notify
+        # A timeout never approves a change that replaces the target, so a person has agreed to that.
+        if job.unapproved is not None and job.unapproved.notify == trusted != notify_of(job.spec):
+            trusted = ""
+        job = replace(job, unapproved=None, approved_revision=0, trusted_notify=trusted)
+        self.put(job)
+        return job
+
+    def _create(self, definition: JobDefinition, actor: str) -> Job:
+        wall_ms = self._context.stamp.wall_ms
+        job = Job(
+            tenant=definition.tenant,
+            name=definition.name,
+            revision=1,
+            spec=definition.spec,
+            created_wall_ms=wall_ms,
+            changed_wall_ms=wall_ms,
+            changed_by=actor,
+            settled_ms=self._settled_ms(definition.spec, None),
+            flag_since_ms=wall_ms if _is_flagged(definition.spec) else 0,
+        )
+        job = _start_expecting(job, job.spec.is_expected)
+        self._order.add((job.tenant, job.name))
+        self._rows.add(job.tenant, 1)
+        self.put(job)
+        return job
+
+    def _settled_ms(self, spec: JobSpec, job: Job | None) -> int:
+        """Return the initial ``settled_ms`` for a new schedule. Only times after this wall time become due.
+
+        The result is never negative, even if the leader's clock shows a time before 1970.
+        """
+        wall_ms, at_ms = self._context.stamp.wall_ms, spec.schedule.at_ms
+        just_passed = 0 < at_ms <= wall_ms <= at_ms + spec.catch_up_window_ms
+        if just_passed and not self._legacy_drops_late_one_shots() and not self._was_due_at(job, at_ms):
+            return at_ms - 1
+        return max(0 if job is None else job.settled_ms, wall_ms)
+
+    def _was_due_at(self, job: Job | None, at_ms: int) -> bool:
+        """Return whether the job has already been due at ``at_ms`` under a one-shot schedule.
+
+        This searches the job's revisions instead of its occurrences, because the occurrence may have expired from the
+        history.
+        """
+        if job is None or job.settled_ms < at_ms:
+            return False
+        return any(each.spec.schedule.at_ms == at_ms for each in self.revisions[(job.tenant, job.name)])
+
+    def _change(self, job: Job, spec: JobSpec, actor: str) -> Job:
+        """Store a new revision of the job. A changed schedule starts now; an unchanged schedule keeps its due times."""
+        wall_ms = self._context.stamp.wall_ms
+        rescheduled = spec.schedule != job.spec.schedule
+        updated = replace(
+            job,
+            revision=job.revision + 1,
+            spec=spec,
+            changed_wall_ms=wall_ms,
+            changed_by=actor,
+            settled_ms=self._settled_ms(spec, job) if rescheduled else job.settled_ms,
+            next_due_ms=NOT_COMPUTED if rescheduled else job.next_due_ms,
+            flag_since_ms=(job.flag_since_ms or wall_ms) if _is_flagged(spec) else 0,
+        )
+        updated = _start_expecting(updated, spec.is_expected and (rescheduled or not job.spec.is_expected))
+        self.put(updated)
+        return updated
+
+    def find_rollback_target(self, command: RollbackJob) -> JobRevision | Refused:
+        kept = self.revisions.get((command.tenant, command.name))
+        if kept is None:
+            return job_not_found(command.name)
+        if command.to_revision:
+            target = next((each for each in kept if each.revision == command.to_revision), None)
+        else:
+            target = kept[-2] if len(kept) > 1 else None
+        return target or _revision_gone(command, kept)
+
+    def rollback(self, command: RollbackJob) -> JobRolledBack | Refused:
+        target = self.find_rollback_target(command)
+        if isinstance(target, Refused):
+            return target
+        job = self.table[(command.tenant, command.name)]
+        refusal = self._reject_if_behind(job, target.spec.schedule)
+        if refusal is not None:
+            return refusal
+        self._callbacks.on_edited(job, target.spec)
+        # Only an operator can roll back, so a rollback needs no further approval. But after two unapproved changes,
+        # the previous revision is unapproved too, and the operator may not know that.
+        awaits_approval = 0 < job.approved_revision < target.revision
+        marked = job if awaits_approval else replace(job, unapproved=None, approved_revision=0)
+        updated = self._track_policy(self._change(marked, target.spec, command.actor), job)
+        revision = self._keep_revision(
+            updated, command.actor, command.reason, cause="rolled_back", rolled_back_to=target.revision
+        )
+        return JobRolledBack(from_revision=job.revision, job_revision=updated.revision, revision=revision)
+
+    def find_deletable(self, command: DeleteJob) -> Job | Refused:
+        job = self.check_delete(command, self._context.by)
+        return job if isinstance(job, Refused) else self._reject_if_behind(job, None) or job
+
+    def check_delete(self, command: DeleteJob, by: Author | None) -> Job | Refused:
+        """Return the job if the caller ``by`` may delete it, or else the rejection."""
+        job = self.table.get((command.tenant, command.name))
+        if job is None:
+            return job_not_found(command.name)
+        if protection.is_agent(by) and _mark_unapproved(job).unapproved is not None:
+            message = f"changes of job {job.name} need an approval, so only an operator can delete it"
+            return Refused(reason=Reason.APPROVAL_PROTECTED, message=message, facts=(("job", job.name),))
+        return protection.check_action(job.name, job.spec, "delete it", by) or job
+
+    def check_switch(self, command: SetSwitch, by: Author | None) -> Refused | None:
+        """Return a rejection if the switch is for a job that does not exist, or that the caller may not stop."""
+        if not command.job:
+            return None
+        job = self.table.get((command.tenant, command.job))
+        if job is None:
+            return job_not_found(command.job)
+        return protection.check_action(job.name, job.spec, f"{command.mode.name.lower()} it", by)
+
+    def delete(self, job: Job) -> None:
+        """Remove the job and its revisions. The caller must have ended its occurrences, whose history stays."""
+        key = (job.tenant, job.name)
+        self._forget_due(key, job)
+        self._order.remove(key)
+        self.expected.pop(key, None)
+        if job.is_over:
+            self._over.remove((job.changed_wall_ms, *key))
+        self._rows.add(job.tenant, -1)
+        self._bytes.add(job.tenant, -sum(size_of(each.spec) for each in self.revisions.pop(key)))
+        del self.table[key]
+
+    def set_tzdata(self, command: SetTzdata) -> Done:
+        if command.version != self.tzdata:
+            self.tzdata = command.version
+            for job in list(self.table.values()):
+                if job.spec.schedule.kind is ScheduleKind.CRON:
+                    self.put(replace(job, next_due_ms=NOT_COMPUTED))
+        return Done(revision=self._context.revision)
+
+    # ---- due times -----------------------------------------------------------------------------------------------
+
+    def settle(self, settlement: Settlement) -> Job | None:
+        """Mark the job's due times as processed by advancing ``settled_ms``, and return the job.
+
+        Return None if the job has changed since the leader computed the settlement.
+        """
+        job = self.table.get((settlement.tenant, settlement.name))
+        if job is None or (job.revision, job.settled_ms) != (settlement.revision, settlement.settled_ms):
+            return None
+        settled = replace(job, settled_ms=settlement.through_ms, next_due_ms=settlement.next_due_ms)
+        self.put(settled)
+        return settled
+
+    def to_settle(self, wall_ms: int, limit: int) -> list[Job]:
+        """Return the jobs whose due times the leader must process, alternating between tenants.
+
+        Within a tenant, jobs without a computed next due time come first, followed by the most overdue jobs.
+        """
+
+        def behind(tenant: str) -> Iterator[Job]:
+            for due_ms, name in self._due_of[tenant]:
+                if due_ms > wall_ms:
+                    return
+                yield self.table[(tenant, name)]
+
+        firsts = sorted((next(iter(due)), tenant) for tenant, due in self._due_of.items())
+        return list(islice(round_robin(behind(tenant) for (due_ms, _), tenant in firsts if due_ms <= wall_ms), limit))
+
+    def next_due_ms(self) -> int | None:
+        return next((due_ms for due_ms, _, _ in self._due), None)
+
+    def _reject_if_behind(self, job: Job, schedule: Schedule | None) -> Refused | None:
+        """Reject a schedule change or a deletion while the leader has not processed all of the job's past due times.
+
+        ``schedule`` is None for a deletion. The check also applies to a paused, drained or killed job, because its
+        skipped due times are recorded, and some may predate the switch.
+        """
+        wall_ms = self._context.stamp.wall_ms
+        unknown = job.next_due_ms == NOT_COMPUTED
+        due = job.settled_ms < wall_ms if unknown else 0 < job.next_due_ms <= wall_ms
+        if schedule == job.spec.schedule or not due:
+            return None
+        return Refused(
+            reason=Reason.JOB_BEHIND,
+            message=f"job {job.name}: due times of its present schedule are not dealt with yet",
+            facts=(("job", job.name), ("settled_ms", str(job.settled_ms))),
+            retry_delay_ms=BEHIND_RETRY_DELAY_MS,
+        )
+
+    # ---- reads ---------------------------------------------------------------------------------------------------
+
+    def page(self, tenant: str, prefix: str, after: str, limit: int) -> list[Job]:
+        return [self.table[key] for key in islice(self._order.after(tenant, prefix, after), limit)]
+
+    # ---- the table -----------------------------------------------------------------------------------------------
+
+    def put(self, job: Job) -> None:
+        """Store the job and update the indexes. For a new job, the caller must first add its key to ``_order``."""
+        key = (job.tenant, job.name)
+        before = self.table.get(key)
+        if before is None or before.next_due_ms != job.next_due_ms:
+            if before is not None:
+                self._forget_due(key, before)
+            if job.next_due_ms > 0:
+                self._due.add((job.next_due_ms, *key))
+            if job.next_due_ms:
+                if job.tenant not in self._due_of:
+                    self._due_of[job.tenant] = Sorted()
+                self._due_of[job.tenant].add((job.next_due_ms, job.name))
+        if before is not None and before.is_over:
+            self._over.remove((before.changed_wall_ms, *key))
+        if job.is_over:
+            self._over.add((job.changed_wall_ms, *key))
+        if job.spec.is_expected:
+            self.expected[key] = None
+        else:
+            self.expected.pop(key, None)
+        self.table[key] = job
+
+    def count(self, key: Key, outcome: str, count: int) -> None:
+        """Add ``count`` to the job's counter for an outcome. Resolving an unknown outcome passes a negative count."""
+        job = self.table.get(key)
+        if job is not None:
+            total: int = getattr(job, outcome)
+            job = replace(job, **{outcome: max(0, total + count)})
+            if outcome == "succeeded" and count > 0 and not self._legacy_format():
+                job = replace(job, last_success_ms=self._context.stamp.wall_ms)
+            self.table[key] = job
+
+    def mark_met(self, key: Key, due_ms: int) -> None:
+        """Record that this due time and all earlier ones can no longer make the job late."""
+        job = self.table.get(key)
+        if job is not None and job.spec.is_expected and due_ms > job.met_ms:
+            self.table[key] = replace(job, met_ms=due_ms)
+
+    def _forget_due(self, key: Key, job: Job) -> None:
+        if job.next_due_ms > 0:
+            self._due.remove((job.next_due_ms, *key))
+        if job.next_due_ms:
+            self._due_of[job.tenant].remove((job.next_due_ms, job.name))
+            if not self._due_of[job.tenant]:
+                del self._due_of[job.tenant]
+
+    def _keep_revision(
+        self, job: Job, actor: str, reason: str, *, cause: str, rolled_back_to: int = 0, identity: str = ""
+    ) -> int:
+        key, by = (job.tenant, job.name), self._context.by
+        revision = JobRevision(
+            tenant=job.tenant,
+            name=job.name,
+            revision=job.revision,
+            spec=job.spec,
+            wall_ms=job.changed_wall_ms,
+            actor=actor,
+            reason=reason,
+            rolled_back_to=rolled_back_to,
+            identity="" if self._legacy_anonymous() else identity or (by.identity if by else ""),
+            notify_trusted=bool(job.trusted_notify) and job.trusted_notify == notify_of(job.spec),
+        )
+        kept = (*self.revisions.get(key, ()), revision)
+        surplus = max(0, len(kept) - self._context.limits.job_revisions_max)
+        pinned = (job.approved_revision, job.approved_revision + 1) if job.approved_revision else ()
+        evicted = {
+            each.revision: each for each in [each for each in kept[:-1] if each.revision not in pinned][:surplus]
+        }
+        self._bytes.add(job.tenant, size_of(job.spec) - sum(size_of(each.spec) for each in evicted.values()))
+        self.revisions[key] = tuple(each for each in kept if each.revision not in evicted)
+        event = self._context.emit(
+            Kind.JOB_APPLIED,
+            *key,
+            sequence=job.revision,
+            cause=cause,
+            actor=actor,
+            reason=reason,
+            identity=revision.identity,
+        )
+        self._callbacks.on_job_changed(job)
+        return event
+
+    def _check_capacity(
+        self, definitions: Sequence[JobDefinition], used_rows: Usage, used_bytes: Usage, evict: Callable[[Job], None]
+    ) -> Refused | None:
+        """Return a rejection if the definitions do not fit, even after deleting jobs that will not be due again.
+
+        Each new revision is counted at its full size, although storing it may drop an old revision. The callback
+        ``evict`` must delete the given job if it is idle, and update the usage counters for jobs and for bytes.
+        """
+        rows: dict[str, int] = {}
+        sizes: dict[str, int] = {}
+        for definition in definitions:
+            tenant = definition.tenant
+            job = self.table.get((tenant, definition.name))
+            if job is None or job.spec != definition.spec:
+                rows[tenant] = rows.get(tenant, 0) + (job is None)
+                sizes[tenant] = sizes.get(tenant, 0) + size_of(definition.spec)
+        named = [(definition.tenant, definition.name) for definition in definitions]
+        refusal = used_rows.refusal_of(rows)
+        if refusal is not None and not self._evict_for(rows, named, used_rows, evict):
+            return refusal
+        return used_bytes.refusal_of(sizes)
+
+    def _evict_for(
+        self, rows: Mapping[str, int], spared: Sequence[Key], used: Usage, evict: Callable[[Job], None]
+    ) -> bool:
+        """Delete finished jobs (``Job.is_over``), oldest first, to free capacity for new jobs.
+
+        ``rows`` is the number of new jobs per tenant. Return whether they all fit.
+        """
+        for _, tenant, name in list(self._over):
+            is_spared = (tenant, name) in spared or self.table[(tenant, name)].spec.protected
+            if not is_spared and (tenant in rows or tenant == used.largest_user()):
+                evict(self.table[(tenant, name)])
+                if used.refusal_of(rows) is None:
+                    return True
+        return False
+
+    # ---- older feature levels -------------------------------------------------------------------------------------
+
+    def _legacy_anonymous(self) -> bool:
+        """Return whether the state must be readable at level 2, which records no authors of revisions."""
+        return self._context.level < 3
+
+    def _legacy_format(self) -> bool:
+        """Return whether the state must be readable at level 1: no ``last_success_ms`` and no ``SAME_AS_JOB``."""
+        return self._context.level < 2
+
+    def _legacy_drops_late_one_shots(self) -> bool:
+        """Return whether the rule of level 1 applies: a one-shot job whose time has just passed never runs."""
+        return self._context.level < 2
+
+
+def job_not_found(name: str) -> Refused:
+    return Refused(reason=Reason.JOB_NOT_FOUND, message=f"there is no job {name}", facts=(("job", name),))
+
+
+def revision_mismatch(job: Job, expected: int) -> Refused:
+    found = f"revision {expected} was expected, it has revision {job.revision}"
+    return _mismatch(job.name, expected, job.revision, found)
+
+
+def _mismatch(name: str, expected: int, found: int, why: str) -> Refused:
+    facts = (("job", name), ("expected", str(expected)), ("revision", str(found)))
+    return Refused(reason=Reason.JOB_REVISION_MISMATCH, message=f"job {name}: {why}", facts=facts)
+
+
+def _revision_gone(command: RollbackJob, kept: tuple[JobRevision, ...]) -> Refused:
+    what = f"revision {command.to_revision}" if command.to_revision else "the revision before the present one"
+    revisions = ", ".join(str(each.revision) for each in kept)
+    return Refused(
+        reason=Reason.JOB_REVISION_GONE,
+        message=f"job {command.name}: {what} is not kept; these are: {revisions}",
+        facts=(("job", command.name), ("kept", revisions)),
+    )
+
+
+def _start_expecting(job: Job, now: bool) -> Job:
+    """Exempt the job's past due times from a newly added success deadline, so that they are not reported as late.
+
+    ``now`` is True if the deadline is being added. Otherwise the job is returned unchanged.
+    """
+    return replace(job, met_ms=max(job.met_ms, job.settled_ms)) if now else job
+
+
+def _mark_unapproved(job: Job) -> Job:
+    """Mark a job that is about to change as unapproved, if its approval policy covers changes."""
+    policy = job.unapproved or job.spec.approval
+    return job if policy is None or policy.required is Required.OVER_BUDGET else replace(job, unapproved=policy)
+
+
+def _is_flagged(spec: JobSpec) -> bool:
+    return spec.mode is Mode.SHADOW or spec.canary is not None
+
+
+def size_of(spec: JobSpec) -> int:
+    """Return the number of bytes that a revision counts against ``job_bytes_max``.
+
+    The encoded size is not used, because it differs between releases.
+    """
+    texts = [spec.owner, spec.runbook_url, spec.description, spec.schedule.cron, spec.schedule.zone, *spec.hooks]
+    texts += [spec.budget, spec.approval.notify if spec.approval else ""]
+    texts += [text for pair in spec.labels for text in pair]
+    texts += [text for key, values in spec.selector for text in (key, *values)]
+    return REVISION_OVERHEAD_BYTES + sum(map(len, texts)) + len(spec.payload)

@@ -1,0 +1,333 @@
+"""The row of an occurrence, and the values that are derived from its identity (idempotency key, jitter, backoff).
+
+Rules
+  * Idempotency keys are used outside the cluster, so they include a hash of the cluster's name and the tenant.
+
+Older feature levels
+  * A cluster gets its name at level 2 or later. Occurrences that were due up to that time (``Identity.since_ms``) keep
+    the key format of release 0.1.0, in every attempt and backfill.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum, unique
+from hashlib import blake2b
+from typing import Annotated, Protocol
+
+import msgspec
+
+from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.jobs.specification import JobSpec, Retry
+from sidecar.core.jobs.waits import Question, Wait
+from sidecar.core.kernel.costs import NOTHING, Cost
+from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import Key
+
+TIMELINE_MAX, TIMELINE_HEAD_KEPT = 64, 8
+TIMELINE_TEXT_MAX = 1_024
+NOT_KEPT = "result_not_kept"
+NOT_DONE = "effects_not_done"
+# The maximum number of characters of the job's name in an idempotency key. The name only makes the key readable.
+KEY_NAME_MAX = 40
+_LETTERS_OR_DASHES = bytes(code if chr(code).isalnum() else ord("-") for code in range(256))
+NOT_NOW = "not_now"
+# Values of ``Occurrence.reason`` for held occurrences.
+IN_DOUBT = "effect_in_doubt"
+IN_DOUBT_CANCELLED = f"{IN_DOUBT}: cancelled"
+SETTLED = "effects_settled"
+KEY_FORMAT = "key_format"
+
+
+@unique
+class OccurrenceState(IntEnum):
+    PENDING = 1
+    RUNNING = 2
+    RETRYING = 3  # waiting for its next attempt
+    SUCCEEDED = 4
+    FAILED = 5
+    SKIPPED = 6
+    MISSED = 7
+    CANCELLED = 8
+    UNKNOWN = 9
+
+
+ENDED = frozenset(
+    {
+        OccurrenceState.SUCCEEDED,
+        OccurrenceState.FAILED,
+        OccurrenceState.SKIPPED,
+        OccurrenceState.MISSED,
+        OccurrenceState.CANCELLED,
+        OccurrenceState.UNKNOWN,
+    }
+)
+
+
+@unique
+class Origin(IntEnum):
+    SCHEDULE = 1
+    CATCH_UP = 2
+    TRIGGER = 3
+    BACKFILL = 4
+
+
+class Step(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """One entry in the timeline of an occurrence. Not to be confused with a handler's stored steps (steps.py)."""
+
+    what: str
+    wall_ms: int
+    cluster_ms: int
+    attempt: int = 0
+    run: str = ""
+    session: str = ""
+    agent: str = ""
+    host: str = ""
+    cause: str = ""
+    actor: str = ""
+    reason: str = ""
+    identity: Annotated[str, Since(3)] = ""  # authenticated, unlike ``actor``
+
+
+class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """One due time of a job and its outcome.
+
+    The key is (tenant, job, due_ms, sequence). ``sequence`` is 0 for a scheduled occurrence. For a trigger or a
+    backfill it is the revision that created the occurrence.
+    """
+
+    tenant: str
+    job: str
+    due_ms: int
+    sequence: int
+    origin: Origin
+    state: OccurrenceState
+    job_revision: int
+    created_ms: int
+    created_wall_ms: int
+    # The earliest start and the starting deadline, in cluster milliseconds.
+    ready_ms: int
+    start_by_ms: int
+    priority: int = 0
+    reason: str = ""
+    attempt: int = 0
+    run: str = ""  # id of the current run, if any
+    checkpoint: bytes = b""
+    payload: bytes | None = None  # overrides the job's payload
+    result: bytes = b""
+    error: str = ""
+    ended_ms: int = 0
+    ended_wall_ms: int = 0
+    expires_ms: int = 0  # cluster time at which the row leaves the history
+    # A row can stand for a range of missed due times: ``count`` of them, from ``first_due_ms`` to ``due_ms``.
+    first_due_ms: int = 0
+    count: int = 1
+    held: bool = False
+    canary: bool = False
+    shadow: bool = False
+    steps: tuple[Step, ...] = ()
+    # The number of attempts that ended because their worker was stopped or lost.
+    disturbed: Annotated[int, Since(2)] = 0
+    # True while the occurrence briefly waits for the job's previous run to report its end. If no report arrives, the
+    # two overlap, and the overlap policy skips this occurrence.
+    awaits_report: Annotated[bool, Since(2)] = False
+    # True if the occurrence was triggered manually while the job was paused.
+    despite_pause: Annotated[bool, Since(2)] = False
+    # The number of attempts that ended with a deferral.
+    postponed: Annotated[int, Since(2)] = 0
+    # The W3C trace context of the caller that triggered the occurrence.
+    traceparent: Annotated[str, Since(2)] = ""
+    # True if an attempt has built the keys of its effects as "<idempotency key>/<suffix>", as 0.1.0 clients do. All
+    # later attempts must use the same format.
+    slash_keys: Annotated[bool, Since(2)] = False
+    # The total cost that the finished attempts have reported.
+    cost: Annotated[Cost, Since(2)] = NOTHING
+    approved_revision: Annotated[int, Since(2)] = 0
+    # ``wait`` is set while the occurrence waits for an approval or a budget (gates.py). ``waited`` records that there
+    # was such a wait, and stays true until the next attempt starts.
+    wait: Annotated[Wait | None, Since(2)] = None
+    waited: Annotated[bool, Since(2)] = False
+    # ``needed`` is the smallest amount that the next attempt needs from its budgets. ``may_exceed`` lists the budgets
+    # that an approver has allowed that attempt to exceed.
+    needed: Annotated[Cost, Since(2)] = NOTHING
+    may_exceed: Annotated[tuple[Key, ...], Since(2)] = ()
+    # The number of attempts that ended with an effect in doubt.
+    doubted: Annotated[int, Since(3)] = 0
+    # If the occurrence was cancelled while the outcome of one of its effects was unknown, the reason for the
+    # cancellation. The occurrence ends as cancelled once all such effects are resolved.
+    cancelled_for: Annotated[str, Since(3)] = ""
+    # True while the occurrence waits for a client newer than 0.1.0. Its previous attempts used a key format that 0.1.0
+    # clients cannot produce (see "plain keys" in runs.py).
+    needs_plain_keys: Annotated[bool, Since(3)] = False
+    # The value of ``disturbed`` when the occurrence last reached a new step or effect. The difference between the two
+    # is the number of workers that the occurrence has lost without making progress.
+    disturbed_before_progress: Annotated[int, Since(3)] = 0
+    # True while a pending occurrence waits for a pause or a drain to end. It has no starting deadline meanwhile.
+    parked: Annotated[bool, Since(3)] = False
+    # True if the occurrence has ended and still has the payload and the checkpoint that a retry needs.
+    resumable: Annotated[bool, Since(3)] = False
+    # How often a command has retried the ended occurrence (retries.py). Each such retry grants ``attempts_max`` new
+    # attempts, so ``attempts_before_retry`` stores how many attempts were used before the latest retry.
+    retries: Annotated[int, Since(3)] = 0
+    attempts_before_retry: Annotated[int, Since(3)] = 0
+    # True if an operator has stated that the occurrence did nothing between a backup and its restore.
+    nothing_since_backup: Annotated[bool, Since(3)] = False
+    # True if the job was a one-shot job when the occurrence was created. Such an occurrence is queued instead of
+    # skipped, even if the job later gets a recurring schedule ("Accepted work" in occurrences.py).
+    one_shot: Annotated[bool, Since(3)] = False
+    # The amount that lost attempts may have spent without reporting it. It counts against the job's cap (run_caps.py).
+    lost_allowance: Annotated[Cost, Since(3)] = NOTHING
+    # The number of deferrals since the occurrence last made progress (deferrals.py).
+    deferrals_in_a_row: Annotated[int, Since(3)] = 0
+    # The authenticated author of a trigger or a backfill, and whether that author is an operator.
+    triggered_by: Annotated[str, Since(3)] = ""
+    by_operator: Annotated[bool, Since(3)] = False
+    # True if the worker of a finished attempt has reported a cost. Unlike ``cost``, it ignores corrections.
+    reports_costs: Annotated[bool, Since(3)] = False
+    # The revision at which ``checkpoint`` got its content.
+    checkpoint_revision: Annotated[int, Since(4)] = 0
+    # True while the occurrence waits for a client that follows its recorded path ("Older clients" in runs.py).
+    needs_paths: Annotated[bool, Since(4)] = False
+
+    @property
+    def needs_newer_client(self) -> bool:
+        return self.needs_plain_keys or self.needs_paths
+
+    @property
+    def disturbed_in_a_row(self) -> int:
+        return self.disturbed - self.disturbed_before_progress
+
+    @property
+    def question(self) -> Question | None:
+        return None if self.wait is None else self.wait.question
+
+    def approval_request(self) -> tuple[Wait, Question]:
+        """Return the wait and its approval request. The occurrence must be waiting for an approval."""
+        assert self.wait is not None, f"{self.job} of {self.due_ms} is not set aside"
+        assert self.wait.question is not None, f"{self.job} of {self.due_ms} waits for no approval"
+        return self.wait, self.wait.question
+
+    @property
+    def has_deadline(self) -> bool:
+        """True if ``start_by_ms`` is currently enforced."""
+        if self.parked:
+            return self.question is not None
+        return self.state is OccurrenceState.PENDING or self.waited or self.is_deferred or self.needs_newer_client
+
+    @property
+    def attempts_counted(self) -> int:
+        """The number of attempts that count against the job's ``attempts_max``."""
+        return self.attempt - self.disturbed - self.postponed - self.doubted - self.attempts_before_retry
+
+    @property
+    def can_continue(self) -> bool:
+        """True if a retry, an operator or a backfill may still use the occurrence's steps and effects."""
+        return self.state not in ENDED or (self.attempt > 0 and self.state is not OccurrenceState.SUCCEEDED)
+
+    @property
+    def has_undone_payload(self) -> bool:
+        """True if the occurrence ended without success, and its row has the only copy of the work's payload."""
+        return self.resumable and self.payload is not None and not self.shadow
+
+    @property
+    def is_deferred(self) -> bool:
+        """True if the occurrence is waiting after a deferral. ``reason`` then names the agent that deferred it."""
+        return self.state is OccurrenceState.RETRYING and self.reason.startswith(NOT_NOW)
+
+
+OccurrenceKey = tuple[str, str, int, int]
+
+
+class Identity(msgspec.Struct, frozen=True, array_like=True):
+    """The cluster's name, which goes into the idempotency keys of due times after ``since_ms``.
+
+    The name is empty until the leader sets it.
+    """
+
+    cluster: str = ""
+    since_ms: int = 0
+
+
+class OccurrenceRef(Protocol):
+    """The fields that identify an occurrence. Both ``Occurrence`` and ``Run`` have them."""
+
+    @property
+    def tenant(self) -> str: ...
+    @property
+    def job(self) -> str: ...
+    @property
+    def due_ms(self) -> int: ...
+    @property
+    def sequence(self) -> int: ...
+    @property
+    def origin(self) -> Origin: ...
+
+
+def idempotency_key(row: OccurrenceRef, identity: Identity) -> str:
+    """Return the occurrence's idempotency key, which is safe to use in HTTP headers and file names.
+
+    A backfill has the same key as the scheduled occurrence of its due time. Each trigger has its own key.
+    """
+    own = row.sequence if row.origin is Origin.TRIGGER else 0
+    if not identity.cluster or row.due_ms <= identity.since_ms:
+        return legacy_idempotency_key(row)
+    named = "\0".join((identity.cluster, row.tenant, row.job, str(row.due_ms), str(own)))
+    name = row.job[:KEY_NAME_MAX].encode("ascii", "replace").translate(_LETTERS_OR_DASHES).decode().strip("-") or "job"
+    return f"{name}-{row.due_ms}-{blake2b(named.encode(), digest_size=12).hexdigest()}"
+
+
+def progress_key(row: OccurrenceRef) -> ProgressKey:
+    """Return the key under which the occurrence's steps and effects are stored.
+
+    A backfill has the same key as the scheduled occurrence of its due time.
+    """
+    return (row.tenant, row.job, row.due_ms, row.sequence if row.origin is Origin.TRIGGER else 0)
+
+
+def legacy_idempotency_key(row: OccurrenceRef) -> str:
+    """Return the idempotency key in the format of release 0.1.0. Records stored under such a key are still honored."""
+    own = f"/{row.sequence}" if row.origin is Origin.TRIGGER else ""
+    return f"job/{row.job}/{row.due_ms}{own}"
+
+
+# ---- deterministic jitter ------------------------------------------------------------------------------------------
+
+
+def spread(span: int, *parts: object) -> int:
+    """Hash ``parts`` to a number from 0 to ``span``. The result is the same on every node and in every release."""
+    text = "\0".join(map(str, parts))
+    return int.from_bytes(blake2b(text.encode(), digest_size=8).digest()) % (span + 1)
+
+
+def jitter(spec: JobSpec, tenant: str, job: str, due_ms: int, sequence: int) -> int:
+    return spread(spec.jitter_ms, "jitter", tenant, job, due_ms, sequence) if spec.jitter_ms else 0
+
+
+def is_canary(spec: JobSpec, tenant: str, job: str, due_ms: int) -> bool:
+    return spec.canary is not None and spread(99, "canary", tenant, job, due_ms) < spec.canary.percent
+
+
+def backoff_ms(retry: Retry, row: Occurrence, step: int | None = None) -> int:
+    """Return the delay before the next attempt.
+
+    ``step`` is the position in the backoff sequence, starting at 1. It defaults to the number of counted attempts.
+    """
+    power = max(0, (row.attempts_counted if step is None else step) - 1)
+    base_ms: int = min(retry.max_ms, retry.initial_ms * retry.multiplier_percent**power // 100**power)
+    span = base_ms * retry.jitter_percent // 100
+    return base_ms + spread(span, "backoff", row.tenant, row.job, row.due_ms, row.sequence, row.attempt)
+
+
+UNFINISHED = frozenset({OccurrenceState.PENDING, OccurrenceState.RUNNING, OccurrenceState.RETRYING})
+WAITING = frozenset({OccurrenceState.PENDING, OccurrenceState.RETRYING})
+
+
+def append_to_timeline(steps: tuple[Step, ...], step: Step) -> tuple[Step, ...]:
+    """Return the timeline with ``step`` appended.
+
+    A full timeline keeps its first and its latest entries. Consecutive checkpoints are collapsed into the last one.
+    """
+    if steps and step.what == "checkpointed" and steps[-1].what == step.what:
+        return (*steps[:-1], step)
+    if len(steps) < TIMELINE_MAX:
+        return (*steps, step)
+    return (*steps[:TIMELINE_HEAD_KEPT], *steps[TIMELINE_HEAD_KEPT + 1 :], step)

@@ -1,0 +1,541 @@
+"""The table of occurrences: its indexes, the history of each job, and its capacity.
+
+Rules
+  * A job keeps up to ``history_count`` finished occurrences of each outcome, so many successes cannot push out a
+    failure. The occurrence that ended first is removed first. Rows also expire after the job's current history age.
+  * Occurrences that are held for review are never removed.
+  * ``history_count`` does not apply to unsuccessful occurrences with their own payload, so all of them can be retried.
+  * When the table is full, the history row that would expire first is evicted. If no row can be evicted, scheduled
+    occurrences are recorded as missed, and triggers and backfills are rejected.
+  * When the byte limit is reached, large results and the inputs of finished occurrences are dropped, oldest first.
+    Their rows stay, but an occurrence without its payload and checkpoint can no longer be retried.
+  * The outcome of a run can always be stored.
+  * The steps and effects of an occurrence are kept until it has succeeded or left the history.
+
+Older feature levels
+  * At level 1, ``history_count`` covers all outcomes together, eviction ignores tenants, and results are not dropped.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from bisect import bisect_left, insort
+from itertools import islice
+
+from msgspec.structs import replace
+
+from sidecar.core.coordination.records import ProgressKey, Records
+from sidecar.core.coordination.steps import Steps
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.occurrence_rows import (
+    NOT_KEPT,
+    UNFINISHED,
+    WAITING,
+    Occurrence,
+    OccurrenceKey,
+    OccurrenceState,
+    progress_key,
+)
+from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.jobs.waits import Wait
+from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.deadlines import Deadlines
+from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.snapshot import Saved, Table
+
+# The maximum number of history rows that are evicted to fit one new occurrence.
+EVICTIONS_MAX = 100
+# When the byte limit is reached, results of at least this size are dropped first, before whole rows are evicted.
+LARGE_BYTES = 4_096
+
+# ---- the index of one job ------------------------------------------------------------------------------------------
+
+Position = tuple[int, int, int, int]  # negated priority, ready_ms, due_ms, sequence; the smallest starts first
+# Each job has four queues of ready occurrences, called lanes. A lane is identified by (is a retry, is a canary).
+Lane = tuple[bool, bool]
+LANES: tuple[Lane, ...] = ((False, False), (False, True), (True, False), (True, True))
+
+
+class JobIndex:
+    """The indexes over the occurrences of one job. They are derived from the table."""
+
+    __slots__ = ("counted", "history", "key", "of_outcome", "order", "ready", "retrying", "running", "unfinished")
+
+    def __init__(self, key: Key) -> None:
+        self.key = key
+        self.order: list[tuple[int, int]] = []  # (due_ms, sequence) of every row, sorted
+        self.history: list[tuple[int, int, int]] = []  # (ended_ms, due_ms, sequence) of finished rows, except held ones
+        self.of_outcome: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # ``history``, split by outcome
+        self.counted: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the rows that ``history_count`` limits
+        self.unfinished: dict[tuple[int, int], None] = {}
+        self.running = self.retrying = 0
+        self.ready: dict[Lane, list[Position]] = {}
+
+
+OCCURRENCES = Table(11, list[Occurrence])
+
+
+class OccurrenceTable(Part, ABC):
+    """The occurrence rows and their indexes. The subclass ``Occurrences`` decides how a row changes."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._jobs = context.part(Jobs)
+        self._records, self._steps = context.part(Records), context.part(Steps)
+        self._start_by = context.agenda.kind(Rank.OCCURRENCE_START, self._start_due_ms, self._on_start_deadline)
+        self._becomes_ready = context.agenda.kind(Rank.OCCURRENCE_READY, self._ready_due_ms, self._become_ready)
+        self.table: dict[OccurrenceKey, Occurrence] = {}
+        # The remaining attributes are derived from the table.
+        self._tenants = context.part(Tenants)
+        self._rows, self._bytes = self._tenants.usage["occurrences"], self._tenants.usage["job_bytes"]
+        self.pending = 0
+        self._history = 0  # number of history rows of all jobs
+        self.by_job: dict[Key, JobIndex] = {}
+        self.job_order = SortedKeys()
+        self.ready_order = SortedKeys()  # jobs that have a ready occurrence
+        self.open: dict[Key, None] = {}  # jobs that have an unfinished occurrence
+        self._held: dict[str, dict[OccurrenceKey, None]] = {}
+        # Rows that wait for an approval or a budget. ``by_approval`` is keyed by approval id. ``budget_waiters`` is
+        # keyed by budget, and then by (negated priority, due_ms, key).
+        self.by_approval: dict[str, OccurrenceKey] = {}
+        self.budget_waiters: dict[Key, dict[tuple[int, int, OccurrenceKey], Wait]] = {}
+        self.expiries: Deadlines[Key] = Deadlines(self._expires_ms)
+        self._expiries_of: dict[str, Deadlines[Key]] = {}  # like ``expiries``, per tenant
+        # Jobs to recheck at the end of the apply, because a change may let one of their occurrences start.
+        self.changed: dict[Key, None] = {}
+        self.without_history: dict[Key, None] = {}
+        # For each tenant, the finished occurrences whose result, payload or checkpoint can be dropped to free bytes.
+        # Each entry is ``ended_ms`` followed by the occurrence's key.
+        self._large: dict[str, Sorted[tuple[int, str, str, int, int]]] = {}
+        for row in context.stored.rows(OCCURRENCES):
+            self.put(row)
+
+    def collect_state(self) -> Saved:
+        return {OCCURRENCES: list(self.table.values())}
+
+    # ---- deadlines and expiry ----------------------------------------------------------------------------------------
+
+    def _ready_due_ms(self, key: OccurrenceKey) -> int | None:
+        row = self.table.get(key)
+        return None if row is None else row.ready_ms
+
+    def _start_due_ms(self, key: OccurrenceKey) -> int | None:
+        row = self.table.get(key)
+        return None if row is None else row.start_by_ms
+
+    def _become_ready(self, key: OccurrenceKey) -> None:
+        self._add_ready(self.by_job[key[:2]], self.table[key])
+
+    @abstractmethod
+    def _on_start_deadline(self, key: OccurrenceKey) -> None:
+        """Handle an occurrence whose ``start_by_ms`` has passed."""
+
+    @abstractmethod
+    def _on_removed(self, key: OccurrenceKey) -> None:
+        """Handle an occurrence that has left the table."""
+
+    def remove_expired(self, *, is_tick: bool = False) -> None:
+        """Remove expired history rows. This emits no events."""
+        now_ms = self._context.now_ms
+        while self.expiries.could_be_due(now_ms):
+            key = self.expiries.pop(now_ms)
+            if key is None:
+                break
+            self._drop_oldest(key)
+
+    def next_expiry_ms(self) -> int | None:
+        return self.expiries.next_ms()
+
+    def _expires_ms(self, key: Key) -> int | None:
+        """Return when the job's oldest history row expires.
+
+        The job's current history age applies. If the job was deleted, the expiry stored in the row applies.
+        """
+        index = self.by_job.get(key)
+        if index is None or not index.history:
+            return None
+        ended_ms, due_ms, sequence = index.history[0]
+        job = self._jobs.table.get(key)
+        if job is not None:
+            return ended_ms + history_age_ms(job.spec)
+        return self.table[(*key, due_ms, sequence)].expires_ms
+
+    # ---- reads ---------------------------------------------------------------------------------------------------
+
+    def unfinished(self, key: Key) -> list[Occurrence]:
+        """Return the job's unfinished occurrences, sorted by due time."""
+        index = self.by_job.get(key)
+        return [] if index is None else [self.table[(*key, *position)] for position in sorted(index.unfinished)]
+
+    def at(self, tenant: str, job: str, due_ms: int) -> list[Occurrence]:
+        """Return the occurrences of one due time, the scheduled one first.
+
+        If the due time lies in a range of missed due times, include the row of that range.
+        """
+        index = self.by_job.get((tenant, job))
+        if index is None:
+            return []
+        start = bisect_left(index.order, (due_ms, 0))
+        found = []
+        for position in islice(index.order, start, None):
+            row = self.table[(tenant, job, *position)]
+            if row.due_ms != due_ms and (row.sequence or row.first_due_ms > due_ms):
+                # This row does not cover ``due_ms``, but a later row may be a range of missed due times that does.
+                # Triggers and backfills can lie inside such a range, so skip them. Any other row ends the search.
+                if row.sequence:
+                    continue
+                break
+            found.append(row)
+            if row.due_ms != due_ms:
+                break
+        return found
+
+    def page(self, tenant: str, job: str, before: tuple[int, int] | None, limit: int) -> list[Occurrence]:
+        """Return a page of occurrences, latest due time first. ``before`` is an exclusive (due_ms, sequence) cursor."""
+        index = self.by_job.get((tenant, job))
+        if index is None:
+            return []
+        end = len(index.order) if before is None else bisect_left(index.order, before)
+        return [self.table[(tenant, job, *index.order[at])] for at in range(end - 1, max(-1, end - 1 - limit), -1)]
+
+    def held(self, tenant: str, limit: int) -> list[Occurrence]:
+        """Return the tenant's occurrences that are held for review, longest held first."""
+        rows = [self.table[key] for key in self._held.get(tenant, ())]
+        return sorted(rows, key=lambda row: (row.ended_ms, row.job, row.due_ms, row.sequence))[:limit]
+
+    def held_keys(self) -> list[OccurrenceKey]:
+        """Return the keys of all held occurrences, sorted."""
+        return sorted(key for keys in self._held.values() for key in keys)
+
+    def sharing_progress(self, occurrence: ProgressKey) -> list[Occurrence]:
+        """Return the rows that share steps and effects: one trigger, or a scheduled occurrence and its backfills."""
+        return [row for row in self.at(*occurrence[:3]) if progress_key(row) == occurrence]
+
+    def jobs_with_unfinished(self, tenant: str, job: str) -> list[Key]:
+        """Return the sorted keys of the jobs that have unfinished occurrences.
+
+        An empty ``tenant`` matches all tenants, and an empty ``job`` matches all jobs.
+        """
+        if job:
+            index = self.by_job.get((tenant, job))
+            return [index.key] if index is not None and index.unfinished else []
+        return sorted(key for key in self.open if tenant in ("", key[0]))
+
+    # ---- the table -----------------------------------------------------------------------------------------------
+
+    def put(self, row: Occurrence) -> None:
+        """Insert or replace a row, and update all indexes and deadlines."""
+        key = (row.tenant, row.job, row.due_ms, row.sequence)
+        index = self.by_job.get(key[:2])
+        if index is None:
+            index = self.by_job[key[:2]] = JobIndex(key[:2])
+            self.job_order.add(index.key)
+        before = self.table.get(key)
+        if before is None:
+            self._rows.add(row.tenant, 1)
+            insort(index.order, key[2:])
+        else:
+            self._remove_from_indexes(index, key, before)
+        self.table[key] = row
+        self._add_to_indexes(index, key, row)
+        self.changed[index.key] = None
+        change = row.can_continue - (before is not None and before.can_continue)
+        if change:
+            self._retain(progress_key(row), change)
+
+    def _retain(self, occurrence: ProgressKey, change: int) -> None:
+        """Add ``change`` to the number of rows that still need an occurrence's steps and effects.
+
+        When that number reaches 0, the stored step results are dropped.
+        """
+        retained = self._records.retained
+        count = retained[occurrence] = retained.get(occurrence, 0) + change
+        if not count:
+            del retained[occurrence]
+            self._steps.release(occurrence)
+        elif count == change:
+            self._steps.retain(occurrence)
+
+    def _add_to_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
+        self._bytes.add(row.tenant, _size_of(row))
+        if row.state not in UNFINISHED:
+            if row.held:
+                self._held.setdefault(row.tenant, {})[key] = None
+            else:
+                self._history += 1
+                position = (row.ended_ms, *key[2:])
+                insort(index.history, position)
+                insort(index.of_outcome.setdefault(row.state, []), position)
+                if not row.has_undone_payload:
+                    insort(index.counted.setdefault(row.state, []), position)
+                if _has_droppable_bytes(row):
+                    self._large.setdefault(row.tenant, Sorted()).add((row.ended_ms, *key))
+                self._arm_expiry(index)
+            return
+        self.open[index.key] = None
+        index.unfinished[key[2:]] = None
+        index.running += row.state is OccurrenceState.RUNNING
+        index.retrying += row.state is OccurrenceState.RETRYING
+        if row.state is OccurrenceState.PENDING:
+            self.pending += 1
+        if row.has_deadline:
+            self._start_by.arm(key, row.start_by_ms)
+        if row.wait is not None:
+            self._add_aside(key, row, row.wait)
+        elif row.state in WAITING and not row.parked:
+            if row.ready_ms > self._context.now_ms:
+                self._becomes_ready.arm(key, row.ready_ms)
+            else:
+                self._add_ready(index, row)
+
+    def _remove_from_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
+        self._bytes.add(row.tenant, -_size_of(row))
+        if row.state not in UNFINISHED:
+            if row.held:
+                held = self._held[row.tenant]
+                del held[key]
+                if not held:
+                    del self._held[row.tenant]
+            else:
+                self._history -= 1
+                position = (row.ended_ms, *key[2:])
+                of_outcome = index.of_outcome[row.state]
+                del index.history[bisect_left(index.history, position)], of_outcome[bisect_left(of_outcome, position)]
+                if not row.has_undone_payload:
+                    del index.counted[row.state][bisect_left(index.counted[row.state], position)]
+                if _has_droppable_bytes(row):
+                    self._large[row.tenant].remove((row.ended_ms, *key))
+                self._arm_expiry(index)
+            return
+        del index.unfinished[key[2:]]
+        if not index.unfinished:
+            del self.open[index.key]
+        index.running -= row.state is OccurrenceState.RUNNING
+        index.retrying -= row.state is OccurrenceState.RETRYING
+        if row.state is OccurrenceState.PENDING:
+            self.pending -= 1
+        if row.has_deadline:
+            self._start_by.disarm(key)
+        if row.wait is not None:
+            self._remove_aside(key, row, row.wait)
+        elif row.state in WAITING and not row.parked and not self._remove_ready(index, row):
+            self._becomes_ready.disarm(key)
+
+    def _add_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
+        if wait.question is not None:
+            self.by_approval[wait.question.approval] = key
+        if wait.budget is not None:
+            self.budget_waiters.setdefault(wait.budget, {})[(-row.priority, row.due_ms, key)] = wait
+
+    def _remove_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
+        if wait.question is not None:
+            del self.by_approval[wait.question.approval]
+        if wait.budget is not None:
+            del self.budget_waiters[wait.budget][(-row.priority, row.due_ms, key)]
+            if not self.budget_waiters[wait.budget]:
+                del self.budget_waiters[wait.budget]
+
+    def _remove(self, row: Occurrence) -> None:
+        key = (row.tenant, row.job, row.due_ms, row.sequence)
+        index = self.by_job[key[:2]]
+        self._remove_from_indexes(index, key, row)
+        self._rows.add(row.tenant, -1)
+        del self.table[key]
+        del index.order[bisect_left(index.order, key[2:])]
+        if not index.order:
+            del self.by_job[index.key]
+            self.job_order.remove(index.key)
+            self.without_history[index.key] = None
+        occurrence = progress_key(row)
+        if row.can_continue:
+            self._retain(occurrence, -1)
+        if self._steps.of(occurrence) and not self.sharing_progress(occurrence):
+            self._steps.forget(occurrence)
+        self._on_removed(key)
+
+    def _add_ready(self, index: JobIndex, row: Occurrence) -> None:
+        if not index.ready:
+            self.ready_order.add(index.key)
+        insort(index.ready.setdefault(lane_of(row), []), position_of(row))
+        self.changed[index.key] = None
+
+    def _remove_ready(self, index: JobIndex, row: Occurrence) -> bool:
+        lane, position = lane_of(row), position_of(row)
+        positions = index.ready.get(lane, [])
+        at = bisect_left(positions, position)
+        if at == len(positions) or positions[at] != position:
+            return False
+        del positions[at]
+        if not positions:
+            del index.ready[lane]
+            if not index.ready:
+                self.ready_order.remove(index.key)
+        return True
+
+    # ---- capacity ----------------------------------------------------------------------------------------------------
+
+    def trim_history(self, key: Key) -> None:
+        """Remove the job's oldest history rows until at most ``history_count`` of each outcome remain."""
+        job, index = self._jobs.table.get(key), self.by_job.get(key)
+        if job is None or index is None:
+            return
+        if self._legacy_history():
+            self._legacy_trim(index, job.spec.history_count)
+            return
+        for positions in index.counted.values():
+            while len(positions) > job.spec.history_count:
+                self._remove(self.table[(*key, *positions[0][1:])])
+
+    def _drop_oldest(self, key: Key) -> None:
+        _, due_ms, sequence = self.by_job[key].history[0]
+        self._remove(self.table[(*key, due_ms, sequence)])
+
+    def _arm_expiry(self, index: JobIndex) -> None:
+        expires_ms, tenant = self._expires_ms(index.key), index.key[0]
+        if tenant not in self._expiries_of:
+            self._expiries_of[tenant] = Deadlines(self._expires_ms)
+        for expiries in (self.expiries, self._expiries_of[tenant]):
+            if expires_ms is None:
+                expiries.disarm(index.key)
+            else:
+                expiries.arm(index.key, expires_ms)
+
+    def _evict_for(self, tenant: str, count: int = 1) -> bool:
+        """Evict history rows until ``count`` new rows fit, and return whether they do.
+
+        Rows are taken first from the tenant that uses the most space, in the order in which they would expire.
+        """
+        if self._legacy_history():
+            return self._legacy_evict()
+        self._drop_results(tenant, 0)
+        for _ in range(EVICTIONS_MAX + count):
+            largest_user = self._rows.tenant_to_evict(tenant, count) or self._bytes.tenant_to_evict(tenant, 0)
+            if not largest_user:
+                return True
+            oldest = self._next_to_expire(largest_user)
+            if oldest is None and self._rows.fits(tenant, count) and self._bytes.fits(tenant, 0):
+                return True
+            oldest = oldest or self._next_to_expire(tenant)
+            if oldest is None:
+                return False
+            self._drop_oldest(oldest)
+        return False
+
+    def _next_to_expire(self, tenant: str) -> Key | None:
+        """Return the tenant's job whose history row expires next."""
+        expiries = self._expiries_of.get(tenant)
+        return None if expiries is None else expiries.first()
+
+    def _reserve(self, tenant: str, count: int, size: int) -> Refused | None:
+        """Free capacity for the rows and payloads of a trigger or a backfill. Return a rejection if they do not fit."""
+        if self._legacy_history():
+            return self._legacy_reserve(tenant, count, size)
+        refusal = self.free_bytes_for(tenant, size)
+        return refusal or (None if self._evict_for(tenant, count) else self._rows.refusal(tenant, count))
+
+    def _check_reserve(self, tenant: str, count: int) -> Refused | None:
+        """Return the rejection that ``_reserve`` would give for rows without payloads, but evict nothing."""
+        rows = self._rows.copy()
+        if not rows.tenant_to_evict(tenant, count):
+            return None
+        history: dict[str, int] = {}
+        for (owner, _), index in self.by_job.items():
+            history[owner] = history.get(owner, 0) + len(index.history)
+        for _ in range(EVICTIONS_MAX + count):
+            largest_user = rows.tenant_to_evict(tenant, count)
+            candidates = (largest_user, tenant, *(history if self._legacy_history() else ()))
+            owner = next((each for each in candidates if history.get(each)), "")
+            if not largest_user or not owner:
+                break
+            history[owner] -= 1
+            rows.add(owner, -1)
+        return rows.refusal(tenant, count)
+
+    def free_bytes_for(self, tenant: str, growth: int) -> Refused | None:
+        """Free ``growth`` bytes for a payload, a checkpoint or a result. Return a rejection if they do not fit."""
+        if growth > 0:
+            self._drop_results(tenant, growth)
+        refusal = self._bytes.refusal(tenant, growth, "no room for what it carries")
+        return refusal and replace(refusal, reason=Reason.OCCURRENCES_FULL)
+
+    def _drop_results(self, tenant: str, growth: int) -> None:
+        """Drop large results, oldest first, until ``growth`` bytes fit. Start with the tenant that uses the most."""
+        while not self._legacy_history() and (largest_user := self._bytes.tenant_to_evict(tenant, growth)):
+            large = self._large.get(largest_user) or self._large.get(tenant)
+            if not large:
+                return
+            row = self.table[next(iter(large))[1:]]
+            if row.resumable:
+                self.put(replace(row, result=b"", payload=None, checkpoint=b"", resumable=False))
+                self.trim_history((row.tenant, row.job))
+                continue
+            self.put(replace(row, result=b"", reason=row.reason or f"{NOT_KEPT}: it has made room for later ones"))
+
+    # ---- older feature levels -------------------------------------------------------------------------------------
+
+    def _legacy_history(self) -> bool:
+        """Return whether history is trimmed and evicted by the rules of level 1."""
+        return self._context.level < 2
+
+    def _legacy_trim(self, index: JobIndex, history_count: int) -> None:
+        """Keep at most ``history_count`` history rows of the job, whatever their outcomes."""
+        while len(index.history) > history_count:
+            self._drop_oldest(index.key)
+
+    def _legacy_evict(self) -> bool:
+        """Evict history rows of any tenant until one new row fits, and return whether it does."""
+        limits = self._context.limits
+        surplus = len(self.table) + 1 - limits.occurrences_max
+        if surplus > min(self._history, EVICTIONS_MAX):
+            return False
+        for _ in range(EVICTIONS_MAX):
+            oldest = self.expiries.first()
+            if len(self.table) < limits.occurrences_max and self._bytes.total <= limits.job_bytes_max:
+                return True
+            if oldest is None:
+                return False
+            self._drop_oldest(oldest)
+        return False
+
+    def _legacy_reserve(self, tenant: str, count: int, size: int) -> Refused | None:
+        """Free capacity for a trigger or a backfill. Evict rows only if the whole request is accepted."""
+        surplus = len(self.table) + count - self._context.limits.occurrences_max
+        if surplus > min(self._history, EVICTIONS_MAX + count):
+            return self._rows.refusal(tenant, count)
+        refusal = self.free_bytes_for(tenant, size)
+        for _ in range(0 if refusal is not None else surplus):
+            oldest = self.expiries.first()
+            assert oldest is not None, "there is history, and nothing of it expires"
+            self._drop_oldest(oldest)
+        return refusal
+
+
+def lane_of(row: Occurrence) -> Lane:
+    return (row.state is OccurrenceState.RETRYING, row.canary)
+
+
+def position_of(row: Occurrence) -> Position:
+    return (-row.priority, row.ready_ms, row.due_ms, row.sequence)
+
+
+def history_age_ms(spec: JobSpec) -> int:
+    """Return how long the job keeps its history.
+
+    A job with ``remove_when_over`` keeps its history for at least the catch-up window. Otherwise a one-shot job would
+    run twice if a program created it again within that window.
+    """
+    return max(spec.history_age_ms, spec.catch_up_window_ms) if spec.remove_when_over else spec.history_age_ms
+
+
+def _has_droppable_bytes(row: Occurrence) -> bool:
+    return len(row.result) >= LARGE_BYTES or (row.resumable and bool(row.payload or row.checkpoint))
+
+
+def _size_of(row: Occurrence) -> int:
+    """Return the number of bytes that the row counts against ``job_bytes_max``."""
+    size = len(row.checkpoint) + len(row.result) + len(row.error)
+    return size if row.payload is None else size + len(row.payload)

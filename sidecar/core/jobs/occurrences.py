@@ -1,0 +1,868 @@
+"""Occurrences: how each due time of a job is created, waits, and reaches its outcome.
+
+The rows are defined in occurrence_rows.py and stored in occurrence_table.py. holds.py resolves unknown outcomes.
+
+Rules
+  * A scheduled occurrence is identified by its due time. A trigger or a backfill is also identified by the revision
+    that created it. An occurrence that exists is never created again.
+  * The states are PENDING -> RUNNING -> (RETRYING -> RUNNING)* -> one outcome. Only the outcome UNKNOWN can change
+    later (holds.py). Every due time becomes one occurrence, or is counted in one range of missed due times.
+  * An occurrence is ready at its due time plus a deterministic jitter, or immediately if that time has passed.
+  * An occurrence that does not start within the job's starting deadline is missed. The deadline counts from the due
+    time in cluster time. It is checked again in wall time when the run starts, because cluster time stops while the
+    whole cluster is down. Catch-ups, triggers and backfills are ready at their creation, and their
+    deadline counts from then.
+  * The overlap policy is applied at creation, against all unfinished occurrences of the job, catch-ups included.
+    Catch-ups and backfills are always queued.
+  * A trigger with its own payload and a one-shot job are always queued too.
+  * A job runs one occurrence at a time, or up to ``concurrent_max`` with the policy ALLOW. An occurrence that waits for
+    a retry keeps its slot.
+  * With the policy SKIP, a scheduled occurrence that overlaps with just one run is not skipped at once. It waits up to
+    a second, because that run may have ended and its report may be in flight. If that run has timed out or was
+    interrupted, the occurrence also waits for the run's grace period.
+  * An attempt may end with a deferral ("not now"), which does not use up an attempt. The occurrence then waits without
+    a run. It must start again within the starting deadline, which does not include the time spent running.
+  * An effect is in doubt if nobody knows whether it happened. An occurrence with such an effect does not finish. It is
+    held as UNKNOWN until all such effects are resolved. A hold is not a failure, and later occurrences still run.
+  * A trigger with ``despite_pause`` runs although the job is paused, and gets one attempt. Its caller needs the right
+    to end every pause over the job. If another switch is set before it starts, it waits like any other trigger.
+
+Accepted work
+  * A recurring occurrence is followed by another one, so a switch, a budget or a deadline may skip it. A trigger, a
+    backfill, a one-shot job and a retried occurrence exist only once. They are called accepted work.
+  * Accepted work stays queued through a pause, a drain, an exhausted budget and a lack of workers. A newer occurrence
+    does not cancel it while it waits. Only a kill, a delete or the rejection of an approval ends it without a run.
+  * Accepted work gets the longest possible starting deadline, which restarts when a pause or a drain ends. Accepted
+    work that would be missed is held for review instead.
+  * The occurrence of a one-shot job stays accepted work if the job's schedule changes. It is created even if the table
+    is full, unless the job already has an unfinished one-shot occurrence.
+  * An occurrence that ends without success keeps its payload and checkpoint, so that it can be retried (retries.py).
+
+Older feature levels
+  * Below level 3, there is no accepted work. Only a trigger with a payload gets the longest starting deadline. After
+    the upgrade to level 3, the rules for accepted work also apply to occurrences that were already queued.
+  * Below level 3, the services check the right to override a pause, and no audit row records the override.
+  * At level 1 there are no deferrals, a trigger with a payload follows the overlap policy and the job's starting
+    deadline, and an overlapping occurrence is skipped immediately.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterable
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from sidecar.core.commands import BackfillJob, FailRun, NameCluster, SettleDue, SwitchMode, TriggerJob
+from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.switches import WORDS as SWITCHED
+from sidecar.core.coordination.switches import Switch, Switches, switched_off
+from sidecar.core.jobs import deferrals, protection
+from sidecar.core.jobs.jobs import Job, job_not_found, revision_mismatch
+from sidecar.core.jobs.occurrence_rows import (
+    IN_DOUBT,
+    IN_DOUBT_CANCELLED,
+    KEY_FORMAT,
+    NOT_NOW,
+    UNFINISHED,
+    WAITING,
+    Identity,
+    Occurrence,
+    OccurrenceKey,
+    OccurrenceRef,
+    OccurrenceState,
+    Origin,
+    Step,
+    append_to_timeline,
+    idempotency_key,
+    is_canary,
+    jitter,
+    progress_key,
+    spread,
+)
+from sidecar.core.jobs.occurrence_table import (
+    JobIndex,
+    OccurrenceTable,
+    history_age_ms,
+)
+from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind
+from sidecar.core.jobs.waits import Wait
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import NOTHING
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Handlers
+from sidecar.core.kernel.results import Backfilled, Done, OccurrenceCreated, PauseOverridden, Refused
+from sidecar.core.kernel.snapshot import Saved, Value
+
+# How long to keep an occurrence that ended after its job was deleted.
+ORPHAN_AGE_MS = 30 * 86_400_000
+NO_ROOM = "no_room"
+# An occurrence that ends for one of these reasons does not make its job late. The reasons are: a switch stopped it, the
+# job is in shadow mode, or its idempotency record was already completed.
+NOT_EXPECTED = (*SWITCHED.values(), "shadow", "record_completed")
+# An occurrence that overlaps with the previous run waits for that run to report its end. It waits at most one second,
+# and at most a tenth of the job's period.
+REPORT_WAIT_MAX_MS, REPORT_WAIT_DIVISOR = 1_000, 10
+# The jitter after a deferral is a percentage of the delay. A longer delay gets only as much jitter as one of this
+# length.
+NOT_NOW_SPREAD_MAX_MS = 60_000
+# How many of a job's latest occurrences ``is_overtaken`` searches.
+OVERTAKING_SEARCH_MAX = 100
+
+IDENTITY = Value(11, Identity, Identity(), since=2)
+
+
+class OccurrenceCallbacks(Protocol):
+    """The calls that ``Occurrences`` makes to parts that are constructed after it. See wiring.py."""
+
+    @abstractmethod
+    def request_approval_if_needed(self, row: Occurrence, job: Job) -> None:
+        """Set the occurrence aside and request an approval, if the job requires one."""
+
+    @abstractmethod
+    def on_approval_timeout(self, row: Occurrence) -> None:
+        """Apply the default decision to an approval request that nobody answered in time."""
+
+    @abstractmethod
+    def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
+        """Start to measure how long the job waits for a run."""
+
+    @abstractmethod
+    def on_schedule_failed(self, job: Job) -> None:
+        """Notify people that the job's due times cannot be computed."""
+
+    @abstractmethod
+    def on_occurrence_ended(self, row: Occurrence) -> None:
+        """Queue the webhook notifications for an occurrence that has reached its outcome."""
+
+    @abstractmethod
+    def on_occurrence_removed(self, key: OccurrenceKey) -> None:
+        """Release what was kept for an occurrence that has left the history."""
+
+    @abstractmethod
+    def interrupt_run(self, run: str, cause: str) -> None:
+        """Ask the run with this id to stop."""
+
+    @abstractmethod
+    def run_ends_by(self, run: str, by_ms: int) -> int:
+        """Return when the run's grace period ends, if the run is interrupted or will time out by ``by_ms``.
+
+        Return 0 for any other run.
+        """
+
+    @abstractmethod
+    def waits_for(self, row: Occurrence) -> str:
+        """Return the reason why a ready occurrence cannot start."""
+
+
+class Occurrences(OccurrenceTable):
+    """The commands that create occurrences, and the transitions between their states."""
+
+    def __init__(self, context: Context, callbacks: OccurrenceCallbacks) -> None:
+        super().__init__(context)
+        self._callbacks = callbacks
+        self._switches = context.part(Switches)
+        self.identity = context.stored.value(IDENTITY)
+        # The jobs that have reached ``pause_after_failures``, each with its last error. At the end of each apply,
+        # ``Machine`` pauses these jobs and clears the dict.
+        self.failing: dict[Key, str] = {}
+
+    def handlers(self) -> Handlers:
+        return {
+            SettleDue: self.settle,
+            TriggerJob: self.trigger,
+            BackfillJob: self.backfill,
+            NameCluster: self.name_cluster,
+        }
+
+    def collect_state(self) -> Saved:
+        return {**super().collect_state(), IDENTITY: self.identity}
+
+    def key_of(self, row: OccurrenceRef) -> str:
+        """Return the idempotency key of an occurrence or a run."""
+        return idempotency_key(row, self.identity)
+
+    # ---- commands ------------------------------------------------------------------------------------------------
+
+    def settle(self, command: SettleDue) -> Done:
+        for settlement in command.settlements:
+            job = self._jobs.settle(settlement)
+            if job is None:
+                continue
+            if settlement.failed:
+                self._callbacks.on_schedule_failed(job)
+            for missed in settlement.missed:
+                self._miss(job, missed.first_due_ms, missed.last_due_ms, missed.count, missed.reason)
+            ended = self._switches.ended_since(settlement.settled_ms)
+            for due in settlement.due:
+                if (job.tenant, job.name, due.due_ms, 0) not in self.table:
+                    origin = Origin.CATCH_UP if due.catch_up else Origin.SCHEDULE
+                    self._create(job, due.due_ms, 0, origin, was_off=_switch_at(ended, job, due.due_ms))
+        return Done(revision=self._context.revision)
+
+    def name_cluster(self, command: NameCluster) -> Done:
+        if not self.identity.cluster:
+            since_ms = max([self._context.stamp.wall_ms, *(row.due_ms for row in self.table.values())])
+            self.identity = Identity(command.cluster, since_ms if self._jobs.table or self.table else 0)
+        return Done(revision=self._context.revision)
+
+    def trigger(self, command: TriggerJob) -> OccurrenceCreated | Refused:
+        job = self._find_startable(command.tenant, command.name, despite_pause=command.despite_pause)
+        if isinstance(job, Refused):
+            return job
+        by, refusal = self._context.by, None
+        if command.payload is not None:
+            refusal = protection.check_action(job.name, job.spec, "trigger it with a payload", by)
+        overrides = command.despite_pause and not self._legacy_unchecked_override()
+        if overrides and by is not None:
+            refusal = refusal or self._switches.check_override(job.tenant, job.name, by, for_fleet=command.for_fleet)
+        refusal = refusal or self._reserve(command.tenant, 1, len(command.payload or b""))
+        if refusal is not None:
+            return refusal
+        due_ms, sequence = self._context.stamp.wall_ms, self._context.revision + 1
+        self._create(
+            job,
+            due_ms,
+            sequence,
+            Origin.TRIGGER,
+            command.payload,
+            actor=command.actor,
+            reason=command.reason,
+            despite_pause=command.despite_pause,
+            traceparent=command.traceparent,
+        )
+        if overrides and (pauses := tuple(row.switch for row in self._switches.pauses_over(job.tenant, job.name))):
+            return PauseOverridden(due_ms=due_ms, sequence=sequence, revision=self._context.revision, switches=pauses)
+        return OccurrenceCreated(due_ms=due_ms, sequence=sequence, revision=self._context.revision)
+
+    def backfill(self, command: BackfillJob) -> Backfilled | Refused:
+        job = self._find_backfillable(command)
+        if isinstance(job, Refused):
+            return job
+        refusal = self._reserve(command.tenant, len(command.due_ms), 0)
+        if refusal is not None:
+            return refusal
+        due: list[tuple[int, int, str]] = []
+        for due_ms in command.due_ms:
+            skipped_for, sequence = self.why_no_backfill(job, due_ms), 0
+            if not skipped_for:
+                sequence = self._context.revision + 1
+                self._create(job, due_ms, sequence, Origin.BACKFILL, actor=command.actor, reason=command.reason)
+            due.append((due_ms, sequence, skipped_for))
+        return Backfilled(due=tuple(due), revision=self._context.revision)
+
+    def check_backfill(self, command: BackfillJob) -> Refused | None:
+        """Return the rejection that a backfill would get. This changes nothing."""
+        job = self._find_backfillable(command)
+        return job if isinstance(job, Refused) else self._check_reserve(command.tenant, len(command.due_ms))
+
+    def _find_backfillable(self, command: BackfillJob) -> Job | Refused:
+        job = self._find_startable(command.tenant, command.name)
+        if isinstance(job, Refused) or job.revision == command.revision:
+            return job
+        return revision_mismatch(job, command.revision)
+
+    def _find_startable(self, tenant: str, name: str, *, despite_pause: bool = False) -> Job | Refused:
+        job = self._jobs.table.get((tenant, name))
+        if job is None:
+            return job_not_found(name)
+        switch = self._switches.effective(tenant, name)
+        if switch is None or (despite_pause and switch.mode is SwitchMode.PAUSE):
+            return job
+        return switched_off(switch, self._context.level)
+
+    def why_no_backfill(self, job: Job, due_ms: int) -> str:
+        """Return why a backfill must skip this due time ("succeeded", "running" or "pending"), or "" if it may run."""
+        states = [row.state for row in self.at(job.tenant, job.name, due_ms) if row.origin is not Origin.TRIGGER]
+        if OccurrenceState.SUCCEEDED in states:
+            return "succeeded"
+        if OccurrenceState.RUNNING in states:
+            return "running"
+        return "pending" if any(state in WAITING for state in states) else ""
+
+    # ---- creation ------------------------------------------------------------------------------------------------
+
+    def _create(
+        self,
+        job: Job,
+        due_ms: int,
+        sequence: int,
+        origin: Origin,
+        payload: bytes | None = None,
+        *,
+        actor: str = "",
+        reason: str = "",
+        was_off: Switch | None = None,
+        despite_pause: bool = False,
+        traceparent: str = "",
+    ) -> None:
+        """Create an occurrence, and skip it if a switch or the overlap policy requires that.
+
+        ``was_off`` is a switch that covered the job at the due time and has ended since.
+        """
+        scheduled = origin in (Origin.SCHEDULE, Origin.CATCH_UP)
+        if scheduled and not self._evict_for(job.tenant) and not self._may_exceed_capacity(job, due_ms):
+            self._miss(job, due_ms, due_ms, 1, NO_ROOM)
+            return
+        row = self._new_row(job, due_ms, sequence, origin, payload, actor, reason)
+        if not scheduled and (by := self._context.by) is not None and self._context.level >= 3:
+            row = replace(row, triggered_by=by.identity, by_operator=by.role >= Role.OPERATOR)
+        if traceparent:
+            row = replace(row, traceparent=traceparent)
+        self.emit(Kind.OCCURRENCE_CREATED, row, cause=origin.name.lower(), actor=actor, reason=reason)
+        switch = self._switches.effective(job.tenant, job.name) or was_off
+        if despite_pause:
+            row = replace(row, despite_pause=switch is not None)
+        elif switch is not None and switch.mode is not SwitchMode.KILL and self.is_accepted(row):
+            row = replace(row, parked=self.is_switched_off(row))
+        elif switch is not None:
+            self._switches.count_suppressed(switch.switch, 1)
+            self.end(row, OccurrenceState.SKIPPED, switch.why)
+            return
+        why = self._why_overlap_skips(job, row)
+        if why and self._may_await_report(job, origin):
+            row = replace(row, awaits_report=True, start_by_ms=self._report_deadline_ms(job, row))
+        elif why:
+            self.end(row, OccurrenceState.SKIPPED, why)
+            return
+        if (
+            job.spec.overlap is Overlap.CANCEL_RUNNING
+            and origin in (Origin.SCHEDULE, Origin.TRIGGER)
+            and not row.parked
+        ):
+            self._cancel_others(job)
+        self.queue(row)
+        if not row.awaits_report:
+            self._callbacks.request_approval_if_needed(row, job)
+
+    def queue(self, row: Occurrence) -> None:
+        """Store an occurrence that is new, or that had ended and is to run again."""
+        self.put(row)
+        self._callbacks.on_occurrence_queued(self._jobs.table[(row.tenant, row.job)], row)
+
+    def _new_row(
+        self, job: Job, due_ms: int, sequence: int, origin: Origin, payload: bytes | None, actor: str, reason: str
+    ) -> Occurrence:
+        spec, now_ms, wall_ms = job.spec, self._context.now_ms, self._context.stamp.wall_ms
+        ready_ms = now_ms
+        start_by_ms = now_ms + spec.starting_deadline_ms
+        if origin is Origin.SCHEDULE:
+            # The due time can be later than ``wall_ms``, so clamp the difference at 0. This happens if one leader found
+            # the job due, and a new leader with a slower clock stamped this log entry.
+            late_ms = max(0, wall_ms - due_ms)
+            ready_ms = max(now_ms, now_ms + jitter(spec, job.tenant, job.name, due_ms, sequence) - late_ms)
+            start_by_ms = now_ms + max(0, spec.starting_deadline_ms - late_ms)
+        if self._is_payload_trigger(origin, payload):
+            start_by_ms = now_ms + STARTING_DEADLINE_MAX_MS
+        row = Occurrence(
+            tenant=job.tenant,
+            job=job.name,
+            due_ms=due_ms,
+            sequence=sequence,
+            origin=origin,
+            state=OccurrenceState.PENDING,
+            job_revision=job.revision,
+            created_ms=now_ms,
+            created_wall_ms=wall_ms,
+            ready_ms=ready_ms,
+            start_by_ms=start_by_ms,
+            priority=spec.priority,
+            payload=payload,
+            one_shot=not sequence and self._is_one_shot(job, due_ms),
+            first_due_ms=due_ms,
+            canary=is_canary(spec, job.tenant, job.name, due_ms),
+            shadow=spec.mode is Mode.SHADOW,
+            steps=(self.new_timeline_entry("created", 0, cause=origin.name.lower(), actor=actor, reason=reason),),
+            slash_keys=origin is Origin.BACKFILL
+            and any(row.slash_keys for row in self.at(job.tenant, job.name, due_ms)),
+        )
+        if row.one_shot:  # copy the payload, because the job may get a new time and payload while this occurrence waits
+            row = replace(row, payload=spec.payload)
+        return replace(row, start_by_ms=now_ms + STARTING_DEADLINE_MAX_MS) if self.is_accepted(row) else row
+
+    def is_accepted(self, row: Occurrence) -> bool:
+        """Return whether the occurrence is accepted work: a trigger, backfill, one-shot or retried occurrence.
+
+        No later occurrence replaces such work.
+        """
+        if self._legacy_drops_accepted():
+            return False
+        return row.origin in (Origin.TRIGGER, Origin.BACKFILL) or row.retries > 0 or row.one_shot
+
+    def _is_one_shot(self, job: Job, due_ms: int) -> bool:
+        schedule = job.spec.schedule
+        return schedule.kind is ScheduleKind.ONCE and schedule.at_ms == due_ms and not self._legacy_drops_accepted()
+
+    def _may_exceed_capacity(self, job: Job, due_ms: int) -> bool:
+        """Return whether an occurrence for this due time may be created although the table is full.
+
+        Only the occurrence of a one-shot job may exceed the capacity. A job can have only one such unfinished
+        occurrence, so the table stays bounded.
+        """
+        if not self._is_one_shot(job, due_ms):
+            return False
+        return not any(row.one_shot for row in self.unfinished((job.tenant, job.name)))
+
+    def starting_deadline_ms(self, row: Occurrence, job: Job) -> int:
+        """Return how long the occurrence may wait for its next start."""
+        return STARTING_DEADLINE_MAX_MS if self.is_accepted(row) else job.spec.starting_deadline_ms
+
+    def is_switched_off(self, row: Occurrence) -> bool:
+        """Return whether a switch keeps this pending occurrence from starting."""
+        switch = self._switches.effective(row.tenant, row.job)
+        return switch is not None and not (row.despite_pause and switch.mode is SwitchMode.PAUSE)
+
+    def _is_payload_trigger(self, origin: Origin, payload: bytes | None) -> bool:
+        return origin is Origin.TRIGGER and payload is not None and not self._legacy_overlap()
+
+    def _why_overlap_skips(self, job: Job, row: Occurrence) -> str:
+        """Return the reason why the overlap policy skips the new occurrence, or "" if the occurrence may be queued."""
+        spec = job.spec
+        index = self.by_job.get((job.tenant, job.name))
+        unfinished = 0 if index is None else index.running if row.despite_pause else len(index.unfinished)
+        waits = row.origin in (Origin.CATCH_UP, Origin.BACKFILL) or self._is_payload_trigger(row.origin, row.payload)
+        if not unfinished or waits or row.one_shot:
+            return ""
+        if spec.overlap is Overlap.SKIP or (spec.overlap is Overlap.ALLOW and unfinished >= spec.concurrent_max):
+            return "overlap"
+        buffer = {Overlap.BUFFER_ONE: 1, Overlap.BUFFER_ALL: spec.buffer_max}.get(spec.overlap)
+        return "overlap_buffer_full" if buffer is not None and unfinished > buffer else ""
+
+    def _may_await_report(self, job: Job, origin: Origin) -> bool:
+        """Return whether a new occurrence should briefly wait instead of being skipped for overlap.
+
+        It waits if it overlaps with only one run, because that run may have ended and its report may be in flight.
+        """
+        if self._legacy_overlap() or job.spec.overlap is not Overlap.SKIP or origin is not Origin.SCHEDULE:
+            return False
+        index = self.by_job[(job.tenant, job.name)]
+        return len(index.unfinished) == index.running == 1
+
+    def _report_deadline_ms(self, job: Job, row: Occurrence) -> int:
+        """Return the cluster time until which the occurrence waits for the overlapping run to report its end."""
+        wait_ms = REPORT_WAIT_MAX_MS
+        if job.next_due_ms > row.due_ms:
+            wait_ms = min(wait_ms, (job.next_due_ms - row.due_ms) // REPORT_WAIT_DIVISOR)
+        by_ms = max(row.ready_ms, self._context.now_ms) + wait_ms
+        (position,) = self.by_job[(job.tenant, job.name)].unfinished
+        return max(
+            by_ms, self._callbacks.run_ends_by(self.table[(job.tenant, job.name, *position)].run, by_ms) + wait_ms
+        )
+
+    def is_overtaken(self, row: Occurrence) -> bool:
+        """Return whether this occurrence blocks a later scheduled occurrence that is already due."""
+        job = self._jobs.table.get((row.tenant, row.job))
+        recurring = not (row.sequence or self.is_accepted(row))
+        if self._legacy_overlap() or not recurring or job is None or job.spec.overlap is not Overlap.SKIP:
+            return False
+        later = self.by_job[(row.tenant, row.job)].order
+        return any(
+            due_ms > row.due_ms and not sequence for due_ms, sequence in reversed(later[-OVERTAKING_SEARCH_MAX:])
+        )
+
+    def _cancel_others(self, job: Job) -> None:
+        for row in self.unfinished((job.tenant, job.name)):
+            if row.state is OccurrenceState.RUNNING:
+                self._callbacks.interrupt_run(row.run, "overlap")
+            elif not self.is_accepted(row):
+                self.end(row, OccurrenceState.CANCELLED, "overlap")
+
+    def _miss(self, job: Job, first_due_ms: int, last_due_ms: int, count: int, reason: str) -> None:
+        """Record consecutive missed due times as one row.
+
+        If they were missed because the table is full, and so were those of the previous row, merge the two rows.
+        """
+        if (job.tenant, job.name, last_due_ms, 0) in self.table:
+            return
+        if count == 1 and reason != NO_ROOM and self._hold_missed_one_shot(job, last_due_ms, reason):
+            return
+        total = count
+        before = self._last_without_room(job) if reason == NO_ROOM else None
+        if before is not None and before.due_ms < first_due_ms:
+            self._remove(before)
+            first_due_ms, total = before.first_due_ms, before.count + count
+        context = self._context
+        row = Occurrence(
+            tenant=job.tenant,
+            job=job.name,
+            due_ms=last_due_ms,
+            sequence=0,
+            origin=Origin.SCHEDULE,
+            state=OccurrenceState.MISSED,
+            job_revision=job.revision,
+            created_ms=context.now_ms,
+            created_wall_ms=context.stamp.wall_ms,
+            ready_ms=context.now_ms,
+            start_by_ms=context.now_ms,
+            reason=reason,
+            ended_ms=context.now_ms,
+            ended_wall_ms=context.stamp.wall_ms,
+            expires_ms=context.now_ms + history_age_ms(job.spec),
+            first_due_ms=first_due_ms,
+            count=total,
+        )
+        self.put(row)
+        self._jobs.count((job.tenant, job.name), "missed", count)
+        self.emit(Kind.OCCURRENCE_MISSED, row, reason=reason, count=count)
+        self._callbacks.on_occurrence_ended(row)
+        self.trim_history((job.tenant, job.name))
+
+    def _hold_missed_one_shot(self, job: Job, due_ms: int, reason: str) -> bool:
+        """Hold a one-shot job's occurrence for review, because it is too late to run. Return False for other jobs."""
+        row = self._new_row(job, due_ms, 0, Origin.CATCH_UP, None, "", "")
+        if not row.one_shot:
+            return False
+        self.emit(Kind.OCCURRENCE_CREATED, row, cause=row.origin.name.lower())
+        self.end(row, OccurrenceState.UNKNOWN, reason, held=True)
+        return True
+
+    def _last_without_room(self, job: Job) -> Occurrence | None:
+        index = self.by_job.get((job.tenant, job.name))
+        if index is None or not index.history:
+            return None
+        _, due_ms, sequence = index.history[-1]
+        row = self.table[(job.tenant, job.name, due_ms, sequence)]
+        return row if row.state is OccurrenceState.MISSED and row.reason == NO_ROOM else None
+
+    # ---- state transitions -------------------------------------------------------------------------------------------
+
+    def end(
+        self,
+        row: Occurrence,
+        state: OccurrenceState,
+        reason: str = "",
+        *,
+        result: bytes = b"",
+        error: str = "",
+        run: str = "",
+        session: str = "",
+        held: bool = False,
+    ) -> int:
+        """Give an unfinished occurrence its outcome, and return the revision of the event.
+
+        If one of its effects is in doubt, the occurrence is held as UNKNOWN instead.
+        """
+        assert row.state in UNFINISHED, f"{row.job} of {row.due_ms} has ended {row.state.name}"
+        if row.attempt and state is OccurrenceState.UNKNOWN:
+            held = held or self._may_have_doubts(row)
+        elif row.attempt and self._records.doubts(progress_key(row)):
+            cancelled = state is OccurrenceState.CANCELLED
+            row = replace(row, cancelled_for=reason if cancelled else "")
+            state, reason, held = OccurrenceState.UNKNOWN, IN_DOUBT_CANCELLED if cancelled else IN_DOUBT, True
+        elif state is OccurrenceState.MISSED and reason.startswith("starting_deadline") and self.is_accepted(row):
+            state, held = OccurrenceState.UNKNOWN, True
+        cause = state.name.lower()
+        step = self.new_timeline_entry("ended", row.attempt, run=run, session=session, cause=cause, reason=reason)
+        row = replace(row, result=result, error=error, held=held, steps=append_to_timeline(row.steps, step))
+        ended = self.put_ended(row, state, reason)
+        self._count_failures(ended)
+        self._callbacks.on_occurrence_ended(ended)
+        revision = self.emit(
+            Kind.OCCURRENCE_ENDED, ended, cause=cause, reason=reason, session=session, run=run, attempt=row.attempt
+        )
+        self.trim_history((row.tenant, row.job))
+        return revision
+
+    def _may_have_doubts(self, row: Occurrence) -> bool:
+        """Return whether any effect of the occurrence may have happened without a recorded outcome.
+
+        Such an effect is either marked as in doubt, or still in progress in a handler that no longer responds.
+        """
+        effects = self._records.effects(progress_key(row))
+        return any(record.state in (RecordState.UNKNOWN, RecordState.IN_PROGRESS) for record in effects)
+
+    def _count_failures(self, row: Occurrence) -> None:
+        """Update the count of consecutive failures, if the job has ``pause_after_failures``."""
+        key = (row.tenant, row.job)
+        job = self._jobs.table.get(key)
+        if job is None or not job.spec.pause_after_failures or row.reason in (IN_DOUBT, IN_DOUBT_CANCELLED):
+            return
+        if row.held and not row.attempt and row.reason != "record_unknown":
+            return  # The occurrence was held for review before its first attempt, so the job's code has not failed.
+        in_a_row = job.failed_in_row
+        if row.state is OccurrenceState.SUCCEEDED:
+            in_a_row = 0
+        elif row.state in (OccurrenceState.FAILED, OccurrenceState.UNKNOWN):
+            in_a_row += 1
+            if in_a_row >= job.spec.pause_after_failures:
+                self.failing[key] = row.error or row.reason
+        self._jobs.table[key] = replace(job, failed_in_row=in_a_row)
+
+    def put_ended(self, row: Occurrence, state: OccurrenceState, reason: str) -> Occurrence:
+        """Store the row with its outcome, and update the job's counters.
+
+        The checkpoint and the payload are kept for a retry, unless the occurrence has succeeded.
+        """
+        context, key = self._context, (row.tenant, row.job)
+        job = self._jobs.table.get(key)
+        age_ms = ORPHAN_AGE_MS if job is None else history_age_ms(job.spec)
+        unknown = state is OccurrenceState.UNKNOWN
+        resumable = not (unknown or state is OccurrenceState.SUCCEEDED or self._legacy_drops_accepted())
+        ended = replace(
+            row,
+            state=state,
+            reason=reason,
+            run="",
+            checkpoint=row.checkpoint if unknown or resumable else b"",
+            payload=row.payload if unknown or resumable else None,
+            resumable=resumable,
+            parked=False,
+            ended_ms=context.now_ms,
+            ended_wall_ms=context.stamp.wall_ms,
+            expires_ms=context.now_ms + age_ms,
+            wait=None,
+            waited=False,
+            may_exceed=(),
+            needs_plain_keys=False,
+            needs_paths=False,
+        )
+        self.put(ended)
+        self._jobs.count(key, state.name.lower(), 1)
+        if state is OccurrenceState.SUCCEEDED or reason.split(" ")[0] in NOT_EXPECTED:
+            self._jobs.mark_met(key, row.due_ms)
+        return ended
+
+    def retry(self, row: Occurrence, wait_ms: int, *, error: str = "") -> None:
+        """Schedule the next attempt in ``wait_ms``. If a kill switch covers the job, cancel the occurrence instead."""
+        switch = self._switches.effective(row.tenant, row.job)
+        if switch is not None and switch.mode is SwitchMode.KILL:
+            self.end(row, OccurrenceState.CANCELLED, switch.why, error=error)
+            return
+        step = self.new_timeline_entry("retrying", row.attempt, reason=f"after {wait_ms} ms" if wait_ms else "")
+        self.put(
+            replace(
+                row,
+                state=OccurrenceState.RETRYING,
+                run="",
+                ready_ms=self._context.now_ms + wait_ms,
+                error=error,
+                steps=append_to_timeline(row.steps, step),
+            )
+        )
+
+    def postpone(self, row: Occurrence, job: Job, began_ms: int, command: FailRun, by: str) -> None:
+        """Schedule the next attempt after a deferral, or miss the occurrence if that would be after its deadline.
+
+        ``began_ms`` is when the deferred attempt started. ``by`` names the agent.
+        """
+        error = command.error
+        left_ms = row.start_by_ms - began_ms
+        # This attempt was a retry that started after the original starting deadline. Give the occurrence a full new
+        # deadline.
+        if left_ms <= 0:
+            left_ms = self.starting_deadline_ms(row, job)
+        wait_ms = deferrals.delay_ms(row, job.spec.retry, command, left_ms, self._context.level)
+        if wait_ms >= left_ms:
+            # With an effect in doubt, ``end`` holds the occurrence instead of recording it as missed. Store the delay,
+            # so that it still applies when the occurrence continues.
+            if self._records.doubts(progress_key(row)):
+                row = replace(row, ready_ms=self._context.now_ms + wait_ms)
+            self.end(row, OccurrenceState.MISSED, f"starting_deadline: not now, said {by}", error=error)
+            return
+        # Add jitter, so that occurrences that were deferred together do not all return together.
+        span_ms = min(wait_ms, NOT_NOW_SPREAD_MAX_MS) * job.spec.retry.jitter_percent // 100
+        parts = (row.tenant, row.job, row.due_ms, row.sequence, row.attempt)
+        wait_ms += spread(min(span_ms, (left_ms - wait_ms) // 2), NOT_NOW, *parts)
+        row = replace(row, reason=f"{NOT_NOW}: {by}", start_by_ms=self._context.now_ms + left_ms)
+        self.retry(row, wait_ms, error=error)
+
+    def set_aside(self, row: Occurrence, wait: Wait, start_by_ms: int) -> None:
+        """Keep the occurrence from being assigned until ``resume`` is called."""
+        self.put(replace(row, wait=wait, waited=True, awaits_report=False, start_by_ms=start_by_ms))
+
+    def resume(self, row: Occurrence) -> Occurrence:
+        """Make an occurrence that was set aside eligible again. After an approval request, restart its deadline."""
+        if row.question is not None:
+            deadline_ms = self.starting_deadline_ms(row, self._jobs.table[(row.tenant, row.job)])
+            if self._is_payload_trigger(row.origin, row.payload):
+                deadline_ms = STARTING_DEADLINE_MAX_MS
+            row = replace(row, start_by_ms=max(self._context.now_ms, row.ready_ms) + deadline_ms)
+        row = replace(row, wait=None)
+        self.put(row)
+        return row
+
+    def with_timeline_entry(self, row: Occurrence, what: str, **facts: str) -> Occurrence:
+        """Return a copy of the row with a new entry in its timeline. The caller stores the copy."""
+        return replace(row, steps=append_to_timeline(row.steps, self.new_timeline_entry(what, row.attempt, **facts)))
+
+    # ---- deadlines ---------------------------------------------------------------------------------------------------
+
+    def _on_start_deadline(self, key: OccurrenceKey) -> None:
+        """Handle an occurrence whose ``start_by_ms`` has passed. The outcome depends on what it was waiting for."""
+        if self.table[key].question is not None:
+            self._callbacks.on_approval_timeout(self.table[key])
+            return
+        if self.table[key].needs_newer_client:
+            self.end(self.table[key], OccurrenceState.UNKNOWN, KEY_FORMAT, held=True)
+            return
+        if self.table[key].awaits_report:
+            self.end(self.table[key], OccurrenceState.SKIPPED, "overlap")
+            return
+        waited_for = self._callbacks.waits_for(self.table[key])
+        reason = f"starting_deadline: {waited_for}" if waited_for else "starting_deadline"
+        self.end(self.table[key], OccurrenceState.MISSED, reason)
+
+    # ---- changes of jobs and switches --------------------------------------------------------------------------------
+
+    def on_job_changed(self, job: Job) -> None:
+        key = (job.tenant, job.name)
+        index = self.by_job.get(key)
+        if index is None:
+            return
+        for row in self.unfinished(key):
+            canary = is_canary(job.spec, row.tenant, row.job, row.due_ms)
+            if row.canary != canary:
+                self.put(replace(row, canary=canary))
+            # The approval or budget check was made for the job's previous revision, so discard it and check again.
+            if row.waited or row.needed:
+                self._callbacks.request_approval_if_needed(
+                    self.resume(replace(row, canary=canary, may_exceed=(), needed=NOTHING)), job
+                )
+        self.changed[key] = None
+        self.trim_history(key)
+        self._arm_expiry(index)
+
+    def is_idle(self, key: Key) -> bool:
+        """Return whether the job has nothing left to run.
+
+        A job is not idle while accepted work (such as a trigger) is held for review. An operator may retry that work,
+        and the job must still exist then.
+        """
+        index = self.by_job.get(key)
+        if index is None:
+            return True
+        rows = (self.table[(*key, *position)] for position in index.order)
+        return not index.unfinished and not any(row.held and self.is_accepted(row) for row in rows)
+
+    def end_all(self, job: Job) -> None:
+        """Interrupt the runs and cancel the waiting occurrences of a job that is being deleted."""
+        for row in self.unfinished((job.tenant, job.name)):
+            if row.state is OccurrenceState.RUNNING:
+                self._callbacks.interrupt_run(row.run, "job_deleted")
+            else:
+                self.end(row, OccurrenceState.CANCELLED, "job_deleted")
+
+    def _on_removed(self, key: OccurrenceKey) -> None:
+        self._callbacks.on_occurrence_removed(key)
+
+    def job_gone(self, key: Key) -> None:
+        """Reschedule the expiry of a deleted job's history. Each row now expires at its own ``expires_ms``."""
+        index = self.by_job.get(key)
+        if index is not None:
+            self._arm_expiry(index)
+
+    def on_switch_set(self, key: Key) -> None:
+        """Apply a new switch to the waiting occurrences of a job.
+
+        Under a pause or a drain, accepted work (such as a trigger) waits for the switch to end, and the other pending
+        occurrences are skipped. A kill ends all waiting occurrences.
+        """
+        switch = self._switches.effective(*key)
+        assert switch is not None, f"no switch over {key}"
+        kill, skipped, cancelled = switch.mode is SwitchMode.KILL, 0, 0
+        for row in self.unfinished(key):
+            if row.state is OccurrenceState.PENDING and not kill and self.is_accepted(row):
+                self.put(replace(row, parked=True, despite_pause=False))
+            elif row.state is OccurrenceState.PENDING:
+                self.end(row, OccurrenceState.SKIPPED, switch.why)
+                skipped += 1
+            elif row.state is OccurrenceState.RETRYING and kill:
+                self.end(row, OccurrenceState.CANCELLED, switch.why)
+                cancelled += 1
+        self._switches.count_suppressed(switch.switch, skipped)
+        if kill and not self._legacy_drops_accepted():
+            self._switches.count_cancelled(switch.switch, skipped + cancelled)
+        self.changed[key] = None
+
+    def on_switch_ended(self, key: Key) -> None:
+        """Release the occurrences that waited for a pause or drain to end, unless another switch covers the job."""
+        for row in self.unfinished(key):
+            if row.parked and not self.is_switched_off(row):
+                by_ms = row.start_by_ms if row.question else self._context.now_ms + STARTING_DEADLINE_MAX_MS
+                self.put(replace(row, parked=False, start_by_ms=by_ms))
+        self.changed[key] = None
+
+    # ---- concurrency -------------------------------------------------------------------------------------------------
+
+    def may_start(self, index: JobIndex, retrying: bool) -> bool:
+        """Return whether the job's concurrency limit and the switches allow one more occurrence to start.
+
+        An occurrence that waits for a retry keeps its slot.
+        """
+        job = self._jobs.table.get(index.key)
+        if job is None:
+            return False
+        limit = job.spec.concurrent_max if job.spec.overlap is Overlap.ALLOW else 1
+        switch = self._switches.blocking_switch(*index.key, retrying=retrying)
+        if index.running >= limit:
+            return False
+        # A pause has already skipped or set aside the job's pending occurrences, except those that were triggered with
+        # ``despite_pause``. So a first attempt that reaches this check during a pause may start.
+        if switch is not None:
+            return switch.mode is SwitchMode.PAUSE and not retrying
+        return retrying or index.running + index.retrying < limit
+
+    # ---- timeline and events -----------------------------------------------------------------------------------------
+
+    def new_timeline_entry(self, what: str, attempt: int, **facts: str) -> Step:
+        context = self._context
+        if facts.get("actor"):
+            facts["identity"] = context.caller_identity
+        return Step(what=what, wall_ms=context.stamp.wall_ms, cluster_ms=context.now_ms, attempt=attempt, **facts)
+
+    def emit(self, kind: Kind, row: Occurrence, *, attempt: int = 0, count: int = 0, **facts: str) -> int:
+        return self._context.emit(
+            kind,
+            row.tenant,
+            row.job,
+            due_ms=row.due_ms,
+            sequence=row.sequence,
+            attempt=attempt,
+            count=count,
+            cause=facts.get("cause", ""),
+            actor=facts.get("actor", ""),
+            reason=facts.get("reason", ""),
+            session=facts.get("session", ""),
+            run=facts.get("run", ""),
+        )
+
+    # ---- older feature levels -------------------------------------------------------------------------------------
+
+    def accept_queued_work(self) -> None:
+        """Apply the rules for accepted work to the occurrences from before the upgrade to level 3."""
+        for job in self._jobs.table.values():
+            row = self.table.get((job.tenant, job.name, job.spec.schedule.at_ms, 0))
+            may_run = row is not None and (row.state in UNFINISHED or row.state is OccurrenceState.UNKNOWN)
+            if row is not None and may_run and self._is_one_shot(job, row.due_ms):
+                self.put(replace(row, one_shot=True))
+        start_by_ms = self._context.now_ms + STARTING_DEADLINE_MAX_MS
+        for key in self.jobs_with_unfinished("", ""):
+            for row in self.unfinished(key):
+                if self.is_accepted(row) and row.question is None:
+                    self.put(replace(row, start_by_ms=start_by_ms, awaits_report=False))
+
+    def _legacy_drops_accepted(self) -> bool:
+        """Return whether the rule below level 3 applies: there is no accepted work.
+
+        Triggers, backfills and one-shot jobs are then treated like recurring occurrences, and cannot be retried.
+        """
+        return self._context.level < 3
+
+    def _legacy_unchecked_override(self) -> bool:
+        return self._context.level < 3
+
+    def _legacy_overlap(self) -> bool:
+        """Return whether the overlap policy applies as at level 1: immediately, and also to triggers with a payload."""
+        return self._context.level < 2
+
+
+def _switch_at(ended: Iterable[Switch], job: Job, due_ms: int) -> Switch | None:
+    """Return the ended switch that covered the job at the due time, if any."""
+    for row in ended:
+        over = row.tenant in ("", job.tenant) and row.job in ("", job.name)
+        if over and row.set_wall_ms <= due_ms < row.ended_wall_ms:
+            return row
+    return None

@@ -1,0 +1,122 @@
+"""The progress of an occurrence: links its steps and effects to its runs.
+
+Rules
+  * An idempotency record is an *effect* of an occurrence if two conditions hold. The session that begins the record is
+    running that occurrence, and the record's key starts with the occurrence's idempotency key. Clients need not declare
+    the link, so these rules hold for clients of every release.
+  * An effect is in doubt while its outcome is unknown. Its occurrence is then held instead of finishing. holds.py
+    decides how the occurrence continues when the last such effect is resolved.
+  * A run skips any effect that is in doubt. If the effect is resolved before that run ends, another attempt follows, so
+    that the effect is not left out.
+  * An occurrence with a decorated effect has a *recorded path*, which later attempts must follow. The client checks
+    that, from the placements that the cluster stores. If an attempt leaves the path, the client puts the new effect in
+    doubt without starting it, and names the earlier effect that it *stands for*. Only workers that follow paths get
+    such an occurrence (runs.py).
+  * An interrupted run can still store a step, because the result has already been paid for.
+  * After a restore, an effect may have happened although the backup does not record it as done. Such an effect is put
+    in doubt when a run begins it (restored.py).
+
+Older feature levels
+  * Below level 3 there are no steps, and records are not linked to occurrences.
+  * Below level 4, effects have no placement.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.commands import BeginRecord, OwnerLoss, ResolveRecord, SaveStep
+from sidecar.core.coordination.records import Effect, Record, Records, RecordState
+from sidecar.core.coordination.steps import Steps, StoredStep
+from sidecar.core.jobs.holds import Holds
+from sidecar.core.jobs.occurrence_rows import progress_key
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.restored import Restoration
+from sidecar.core.jobs.runs import Run, Runs
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import BeginOutcome, Done, RecordBegun, Refused
+
+UNRECORDED = "the cluster was restored from a backup, and the effect may have happened after that backup was taken"
+
+
+class Progress(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._records, self._steps = context.part(Records), context.part(Steps)
+        self._holds, self._runs = context.part(Holds), context.part(Runs)
+        self._occurrences, self._restoration = context.part(Occurrences), context.part(Restoration)
+
+    def handlers(self) -> Handlers:
+        return {BeginRecord: self.begin_record, ResolveRecord: self.resolve_record, SaveStep: self.save_step}
+
+    def begin_record(self, command: BeginRecord) -> RecordBegun | Refused:
+        before = self._records.find(command.tenant, command.key)
+        begun = self._records.begin(command)
+        if isinstance(begun, Refused) or self._legacy_has_no_effects():
+            return begun
+        run = self._runs.owner_of_key(command.session, command.key)
+        if run is None:
+            return begun
+        if before is None:
+            self._runs.note_progress(run)
+        effect = Effect(
+            occurrence=progress_key(run),
+            run=run.run,
+            name=command.name,
+            detail=command.detail,
+            begun_wall_ms=self._context.stamp.wall_ms,
+            placement=command.placement,
+        )
+        begun = self._records.link(command.tenant, command.key, effect, begun)
+        if begun.outcome is BeginOutcome.NEW and self._may_be_lost_by_restore(command, run, before):
+            return self._records.put_in_doubt(command.tenant, command.key, UNRECORDED)
+        return begun
+
+    def _may_be_lost_by_restore(self, command: BeginRecord, run: Run, before: Record | None) -> bool:
+        """Return whether the effect may have happened between the backup and the restore, and is still unresolved."""
+        # The caller has declared the effect safe to repeat, so it does not matter whether it has already happened.
+        if command.owner_loss is OwnerLoss.RETRY:
+            return False
+        if before is not None and before.ended_ms > self._restoration.cluster_ms:
+            return False
+        return self._restoration.may_have_run(self._occurrences.table[(run.tenant, run.job, run.due_ms, run.sequence)])
+
+    def resolve_record(self, command: ResolveRecord) -> Done | Refused:
+        before = self._records.find(command.tenant, command.key)
+        resolved = self._records.resolve(command)
+        if isinstance(resolved, Refused) or before is None or before.effect is None:
+            return resolved
+        run = self._runs.table.get(before.effect.run)
+        if run is not None and before.state is RecordState.UNKNOWN:
+            self._runs.table[run.run] = replace(run, skipped_effect=True)
+        if not self._records.doubts(before.effect.occurrence):
+            self._holds.on_doubts_settled(before.effect.occurrence, command.actor, command.reason)
+        return Done(revision=self._context.revision)
+
+    def save_step(self, command: SaveStep) -> Done | Refused:
+        run = self._runs.held_by(command)
+        if isinstance(run, Refused):
+            return run
+        step = StoredStep(
+            occurrence=progress_key(run),
+            key=command.key,
+            name=command.name,
+            detail=command.detail,
+            ended_ms=self._context.now_ms,
+            ended_wall_ms=self._context.stamp.wall_ms,
+            duration_ms=command.duration_ms,
+            result=None if command.not_stored else command.result,
+            not_stored=command.not_stored,
+        )
+        is_new = step.key not in self._steps.of(step.occurrence)
+        refusal = self._steps.save(step)
+        if is_new and refusal is None:
+            self._runs.note_progress(run)
+        return refusal or Done(revision=self._context.revision)
+
+    # ---- older feature levels -------------------------------------------------------------------------------------
+
+    def _legacy_has_no_effects(self) -> bool:
+        """Return whether the rule below level 3 applies: records are not linked to occurrences."""
+        return self._context.level < 3

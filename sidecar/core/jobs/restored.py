@@ -1,0 +1,90 @@
+"""The identity of a cluster, and starting a new cluster from a backup.
+
+Rules
+  * The identity is a random value that distinguishes clusters with the same ``cluster_id``. The first
+    ``IdentifyCluster`` sets it, and later ones change nothing. A restore removes it, so the new cluster gets its own.
+  * Restoring a backup marks the state as restored. Applying the first log entry to such a state starts the new cluster,
+    before the entry's own command runs. All nodes apply that entry, so they all get the same state.
+  * Three counters jump to the current time in microseconds: the fencing token, the revision and the kill epoch. No
+    cluster increments a counter a million times per second, so the new values exceed all values of the old cluster, and
+    of earlier restores of the same backup. They stay below 2**53, so even a 64-bit float holds them exactly.
+  * If the clock shows a time before the backup was taken, the backup's time is used. A counter that is already ahead of
+    the clock increases by 2**40.
+  * An occurrence is held for review if it had started, or if it was a queued trigger, backfill or one-shot. The old
+    cluster may have run it after the backup was taken.
+  * Any occurrence that was due before the restore may have had effects that the backup lacks. If it runs again, each
+    effect without an outcome is in doubt (progress.py), unless an operator states that the occurrence did nothing since
+    the backup.
+  * All sessions end. If there are jobs, the fleet is paused until an operator resumes it. If the fleet was killed, the
+    kill stays active instead, and no longer expires.
+
+Older feature levels
+  * Below level 3, a cluster has no identity.
+  * Below level 3, the lease of a session that is overdue at the restore can go to a waiter whose session ends next.
+  * Below level 3, a restore skips queued triggers, backfills and one-shots. Unrecorded effects are not in doubt.
+  * Below level 3, a restore does not pause a fleet that is drained or killed. The drain or kill expires as planned.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from sidecar.core.commands import IdentifyCluster
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done
+from sidecar.core.kernel.snapshot import Saved, Value
+
+# The reason that is recorded for each occurrence whose outcome is not in the backup.
+RESTORED = "restored"
+# After a restore, counters jump to the time in microseconds, but to no more than this value. The clock reaches it in
+# the year 2112.
+_NUMBER_MAX = 1 << 52
+_STEP = 1 << 40
+
+
+class Restored(msgspec.Struct, frozen=True, array_like=True):
+    """A marker that the state was restored from a backup. ``actor`` is empty if the state has no such marker."""
+
+    actor: str = ""
+    reason: str = ""
+    # The first fencing token of the new cluster, or 0 to derive it from the clock.
+    first_token: int = 0
+
+
+MARK = Value(12, Restored, Restored(), since=2)
+# The wall time and the cluster time of the last restore, or zeros if this cluster was not restored.
+RESTORED_AT = Value[tuple[int, int]](14, tuple[int, int], (0, 0), since=3)
+CLUSTER_IDENTITY = Value(15, str, "", since=3)
+
+
+class Restoration(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.mark = context.stored.value(MARK)
+        self.wall_ms, self.cluster_ms = context.stored.value(RESTORED_AT)
+        self.cluster_identity = context.stored.value(CLUSTER_IDENTITY)
+
+    def handlers(self) -> Handlers:
+        return {IdentifyCluster: self.identify}
+
+    def collect_state(self) -> Saved:
+        return {MARK: self.mark, RESTORED_AT: (self.wall_ms, self.cluster_ms), CLUSTER_IDENTITY: self.cluster_identity}
+
+    def identify(self, command: IdentifyCluster) -> Done:
+        self.cluster_identity = self.cluster_identity or command.identity
+        return Done(revision=self._context.revision)
+
+    def may_have_run(self, row: Occurrence) -> bool:
+        """Return whether the occurrence may have run in the old cluster after the backup was taken."""
+        return self.wall_ms > 0 and row.due_ms <= self.wall_ms and not row.nothing_since_backup
+
+
+def next_safe_value(number: int, wall_ms: int) -> int:
+    """Return a new value for a counter whose value in the backup is ``number``.
+
+    The old cluster cannot have counted up to the new value by ``wall_ms``.
+    """
+    now = min(wall_ms * 1_000, _NUMBER_MAX)
+    return now if now > number else number + _STEP

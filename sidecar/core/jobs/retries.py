@@ -1,0 +1,150 @@
+"""Retries by command: an occurrence that ended without success continues with new attempts.
+
+Rules
+  * The occurrence keeps its idempotency key, payload, checkpoint, steps and effects, so finished work is not repeated.
+  * It is queued again as accepted work (occurrences.py), with all attempts of the job's current retry policy. During a
+    pause or a drain, the occurrence waits. During a kill, the retry is rejected.
+  * A retry is rejected if the payload and checkpoint are gone, if an effect is in doubt, or if a backfill of the same
+    due time has succeeded or is unfinished.
+  * An at-most-once occurrence that has started runs again only if the command explicitly asks for that.
+  * An agent may retry only failed and missed occurrences. Any other outcome either resulted from an operator's decision
+    or requires one. An approval does not cover an agent's retry: if the job needs approvals, it asks again.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.commands import RetryOccurrence, SwitchMode
+from sidecar.core.coordination.records import Records
+from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.jobs.holds import occurrence_not_found
+from sidecar.core.jobs.jobs import Jobs, job_not_found
+from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState, Origin, is_canary, progress_key
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Delivery
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done, Reason, Refused
+
+
+class Retries(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._jobs, self._switches = context.part(Jobs), context.part(Switches)
+        self._occurrences, self._records = context.part(Occurrences), context.part(Records)
+
+    def handlers(self) -> Handlers:
+        return {RetryOccurrence: self.retry}
+
+    def retry(self, command: RetryOccurrence) -> Done | Refused:
+        by, now_ms = self._context.by, self._context.now_ms
+        role = Role.OPERATOR if by is None else by.role
+        row = self.check(command, role)
+        if isinstance(row, Refused):
+            return row
+        key = (row.tenant, row.job)
+        if row.state is OccurrenceState.UNKNOWN:
+            self._jobs.count(key, row.state.name.lower(), -1)
+        row = replace(
+            self._occurrences.with_timeline_entry(row, "retried", actor=command.actor, reason=command.reason),
+            state=OccurrenceState.PENDING,
+            reason="",
+            result=b"",
+            error="",
+            held=False,
+            resumable=False,
+            cancelled_for="",
+            despite_pause=False,
+            approved_revision=row.approved_revision if role >= Role.OPERATOR else 0,
+            awaits_report=False,
+            shadow=False,
+            canary=is_canary(self._jobs.table[key].spec, *key, row.due_ms),
+            ready_ms=now_ms,
+            start_by_ms=now_ms + STARTING_DEADLINE_MAX_MS,
+            ended_ms=0,
+            ended_wall_ms=0,
+            expires_ms=0,
+            retries=row.retries + 1,
+            attempts_before_retry=row.attempts_before_retry + row.attempts_counted,
+            disturbed_before_progress=row.disturbed,
+            deferrals_in_a_row=0,
+            nothing_since_backup=row.nothing_since_backup or command.nothing_since_backup,
+        )
+        self._occurrences.queue(replace(row, parked=self._occurrences.is_switched_off(row)))
+        return Done(
+            revision=self._occurrences.emit(
+                Kind.OCCURRENCE_RESOLVED, row, cause="retry", actor=command.actor, reason=command.reason
+            )
+        )
+
+    def check(self, command: RetryOccurrence, role: Role) -> Occurrence | Refused:
+        """Return the occurrence that the command would retry, or the rejection for a caller with ``role``."""
+        row = self._occurrences.table.get((command.tenant, command.job, command.due_ms, command.sequence))
+        if row is None:
+            return occurrence_not_found(command.job)
+        if command.attempt not in (None, row.attempt):
+            message = f"attempt {command.attempt} is not the occurrence's last attempt, which is {row.attempt}"
+            return Refused(reason=Reason.ATTEMPT_STALE, message=message, facts=_facts(row))
+        refusal = self.check_occurrence(row)
+        if refusal is not None:
+            return refusal
+        if role < Role.OPERATOR and _needs_operator(row, command):
+            message = f"this retry needs the role operator, and the caller has {role.name.lower()}"
+            return Refused(reason=Reason.OCCURRENCE_PROTECTED, message=message, facts=_facts(row))
+        at_most_once = self._jobs.table[(row.tenant, row.job)].spec.delivery is Delivery.AT_MOST_ONCE
+        if at_most_once and row.attempt and not command.repeat_at_most_once:
+            message = "the job is at-most-once and this occurrence has started, so a retry must be confirmed"
+            return _not_retryable(row, "at_most_once", message)
+        return row
+
+    def check_occurrence(self, row: Occurrence) -> Refused | None:
+        """Return the rejection that any caller would get for a retry of this occurrence, or None."""
+        if row.state in UNFINISHED or row.state is OccurrenceState.SUCCEEDED:
+            succeeded = row.state is OccurrenceState.SUCCEEDED
+            return _not_retryable(row, "state", f"the occurrence has {'succeeded' if succeeded else 'not ended'}")
+        if self._context.level < RetryOccurrence.LEVEL:
+            return _not_retryable(row, "feature_level", "a retry needs feature level 3: finish the cluster's upgrade")
+        if (row.tenant, row.job) not in self._jobs.table:
+            return job_not_found(row.job)
+        if row.count > 1:
+            return _not_retryable(row, "range", f"this entry stands for {row.count} missed due times: backfill them")
+        if not _has_inputs(row):
+            message = (
+                "the occurrence's payload and checkpoint are gone: it ended before feature level 3, or they were "
+                "evicted at the limit job_bytes_max"
+            )
+            return _not_retryable(row, "records_gone", message)
+        for other in self._occurrences.sharing_progress(progress_key(row)):
+            if other.state in UNFINISHED or other.state is OccurrenceState.SUCCEEDED:
+                state = "has succeeded" if other.state is OccurrenceState.SUCCEEDED else "is unfinished"
+                return _not_retryable(row, "superseded", f"another occurrence of the same due time {state}")
+        if doubts := self._records.doubts(progress_key(row)):
+            message = f"the occurrence has effects in doubt ({doubts}): settle them first"
+            return _not_retryable(row, "effect_in_doubt", message)
+        switch = self._switches.effective(row.tenant, row.job)
+        return (
+            switched_off(switch, self._context.level) if switch is not None and switch.mode is SwitchMode.KILL else None
+        )
+
+
+def _has_inputs(row: Occurrence) -> bool:
+    """Return whether the row still has its payload and checkpoint, or never had either."""
+    return row.resumable or row.state is OccurrenceState.UNKNOWN or not (row.attempt or row.origin is Origin.TRIGGER)
+
+
+def _needs_operator(row: Occurrence, command: RetryOccurrence) -> bool:
+    if command.repeat_at_most_once or command.nothing_since_backup:
+        return True
+    decided = row.reason == "not_approved" or row.reason.startswith("resolved by")
+    return decided or row.state not in (OccurrenceState.FAILED, OccurrenceState.MISSED)
+
+
+def _facts(row: Occurrence) -> tuple[tuple[str, str], ...]:
+    return (("state", row.state.name), ("attempt", str(row.attempt)))
+
+
+def _not_retryable(row: Occurrence, cause: str, message: str) -> Refused:
+    return Refused(reason=Reason.OCCURRENCE_NOT_RETRYABLE, message=message, facts=(*_facts(row), ("cause", cause)))

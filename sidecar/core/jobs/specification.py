@@ -1,0 +1,256 @@
+"""Job specifications: the schedule, the policies, and their bounds. Each job revision has one immutable specification.
+
+The core stores specifications and follows their policies, but does not compute due times, because time zone data
+differs between machines. The leader computes due times (scheduling/), and the log carries them.
+
+Like commands, these structs are written to the log and to snapshots. An enum value is never reused, and a field is
+never moved or removed. A new field goes last and has a default.
+
+Older feature levels
+  * At level 1, ``history_count`` limits a job's finished occurrences in total, not per outcome.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum, unique
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from sidecar.core.kernel.levels import Since
+
+JOB_NAME_BYTES_MAX = 128
+TEXT_BYTES_MAX = 256  # for the owner, the time zone and the cron expression
+URL_BYTES_MAX = 1_024
+PAYLOAD_BYTES_MAX = 65_536
+INTERVAL_MIN_MS, INTERVAL_MAX_MS = 1_000, 366 * 86_400_000
+JITTER_MAX_MS = 86_400_000
+CATCH_UP_MAX = 1_000
+CATCH_UP_WINDOW_MAX_MS = 31 * 86_400_000
+STARTING_DEADLINE_MIN_MS, STARTING_DEADLINE_MAX_MS = 1_000, 31 * 86_400_000
+# An occurrence counts as a misfire only if it is late by more than this. A leader change alone takes a second or two.
+MISFIRE_THRESHOLD_MS = 10_000
+BUFFER_MAX = 1_000
+CONCURRENT_MAX = 1_000
+TIMEOUT_MIN_MS, TIMEOUT_MAX_MS = 1_000, 7 * 86_400_000
+GRACE_MAX_MS = 600_000
+ATTEMPTS_MAX = 100
+BACKOFF_MAX_MS = 86_400_000
+PRIORITY_MIN, PRIORITY_MAX = -100, 100
+LABELS_MAX = 16
+SELECTOR_TERMS_MAX, SELECTOR_VALUES_MAX = 8, 16
+HISTORY_COUNT_MAX = 1_000
+SHARED_LIMITS_MAX = 8  # per job
+EXCLUDE_MAX = 200  # excluded dates and windows per schedule
+EXCLUDE_BYTES_MAX = 64
+FAILURES_MAX = 1_000
+AFTER_MAX_MS = 10 * 366 * 86_400_000
+EXPECTED_WITHIN_MAX_MS = 31 * 86_400_000
+CLOCK_BYTES = 5  # "06:00"
+HISTORY_AGE_MIN_MS, HISTORY_AGE_MAX_MS = 60_000, 366 * 86_400_000
+# The latest supported time: the last millisecond of the year 9998, so that adding a day still gives a valid date.
+WALL_MAX_MS = 253_370_764_799_999
+
+
+@unique
+class ScheduleKind(IntEnum):
+    CRON = 1
+    INTERVAL = 2
+    ONCE = 3
+    MANUAL = 4
+
+
+@unique
+class DstPolicy(IntEnum):
+    """The policy of a cron schedule for local times that daylight saving time skips (gap) or repeats (fold)."""
+
+    # Like Debian's cron. A job with a fixed time runs once at the end of a gap, and only in the first pass of a fold. A
+    # job with * in its minute or hour field follows elapsed time: it skips a gap, and runs in both passes of a fold.
+    VIXIE = 1
+    # Skip times in a gap. Run only in the first pass of a fold.
+    SKIP = 2
+    # Skip times in a gap. Run in both passes of a fold. This is plain matching against the wall clock.
+    TWICE = 3
+    # Delay times in a gap by the length of the gap. Run only in the first pass of a fold.
+    SHIFT = 4
+
+
+class Schedule(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """The schedule of a job. Times are UTC wall milliseconds."""
+
+    kind: ScheduleKind
+    cron: str = ""  # five fields, or an alias such as @hourly
+    # INTERVAL: due at anchor_ms + n * interval_ms, n any integer.
+    interval_ms: int = 0
+    anchor_ms: int = 0
+    at_ms: int = 0  # the due time of a ONCE schedule
+    zone: str = "UTC"  # an IANA name
+    dst: DstPolicy = DstPolicy.VIXIE
+    # The schedule has due times only in [start_ms, end_ms). A value of 0 leaves that end unbounded.
+    start_ms: int = 0
+    end_ms: int = 0
+    # Dates and windows in which nothing is due, in the schedule's zone: "2026-12-25", "12-25" for each year, or
+    # "2026-12-24 18:00/2026-12-27 06:00".
+    exclude: Annotated[tuple[str, ...], Since(2)] = ()
+    # For ONCE, a delay relative to when the job is applied. Applying converts it to at_ms and resets it to -1.
+    after_ms: Annotated[int, Since(2)] = -1
+
+
+@unique
+class Misfire(IntEnum):
+    """The catch-up policy for due times that the leader processes more than MISFIRE_THRESHOLD_MS late."""
+
+    SKIP = 1
+    LATEST = 2
+    ALL = 3  # run the latest catch_up_max due times, in order, one at a time
+
+
+@unique
+class Overlap(IntEnum):
+    """The policy for an occurrence that becomes due while another occurrence of the job is unfinished."""
+
+    SKIP = 1
+    BUFFER_ONE = 2  # queue one occurrence, and skip later ones while it waits
+    BUFFER_ALL = 3  # queue up to buffer_max occurrences
+    CANCEL_RUNNING = 4  # interrupt the running occurrence, and keep only the newest waiting one
+    ALLOW = 5  # run up to concurrent_max occurrences at once, and skip any more
+
+
+@unique
+class Delivery(IntEnum):
+    AT_MOST_ONCE = 1  # one attempt, whatever happens
+    AT_LEAST_ONCE = 2
+
+
+@unique
+class HolderLoss(IntEnum):
+    """The policy for an occurrence whose worker's session ended during the run."""
+
+    RETRY = 1
+    SKIP = 2  # record the outcome as unknown; the schedule continues
+    HOLD_FOR_PERSON = 3  # hold the occurrence until an operator resolves it; the schedule continues
+
+
+@unique
+class Mode(IntEnum):
+    LIVE = 1
+    SHADOW = 2  # occurrences are computed, claimed and recorded, but not sent to workers
+
+
+class Retry(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """The retry policy of an occurrence. ``attempts_max`` includes the first attempt.
+
+    The backoff before attempt n+1 is initial_ms * (multiplier_percent / 100) ** (n - 1), capped at max_ms, plus a
+    jitter of up to jitter_percent. The jitter is derived deterministically from the occurrence and the attempt.
+    """
+
+    attempts_max: int = 3
+    initial_ms: int = 1_000
+    multiplier_percent: int = 200
+    max_ms: int = 60_000
+    jitter_percent: int = 20
+    on_failure: bool = True  # retry if the handler failed and did not mark the error as permanent
+    on_timeout: bool = True
+
+
+class Canary(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """A canary rollout, which sends ``percent`` of the occurrences only to workers with the label.
+
+    The remaining occurrences go to the other workers. A hash of the job and the due time selects the occurrences.
+    """
+
+    percent: int
+    label: str
+    value: str
+
+
+@unique
+class Decision(IntEnum):
+    APPROVE = 1
+    REJECT = 2
+
+
+@unique
+class Required(IntEnum):
+    ALWAYS = 1
+    AFTER_CHANGE = 2
+    OVER_BUDGET = 3
+
+
+class Approval(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """The policy for when an occurrence needs approval before it runs (see approvals.py)."""
+
+    required: Required = Required.ALWAYS
+    within_ms: int = 86_400_000
+    otherwise: Decision = Decision.REJECT
+    notify: str = ""  # the webhook URL or job to notify
+
+
+class HookTargets(NamedTuple):
+    """The notification targets of a job. Each is a webhook URL, the name of a job, or empty for none."""
+
+    on_failure: str = ""
+    on_missed: str = ""  # also notified when the job is late
+    on_recovery: str = ""
+
+
+class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    owner: str
+    runbook_url: str
+    schedule: Schedule
+    jitter_ms: int = 0
+    misfire: Misfire = Misfire.LATEST
+    catch_up_max: int = 0  # required for Misfire.ALL
+    catch_up_window_ms: int = 3_600_000  # due times older than this are recorded as missed
+    starting_deadline_ms: int = 3_600_000  # an occurrence is missed unless it starts this soon after its due time
+    overlap: Overlap = Overlap.SKIP
+    buffer_max: int = 100
+    concurrent_max: int = 1
+    timeout_ms: int = 3_600_000  # per run
+    interrupt_grace_ms: int = 10_000  # an interrupted run counts as ended after this time, even if unacknowledged
+    delivery: Delivery = Delivery.AT_LEAST_ONCE
+    on_holder_loss: HolderLoss = HolderLoss.RETRY
+    retry: Retry = Retry()
+    priority: int = 0
+    labels: tuple[tuple[str, str], ...] = ()
+    # (key, accepted values) terms, all of which a worker must match. The keys agent, version and host refer to the
+    # session's fields, and any other key refers to a session label.
+    selector: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    payload: bytes = b""
+    estimated_cost_micros: int = 0  # per run, in millionths of a dollar
+    mode: Mode = Mode.LIVE
+    canary: Canary | None = None
+    history_count: int = 100  # finished occurrences to keep per outcome
+    history_age_ms: int = 30 * 86_400_000
+    description: str = ""
+    # Pause the job after this many consecutive failed occurrences. 0 never pauses it.
+    pause_after_failures: Annotated[int, Since(2)] = 0
+    # Delete the job once it will never be due again and its history has expired.
+    remove_when_over: Annotated[bool, Since(2)] = False
+    # The deadline for an occurrence to succeed: either a time of day in the schedule's zone ("06:00"), or a duration
+    # after the due time.
+    expected_by: Annotated[str, Since(2)] = ""
+    expected_within_ms: Annotated[int, Since(2)] = 0
+    # Names of shared limits that a run needs, see shared_limits.py.
+    limits: Annotated[tuple[str, ...], Since(2)] = ()
+    on_failure: Annotated[str, Since(2)] = ""
+    on_missed: Annotated[str, Since(2)] = ""
+    on_recovery: Annotated[str, Since(2)] = ""
+    budget: Annotated[str, Since(2)] = ""
+    estimated_tokens: Annotated[int, Since(2)] = 0
+    approval: Annotated[Approval | None, Since(2)] = None
+    # The job's runs reserve nothing, and start under an exhausted budget (estimates.py).
+    free: Annotated[bool, Since(3)] = False
+    # The most that one occurrence may cost, or 0 for no cap (run_caps.py).
+    max_cost_micros: Annotated[int, Since(3)] = 0
+    max_tokens: Annotated[int, Since(3)] = 0
+    # Only an operator can change, delete or stop the job (protection.py).
+    protected: Annotated[bool, Since(3)] = False
+
+    @property
+    def hooks(self) -> HookTargets:
+        return HookTargets(self.on_failure, self.on_missed, self.on_recovery)
+
+    @property
+    def is_expected(self) -> bool:
+        return bool(self.expected_by or self.expected_within_ms)

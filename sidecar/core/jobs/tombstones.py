@@ -1,0 +1,114 @@
+"""Tombstones, which keep the code of agents from recreating a job that an operator has deleted.
+
+Rules
+  * A tombstone holds the fingerprints of the definitions that the cluster knew for the job (definitions.py). A job that
+    no code has defined leaves no tombstone.
+  * While the job does not exist, these definitions are rejected. Any other definition creates the job, and so does
+    ``ApplyJobs``.
+  * The tombstone stays when the job is created again, so that its definitions are still recognized as older ones.
+  * A delete without ``blocks_definitions`` removes the job's tombstone.
+  * There are at most ``jobs_max`` tombstones. Beyond that, the tenant with the most tombstones loses its oldest one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from sidecar.core.commands import DefineJob, DeleteJob
+from sidecar.core.coordination.requests import fingerprint_of
+from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.snapshot import Saved, Table
+
+# How many definitions of a job, and how many characters of the operator's reason, a tombstone keeps.
+DEFINITIONS_MAX, REASON_CHARACTERS_MAX = 16, 200
+
+
+class Tombstone(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    tenant: str
+    name: str
+    definitions: tuple[tuple[int, bytes], ...]  # (number, fingerprint) pairs, oldest first
+    actor: str
+    reason: str
+
+
+TOMBSTONES = Table(30, list[Tombstone], since=3)
+
+
+class Tombstones(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        # Each tenant's tombstones by job name, oldest first.
+        self._of_tenant: dict[str, dict[str, Tombstone]] = {}
+        for row in context.stored.rows(TOMBSTONES):
+            self._of_tenant.setdefault(row.tenant, {})[row.name] = row
+
+    def collect_state(self) -> Saved:
+        return {TOMBSTONES: [row for rows in self._of_tenant.values() for row in rows.values()]}
+
+    def get(self, key: Key) -> Tombstone | None:
+        return self._of_tenant.get(key[0], {}).get(key[1])
+
+    def add(self, command: DeleteJob, specs: Mapping[int, JobSpec]) -> bool:
+        """Keep the definitions in ``specs`` from recreating the job, and return whether the job now has a tombstone.
+
+        ``specs`` maps each definition's number to its specification.
+        """
+        key = (command.tenant, command.name)
+        earlier = self.remove(key)
+        blocked = dict(earlier.definitions if earlier else ())
+        blocked |= {number: _fingerprint(spec) for number, spec in specs.items()}
+        if not blocked:
+            return False
+        self._of_tenant.setdefault(command.tenant, {})[command.name] = Tombstone(
+            tenant=command.tenant,
+            name=command.name,
+            definitions=tuple(sorted(blocked.items())[-DEFINITIONS_MAX:]),
+            actor=command.actor,
+            reason=command.reason[:REASON_CHARACTERS_MAX],
+        )
+        for _ in range(sum(map(len, self._of_tenant.values())) - self._context.limits.jobs_max):
+            largest = max(self._of_tenant, key=lambda tenant: (len(self._of_tenant[tenant]), tenant))
+            self.remove((largest, next(iter(self._of_tenant[largest]))))
+        return self.get(key) is not None
+
+    def remove(self, key: Key) -> Tombstone | None:
+        rows = self._of_tenant.get(key[0], {})
+        row = rows.pop(key[1], None)
+        if not rows:
+            self._of_tenant.pop(key[0], None)
+        return row
+
+    def last_number(self, key: Key) -> int:
+        """Return the number of the newest definition in the job's tombstone, or 0 if the job has no tombstone."""
+        row = self.get(key)
+        return row.definitions[-1][0] if row else 0
+
+    def number_of(self, key: Key, spec: JobSpec) -> int:
+        """Return the number that a definition had when its job was deleted, or 0 if it is not in the tombstone."""
+        row = self.get(key)
+        if row is None:
+            return 0
+        wanted = _fingerprint(spec)
+        return next((number for number, fingerprint in row.definitions if fingerprint == wanted), 0)
+
+    def reject_if_blocked(self, key: Key, spec: JobSpec) -> Refused | None:
+        """Return a rejection if this definition may not create the job."""
+        row = self.get(key)
+        if row is None or not self.number_of(key, spec):
+            return None
+        message = (
+            f"{row.actor} deleted job {row.name} ({row.reason}), so the same definition does not create it again; "
+            "change the definition, or apply the job explicitly"
+        )
+        return Refused(reason=Reason.JOB_DELETED, message=message, facts=(("job", row.name), ("actor", row.actor)))
+
+
+def _fingerprint(spec: JobSpec) -> bytes:
+    """Return a hash of a specification. Like the fingerprints of requests, it is equal in all releases."""
+    return fingerprint_of(DefineJob(tenant="", name="", session="", spec=spec))

@@ -1,0 +1,42 @@
+"""The reason why an occurrence must wait: a budget, an approval, or both. It is stored in the occurrence's row."""
+
+from __future__ import annotations
+
+from enum import IntEnum, unique
+
+import msgspec
+
+from sidecar.core.jobs.specification import Decision
+from sidecar.core.kernel.costs import NOTHING, Cost
+from sidecar.core.kernel.ordering import Key
+
+
+@unique
+class Cause(IntEnum):
+    RUN = 1
+    CHANGE = 2
+    BUDGET = 3
+
+
+class Question(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """An open approval request. Its deadline is the occurrence's ``start_by_ms``."""
+
+    approval: str  # The approval's id: "a" followed by the revision at which the approval was requested.
+    cause: Cause
+    text: str
+    wall_ms: int
+    otherwise: Decision
+    # The hash and the creator of each approval link.
+    links: tuple[tuple[bytes, str], ...] = ()
+
+
+class Wait(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    budget: Key | None = None
+    need: Cost = NOTHING
+    # True if the budget is spent. False if enough is left, but other runs have reserved it.
+    spent: bool = False
+    question: Question | None = None
+
+    @property
+    def concerns_fleet(self) -> bool:
+        return self.budget is not None and not self.budget[0]

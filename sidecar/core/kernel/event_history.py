@@ -1,0 +1,166 @@
+"""The retained events, which are part of the replicated state.
+
+Rules
+  * The last ``events_max`` events of the cluster are *recent*. Their revisions are contiguous.
+  * An event that is no longer recent is retained as an *older* event of its tenant, so that one tenant's events do
+    not evict another's. Fleet events count as tenant "".
+  * A tenant's older events are evicted, oldest first, while the tenant has more events in all than its quota or than
+    ``events_max``. If all tenants together have more than ``events_max`` older events, those of the tenant with the
+    most events are evicted.
+  * The last evicted revision of each tenant is stored. ``first_revision_of`` therefore tells exactly from where a
+    tenant's history is complete.
+
+Older feature levels
+  * Below level 3, only the recent events are retained (``keeps_older``).
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Collection
+from itertools import chain, islice
+from operator import attrgetter
+
+import msgspec
+
+from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.snapshot import Saved, Stored, Table, Value
+
+# Events are deleted from the recent list only once this many have accumulated, because deleting from the front of a
+# list moves all other entries.
+_TRIM_EVENTS = 1_024
+# The largest tenant loses this fraction of its older events at once, so that it is not searched for at every event.
+_EVICTED_PART = 32
+
+_REVISION = attrgetter("revision")
+
+
+class Older(msgspec.Struct, frozen=True, array_like=True):
+    """The description of the older events, which are the first ``count`` rows of ``EVENTS``."""
+
+    count: int = 0
+    since: int = 0  # the first revision that was retained as an older event, or 0 if none was
+    evicted: tuple[tuple[str, int], ...] = ()  # sorted (tenant, last evicted revision) pairs
+
+
+EVENTS = Table(7, list[Event])
+OLDER = Value(16, Older, Older(), since=3)
+
+
+class EventHistory:
+    def __init__(self, stored: Stored, revision: int) -> None:
+        rows, older = stored.rows(EVENTS), stored.value(OLDER)
+        # Derived by ``Tenants``: the quota of events of each tenant that has quotas. Tenant "" holds the default.
+        self.quotas: dict[str, int | None] = {}
+        self.clear(revision)
+        self._recent: list[Event] = rows[older.count :]
+        for event in rows[: older.count]:
+            self._older.setdefault(event.tenant, deque()).append(event)
+        self._older_count, self._since = older.count, older.since
+        self._evicted: dict[str, int] = dict(older.evicted)
+        self.used.update(event.tenant for event in rows)
+
+    def clear(self, revision: int) -> None:
+        """Discard all events. The next event follows ``revision``."""
+        self._revision = revision
+        # The recent events are ``self._recent[self._start:]``.
+        self._recent = []
+        self._start = 0
+        self._older: dict[str, deque[Event]] = {}
+        self._older_count = self._since = 0
+        self._evicted = {}
+        # Derived: the number of recent and older events of each tenant.
+        self.used: Counter[str] = Counter()
+
+    def collect_state(self) -> Saved:
+        older = chain.from_iterable(self._older[tenant] for tenant in sorted(self._older))
+        return {
+            EVENTS: [*older, *self._recent[self._start :]],
+            OLDER: Older(self._older_count, self._since, tuple(sorted(self._evicted.items()))),
+        }
+
+    def __len__(self) -> int:
+        return len(self._recent) - self._start + self._older_count
+
+    def most(self, tenant: str, events_max: int) -> int:
+        """Return the number of events above which a tenant's older events are evicted."""
+        quota = self.quotas.get(tenant, self.quotas.get("")) if tenant else None
+        return events_max if quota is None else min(quota, events_max)
+
+    # ---- reading -------------------------------------------------------------------------------------------------
+
+    def first_revision(self) -> int:
+        """Return the revision of the first recent event, or the next revision if there is none."""
+        return self._revision - (len(self._recent) - self._start) + 1
+
+    def first_revision_of(self, tenants: Collection[str]) -> int:
+        """Return the revision from which no event of ``tenants`` is missing. No tenants means all."""
+        if not self._since:
+            return self.first_revision()
+        return max([self._since, *(self._evicted.get(tenant, 0) + 1 for tenant in tenants or self._evicted)])
+
+    def events_from(self, revision: int, limit: int) -> list[Event]:
+        first = self.first_revision()
+        assert revision >= first, f"revision {revision} is no longer held, the first is {first}"
+        position = self._start + revision - first
+        return self._recent[position : position + limit]
+
+    def events_for(self, tenants: Collection[str], revision: int, limit: int) -> list[Event]:
+        """Return the next events from ``revision`` on. Only events of other tenants may be left out."""
+        first = self.first_revision()
+        if revision >= first:
+            return self.events_from(revision, limit)
+        queues = (self._older[tenant] for tenant in tenants or self._older if tenant in self._older)
+        tails = (islice(queue, bisect_left(queue, revision, key=_REVISION), None) for queue in queues)
+        return list(islice(heapq.merge(*tails, key=_REVISION), limit)) or self.events_from(first, limit)
+
+    # ---- writing -------------------------------------------------------------------------------------------------
+
+    def append(self, event: Event, events_max: int, keeps_older: bool) -> None:
+        self._revision = event.revision
+        self._recent.append(event)
+        self.used[event.tenant] += 1
+        self.trim(events_max, keeps_older)
+        if event.tenant in self._older:
+            self._enforce_quota(event.tenant, events_max)
+
+    def trim(self, events_max: int, keeps_older: bool) -> None:
+        """Evict the events that exceed the limits."""
+        while len(self._recent) - self._start > events_max:
+            event = self._recent[self._start]
+            self._start += 1
+            tenant = event.tenant
+            if not keeps_older:
+                self.used[tenant] -= 1
+                continue
+            self._since = self._since or event.revision
+            if tenant not in self._older and self.used[tenant] > self.most(tenant, events_max):
+                # The quota would evict the event at once. With a single tenant, that happens to every event.
+                self._evicted[tenant] = event.revision
+                self.used[tenant] -= 1
+            else:
+                self._older.setdefault(tenant, deque()).append(event)
+                self._older_count += 1
+                self._enforce_quota(tenant, events_max)
+        if self._start >= _TRIM_EVENTS:
+            del self._recent[: self._start]
+            self._start = 0
+        while self._older_count > events_max:
+            largest = max(self._older, key=lambda tenant: (self.used[tenant], tenant))
+            self._evict(largest, 1 + len(self._older[largest]) // _EVICTED_PART)
+
+    def _enforce_quota(self, tenant: str, events_max: int) -> None:
+        surplus = self.used[tenant] - self.most(tenant, events_max)
+        if surplus > 0:
+            self._evict(tenant, min(surplus, len(self._older[tenant])))
+
+    def _evict(self, tenant: str, count: int) -> None:
+        queue = self._older[tenant]
+        for _ in range(count):
+            self._evicted[tenant] = queue.popleft().revision
+        self._older_count -= count
+        self.used[tenant] -= count
+        if not queue:
+            del self._older[tenant]

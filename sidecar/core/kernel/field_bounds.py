@@ -1,0 +1,93 @@
+"""The size limits and ranges of command fields, and the annotated types that carry them.
+
+The services quote these bounds in their error messages, and bounds.py enforces them inside the state machine.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+from sidecar.core.jobs.specification import JOB_NAME_BYTES_MAX
+
+TTL_MIN_MS, TTL_MAX_MS, TTL_DEFAULT_MS = 500, 3_600_000, 15_000
+DISCONNECT_GRACE_DEFAULT_MS = 1_000
+LOCK_DELAY_MAX_MS = 3_600_000
+WAIT_MAX_MS = 86_400_000
+CAPACITY_MAX = 10_000
+PRIORITY_MIN, PRIORITY_MAX = -100, 100
+RETENTION_MIN_MS, RETENTION_MAX_MS, RETENTION_DEFAULT_MS = 1_000, 90 * 86_400_000, 86_400_000
+# How long a record is kept if its caller chose no retention and the table has plenty of capacity. The time is long
+# because duplicate messages about payments and emails can arrive days later.
+RETENTION_LONG_MS = 30 * 86_400_000
+NAME_BYTES_MAX = 256
+KEY_BYTES_MAX = 512
+TENANT_BYTES_MAX = 64
+REQUEST_ID_BYTES_MAX = 128
+RUN_ID_BYTES_MAX = 64
+METADATA_BYTES_MAX = 1_024
+INFO_FIELD_BYTES_MAX, LABELS_MAX = 128, 16
+FINGERPRINT_BYTES_MAX = 64
+KEY_DEFINITION_BYTES_MAX, INSIDE_BYTES_MAX = 64, 1_024
+ERROR_BYTES_MAX = 4_096
+ACTOR_BYTES_MAX, REASON_BYTES_MAX = 128, 1_024
+# How far a caller's clock may be ahead of the cluster's clock.
+CLOCK_DIFFERENCE_MAX_MS = 300_000
+APPLY_JOBS_MAX = 1_000
+SETTLEMENTS_MAX = 2_000
+# The most due times of one job in one scheduling decision (``Settlement``). The leader's next decision covers the rest.
+DUE_MAX = 1_000
+BACKFILL_MAX = 1_000
+SERVED_JOBS_MAX, SLOTS_MAX = 1_000, 1_000
+SHARES_MAX = 32
+TRUSTED_MAX = 100
+DETAIL_BYTES_MAX = 4_096
+NOT_KEPT_BYTES_MAX = 256
+STEP_DURATION_MAX_MS = 366 * 86_400_000
+RETRY_AFTER_MAX_MS = HOLD_MAX_MS = 86_400_000
+SWITCH_EXPIRY_MIN_MS, SWITCH_EXPIRY_MAX_MS = 1_000, 31 * 86_400_000
+TOKEN_EXPIRY_MAX_MS = 366 * 86_400_000
+
+
+RAISE_MIN_MS, RAISE_MAX_MS = 1_000, 31 * 86_400_000
+TZDATA_BYTES_MAX = 64
+# The upper bound for counts, revisions and sequence numbers in a command.
+COUNT_MAX = 2**62
+
+
+TRACEPARENT_BYTES = 55
+
+
+class Bound(NamedTuple):
+    """The allowed range of a field: the value of a number, or the size in bytes of a UTF-8 string or a payload.
+
+    ``later`` holds (feature level, upper bound) pairs. ``Bound(0, 10, later=((2, 99),))`` allows 99 from level 2 on.
+    """
+
+    low: int
+    high: int
+    later: tuple[tuple[int, int], ...] = ()
+
+    def high_at(self, level: int) -> int:
+        return max([self.high, *(high for since, high in self.later if since <= level)])
+
+
+Tenant = Annotated[str, Bound(0, TENANT_BYTES_MAX)]
+Name = Annotated[str, Bound(0, NAME_BYTES_MAX)]
+SessionId = Annotated[str, Bound(0, NAME_BYTES_MAX)]
+JobName = Annotated[str, Bound(0, JOB_NAME_BYTES_MAX)]
+Key = Annotated[str, Bound(0, KEY_BYTES_MAX)]
+Info = Annotated[str, Bound(0, INFO_FIELD_BYTES_MAX)]
+Metadata = Annotated[str, Bound(0, METADATA_BYTES_MAX)]
+Actor = Annotated[str, Bound(0, ACTOR_BYTES_MAX)]
+Why = Annotated[str, Bound(0, REASON_BYTES_MAX)]
+Error = Annotated[str, Bound(0, ERROR_BYTES_MAX)]
+Detail = Annotated[str, Bound(0, DETAIL_BYTES_MAX)]
+Fingerprint = Annotated[bytes, Bound(0, FINGERPRINT_BYTES_MAX)]
+# The size limit of a result or checkpoint. It is enough for a conversation that fills a model's context window, and
+# still fits into one log entry.
+KEPT_BYTES_MAX = 900_000
+RESULT = Bound(0, 65_536, later=((2, KEPT_BYTES_MAX),))  # the result of a record
+CHECKPOINT = OUTCOME = Bound(0, 16_384, later=((2, KEPT_BYTES_MAX),))  # the checkpoint and result of a run
+Payload = Annotated[bytes, RESULT]
+Checkpoint = Annotated[bytes, CHECKPOINT]
+Outcome = Annotated[bytes, OUTCOME]

@@ -1,0 +1,51 @@
+"""The interface between the state machine and its parts.
+
+A part is one kind of replicated resource. It declares its rows, its commands, its deadlines, and what happens when a
+session ends. ``machine.PARTS`` lists all parts in order. CONTRIBUTING shows how to add one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.results import Result
+from sidecar.core.kernel.snapshot import Saved
+
+# Maps each command class to the method that applies it.
+Handlers = Mapping[type[Any], Callable[[Any], Result]]
+
+
+class EndedSession(NamedTuple):
+    session: str
+    deadline_ms: int  # the session's last deadline, in cluster time
+    expired: bool  # False if the session was closed
+
+
+class Part:
+    """Base class of the parts of the state machine. The constructor loads the part's state from ``context.stored``.
+
+    A part can get any part that precedes it in ``machine.PARTS``, for example with ``context.part(Sessions)``. It calls
+    the parts that follow it through wiring.py. It registers its deadlines with ``context.agenda.kind``.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    def handlers(self) -> Handlers:
+        return {}
+
+    def collect_state(self) -> Saved:
+        """Return copies of the part's tables and values. Later applies must not change the copies."""
+        return {}
+
+    def end_session(self, ended: EndedSession) -> None:
+        """Release everything that belonged to a session. The session is already removed from its table."""
+
+    def remove_expired(self, *, is_tick: bool) -> None:
+        """Remove expired rows. ``is_tick`` is true during a ``Tick``, which has time to remove a larger batch."""
+
+    def next_expiry_ms(self) -> int | None:
+        """Return the cluster time at which ``remove_expired`` next has work, or None if it needs no tick of its own."""
+        return None

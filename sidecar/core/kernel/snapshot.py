@@ -1,0 +1,200 @@
+"""Encoding and decoding of snapshots, in MessagePack.
+
+Each part of the core declares its tables and values (part.py). The *place* of a table or value is its position in the
+snapshot, and is never reused. Derived indexes are not written.
+
+Rows are written in the table's own order, which is part of the state. The log determines that order, so it is equal on
+all nodes. Nodes that applied the same entries therefore produce the same bytes and digest, even if some of them were
+restored from a snapshot.
+
+Older feature levels
+  * At level 1, snapshots are written as format 1, so that release 0.1.0 can read them (``_format_at``).
+  * Trailing tables and values that were added after level 1 are omitted while they are unused (``_omit_unused``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from hashlib import blake2b
+from itertools import islice
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from sidecar.core.kernel.levels import LEVEL, FeatureLevel, NewerLevel, has_added_fields, omit_added_defaults
+
+FORMAT = 2
+# Tables are encoded in chunks of this many rows, so that the encoding thread can yield to other threads in between.
+_PART_ROWS = 1_000
+_DIGEST_BYTES = 32
+
+T = TypeVar("T")
+Row = TypeVar("Row")
+Key = TypeVar("Key")
+
+
+class SnapshotError(ValueError):
+    """The data is not a snapshot that this version can read. The message explains what to do."""
+
+
+class Table(Generic[Row]):
+    """The declaration of a replicated table. ``since`` is the feature level that added it; below that, it is empty."""
+
+    def __init__(self, place: int, rows: type[list[Row]], since: int = 1) -> None:
+        self.place, self.rows, self.since = place, rows, since
+
+
+class Value(Generic[T]):
+    """The declaration of a single replicated value. ``default`` is its value in a new cluster."""
+
+    def __init__(self, place: int, kind: type[T], default: T, since: int = 1) -> None:
+        self.place, self.kind, self.default, self.since = place, kind, default, since
+
+
+# The current state of a part: the rows of each of its tables, and the content of each of its values.
+Saved = Mapping[Table[Any] | Value[Any], Any]
+
+FEATURE = Value(8, FeatureLevel, FeatureLevel(), since=2)
+
+
+class Items(Generic[Key, Row]):
+    """A copy of a table that yields (key, row) pairs.
+
+    The pairs are created lazily, because creating a hundred thousand of them at once would stall the node.
+    """
+
+    def __init__(self, table: Mapping[Key, Row]) -> None:
+        self._keys, self._rows = list(table), list(table.values())
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def __iter__(self) -> Iterator[tuple[Key, Row]]:
+        return zip(self._keys, self._rows, strict=True)
+
+
+_ENCODER = msgspec.msgpack.Encoder()
+
+
+def never_yield() -> None:
+    """Do nothing. This is the default ``give_way`` callback, for callers that have no other thread to yield to."""
+
+
+class Captured:
+    """An immutable copy of the state that is cheap to take. ``encode`` and ``digest`` may run on another thread."""
+
+    def __init__(self, saved: Saved) -> None:
+        self._level = saved[FEATURE].level
+        self._values, self._tables = _in_place(saved, Value), _in_place(saved, Table)
+
+    def encode(self, give_way: Callable[[], object] = never_yield) -> list[bytes]:
+        """Encode the state as the pieces of one MessagePack value, calling ``give_way`` after every thousand rows.
+
+        The pieces are not joined, because that would block the event loop.
+        """
+        return list(self._pieces(give_way))
+
+    def digest(self, give_way: Callable[[], object] = never_yield) -> str:
+        digest = blake2b(digest_size=_DIGEST_BYTES)
+        for piece in self._pieces(give_way):
+            digest.update(piece)
+        return digest.hexdigest()
+
+    def _pieces(self, give_way: Callable[[], object]) -> Iterator[bytes]:
+        values, tables = list(self._values), list(self._tables)
+        _omit_unused(values, tables)
+        yield array_start(2 + len(tables))
+        yield _ENCODER.encode(_format_at(self._level))
+        yield from as_bytes([_ENCODER.encode([omit_added_defaults(value) for _, value in values])])
+        for table, rows in tables:
+            yield array_start(-(-len(rows) // _PART_ROWS))
+            for part in _parts(table, rows, give_way):
+                yield from as_bytes([part])
+
+
+def _in_place(saved: Saved, kind: type[Any]) -> list[tuple[Any, Any]]:
+    found = sorted((item for item in saved.items() if isinstance(item[0], kind)), key=lambda item: item[0].place)
+    assert [each.place for each, _ in found] == list(range(len(found))), (
+        "each place is taken once, and none is left out"
+    )
+    return found
+
+
+def _parts(table: Table[Any], rows: Iterable[object], give_way: Callable[[], object]) -> Iterator[bytes]:
+    left = iter(rows)
+    has_added = any(has_added_fields(kind) for kind in getattr(table.rows, "__args__", ()) if isinstance(kind, type))
+    while part := list(islice(left, _PART_ROWS)):
+        yield _ENCODER.encode(omit_added_defaults(part) if has_added else part)
+        if len(part) == _PART_ROWS:
+            give_way()
+
+
+def array_start(count: int) -> bytes:
+    """Return the header of a MessagePack array. It uses the shortest form, so that equal states have equal digests."""
+    if count < 16:
+        return bytes([0x90 | count])
+    return b"\xdc" + count.to_bytes(2, "big") if count < 1 << 16 else b"\xdd" + count.to_bytes(4, "big")
+
+
+def as_bytes(pieces: list[bytes]) -> list[bytes]:
+    """Prefix the pieces of a byte string with its MessagePack header."""
+    size = sum(map(len, pieces))
+    if size < 1 << 8:
+        return [b"\xc4" + size.to_bytes(1, "big"), *pieces]
+    return [b"\xc5" + size.to_bytes(2, "big") if size < 1 << 16 else b"\xc6" + size.to_bytes(4, "big"), *pieces]
+
+
+class Stored:
+    """A snapshot from which the parts load their tables and values. With no payload, it is a new cluster's state."""
+
+    def __init__(self, payload: bytes | memoryview | None = None) -> None:
+        """Open a snapshot. Raise SnapshotError if it is too new for this version.
+
+        Damaged data raises a msgspec error, either here or later in ``rows`` or ``value``.
+        """
+        self._values: list[msgspec.Raw] = []
+        self._tables: list[msgspec.Raw] = []
+        if payload is None:
+            return
+        places = msgspec.msgpack.decode(payload, type=list[msgspec.Raw])
+        found = msgspec.msgpack.decode(places[0] if places else b"", type=int)
+        if not 1 <= found <= FORMAT:
+            raise SnapshotError(
+                f"the snapshot has format {found}, this version reads up to {FORMAT}: run the version that wrote it"
+            )
+        self._values = msgspec.msgpack.decode(msgspec.msgpack.decode(places[1], type=bytes), type=list[msgspec.Raw])
+        self._tables = places[2:]
+        # Check the level first, because the other tables and values may have types that this version does not know.
+        feature = self.value(FEATURE)
+        if feature.level > LEVEL:
+            raise SnapshotError(str(NewerLevel(feature.level, feature.release)))
+
+    def value(self, value: Value[T]) -> T:
+        if value.place >= len(self._values):
+            return value.default
+        return msgspec.msgpack.decode(self._values[value.place], type=value.kind)
+
+    def rows(self, table: Table[Row]) -> list[Row]:
+        if table.place >= len(self._tables):
+            return []
+        decoder = msgspec.msgpack.Decoder(table.rows)
+        parts = msgspec.msgpack.decode(self._tables[table.place], type=list[memoryview])
+        return [row for part in parts for row in decoder.decode(part)]
+
+
+# ---- older feature levels ----------------------------------------------------------------------------------------
+
+
+def _format_at(level: int) -> int:
+    return FORMAT if level > 1 else 1
+
+
+def _omit_unused(values: list[tuple[Any, Any]], tables: list[tuple[Any, Any]]) -> None:
+    """Drop unused values and tables from the end of the snapshot, if they were added after level 1.
+
+    A state that uses no new feature then has the same bytes as in older releases.
+    """
+    while values[-1][0].since > 1 and values[-1][1] == values[-1][0].default:
+        values.pop()
+    while tables[-1][0].since > 1 and not len(tables[-1][1]):
+        tables.pop()

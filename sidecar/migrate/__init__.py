@@ -1,0 +1,1 @@
+"""Importers for crontabs and Kubernetes CronJobs, and the migration report. Only the CLI imports them."""

@@ -1,0 +1,310 @@
+"""Converts Kubernetes CronJobs to jobs. The command, arguments and environment become the payload for a worker."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from sidecar.files import formats, times, yaml_nodes
+from sidecar.files.errors import FileError
+from sidecar.files.yaml_nodes import YamlError
+from sidecar.migrate.imported import Imported, Report, valid_name
+from sidecar.migrate.worker_line import build_container_command, expand_references
+
+if TYPE_CHECKING:
+    from tenure.v1 import job_pb2
+
+TIMEOUT_MS = times.DAY_MS
+UNLIKE_KUBERNETES = (
+    "a run is a process that a worker starts, not a pod: the worker must provide the image's files, user and limits",
+)
+# The defaults of Kubernetes.
+BACKOFF_LIMIT, BACKOFF_FIRST_MS, BACKOFF_MAX_MS, GRACE_S = 6, 10_000, 360_000, 30
+CONCURRENT_MAX = 10
+LABELS_MAX, LABEL_BYTES_MAX = 16, 128
+DEADLINE_MAX_S, GRACE_MAX_S, TIMEOUT_MAX_S, ATTEMPTS_MAX = 31 * 86_400, 600, 7 * 86_400, 100
+_ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+(.*)", re.DOTALL)
+_EVERY = re.compile(r"@every\s+((?:\d+(?:h|m|s))+)")
+
+# The keys of each object that are either imported or irrelevant here. Any other key is reported as not carried over.
+OF_SPEC = {
+    "schedule", "timeZone", "concurrencyPolicy", "suspend", "startingDeadlineSeconds", "jobTemplate",
+    "successfulJobsHistoryLimit", "failedJobsHistoryLimit",
+}  # fmt: skip
+OF_JOB = {"backoffLimit", "activeDeadlineSeconds", "template", "ttlSecondsAfterFinished"}
+OF_POD = {
+    "containers", "restartPolicy", "activeDeadlineSeconds", "terminationGracePeriodSeconds", "schedulerName",
+    "dnsPolicy",
+}  # fmt: skip
+OF_CONTAINER = {
+    "name", "image", "command", "args", "env", "workingDir", "imagePullPolicy", "terminationMessagePath",
+    "terminationMessagePolicy",
+}  # fmt: skip
+OF_TEMPLATE = {"name", "namespace", "creationTimestamp"}
+OF_METADATA = OF_TEMPLATE | {"labels", "uid", "resourceVersion", "generation", "managedFields"}
+# The spellings of true in YAML 1.1, which is the version that Kubernetes reads.
+TRUE = {"true", "yes", "on", "y"}
+# The first and last value of day-of-month and day-of-week.
+DAYS, WEEKDAYS = ("1", "31"), ("0", "6")
+HELM = "if it is a template, render it first: helm template CHART | tenure job import cronjob - ..."
+
+
+def read(
+    content: bytes, file: str, tenant: str, owner: str, runbook_url: str, zone: str, report: Report
+) -> list[Imported]:
+    nodes, wrong = formats.documents(content, file)
+    if wrong:
+        details = "\n  ".join(f"{file}:{error.line}: {error}" for error in wrong)
+        todo = HELM if b"{{" in content else ""
+        raise FileError(f"it cannot be read\n  {details}", reason="IMPORT", todo=todo)
+    found = []
+    for node in nodes:
+        try:
+            objects = list(objects_of(yaml_nodes.value(node), report, f"{file}:{node.line}"))
+        except YamlError as error:
+            raise FileError(f"{file}:{error.line}: {error}", reason="IMPORT") from error
+        for each in objects:
+            metadata = as_mapping(each.get("metadata"))
+            name = "/".join(str(metadata[key]) for key in ("namespace", "name") if metadata.get(key))
+            job = convert_cronjob(each, f"{file}: {name or 'a CronJob without a name'}", tenant, zone, report)
+            job.definition.spec.owner, job.definition.spec.runbook_url = owner, runbook_url
+            found.append(job)
+    if found:
+        report.differ(*UNLIKE_KUBERNETES)
+    return found
+
+
+def objects_of(value: Any, report: Report, place: str) -> Iterator[Mapping[str, Any]]:
+    """Yield the CronJobs in a YAML document, including those inside lists."""
+    if not isinstance(value, dict):
+        report.lose(place, "a document that is not a Kubernetes object")
+        return
+    kind = value.get("kind")
+    if kind == "CronJob":
+        yield value
+    elif kind in ("List", "CronJobList"):
+        for item in as_sequence(value.get("items")):
+            # The items of a CronJobList may omit their kind.
+            known = item | {"kind": "CronJob"} if kind == "CronJobList" and isinstance(item, dict) else item
+            yield from objects_of(known, report, place)
+    else:
+        report.lose(place, f"a {kind or 'document without a kind'}: only CronJob and lists of them are read")
+
+
+def as_mapping(value: Any) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def as_sequence(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else []
+
+
+def convert_cronjob(value: Mapping[str, Any], place: str, tenant: str, zone: str, report: Report) -> Imported:
+    from tenure.v1 import job_pb2
+
+    metadata, spec = as_mapping(value.get("metadata")), as_mapping(value.get("spec"))
+    definition = job_pb2.JobDefinition(tenant=tenant, name=valid_name(str(metadata.get("name") or "cronjob")))
+    job = Imported(definition, place, [f"from {place}"])
+    of_job = as_mapping(spec.get("jobTemplate"))
+    template = as_mapping(of_job.get("spec"))
+    of_pod = as_mapping(template.get("template"))
+    pod = as_mapping(of_pod.get("spec"))
+    report_unknown_keys(value, {"apiVersion", "kind", "metadata", "spec", "status"}, "the CronJob", place, report)
+    report_unknown_keys(metadata, OF_METADATA, "metadata", place, report)
+    report_unknown_keys(spec, OF_SPEC, "spec", place, report)
+    for where, holder in (("spec.jobTemplate", of_job), ("spec.jobTemplate.spec.template", of_pod)):
+        report_unknown_keys(holder, {"metadata", "spec"}, where, place, report)
+        report_unknown_keys(as_mapping(holder.get("metadata")), OF_TEMPLATE, f"{where}.metadata", place, report)
+    report_unknown_keys(template, OF_JOB, "spec.jobTemplate.spec", place, report)
+    report_unknown_keys(pod, OF_POD, "spec.jobTemplate.spec.template.spec", place, report)
+    import_labels(definition.spec, metadata, place, report)
+    import_schedule(definition.spec.schedule, spec, zone, place, report)
+    import_policies(job, spec, report)
+    import_attempts(definition.spec, template, pod, place, report)
+    import_payload(job, pod, report)
+    return job
+
+
+def report_unknown_keys(value: Mapping[str, Any], known: set[str], where: str, place: str, report: Report) -> None:
+    for key in value:
+        if key not in known and value[key] not in (None, {}, []):
+            report.lose(place, f"{where}.{key}")
+
+
+def import_labels(spec: job_pb2.JobSpec, metadata: Mapping[str, Any], place: str, report: Report) -> None:
+    every = {str(key): str(text) for key, text in as_mapping(metadata.get("labels")).items()}
+    if metadata.get("namespace"):
+        every["namespace"] = str(metadata["namespace"])
+    for key, text in every.items():
+        if (
+            len(spec.labels) >= LABELS_MAX
+            or len(key.encode()) > LABEL_BYTES_MAX
+            or len(text.encode()) > LABEL_BYTES_MAX
+        ):
+            report.lose(place, f"label {key}: there are at most {LABELS_MAX}, of {LABEL_BYTES_MAX} bytes")
+        else:
+            spec.labels[key] = text
+
+
+def import_schedule(target: job_pb2.Schedule, spec: Mapping[str, Any], zone: str, place: str, report: Report) -> None:
+    from tenure.v1 import job_pb2
+
+    text = str(spec.get("schedule") or "").strip()
+    inside = _ZONE.fullmatch(text)
+    if inside is not None:
+        zone, text = inside[1], inside[2]
+    target.zone = str(spec.get("timeZone") or zone)
+    if not target.zone:
+        report.note(place, "it has no timeZone: Kubernetes used its controller's zone, usually UTC; this job uses UTC")
+    every = _EVERY.fullmatch(text)
+    if every is not None:
+        target.interval.every_ms = times.parse_duration(every[1])
+        report.note(place, "@every counts from 1970 here, so it is due at round times; set anchor to shift them")
+    else:
+        target.cron = " ".join(text.replace("?", "*").split())
+        as_here = convert_day_fields(target.cron)
+        if as_here != target.cron:
+            report.note(place, f"{target.cron!r} matches either day field in Kubernetes, so it becomes {as_here!r}")
+            target.cron = as_here
+        if target.zone not in ("", "UTC", "Etc/UTC"):
+            # Match how Kubernetes handles clock changes. It skips a local time that does not exist, and runs the job
+            # twice if the local time occurs twice.
+            target.dst_policy = job_pb2.DST_POLICY_TWICE
+
+
+def convert_day_fields(cron: str) -> str:
+    """Rewrite the day fields of a Kubernetes schedule so that they match the same days in Tenure.
+
+    Kubernetes does not treat '*/2' as a wildcard, so combined with a weekday it means every second day OR that weekday.
+    In Tenure, as in cron, it means every second day AND that weekday.
+    """
+    fields = cron.split()
+    if len(fields) != 5:
+        return cron
+    given = fields[2], fields[4]
+    plain = [normalize_day_field(field, *ends) for field, ends in zip(given, (DAYS, WEEKDAYS), strict=True)]
+    # If one day field matches all days, Kubernetes and Tenure both use only the other field, which needs no rewrite.
+    if "*" in plain:
+        plain = [each if each == "*" and field[0] != "*" else field for field, each in zip(given, plain, strict=True)]
+    return " ".join([*fields[:2], plain[0], fields[3], plain[1]])
+
+
+def normalize_day_field(field: str, first: str, last: str) -> str:
+    """Return '*' if Kubernetes treats the field as all days. Otherwise replace each '*' with the explicit range."""
+    parts = field.split(",")
+    if any(part in ("*", "*/1") for part in parts):
+        return "*"
+    return ",".join(re.sub(r"\A\*(?=/)", f"{first}-{last}", part) for part in parts)
+
+
+def import_policies(job: Imported, spec: Mapping[str, Any], report: Report) -> None:
+    from tenure.v1 import job_pb2
+
+    target, place = job.definition.spec, job.place
+    concurrency = str(spec.get("concurrencyPolicy") or "Allow")
+    if concurrency == "Allow":
+        target.overlap_policy, target.concurrent_max = job_pb2.OVERLAP_POLICY_ALLOW, CONCURRENT_MAX
+        report.note(
+            place, f"concurrencyPolicy Allow: up to {CONCURRENT_MAX} at once; most jobs want overlap_policy skip"
+        )
+    elif concurrency == "Replace":
+        target.overlap_policy = job_pb2.OVERLAP_POLICY_CANCEL_RUNNING
+    else:
+        # With concurrencyPolicy Forbid, Kubernetes delays an occurrence that is due during a run until that run ends.
+        # The matching policy is therefore buffer_one, not skip.
+        target.overlap_policy = job_pb2.OVERLAP_POLICY_BUFFER_ONE
+        if concurrency != "Forbid":
+            report.lose(place, f"concurrencyPolicy {concurrency!r} is not known; Forbid is used instead")
+    target.misfire_policy = job_pb2.MISFIRE_POLICY_LATEST
+    seconds = read_integer(spec, "startingDeadlineSeconds", place, report)
+    # Without a starting deadline, Kubernetes starts the latest missed occurrence however late it is. The closest match
+    # is Tenure's longest deadline.
+    seconds = DEADLINE_MAX_S if seconds is None else seconds
+    seconds = clamp(seconds, 1, DEADLINE_MAX_S, "startingDeadlineSeconds", place, report)
+    target.starting_deadline_ms = target.catch_up_window_ms = seconds * 1_000
+    kept = [read_integer(spec, f"{which}JobsHistoryLimit", place, report) for which in ("successful", "failed")]
+    if any(each is not None for each in kept):
+        report.note(place, "its history limits are about pods; Tenure keeps the outcomes of the last 100 occurrences")
+    if str(spec.get("suspend")).lower() in TRUE:
+        target.mode = job_pb2.JOB_MODE_SHADOW
+        report.note(place, "suspend: true: it has 'mode: shadow', so it never starts. To start it, remove that line")
+        job.comments.append("it was suspended: 'mode: shadow' keeps it from starting")
+
+
+def import_attempts(
+    target: job_pb2.JobSpec, template: Mapping[str, Any], pod: Mapping[str, Any], place: str, report: Report
+) -> None:
+    limit = read_integer(template, "backoffLimit", place, report)
+    wanted = (BACKOFF_LIMIT if limit is None else limit) + 1
+    target.retry.attempts_max = clamp(wanted, 1, ATTEMPTS_MAX, "backoffLimit + 1", place, report)
+    target.retry.initial_ms, target.retry.max_ms = BACKOFF_FIRST_MS, BACKOFF_MAX_MS
+    own = read_integer(pod, "activeDeadlineSeconds", place, report)
+    whole = read_integer(template, "activeDeadlineSeconds", place, report)
+    seconds = own if own is not None else whole
+    if own is None and whole is not None:
+        report.note(place, "activeDeadlineSeconds was for all attempts together; timeout is for each of them")
+    if seconds is None:
+        report.note(place, "it had no activeDeadlineSeconds; timeout is a day: set it to the time that the job needs")
+        target.timeout_ms = TIMEOUT_MS
+    else:
+        target.timeout_ms = clamp(seconds, 1, TIMEOUT_MAX_S, "activeDeadlineSeconds", place, report) * 1_000
+    grace = read_integer(pod, "terminationGracePeriodSeconds", place, report)
+    grace = GRACE_S if grace is None else grace
+    target.interrupt_grace_ms = clamp(grace, 0, GRACE_MAX_S, "terminationGracePeriodSeconds", place, report) * 1_000
+
+
+def read_integer(value: Mapping[str, Any], key: str, place: str, report: Report) -> int | None:
+    found = value.get(key)
+    if found is None or (isinstance(found, int) and not isinstance(found, bool)):
+        return found
+    report.lose(place, f"{key}: {found!r} is not a whole number")
+    return None
+
+
+def clamp(value: int, least: int, most: int, key: str, place: str, report: Report) -> int:
+    if not least <= value <= most:
+        report.lose(place, f"{key} of {value}: the range is {least} to {most}; the nearest value is used")
+    return min(max(value, least), most)
+
+
+def import_payload(job: Imported, pod: Mapping[str, Any], report: Report) -> None:
+    """Build the job's payload and worker command from the pod's first container."""
+    from sidecar.files.job_files import compact_json
+
+    place = job.place
+    containers = [each for each in as_sequence(pod.get("containers")) if isinstance(each, dict)]
+    if not containers:
+        report.lose(place, "it has no container, so there is no command")
+        return
+    for other in containers[1:]:
+        report.lose(place, f"container {other.get('name')}: only the first one is carried over")
+    first = containers[0]
+    report_unknown_keys(first, OF_CONTAINER, "containers[0]", place, report)
+    environment: dict[str, str] = {}
+    values: dict[str, str] = {}  # each variable's value, quoted for the shell
+    for each in as_sequence(first.get("env")):
+        name = str(as_mapping(each).get("name") or "")
+        if "valueFrom" in as_mapping(each):
+            report.lose(place, f"env {name}, which comes from a secret, a config map or the pod: give it to the worker")
+            values[name] = f'"${name}"' if name.isidentifier() else expand_references(f"$({name})", {})
+        elif name:
+            environment[name] = text_of(as_mapping(each).get("value", ""))
+            values[name] = expand_references(environment[name], values)
+    kept: dict[str, Any] = {key: first[key] for key in ("image", "command", "args", "workingDir") if first.get(key)}
+    if environment:
+        kept["env"] = environment
+    job.definition.spec.payload = compact_json(kept)
+    report.note(place, f"image {first.get('image')}: the worker that serves the job must provide its contents")
+    command = [text_of(word) for word in as_sequence(first.get("command"))]
+    if not command:
+        command = ["ENTRYPOINT"]
+        report.note(place, "it names no command: replace ENTRYPOINT in the printed worker command with the image's")
+    command += [text_of(word) for word in as_sequence(first.get("args"))]
+    job.command = build_container_command(command, str(first.get("workingDir") or ""), values, list(environment))
+
+
+def text_of(value: Any) -> str:
+    """Return a value as text in its YAML spelling, such as true rather than True."""
+    return value if isinstance(value, str) else json.dumps(value)

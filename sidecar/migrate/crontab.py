@@ -1,0 +1,288 @@
+"""Converts a crontab to jobs that behave like cron: one attempt, no catch-up, and only a one-day timeout."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+from typing import TYPE_CHECKING
+
+from sidecar.files import times
+from sidecar.files.errors import FileError
+from sidecar.migrate import accounts
+from sidecar.migrate.imported import Imported, Report, valid_name
+from sidecar.migrate.worker_line import build_cron_command
+from sidecar.text import decoding
+
+if TYPE_CHECKING:
+    from tenure.v1 import job_pb2
+
+# The field separators. Cron treats only these two characters as whitespace, in any combination.
+BLANKS = " \t"
+_SETTING = re.compile(r"""([A-Za-z_]\w*|"[^"]*"|'[^']*')[ \t]*=[ \t]*(.*)""", re.DOTALL)
+_ENTRY = re.compile(r"(@[^ \t]+|(?:[^ \t]+[ \t]+){4}[^ \t]+)[ \t]+(.*)", re.DOTALL)
+_USER = re.compile(r"[A-Za-z0-9_][\w.@:+\\-]*\$?")
+# A word that looks like a time field and cannot be a program: '*', '*/5', '?', '7', '1-5', 'mon-fri', '5L'.
+_DAY = r"(?:sun|mon|tue|wed|thu|fri|sat|jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)"
+_TIME = re.compile(rf"(?:[*?]|\d+|{_DAY}(?=[-,]|\Z))(?:[-,/#]?(?:\d+|\*|{_DAY}))*L?", re.IGNORECASE)
+# The flags that OpenBSD and FreeBSD allow between the time fields and the command.
+_BSD_FLAGS = re.compile(r"(-[nqs]+)[ \t]+(.*)", re.DOTALL)
+# An anacrontab line: days or a period, a delay in minutes, the job name and the command.
+_ANACRON = re.compile(r"(?:\d+|@\w+)[ \t]+\d+[ \t]+(?!(?:L|LW)[ \t])[A-Za-z][\w.-]*[ \t]+\S.*", re.DOTALL)
+# Commands that only wrap or prepare another command, and so make a poor job name.
+WRAPPERS = {
+    "cd", "test", "[", "[[", "sh", "bash", "dash", "zsh", "nice", "ionice", "env", "exec", "sudo", "timeout", "flock",
+    "nohup", "command", "chronic", "setsid", "time", "python", "python3", "perl", "ruby", "php", "node", "java",
+    "systemd-cat", "logger", "sleep", "set", "export", "source", ".", "if", "su", "runuser", "gosu", "doas",
+}  # fmt: skip
+# TAKES_WORD lists the wrappers that consume their first positional argument. TAKES_VALUE lists each wrapper's options
+# that consume a value.
+TAKES_WORD = {"cd", "flock", "timeout", "sleep", "su", "gosu"}
+TAKES_VALUE = {
+    "sudo": {"-u", "-g"}, "timeout": {"-s", "-k"}, "flock": {"-w", "-E"}, "ionice": {"-c", "-n"}, "nice": {"-n"},
+    "logger": {"-t", "-p"}, "systemd-cat": {"-t", "-p"}, "su": {"-s", "-g"}, "runuser": {"-u", "-s", "-g"},
+    "doas": {"-u"},
+}  # fmt: skip
+TIMEOUT_MS = times.DAY_MS
+STARTING_DEADLINE_MS = 3_600_000  # the default starting deadline of a job
+# Variables that only cron itself reads. The command does not need them.
+CRON_OWN = {"CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"}
+UNLIKE_CRON = (
+    "cron starts a command while the last one is still running; these jobs skip that occurrence (overlap_policy: skip)",
+    "cron has no time limit; these jobs are stopped after a day (timeout: 1d)",
+    "cron runs a command on each machine that has the line; these jobs run on one worker each time",
+    "cron emails a command's output; a worker prints it to its own output",
+)
+
+
+@dataclass
+class CrontabSettings:
+    """The settings made by the crontab lines above the current entry."""
+
+    zone: str
+    jitter_ms: int = 0
+    environment: dict[str, str] = field(default_factory=dict)
+
+
+def read(
+    text: str,
+    file: str,
+    tenant: str,
+    owner: str,
+    runbook_url: str,
+    zone: str,
+    report: Report,
+    *,
+    user_field: bool | None = None,
+) -> list[Imported]:
+    """Convert the text of a crontab to jobs.
+
+    ``user_field`` says whether a user name precedes each command. If it is None and a line appears to have a user name,
+    raise FileError to ask for the option.
+    """
+    from tenure.v1 import job_pb2
+
+    settings, found = CrontabSettings(zone), []
+    for number, line in enumerate(text.split("\n"), 1):
+        stripped, place = trim_line(line), f"{file}:{number}"
+        if not stripped or stripped.startswith("#"):
+            continue
+        setting = _SETTING.fullmatch(stripped)
+        if setting is not None and not stripped.startswith("@"):
+            apply_setting(settings, setting[1].strip("\"'"), unquote(setting[2].strip()), place, report)
+            continue
+        definition = job_pb2.JobDefinition(tenant=tenant)
+        definition.spec.owner, definition.spec.runbook_url = owner, runbook_url
+        job = Imported(definition, place)
+        if import_entry(job, stripped, settings, report, user_field=user_field):
+            found.append(job)
+    if found and not all(each.definition.spec.schedule.zone for each in found):
+        report.note(file, "cron used its machine's time zone; without --zone the jobs use UTC")
+    if found:
+        report.differ(*UNLIKE_CRON)
+    return found
+
+
+def trim_line(line: str) -> str:
+    """Strip the whitespace around a line, but keep trailing whitespace that is escaped with a backslash."""
+    line = line.lstrip(BLANKS).removesuffix("\r")
+    shorter = line.rstrip(BLANKS)
+    return line if shorter.endswith("\\") else shorter
+
+
+def split_word(text: str) -> tuple[str, str]:
+    """Split off the first word the way cron does, and return it with the rest of the text."""
+    word, *rest = re.split(r"[ \t]+", text, maxsplit=1)
+    return word, "".join(rest)
+
+
+def unquote(value: str) -> str:
+    return value[1:-1] if len(value) > 1 and value[0] == value[-1] and value[0] in "\"'" else value
+
+
+def apply_setting(settings: CrontabSettings, name: str, value: str, place: str, report: Report) -> None:
+    if name == "CRON_TZ":
+        settings.zone = value
+        report.note(place, f"CRON_TZ={value} is applied. Debian's cron ignores it and uses its machine's time zone")
+    elif name == "RANDOM_DELAY":
+        if value.isascii() and value.isdigit() and len(value) < 6:
+            settings.jitter_ms = int(value) * 60_000
+            report.note(
+                place, f"RANDOM_DELAY={value}: jitter of {value} minutes, which is the same for each occurrence"
+            )
+        else:
+            report.lose(place, f"RANDOM_DELAY={value}, which is not a number of minutes")
+    elif name in ("MAILTO", "MAILFROM"):
+        if value:
+            report.lose(place, f"{name}={value}: no email is sent. Alert on failed runs, or let the command send it")
+    elif name in CRON_OWN:
+        report.lose(place, f"{name}, which configures email")
+    else:
+        settings.environment[name] = value
+        where = "the printed worker command uses it; also " if name in ("SHELL", "HOME") else ""
+        report.note(
+            place, f"{name}={value}: {where}set it in the environment of the worker; it is in the payload's env"
+        )
+
+
+def import_entry(
+    job: Imported, line: str, settings: CrontabSettings, report: Report, *, user_field: bool | None
+) -> bool:
+    """Fill in ``job`` from a crontab line. Return False, and report why, if the line cannot be imported."""
+    place, spec = job.place, job.definition.spec
+    if line.startswith("-") and not line[1:2].isspace():
+        report.note(place, "the '-' before the time kept it out of the system's log; it is ignored")
+        line = line[1:]
+    parts = _ENTRY.fullmatch(line)
+    refusal = check_foreign_format(line, parts[2] if parts else "")
+    if refusal or parts is None:
+        report.lose(place, refusal or f"not understood: {line!r}")
+        return False
+    when, command = parts[1], parts[2]
+    if user_field:
+        user, command = split_word(command)
+        if not _USER.fullmatch(user) or (command.startswith("-") and not accounts.is_user(user)):
+            report.lose(
+                place, f"{user!r} is not a user name, which --user-field expects; a user's own crontab has none"
+            )
+            return False
+        spec.labels["cron-user"] = user
+        known = "" if accounts.is_user(user) else ", which this machine does not know"
+        report.note(place, f"it ran as {user}{known}: run its worker as that user")
+    elif user_field is None and (sign := accounts.sign_of_user(*split_word(command))):
+        user, rest = split_word(command)
+        raise FileError(
+            f"{place}: is {user!r} the user that {rest!r} runs as, or the command? {sign}", reason="IMPORT",
+            todo="--user-field: a user name precedes each command, as in /etc/crontab and /etc/cron.d. "
+            "--no-user-field: none does, as in the output of 'crontab -l'",
+        )  # fmt: skip
+    flags = _BSD_FLAGS.fullmatch(command)
+    if flags is not None:
+        report.note(place, f"{flags[1]} before the command controls email, logging or overlaps; it is ignored")
+        command = flags[2]
+    if when == "@reboot":
+        report.lose(place, f"@reboot has no due time: start {command!r} with the machine by other means")
+        return False
+    if "~" in when:
+        report.lose(place, f"{when!r}: random times ('~'); choose one, and set jitter to spread the runs")
+        return False
+    command, text = split_input(command)
+    if not command:
+        report.lose(place, f"{line!r} has no command")
+        return False
+    if text is not None:
+        report.note(place, "input after '%': the printed worker gives it to the command; it is in the payload's stdin")
+    spec.schedule.cron, spec.schedule.zone = re.sub(r"[ \t]+", " ", when), settings.zone
+    spec.jitter_ms = settings.jitter_ms
+    set_cron_policies(spec)
+    fill_payload(spec, command, text, settings)
+    job.definition.name = valid_name(derive_name(command))
+    job.comments.append(f"{place}: {line}")
+    job.command = build_cron_command(command, text, settings.environment)
+    return True
+
+
+def check_foreign_format(line: str, command: str) -> str:
+    """Return why a line is not a valid crontab entry, or "" if no such problem is found.
+
+    This catches the formats of other schedulers, which look similar but have more fields before the command.
+    """
+    if _ANACRON.fullmatch(line):
+        return (
+            f"{line!r} is a line of an anacrontab: days, minutes to wait, name, command. Write it as in a crontab, "
+            "'@daily COMMAND' for instance"
+        )
+    extra = 0
+    while command and _TIME.fullmatch(split_word(command)[0]):
+        extra, command = extra + 1, split_word(command)[1]
+    if extra and line.startswith("@"):
+        return f"{line!r}: a time field appears where the command should start"
+    if extra:
+        return (
+            f"{line!r} has {5 + extra} time fields; cron has five: minute hour day-of-month month day-of-week. A field "
+            "for seconds comes first, one for the year last: remove them. For less than a minute, write a job with "
+            "'schedule: every 10s'"
+        )
+    typed = decoding.lookalike(_ENTRY.sub(r"\1", line))
+    return f"not understood: {line!r}: {typed}" if typed else ""
+
+
+def set_cron_policies(spec: job_pb2.JobSpec) -> None:
+    """Set the job's policies to match the behaviour of cron."""
+    from tenure.v1 import job_pb2
+
+    spec.misfire_policy = job_pb2.MISFIRE_POLICY_SKIP
+    spec.overlap_policy = job_pb2.OVERLAP_POLICY_SKIP
+    spec.delivery = job_pb2.DELIVERY_AT_MOST_ONCE
+    spec.timeout_ms = TIMEOUT_MS
+    if spec.jitter_ms >= STARTING_DEADLINE_MS:
+        spec.starting_deadline_ms = spec.jitter_ms + STARTING_DEADLINE_MS
+
+
+def fill_payload(spec: job_pb2.JobSpec, command: str, text: str | None, settings: CrontabSettings) -> None:
+    from sidecar.files.job_files import compact_json
+
+    payload: dict[str, object] = {"command": command}
+    if settings.environment:
+        payload["env"] = settings.environment
+    if text is not None:
+        payload["stdin"] = text
+    spec.payload = compact_json(payload)
+
+
+def split_input(command: str) -> tuple[str, str | None]:
+    r"""Split a command from its standard input as cron does.
+
+    The input starts after the first % that is not escaped with a backslash. Each further unescaped % is a newline.
+    """
+    parts = re.split(r"(?<!\\)%", command)
+    words = [part.replace("\\%", "%") for part in parts]
+    return trim_line(words[0]), "\n".join(words[1:]) + "\n" if len(words) > 1 else None
+
+
+def derive_name(command: str) -> str:
+    """Derive a job name from the command's main program, skipping shells and other wrappers."""
+    try:
+        words = shlex.split(command, comments=False)
+    except ValueError:
+        words = command.split()
+    wrapper, taking = "", False
+    for word in words:
+        if word == "-":  # as in 'su - user'
+            continue
+        if not any(c.isalnum() for c in word):  # an operator such as "&&" starts a new command
+            wrapper, taking = "", False
+            continue
+        stem, skip = PurePosixPath(word.rstrip(";")).name, taking
+        taking = False
+        if skip or word.startswith("-"):
+            taking = not skip and word in TAKES_VALUE.get(wrapper, ())
+        elif wrapper in TAKES_WORD:
+            wrapper = ""
+        elif stem in WRAPPERS:
+            wrapper = stem
+        elif "=" not in word and not stem.isdigit():
+            # With 'sh -c "..."', the program is inside the quotes.
+            return derive_name(word) if " " in word and word != command else re.sub(r"\.\w{1,4}$", "", stem)
+    return "job"

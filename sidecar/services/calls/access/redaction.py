@@ -1,0 +1,98 @@
+"""Removes secrets from responses to viewers, according to the table in visibility.py.
+
+Every unary response and every message of a server stream passes through ``for_caller``. Session streams do not: they
+need the agent role, and contain no sentences with marks.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import cache
+from typing import Any, TypeVar, cast
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+from tenure.v1 import approval_pb2, job_pb2, overview_pb2, watch_pb2
+
+from sidecar.services.calls.access.secret_text import conceal, mark_stored, reveal
+from sidecar.services.calls.access.visibility import Visibility, text_fields, visibility_of
+from sidecar.text.redacted import HIDDEN, hide_url
+
+M = TypeVar("M", bound=Message)
+Rewrite = Callable[[Message, FieldDescriptor, Any], Any]
+
+# Recent overviews as (original, is for a viewer, result). An overview is large and all open dashboards share it, so it
+# is rewritten only once.
+_overviews: deque[tuple[Message, bool, Message]] = deque(maxlen=20)
+
+
+def for_caller(message: M, *, is_viewer: bool) -> M:
+    """Return a response as the caller may read it. The original may be shared, so it stays unchanged."""
+    if not is_viewer and not _has_sentences(message.DESCRIPTOR):
+        return message
+    for original, for_viewer, result in _overviews:
+        if original is message and for_viewer == is_viewer:
+            return cast(M, result)
+    copy = type(message)()
+    copy.CopyFrom(message)
+    _rewrite(copy, _hide if is_viewer else _show)
+    if isinstance(message, overview_pb2.GetOverviewResponse):
+        _overviews.append((message, is_viewer, copy))
+    return copy
+
+
+@cache
+def _has_sentences(kind: Descriptor) -> bool:
+    return any(visibility_of(field) is Visibility.SENTENCE for field in text_fields(kind))
+
+
+def _rewrite(message: Message, rewrite: Rewrite) -> None:
+    """Rewrite every text in a message and in its nested messages, in place."""
+    for field, value in message.ListFields():
+        if field.message_type is None:
+            if field.type not in (field.TYPE_STRING, field.TYPE_BYTES) or visibility_of(field) is Visibility.PUBLIC:
+                continue
+            if field.is_repeated:
+                value[:] = [rewrite(message, field, each) for each in value]
+            else:
+                setattr(message, field.name, rewrite(message, field, value))
+        elif field.message_type.GetOptions().map_entry:
+            if rewrite is _hide and visibility_of(field) is not Visibility.PUBLIC:
+                message.ClearField(field.name)
+        elif rewrite is _hide or _has_sentences(field.message_type):
+            for each in value if field.is_repeated else (value,):
+                _rewrite(each, rewrite)
+
+
+def _show(_: Message, field: FieldDescriptor, value: Any) -> Any:
+    return reveal(value) if visibility_of(field) is Visibility.SENTENCE else value
+
+
+def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
+    if isinstance(message, approval_pb2.FieldChange) and _is_public_job_key(message.field):
+        return value
+    visibility = visibility_of(field)
+    if visibility is Visibility.SENTENCE:
+        return conceal(value)
+    if visibility is Visibility.WEBHOOK:
+        return hide_url(value)
+    if visibility is Visibility.STORED_REASON and not (field.name == "reason" and _is_agent_report(message)):
+        return conceal(mark_stored(value))
+    return HIDDEN.encode() if isinstance(value, bytes) else HIDDEN
+
+
+def _is_public_job_key(key: str) -> bool:
+    """Return whether a viewer may read the value of a job file's key, such as ``approval.within``.
+
+    A diff does not even show a webhook's host, because a shortened URL may end within its credentials.
+    """
+    hidden = (each for each in text_fields(job_pb2.JobSpec.DESCRIPTOR) if visibility_of(each) is not Visibility.PUBLIC)
+    return not any(each.name in key for each in hidden)
+
+
+def _is_agent_report(message: Message) -> bool:
+    """Return whether this is a timeline entry or an event whose whole reason is an agent's text."""
+    if isinstance(message, job_pb2.OccurrenceStep):
+        return message.what in ("run_ended", "acknowledged")
+    return isinstance(message, watch_pb2.Event) and message.kind == watch_pb2.EVENT_KIND_RUN_INTERRUPT_ACKNOWLEDGED

@@ -1,0 +1,34 @@
+"""The stored form of leases, and loading it. The golden scenarios in testdata cover their rules."""
+
+import msgspec
+import pytest
+
+from sidecar.core import commands as c
+from sidecar.core.coordination.leases import Holder, Lease, Waiter
+from tests.core.derived import restored
+from tests.core.job_world import World
+
+
+@pytest.mark.parametrize("row", [Holder, Waiter, Lease])
+def test_a_row_is_immutable_and_costs_the_garbage_collector_nothing(row):
+    """A snapshot shares the rows with the live state, and is encoded on another thread."""
+    assert (row.__struct_config__.frozen, row.__struct_config__.gc) == (True, False)
+
+
+def test_a_waiter_is_stored_as_releases_store_it():
+    stored = msgspec.msgpack.encode(["s", "w", 1, 2, 3, 4, 5, "note", None])
+    times = {"queued_ms": 2, "deadline_ms": 3, "lock_delay_ms": 5}
+    waiter = Waiter(session="s", waiter="w", priority=1, order=4, metadata="note", **times)
+    assert msgspec.msgpack.decode(stored, type=Waiter) == waiter
+    assert msgspec.msgpack.encode(waiter) == stored
+
+
+def test_a_lock_delay_ends_on_a_node_that_started_from_a_snapshot():
+    world = World()
+    session = world.do(c.OpenSession(tenant="t", suffix="y", ttl_ms=1_000)).session
+    world.do(c.AcquireLease(tenant="t", name="a", session=session, lock_delay_ms=5_000))
+    world.wait(1_000)
+    world.machine = restored(world.machine)
+    assert world.machine.lease("t", "a").delays
+    world.wait(5_000)
+    assert world.machine.lease("t", "a") is None

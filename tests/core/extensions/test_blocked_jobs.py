@@ -1,0 +1,178 @@
+"""The notifications that Tenure itself keeps a job from running."""
+
+import pytest
+from msgspec.structs import replace
+
+from sidecar.core import commands as c
+from sidecar.core.extensions.notifications.blocked_jobs import LONG_WAIT_MS
+from sidecar.core.extensions.notifications.webhooks import BY_HOOK
+from sidecar.core.jobs.specification import HookTargets, Overlap
+from sidecar.core.kernel.costs import Cost, WhenSpent, Window
+from tests.core.cost_world import HOUR_MS, CostWorld, usd
+from tests.core.job_world import EPOCH_MS, WHO, World
+
+URL = "https://hooks.example/missed"
+HOOKS = {"on_missed": URL, "on_recovery": URL}
+
+
+def sent(world):
+    """Return each notification about a job, as its kind and the first word of its reason."""
+    rows = world.machine.notifications.values()
+    return [f"{row.what} {row.reason.partition(':')[0]}".strip() for row in rows if row.job]
+
+
+def settle(world, tenant="t", **facts):
+    """Let the job's next occurrence become due now."""
+    job, now_ms = world.machine.job(tenant, "j"), EPOCH_MS + world.now_ms
+    at = {"revision": job.revision, "settled_ms": job.settled_ms, "through_ms": now_ms, "next_due_ms": 0}
+    facts = facts or {"due": (c.Due(now_ms, False),)}
+    world.do(c.SettleDue(settlements=(c.Settlement(tenant=tenant, name="j", **at, **facts),)))
+
+
+@pytest.mark.parametrize("policy", list(WhenSpent))
+def test_an_exhausted_budget_holds_a_job_once_and_the_next_success_recovers_it(policy):
+    world = CostWorld(**HOOKS)
+    world.budget("a", 10, when_spent=policy)
+    world.spend(usd(10))
+    for _ in range(3):
+        settle(world, "a")
+        assert world.start(trigger=False) is None
+    assert sent(world) == ["held budget"]
+    world.budget("a", 100)
+    world.wait(10)
+    settle(world, "a")
+    world.do(c.CompleteRun(**world.start(trigger=False), spent=usd(1)))
+    assert sent(world) == ["held budget", "recovered"]
+
+
+def test_an_approval_request_replaces_the_notification():
+    world = CostWorld(**HOOKS)
+    world.budget("a", 10, when_spent=WhenSpent.ASK, notify=URL)
+    world.spend(usd(10))
+    assert world.start() is None
+    assert [each.split()[0] for each in sent(world)] == ["needs_approval"]
+
+
+@pytest.mark.parametrize(("estimate", "expected"), [(1, []), (11, ["held budget"])])
+def test_a_window_that_starts_soon_holds_only_a_run_that_never_fits(estimate, expected):
+    world = CostWorld(**HOOKS)
+    world.budget("a", 10, Window.HOUR)
+    world.job("a", estimated_cost_micros=usd(estimate).usd_micros, **HOOKS)
+    world.wait(HOUR_MS - 30_000)
+    if estimate == 1:
+        world.spend(usd(10))
+    assert world.start() is None
+    assert sent(world) == expected
+
+
+def test_a_missing_budget_holds_a_job_and_the_default_target_is_notified():
+    world = World(budget="typo")
+    world.do(c.SetHooks(tenant="", hooks=HookTargets(on_missed=URL), **WHO))
+    world.trigger()
+    (row,) = world.machine.notifications.values()
+    assert (row.what, row.target, row.reason) == ("held", URL, "budget: there is no budget typo")
+
+
+def test_a_held_run_that_a_notification_started_triggers_no_job():
+    world = World(budget="typo", on_missed="pager")
+    world.do(c.TriggerJob(tenant="t", name="j", actor=BY_HOOK, reason="test"))
+    assert sent(world) == []
+
+
+def test_a_success_is_no_recovery_while_the_budget_still_blocks_the_job():
+    world = CostWorld(overlap=Overlap.ALLOW, concurrent_max=2, **HOOKS)
+    world.budget("a", 10)
+    holder = world.start()
+    world.do(c.ExtendShare(**holder, spent=usd(10), needed=Cost(), wanted=Cost()))
+    assert world.start() is None
+    world.do(c.CompleteRun(**holder, spent=usd(10)))
+    assert sent(world) == ["held budget"]
+
+
+def test_each_automatic_pause_holds_the_job_until_it_is_resumed_and_succeeds():
+    world = World(pause_after_failures=1, **HOOKS)
+    for _ in range(2):
+        world.trigger()
+        world.fail(retryable=False)
+        world.trigger(despite_pause=True)
+        world.complete()
+        world.clear(world.machine.effective_switch("t", "j").switch)
+    assert sent(world) == ["held paused"] * 2
+    world.trigger()
+    world.complete()
+    assert sent(world)[2:] == ["recovered"]
+
+
+@pytest.mark.parametrize(("for_ms", "expected"), [(10_000, []), (LONG_WAIT_MS * 3, ["held limit"])])
+@pytest.mark.parametrize("queued_first", [False, True])
+def test_only_a_long_hold_on_a_limit_holds_a_job(for_ms, expected, queued_first):
+    world = World(**HOOKS)
+    world.leave()
+    world.do(c.ApplyJobs(jobs=(_with_limit(world),), actor="ann"))
+    if queued_first:
+        world.trigger()
+    world.do(c.HoldSharedLimit(tenant="t", name="model", for_ms=for_ms, held_by="bot", reason="429"))
+    world.join()
+    if not queued_first:
+        world.trigger()
+        assert sent(world) == expected
+    for _ in range(2):
+        world.wait(LONG_WAIT_MS + 10)
+        assert sent(world) == expected
+
+
+def _with_limit(world):
+    spec = replace(world.machine.job("t", "j").spec, limits=("model",))
+    return c.JobDefinition(tenant="t", name="j", spec=spec)
+
+
+@pytest.mark.parametrize("overlap", [Overlap.SKIP, Overlap.BUFFER_ONE, Overlap.CANCEL_RUNNING])
+def test_occurrences_that_are_dropped_behind_a_waiting_one_hold_the_job(overlap):
+    world = World(overlap=overlap, **HOOKS)
+    world.leave()
+    for minute in range(12):
+        settle(world)
+        assert sent(world) == ([] if minute < 5 else ["held overlap"])
+        world.wait(60_000)
+
+
+@pytest.mark.parametrize("cause", ["long run", "pause", "no worker"])
+def test_an_ordinary_wait_holds_nothing(cause):
+    world = World(**HOOKS)
+    if cause != "long run":
+        world.leave()
+    world.trigger()
+    if cause == "pause":
+        world.switch(c.SwitchMode.PAUSE)
+    for _ in range(3):
+        world.wait(LONG_WAIT_MS - 10)
+        if cause != "no worker":
+            settle(world)
+    assert sent(world) == []
+
+
+def test_a_schedule_that_cannot_be_computed_holds_the_job_once():
+    world = World(**HOOKS)
+    for _ in range(2):
+        settle(world, failed=True)
+    assert sent(world) == ["held schedule"]
+
+
+def test_a_restore_does_not_repeat_a_notification_and_a_new_job_of_the_same_name_does():
+    world = World(budget="typo", **HOOKS)
+    world.trigger()
+    world.restore()
+    world.clear(world.machine.effective_switch("t", "j").switch, tenant="")
+    world.trigger()
+    assert sent(world).count("held budget") == 1
+    world.delete()
+    world.define(budget="typo", **HOOKS)
+    world.trigger()
+    assert sent(world).count("held budget") == 2
+
+
+def test_nothing_is_held_below_level_3():
+    world = World(level=2, budget="typo", **HOOKS)
+    world.trigger()
+    world.wait(LONG_WAIT_MS + 10)
+    assert sent(world) == []

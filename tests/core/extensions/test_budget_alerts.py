@@ -1,0 +1,141 @@
+"""The notifications that a budget has reached 80 % or 100 % of a cap."""
+
+import pytest
+
+from sidecar.core import commands as c
+from sidecar.core.jobs.specification import HookTargets
+from sidecar.core.kernel.costs import BudgetSpec, Cap, Cost, Unit, Window
+from tests.core.cost_world import HOUR_MS, CostWorld, usd
+from tests.core.job_world import WHO
+
+URL, TENANT_URL, FLEET_URL, JOB_URL = (f"https://hooks.example/{name}" for name in ("own", "tenant", "fleet", "job"))
+
+
+def rows(world):
+    return [row for row in world.machine.notifications.values() if row.budget]
+
+
+def sent(world):
+    return [row.what.removeprefix("budget_") for row in rows(world)]
+
+
+def with_budget(window=Window.MONTH, **spec):
+    world = CostWorld(**spec)
+    world.budget("a", 100, window, notify=URL, owner="finance")
+    return world
+
+
+def test_each_window_gets_one_warning_one_exhaustion_and_a_recovery():
+    world = with_budget(Window.HOUR)
+    for _ in range(2):
+        world.budget("a", 100, Window.HOUR, notify=URL)
+        before = len(sent(world))
+        holder = world.start()
+        for dollars, expected in ((79, 0), (80, 1), (99, 1), (100, 2), (101, 2)):
+            world.do(c.ExtendShare(**holder, spent=usd(dollars), needed=Cost(), wanted=Cost()))
+            assert len(sent(world)) == before + expected
+        world.do(c.FailRun(**holder, error="no", retryable=False, spent=usd(101)))
+        end_ms = (world.now_ms // HOUR_MS + 1) * HOUR_MS
+        assert world.machine.next_deadline_ms() <= end_ms
+        world.wait(end_ms - world.now_ms)
+    assert sent(world) == ["warning", "exhausted", "recovered"] * 2
+
+
+def test_each_cap_has_its_own_alert():
+    world = CostWorld(estimated_tokens=1)
+    caps = (Cap(Unit.USD_MICROS, Window.DAY, usd(10).usd_micros), Cap(Unit.TOKENS, Window.MONTH, 1_000))
+    spec = BudgetSpec(caps=caps, all_jobs=True, notify=URL, owner="finance")
+    world.do(c.SetBudget(tenant="a", name="team", spec=spec, actor="ann"))
+    world.spend(usd(8, tokens=1_000))
+    assert [(row.what, row.unit, row.window, row.spent, row.cap, row.reason) for row in rows(world)] == [
+        ("budget_warning", "usd_micros", "day", 8_000_000, 10_000_000, "$8 of $10 per day is spent"),
+        ("budget_exhausted", "tokens", "month", 1_000, 1_000, "1,000 tokens of 1,000 tokens per month is spent"),
+    ]
+    assert {(row.tenant, row.budget, row.owner) for row in rows(world)} == {("a", "team", "finance")}
+
+
+def test_a_reservation_causes_nothing():
+    world = with_budget(estimated_cost_micros=usd(100).usd_micros)
+    world.spend(usd(1))
+    assert sent(world) == []
+
+
+@pytest.mark.parametrize(("spent", "expected"), [(60, []), (90, ["warning", "exhausted"])])
+def test_a_budget_that_blocks_a_run_is_exhausted_from_80_percent_on(spent, expected):
+    world = with_budget(estimated_cost_micros=usd(50).usd_micros)
+    world.spend(usd(spent))
+    assert world.start() is None
+    assert sent(world) == expected
+
+
+def test_corrections_around_a_mark_repeat_nothing_and_a_large_one_ends_the_alert():
+    world = with_budget()
+    run = world.spend(usd(80))
+    for dollars in (79, 81, 100, 99, 100, 75):
+        world.correct(run, dollars)
+    assert sent(world) == ["warning", "exhausted"]
+    world.correct(run, 5)
+    assert sent(world)[2:] == ["recovered"]
+
+
+def test_raising_lowering_and_removing_a_cap():
+    world = with_budget()
+    world.spend(usd(100))
+    world.do(c.RaiseBudget(tenant="a", name="a", by=usd(100), for_ms=60_000, **WHO))
+    assert sent(world) == ["exhausted", "recovered"]
+    world.wait(60_000)
+    world.budget("a", 90, notify=URL)
+    assert sent(world)[2:] == ["exhausted"]
+    world.budget("a", 110, notify=URL)
+    world.budget("a", 111, notify=FLEET_URL)
+    assert sent(world)[3:] == ["recovered", "warning"]
+    world.do(c.SetBudget(tenant="a", name="a", spec=None, actor="ann"))
+    assert (sent(world)[5:], rows(world)[-1].target) == (["recovered"], URL)
+
+
+@pytest.mark.parametrize(
+    ("tenant", "notify", "defaults", "expected"),
+    [
+        ("a", URL, {"a": TENANT_URL}, [URL]),
+        ("a", "pager", {}, ["pager"]),
+        ("a", "", {"a": TENANT_URL, "": FLEET_URL}, [TENANT_URL]),
+        ("a", "", {"": FLEET_URL}, [FLEET_URL]),
+        ("a", "", {}, [JOB_URL]),
+        ("a", "j", {}, [JOB_URL]),  # the only spender would trigger itself
+        ("", "", {"a": TENANT_URL, "": FLEET_URL}, [FLEET_URL]),
+        ("", "pager", {"a": TENANT_URL, "": "pager"}, []),
+    ],
+)
+def test_the_target_and_that_no_tenant_is_notified_of_a_fleet_budget(tenant, notify, defaults, expected):
+    world = CostWorld(on_missed=JOB_URL)
+    for scope, target in defaults.items():
+        world.do(c.SetHooks(tenant=scope, hooks=HookTargets(on_missed=target), **WHO))
+    world.budget(tenant, 100, notify=notify)
+    world.spend(usd(80))
+    assert [(row.tenant, row.target) for row in rows(world)] == [(tenant, target) for target in expected]
+
+
+def test_a_parent_has_its_own_alert_without_the_overrun_of_a_tenant():
+    world = CostWorld()
+    world.budget("", 100, notify=FLEET_URL, all_jobs=False)
+    world.budget("a", 10, notify=URL, parent="all")
+    world.spend(usd(500))
+    assert [row.target for row in rows(world)] == [URL]
+    world.budget("b", 100, parent="all")
+    world.spend(usd(70), "b")
+    assert [(row.target, row.what, row.spent) for row in rows(world)[1:]] == [(FLEET_URL, "budget_warning", 80_000_000)]
+
+
+def test_a_restore_keeps_the_alert():
+    world = with_budget()
+    world.spend(usd(80))
+    world.restore()
+    world.budget("a", 100, notify=URL)
+    assert sent(world) == ["warning"]
+
+
+def test_nothing_is_sent_below_level_3():
+    world = CostWorld(level=2, on_missed=JOB_URL)
+    world.budget("a", 100)
+    world.spend(usd(100))
+    assert sent(world) == []

@@ -1,0 +1,88 @@
+"""An agent cannot avoid an approval, hide a change from its approver, or choose where its links go."""
+
+from __future__ import annotations
+
+import pytest
+
+from sidecar.core import commands as c
+from sidecar.core.jobs.specification import Approval, Decision, Required, Schedule, ScheduleKind
+from sidecar.core.kernel import results
+from tests.core.derived import check_derived
+from tests.core.extensions.test_access import AGENT, OPERATOR, SPEC, Life
+
+DELETE = c.DeleteJob(tenant="t", name="j", actor="bot", reason="to begin again")
+
+
+@pytest.mark.parametrize("required", [Required.AFTER_CHANGE, Required.ALWAYS])
+def test_only_an_operator_deletes_a_job_that_needs_approvals(required):
+    life = Life()
+    for approval in (Approval(required=required), None):  # removing the policy first does not help
+        life.apply("j", by=AGENT, approval=approval)
+        assert life.do(DELETE, AGENT).reason is results.Reason.APPROVAL_PROTECTED
+    assert isinstance(life.do(DELETE, OPERATOR), results.JobDeleted)
+
+
+def test_an_agent_deletes_a_job_that_asks_only_about_budgets():
+    life = Life()
+    life.apply("j", by=AGENT, approval=Approval(required=Required.OVER_BUDGET))
+    assert isinstance(life.do(DELETE, AGENT), results.JobDeleted)
+
+
+@pytest.mark.parametrize("approval", [None, Approval(required=Required.AFTER_CHANGE)])
+def test_an_unapproved_change_cannot_make_a_job_go_by_itself(approval):
+    life = Life()
+    life.do(c.SetLimits(limits=c.Limits(jobs_max=1)))
+    life.apply("j", approval=approval)
+    life.apply("j", by=AGENT, remove_when_over=True, schedule=Schedule(kind=ScheduleKind.ONCE, at_ms=1))
+    life.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant="t", name="other", spec=SPEC),), actor="bot"), AGENT)
+    assert (life.machine.job("t", "j") is None) == (approval is None)
+    check_derived(life.machine)
+
+
+def test_a_job_from_before_the_upgrade_has_no_trusted_target_and_no_known_approved_revision():
+    life, policy = Life(level=2), Approval(required=Required.AFTER_CHANGE, notify="http://127.0.0.1/hook")
+    life.apply("j", by=OPERATOR, approval=policy)
+    life.apply("j", by=AGENT, approval=policy, payload=b"first change")
+    life.do(c.SetLevel(level=3, release="3", actor="a"))
+    life.apply("j", by=OPERATOR, approval=policy, payload=b"first change", description="unrelated")
+    life.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="now"), AGENT)
+    (row,) = life.machine.approvals({"t"})
+    facts = life.machine.approval_facts(row)
+    assert ("payload", "", "first change") in facts.changes
+    assert "last approved revision is not known" in facts.warnings[0]
+    assert [each.identity for each in facts.changed_by] == ["", "", "operator"]
+    assert not life.machine.trusted_approval_target(row)
+    life.do(c.TrustApprovalTarget(tenant="t", name="j", notify=policy.notify, actor="ann"), OPERATOR)
+    assert life.machine.trusted_approval_target(row) == policy.notify
+    check_derived(life.machine)
+
+
+def test_an_operators_stale_export_does_not_make_an_agents_target_trusted():
+    life = Life()
+    for by, path in ((AGENT, "first"), (AGENT, "second"), (OPERATOR, "first")):
+        life.apply("j", by=by, approval=Approval(required=Required.OVER_BUDGET, notify=f"http://127.0.0.1/{path}"))
+    assert not life.machine.job("t", "j").trusted_notify
+
+
+def test_the_approved_revision_is_kept_even_if_only_one_revision_should_be():
+    life = Life()
+    life.do(c.SetLimits(limits=c.Limits(job_revisions_max=1)))
+    for number in range(5):
+        life.apply("j", by=AGENT, approval=Approval(), description=str(number))
+    life.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="now"), AGENT)
+    facts = life.machine.approval_facts(life.machine.approvals({"t"})[0])
+    assert (facts.changes, facts.revisions_omitted) == ((("description", "0", "4"),), 2)
+    check_derived(life.machine)
+
+
+@pytest.mark.parametrize(("required", "kept"), [(Required.OVER_BUDGET, True), (Required.AFTER_CHANGE, False)])
+def test_an_approval_ends_the_operators_target_only_if_the_approved_change_replaced_it(required, kept):
+    life, ours = Life(), "http://127.0.0.1/ours"
+    life.apply("j", by=OPERATOR, approval=Approval(required=required, notify=ours))
+    for description in ("first", "second"):
+        life.apply("j", by=AGENT, approval=Approval(notify="http://127.0.0.1/theirs"), description=description)
+    life.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="now"), AGENT)
+    (row,) = life.machine.approvals({"t"})
+    approve = {"approval": row.question.approval, "decision": Decision.APPROVE}
+    life.do(c.DecideApproval(tenant="t", **approve, actor="ann", reason="fine"), OPERATOR)
+    assert life.machine.job("t", "j").trusted_notify == (ours if kept else "")

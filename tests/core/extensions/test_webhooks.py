@@ -1,0 +1,16 @@
+"""The notifications that the core queues for jobs."""
+
+import pytest
+
+from sidecar.core import commands as c
+from sidecar.core.extensions.notifications.webhooks import BY_HOOK
+from sidecar.core.kernel.identity import Author, Role
+from tests.core.job_world import World
+
+
+@pytest.mark.parametrize(("by", "targets"), [(None, []), (Author("bot", Role.AGENT, "unix:", "TriggerJob"), ["pager"])])
+def test_only_a_real_notification_ends_a_chain_of_notified_jobs(by, targets):
+    world = World(on_failure="pager")
+    world.created = world.do(c.TriggerJob(tenant="t", name="j", actor=BY_HOOK, reason="test"), by)
+    world.fail(retryable=False)
+    assert [each.target for each in world.machine.notifications.values()] == targets

@@ -1,0 +1,113 @@
+"""Worker groups, and the assignment of many occurrences at once."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import msgspec
+
+from sidecar.core import commands as c
+from sidecar.core.jobs import specification as s
+from sidecar.core.jobs.assignment import Groups
+from sidecar.core.kernel import results
+from sidecar.core.machine import Machine
+from tests.core.derived import check_derived, restored
+from tests.core.job_specs import SPEC
+
+
+def test_groups_are_found_by_name_and_by_prefix_and_never_across_tenants() -> None:
+    groups = Groups()
+    keys = [("t", ("a/x", "b*")), ("t", ("*",)), ("t", ("a*", "a/x")), ("u", ("*",)), ("t", ("ab*",))]
+    for key in keys:
+        groups.add(key)
+    found = {job: sorted(group.key for group in groups.serving("t", job)) for job in ("a/x", "b", "abc", "c")}
+    assert found == {
+        "a/x": sorted([keys[0], keys[1], keys[2]]),
+        "b": sorted([keys[0], keys[1]]),
+        "abc": sorted([keys[1], keys[2], keys[4]]),
+        "c": [keys[1]],
+    }
+    for key in keys:
+        groups.remove(key)
+    assert groups.serving("t", "abc") == []
+    assert (groups._exact, groups._prefix, groups._lengths) == ({}, {}, {})
+
+
+def test_many_due_at_once_start_at_the_rate_in_order_and_none_is_forgotten_over_a_restore() -> None:
+    machine = Machine(c.Limits(starts_per_second_max=50))
+    names = [f"job-{number:03}" for number in range(300)]
+
+    def apply(now_ms: int, command: c.Command) -> results.Result:
+        return machine.apply(c.Stamp(now_ms, 1_000_000 + now_ms), c.Request(command=command))[0]
+
+    spec = msgspec.structs.replace(SPEC, schedule=s.Schedule(kind=s.ScheduleKind.INTERVAL, interval_ms=60_000))
+    definitions = [
+        c.JobDefinition(tenant="t", name=name, spec=msgspec.structs.replace(spec, priority=number % 3))
+        for number, name in enumerate(names)
+    ]
+    apply(0, c.ApplyJobs(jobs=tuple(definitions), actor="ann"))
+    for suffix in ("a", "b"):
+        opened = apply(0, c.OpenSession(tenant="t", suffix=suffix, ttl_ms=3_600_000, connection="c"))
+        assert isinstance(opened, results.SessionOpened)
+        apply(0, c.ServeJobs(tenant="t", session=opened.session, jobs=("job-*",), slots=1_000))
+    due = c.Due(1_000_500)
+    settlements = tuple(
+        c.Settlement(
+            tenant="t", name=name, revision=1, settled_ms=1_000_000, through_ms=1_001_000, next_due_ms=0, due=(due,)
+        )
+        for name in names
+    )
+    apply(1_000, c.SettleDue(settlements=settlements))
+    while machine.counts()["pending"]:
+        machine = restored(machine)
+        next_ms = machine.next_deadline_ms()
+        assert next_ms is not None
+        apply(next_ms, c.Tick())
+    runs = machine.runs("t", "", 0, 1_000)
+    assert sorted(run.job for run in runs) == names
+    started = [run.started_ms for run in runs]
+    assert all(later - earlier >= 1_000 for earlier, later in zip(started, started[50:], strict=False))
+    assert started[-1] <= 1_000 + 6 * 1_100
+    ranks = [(-definitions[int(run.job[4:])].spec.priority, run.job) for run in runs]
+    assert all(before < after for before, after in pairwise(ranks))
+    of_session = {run.session: len(machine.session_runs(run.session)) for run in runs}
+    assert sorted(of_session.values()) == [150, 150]
+    check_derived(machine)
+
+
+def test_the_cost_of_a_start_does_not_grow_with_the_tenants_that_wait() -> None:
+    machine = Machine(c.Limits(starts_per_second_max=100_000))
+
+    def apply(command: c.Command) -> results.Result:
+        return machine.apply(c.Stamp(1_000, 1_001_000), c.Request(command=command))[0]
+
+    apply(c.SetLevel(level=2, release="0.2.0", actor="ann"))
+    tenants = [f"t{number:03}" for number in range(200)]
+    jobs = [(tenant, name) for tenant in tenants for name in ("a", "b")]
+    apply(c.ApplyJobs(jobs=tuple(c.JobDefinition(tenant=t, name=name, spec=SPEC) for t, name in jobs), actor="ann"))
+    for tenant in tenants:
+        opened = apply(c.OpenSession(tenant=tenant, suffix="w", connection="c"))
+        assert isinstance(opened, results.SessionOpened)
+        apply(c.ServeJobs(tenant=tenant, session=opened.session, jobs=("*",), slots=1))
+    turn, asked = machine._tenants.turn, []
+
+    def counted(tenant):
+        asked.append(tenant)
+        return turn(tenant)
+
+    machine._runs._assignment._turn = counted
+    settlements = tuple(
+        c.Settlement(
+            tenant=tenant,
+            name=name,
+            revision=1,
+            settled_ms=1_001_000,
+            through_ms=1_001_001,
+            next_due_ms=0,
+            due=(c.Due(1_001_001),),
+        )
+        for tenant, name in jobs
+    )
+    apply(c.SettleDue(settlements=settlements))
+    assert machine.counts()["runs"] == len(tenants)
+    assert len(asked) < 10 * len(tenants)

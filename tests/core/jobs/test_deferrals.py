@@ -1,0 +1,123 @@
+"""The delay after a deferral, and the shared limit that it holds."""
+
+import pytest
+
+from sidecar.core import commands as c
+from sidecar.core.commands import DelaySource as Source
+from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
+from sidecar.core.jobs.specification import Retry, Schedule, ScheduleKind
+from sidecar.core.kernel import results
+from sidecar.core.kernel.costs import Cost
+from tests.core.job_world import DAY_MS, EPOCH_MS, World
+
+
+def started(level=3, **spec):
+    world = World(level=level, **{"retry": Retry(jitter_percent=0), **spec})
+    world.trigger()
+    return world
+
+
+def scheduled(**spec):
+    """Start a scheduled occurrence. Unlike a triggered one, it has the job's starting deadline."""
+    schedule = Schedule(kind=ScheduleKind.INTERVAL, interval_ms=DAY_MS)
+    world = World(**{"retry": Retry(jitter_percent=0), "schedule": schedule, **spec})
+    world.wait(1_000)
+    job, due_ms = world.machine.job("t", "j"), EPOCH_MS + world.now_ms
+    where = {"tenant": "t", "name": "j", "revision": job.revision, "settled_ms": job.settled_ms}
+    settlement = c.Settlement(**where, through_ms=due_ms, next_due_ms=due_ms + DAY_MS, due=(c.Due(due_ms=due_ms),))
+    world.do(c.SettleDue(settlements=(settlement,)))
+    world.created = results.OccurrenceCreated(due_ms=due_ms, sequence=0, revision=0)
+    return world
+
+
+def defer(world, after_ms, source=Source.UNKNOWN, **more):
+    """Defer the run, wait for the next attempt, and return the delay in seconds."""
+    world.fail(not_now=True, retry_after_ms=after_ms, delay_source=source, **more)
+    assert world.row.state is State.RETRYING
+    delay_ms = world.row.ready_ms - world.now_ms
+    world.wait(delay_ms)
+    return delay_ms / 1_000
+
+
+@pytest.mark.parametrize(
+    ("after_ms", "source", "delays"),
+    [
+        (0, Source.HANDLER, [1, 2, 4, 8, 16, 32, 60, 60]),
+        (120, Source.UNKNOWN, [1, 2, 4, 8, 16, 32, 60, 60]),
+        (120, Source.GUESS, [1, 2, 4, 8, 16, 32, 60, 60]),
+        (3_000, Source.HANDLER, [3, 3, 4, 8, 16, 32, 60, 60]),
+        (20_000, Source.PROVIDER, [20, 20, 20, 20, 20, 32, 60, 60]),
+        (90_000, Source.PROVIDER, [90] * 8),
+        (5_000, Source.HANDLER, [5] * 8),
+        (5_000, Source.UNKNOWN, [5] * 8),
+    ],
+)
+def test_repeated_deferrals_back_off_unless_the_handler_polls(after_ms, source, delays):
+    world = started()
+    assert [defer(world, after_ms, source) for _ in delays] == delays
+    assert world.row.attempts_counted == 1
+
+
+def test_the_backoff_starts_with_the_upgrade_to_level_3():
+    world = started(level=2)
+    assert [defer(world, 120) for _ in range(3)] == [1, 1, 1]
+    world.upgrade()
+    assert [defer(world, 120) for _ in range(3)] == [1, 2, 4]
+
+
+@pytest.mark.parametrize(
+    "progress",
+    [
+        lambda world: world.step("draft", b"1"),
+        lambda world: world.begin("mail"),
+        lambda world: world.do(c.CheckpointRun(**world.holder, state=b"page 2")),
+    ],
+)
+def test_only_new_progress_restarts_the_backoff(progress):
+    world = started()
+    assert [defer(world, 120) for _ in range(3)] == [1, 2, 4]
+    delays = []
+    for _ in range(3):
+        progress(world)
+        delays.append(defer(world, 120))
+    assert delays == [1, 2, 4]
+
+
+def test_a_budget_stop_does_not_add_to_the_backoff():
+    world = started()
+    for _ in range(3):
+        defer(world, 0, needed=Cost(tokens=1))
+    assert defer(world, 120) == 1
+
+
+@pytest.mark.parametrize(("after_ms", "source"), [(60_000, Source.GUESS), (0, Source.PROVIDER)])
+def test_a_guess_or_a_backoff_is_shortened_to_fit_the_deadline(after_ms, source):
+    world = scheduled(starting_deadline_ms=20_000, retry=Retry(initial_ms=30_000, jitter_percent=0))
+    assert 10 < defer(world, after_ms, source) < 20
+    assert world.row.state is State.RUNNING
+
+
+def test_a_requested_delay_is_never_shortened():
+    world = scheduled(starting_deadline_ms=20_000)
+    world.fail(not_now=True, retry_after_ms=60_000, delay_source=Source.PROVIDER)
+    assert world.row.state is State.MISSED
+
+
+def test_endless_deferrals_end_at_the_deadline_and_a_retry_starts_afresh():
+    world = scheduled(starting_deadline_ms=600_000)
+    while world.row.state is State.RUNNING:
+        world.fail(not_now=True, retry_after_ms=120, delay_source=Source.GUESS)
+        world.wait(max(0, world.row.ready_ms - world.now_ms))
+    assert world.row.state is State.MISSED and world.row.attempt < 20
+    world.retry()
+    assert defer(world, 120) == 1
+
+
+@pytest.mark.parametrize("source", list(Source))
+def test_the_cluster_holds_the_limit_only_for_a_client_that_cannot_choose(source):
+    world = World()
+    world.define(limits=("model",))
+    world.trigger()
+    world.fail(not_now=True, retry_after_ms=60_000, delay_source=source)
+    held = [row.name for row, _ in world.machine.shared_limits("t") if row.held_until_ms]
+    assert held == (["model"] if source is Source.UNKNOWN else [])

@@ -1,0 +1,90 @@
+"""The logs and snapshots of each release, read for ever: an entry means what it meant when it was written.
+
+When this fails, the change behind it would make the nodes of a cluster disagree while it is being upgraded. Such a
+change needs a new command, or a new field with a default under which old entries do what they did. history.py adds
+the files of a release.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+import pytest
+
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.results import Reason
+from sidecar.core.machine import Machine
+from tests.core.derived import check_derived
+from tests.core.history import DATA, Batch, replay
+
+
+class Expected(NamedTuple):
+    digest: str
+    revision: int
+    last_token: int
+
+
+RELEASES = {
+    "0_1": Expected("e14357bcb523a2af65e52dd5fd02af92d9fb062eef417aabc8b1a58652860340", 1477, 240),
+    "0_1_jobs": Expected("ad915ea702937ea5991ceb9a391fbba5898aba2bdad72ad748fe5976823fa3d2", 3922, 291),
+    "0_2": Expected("972eef869ce7d4629009d95e9f0f5b6b4a32ee4dafa5b1a680a1e7793dffbfd6", 1477, 240),
+    "0_2_jobs": Expected("23903a42be71f8714c40c1b49f5def975c193628801ad9c5297e4276d42737b8", 3302, 234),
+    "0_2_budgets": Expected("750050681e8099b5ec8d9e23322ddfe9aeef06ca4b9061a0912e3ad4e3726f57", 380, 55),
+    "0_2_limits": Expected("fb7dff29c9704fe918b715701585b89ce04a66c173882383ae23a06b0ab8f640", 771, 97),
+    "0_3": Expected("571de0bd23a77e811e966b493d464ca5d58e5bc3b9159c12361c539e87dec97f", 1477, 240),
+    "0_3_jobs": Expected("aec38d6fbf05bc111c4b0979db283fff186cc52581c97555ad0394b1aadce407", 3223, 220),
+    "0_3_budgets": Expected("65e9061a2cf9ac8fb10e4b65d1bcfb516a357cdce4b434b5968040304b1ff9c4", 375, 49),
+    "0_3_limits": Expected("584845a0df32f4386fba5bec6e553d2c9a9b7562b3347eea5f0087309caf2aeb", 642, 69),
+    "0_3_effects": Expected("111447bfd0c50741c0c79022dc84ccb5e6453109d0db21231deda3e9c135abf5", 538, 53),
+}
+
+
+# Reasons that occur in no recorded log.
+UNRECORDED = {
+    Reason.RUN_ACTIVE,
+    Reason.APPROVAL_NOT_FOUND,
+    Reason.APPROVAL_PROTECTED,
+    Reason.APPROVAL_TARGET_MISMATCH,
+    Reason.OCCURRENCE_PROTECTED,
+    Reason.JOB_DELETED,
+    Reason.JOB_PROTECTED,
+    Reason.BUDGET_IN_USE,
+    Reason.BUDGET_NOT_FOUND,
+    Reason.SWITCH_PROTECTED,
+    Reason.TOKEN_AMBIGUOUS,
+    Reason.TOKEN_CREATOR_INVALID,
+    Reason.TOKEN_EXISTS,
+    Reason.TOKEN_NOT_FOUND,
+}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_log_of_a_release_gives_the_state_it_gave(release: str) -> None:
+    machine = replay((DATA / f"history_{release}.bin").read_bytes())
+    assert Expected(machine.digest(), machine.revision, machine.last_token) == RELEASES[release]
+    check_derived(machine)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_snapshot_of_a_release_is_that_state(release: str) -> None:
+    machine = Machine()
+    machine.restore((DATA / f"snapshot_{release}.bin").read_bytes())
+    assert Expected(machine.digest(), machine.revision, machine.last_token) == RELEASES[release]
+
+
+def test_the_logs_are_worth_replaying() -> None:
+    """Together: every kind of event, and every reason to refuse but a full state."""
+    kinds: list[Kind] = []
+    reasons: list[Reason | None] = []
+    for release in RELEASES:
+        machine = Machine()
+        for entry in msgspec.msgpack.decode((DATA / f"history_{release}.bin").read_bytes(), type=list[bytes]):
+            batch = msgspec.msgpack.decode(entry, type=Batch)
+            for request in batch.requests:
+                result, events = machine.apply(batch.stamp, request)
+                kinds.extend(event.kind for event in events)
+                reasons.append(getattr(result, "reason", None))
+    assert [kind for kind in Kind if kind not in kinds] == []
+    never = {reason for reason in Reason if reason not in reasons and not reason.name.endswith("_FULL")}
+    assert never == UNRECORDED

@@ -1,0 +1,282 @@
+"""Effects in doubt, steps, at-most-once runs and key formats, in the state machine."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from sidecar.core import commands as c
+from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
+from sidecar.core.jobs.restored import Restored
+from sidecar.core.jobs.specification import Delivery, HolderLoss, Retry
+from sidecar.core.kernel import results
+from tests.core.job_world import DAY_MS, WHO, World
+
+HELD = (State.UNKNOWN, "effect_in_doubt", True)
+
+
+def in_doubt(**spec):
+    world = World(**spec)
+    world.trigger()
+    world.effect("ann", in_doubt=True)
+    return world
+
+
+def time_out(world):
+    world.wait(world.machine.run(world.row.run).timeout_ms)
+    world.do(c.AcknowledgeInterrupt(**world.holder))
+
+
+@pytest.mark.parametrize("end", [World.complete, World.fail, lambda world: world.fail(retryable=False), time_out])
+def test_a_doubt_holds_the_occurrence_and_uses_no_attempt(end):
+    world = in_doubt(retry=Retry(attempts_max=1), timeout_ms=60_000, pause_after_failures=1)
+    world.effect("bob", in_doubt=True)
+    end(world)
+    assert (world.outcome, world.row.attempts_counted) == (HELD, 0)
+    world.settle("ann", c.Resolution.COMPLETED)
+    assert world.outcome == HELD
+    world.settle("bob")
+    assert (world.row.state, world.row.attempt) == (State.RUNNING, 2)
+    assert [world.begin(name).outcome for name in ("ann", "bob")] == [
+        results.BeginOutcome.COMPLETED,
+        results.BeginOutcome.NEW,
+    ]
+
+
+def test_a_settled_occurrence_still_waits_for_its_deferral():
+    world = World()
+    world.leave()
+    world.trigger()
+    world.wait(31 * DAY_MS - 10_000)  # the deferral will end after the starting deadline
+    world.session = world.join()
+    world.effect("ann", in_doubt=True)
+    world.fail(not_now=True, retry_after_ms=60_000)
+    assert world.outcome == HELD
+    world.settle("ann")
+    assert world.machine.waits_for(world.row) == "time"
+    world.wait(60_000)
+    assert world.row.state is State.RUNNING
+
+
+def test_later_occurrences_run_while_one_is_held():
+    world = in_doubt()
+    world.complete()
+    world.trigger()
+    world.complete()
+    assert world.row.state is State.SUCCEEDED
+
+
+def test_after_a_crash_in_an_effect_the_next_attempt_can_do_the_rest():
+    world = World()
+    world.trigger()
+    world.begin("ann")
+    world.leave()
+    world.session = world.join()
+    assert world.begin("ann").outcome is results.BeginOutcome.UNKNOWN
+    world.effect("bob")
+    world.complete()
+    assert world.outcome == HELD
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("progresses", "attempts"), [(False, 10), (True, 100)])
+def test_lost_workers_end_an_occurrence_sooner_if_it_makes_no_progress(progresses, attempts):
+    world = World()
+    world.trigger()
+    while world.row.state is State.RUNNING:
+        world.step(str(world.row.attempt if progresses else 0), b"")
+        world.leave()
+        world.session = world.join()
+        world.wait(120_000)
+    assert (world.row.reason, world.row.attempt) == ("holder_lost: workers lost too often", attempts)
+
+
+def test_a_doubt_that_is_settled_during_the_run_is_not_left_out():
+    world = in_doubt()
+    world.settle("ann")
+    world.complete()
+    assert (world.row.state, world.row.attempt, world.row.attempts_counted) == (State.RUNNING, 2, 1)
+    world.effect("ann")
+    world.complete()
+    assert world.row.state is State.SUCCEEDED
+
+
+def test_a_doubt_in_the_format_of_release_0_2_0_holds_too():
+    world = World()
+    world.trigger()
+    world.effect("ann", error="interrupted (CancelledError)")
+    world.fail()
+    assert world.outcome == HELD
+
+
+def test_a_killed_occurrence_is_reviewed_and_does_not_continue():
+    world = in_doubt()
+    switch = world.switch(c.SwitchMode.KILL)
+    world.do(c.AcknowledgeInterrupt(**world.holder))
+    assert world.outcome == (State.UNKNOWN, "effect_in_doubt: cancelled", True)
+    world.do(c.ClearSwitch(tenant="t", switch=switch, **WHO))
+    world.settle("ann")
+    assert world.outcome == (State.CANCELLED, "killed", False)
+
+
+def test_settling_under_a_pause_waits_and_under_a_kill_stays_held():
+    paused, killed = in_doubt(), in_doubt()
+    for world, mode in ((paused, c.SwitchMode.PAUSE), (killed, c.SwitchMode.KILL)):
+        world.complete()
+        switch = world.switch(mode)
+        world.settle("ann")
+        assert not world.row.run
+        world.do(c.ClearSwitch(tenant="t", switch=switch, **WHO))
+    assert paused.row.state is State.RUNNING
+    assert killed.outcome == (State.UNKNOWN, "effects_settled: killed", True)
+
+
+def test_a_restored_occurrence_does_not_continue_by_itself():
+    world = in_doubt()
+    world.complete()
+    world.machine.mark_restored(Restored("ann", "restored"))
+    world.wait(1)
+    world.settle("ann")
+    assert world.outcome == (State.UNKNOWN, "restored", True)
+
+
+ONCE = {"delivery": Delivery.AT_MOST_ONCE, "on_holder_loss": HolderLoss.HOLD_FOR_PERSON, "retry": Retry(attempts_max=1)}
+
+
+@pytest.mark.parametrize(("how", "word"), [("not_now", "deferred"), ("worker_stopped", "stopped")])
+def test_at_most_once_starts_again_only_if_nothing_was_done_or_an_operator_asks(how, word):
+    world = World(**ONCE)
+    world.trigger()
+    world.fail(**{how: True}, nothing_done=True)
+    world.wait(5_000)
+    assert (world.row.state, world.row.attempt) == (State.RUNNING, 2)
+    world.fail(**{how: True})
+    world.wait(60_000)
+    assert world.outcome == (State.UNKNOWN, f"at most once: {word}", True)
+    world.resume()
+    assert world.row.state is State.RUNNING
+
+
+def test_at_most_once_does_not_continue_when_its_doubts_are_settled():
+    world = in_doubt(**ONCE)
+    world.complete()
+    world.settle("ann")
+    assert world.outcome == (State.UNKNOWN, "effects_settled: at most once", True)
+
+
+def test_steps_and_effects_outlive_their_retention_while_the_occurrence_is_held():
+    world = in_doubt()
+    world.effect("bob")
+    world.step("draft", b"text")
+    world.complete()
+    world.wait(400 * DAY_MS)
+    world.session = world.join()
+    world.settle("ann", c.Resolution.COMPLETED)
+    assert world.begin("bob").outcome is results.BeginOutcome.COMPLETED
+    assert world.machine.steps_of(world.row)["draft"].result == b"text"
+    world.complete()
+    assert world.machine.steps_of(world.row)["draft"].result is None
+    world.wait(31 * DAY_MS)
+    assert [world.machine.counts()[kind] for kind in ("records", "record_bytes", "step_bytes")] == [0, 0, 0]
+
+
+def test_full_steps_take_no_space_from_effects_and_evict_only_what_is_finished():
+    world = World(replace(c.Limits(), step_bytes_max=2_000))
+    world.trigger()
+    world.step("old", b"x" * 1_000)
+    world.complete()
+    finished = world.row
+    world.trigger()
+    assert isinstance(world.step("first", b"x" * 1_600), results.Done)
+    assert not world.machine.steps_of(finished)
+    assert world.step("second", b"x" * 1_600).reason is results.Reason.STEPS_FULL
+    assert world.begin("ann").outcome is results.BeginOutcome.NEW
+    world.step("first", b"other")
+    assert world.machine.steps_of(world.row)["first"].result == b"x" * 1_600
+
+
+def test_slash_keys_are_used_while_an_old_client_serves_the_job():
+    world = World()
+    world.join(plain_keys=False)
+    world.trigger()
+    assert (world.holder["session"], world.row.slash_keys) == (world.session, True)
+
+
+@pytest.mark.parametrize("new_client_returns", [True, False])
+def test_an_old_client_never_continues_an_occurrence_with_plain_keys(new_client_returns):
+    world = World(starting_deadline_ms=60_000)
+    world.trigger()
+    world.join(plain_keys=False)
+    world.leave()
+    assert world.machine.waits_for(world.row) == "key_format"
+    if new_client_returns:
+        session = world.join()
+        assert (world.holder["session"], world.row.slash_keys) == (session, False)
+    else:
+        world.wait(60_000)
+        assert world.outcome == (State.UNKNOWN, "key_format", True)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_an_occurrence_succeeds_only_when_each_effect_happened_exactly_once(seed):
+    chance, world, happened = random.Random(seed), World(retry=Retry(attempts_max=20)), []
+    world.trigger()
+
+    def settle_one():
+        doubts = [each.key[-1] for each in world.machine.effects_of(world.row) if each.state.name == "UNKNOWN"]
+        if doubts:
+            name = chance.choice(doubts)
+            world.settle(name, c.Resolution.COMPLETED if name in happened else c.Resolution.RETRY)
+
+    def attempt():
+        for name in "abcde":
+            if chance.random() < 0.2:
+                settle_one()
+            begun = world.begin(name)
+            if begun.outcome is not results.BeginOutcome.NEW:
+                continue
+            about = {"tenant": "t", "key": world.key(name), "session": world.session, "attempt": begun.attempt}
+            fate = chance.choice(["done", "done", "late", "lost", "crash", "deferred"])
+            happened.extend([name] if fate in ("done", "late", "crash") else [])
+            if fate == "crash":
+                world.leave()
+                world.session = world.join()
+                return
+            if fate == "deferred":
+                world.do(c.FailRecord(**about, retryable=True))
+                world.fail(not_now=True)
+                return
+            doubt = c.FailRecord(**about, retryable=False, in_doubt=True)
+            world.do(c.CompleteRecord(**about) if fate == "done" else doubt)
+        world.complete()
+
+    for _ in range(200):
+        if world.row.state is State.RUNNING:
+            attempt()
+        elif world.row.held:
+            settle_one()
+        elif world.row.state is State.RETRYING:
+            world.wait(5_000)
+    assert (world.row.state, sorted(happened)) == (State.SUCCEEDED, list("abcde"))
+
+
+@pytest.mark.parametrize(("nothing_done", "state"), [(True, State.RUNNING), (False, State.FAILED)])
+def test_a_run_that_timed_out_before_its_start_uses_no_attempt(nothing_done, state):
+    world = World(**ONCE, timeout_ms=60_000)
+    world.trigger()
+    world.wait(60_000)
+    world.fail(worker_stopped=True, nothing_done=nothing_done)
+    assert world.row.state is state
+
+
+def test_a_run_that_timed_out_before_its_start_ends_if_its_job_was_deleted():
+    world = World(timeout_ms=1_000)
+    world.trigger()
+    world.wait(1_000)
+    since_ms = world.machine.job("t", "j").settled_ms
+    never_due = c.Settlement(tenant="t", name="j", revision=1, settled_ms=since_ms, through_ms=since_ms, next_due_ms=0)
+    world.do(c.SettleDue(settlements=(never_due,)))
+    world.do(c.DeleteJob(tenant="t", name="j", actor="ann", reason="not needed"))
+    assert world.machine.job("t", "j") is None
+    world.fail(worker_stopped=True, nothing_done=True)
+    assert (world.row.state, world.row.reason) == (State.FAILED, "timeout")

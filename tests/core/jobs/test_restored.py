@@ -1,0 +1,67 @@
+"""Whatever a state holds, a new cluster can begin with it. restored.txt has the rules, one by one."""
+
+from __future__ import annotations
+
+import pytest
+
+from sidecar.core import commands as c
+from sidecar.core.jobs.occurrence_rows import OccurrenceState
+from sidecar.core.jobs.restored import Restored, next_safe_value
+from sidecar.core.machine import Machine
+from tests.core.derived import check_derived, restored
+from tests.core.history import random_history, random_job_history
+
+DAY_MS = 86_400_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("history", [random_history, random_job_history])
+@pytest.mark.parametrize("seed", range(6))
+def test_a_new_cluster_begins_with_any_state(history: object, seed: int) -> None:
+    machine = Machine()
+    assert callable(history)
+    for stamp, request in history(seed, 700):
+        machine.apply(stamp, request)
+    raised = c.SetLevel(level=2, release="0.2.0", actor="ann")
+    machine.apply(machine.stamp, c.Request(command=raised))
+    before = (machine.last_token, machine.revision, machine.kill_epoch)
+    machine.mark_restored(Restored("ann", "restored"))
+    machine = restored(machine)
+    wall_ms = machine.stamp.wall_ms + DAY_MS
+    _, events = machine.apply(c.Stamp(machine.stamp.cluster_ms, wall_ms), c.Request(command=c.Tick()))
+    check_derived(machine)
+    counts = machine.counts()
+    assert (counts["sessions"], counts["holders"], counts["waiters"], counts["runs"], counts["pending"]) == (0,) * 5
+    assert all(wall_ms * 1_000 <= now < 2**53 for now in (machine.last_token, machine.revision, machine.kill_epoch))
+    assert max(before) < machine.first_revision() == events[0].revision
+    open_states = (OccurrenceState.PENDING, OccurrenceState.RUNNING, OccurrenceState.RETRYING)
+    for job in machine.all_jobs():
+        assert all(row.state not in open_states for row in machine.occurrences(job.tenant, job.name, None, 1_000))
+    again = restored(machine)
+    assert again.digest() == machine.digest()
+
+
+def test_a_number_is_beyond_all_that_a_cluster_can_have_given_out() -> None:
+    year_ms, per_ms = 365 * DAY_MS, 999
+    first, wall_ms = 0, 57 * year_ms
+    for gap_ms in (1, 1_000, DAY_MS, year_ms):
+        reached = first + gap_ms * per_ms  # since its begin, as fast as it can
+        wall_ms += gap_ms
+        first = next_safe_value(reached, wall_ms)
+        assert first > reached
+        assert next_safe_value(0, wall_ms) == first  # also from a backup of long ago
+    assert next_safe_value(0, 10**15) < 2**53
+
+
+def test_the_first_identity_stays_until_a_restore_starts_a_new_cluster() -> None:
+    machine = Machine()
+
+    def identify(identity: str) -> str:
+        machine.apply(machine.stamp, c.Request(command=c.IdentifyCluster(identity=identity)))
+        return restored(machine).cluster_identity
+
+    machine.apply(machine.stamp, c.Request(command=c.SetLevel(level=3, release="0.3.0", actor="ann")))
+    assert [identify("a"), identify("a"), identify("b")] == ["a", "a", "a"]
+    machine.mark_restored(Restored("ann", "restored"))
+    assert restored(machine).cluster_identity == ""
+    assert [identify("c"), identify("d")] == ["c", "c"]

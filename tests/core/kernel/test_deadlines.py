@@ -1,0 +1,79 @@
+"""The heap of deadlines: order, postponement and cleanup."""
+
+from __future__ import annotations
+
+from sidecar.core.kernel.deadlines import Deadlines
+
+
+class Due:
+    """Keys with due times that move, as a table of sessions would."""
+
+    def __init__(self) -> None:
+        self.times: dict[tuple[str], int] = {}
+        self.deadlines: Deadlines[tuple[str]] = Deadlines(self.times.get)
+
+    def set(self, name: str, at_ms: int) -> None:
+        self.times[(name,)] = at_ms
+        self.deadlines.arm((name,), at_ms)
+
+    def popped(self, now_ms: int) -> list[str]:
+        found = iter(lambda: self.deadlines.pop(now_ms), None)
+        return [key[0] for key in found]
+
+
+def test_deadlines_come_in_order_of_time_and_then_of_key() -> None:
+    due = Due()
+    for name, at_ms in [("c", 5), ("b", 7), ("a", 5), ("d", 9)]:
+        due.set(name, at_ms)
+    assert due.popped(4) == []
+    assert due.popped(7) == ["a", "c", "b"]
+    assert due.deadlines.next_ms() == 9
+
+
+def test_a_deadline_that_was_postponed_comes_later_and_is_not_reported_before() -> None:
+    due = Due()
+    due.set("a", 5)
+    due.set("b", 8)
+    due.times[("a",)] = 20  # postponed: nobody tells the heap
+    assert due.deadlines.could_be_due(5)
+    assert due.deadlines.next_ms() == 8
+    assert due.popped(10) == ["b"]
+    assert due.popped(20) == ["a"]
+
+
+def test_a_deadline_that_comes_nearer_is_armed_again() -> None:
+    due = Due()
+    due.set("a", 50)
+    due.set("a", 5)
+    assert due.popped(49) == ["a"]
+    assert due.popped(50) == []
+
+
+def test_a_key_that_is_gone_never_comes() -> None:
+    due = Due()
+    due.set("a", 5)
+    due.set("b", 5)
+    del due.times[("a",)]
+    due.deadlines.disarm(("b",))
+    assert due.popped(9) == []
+    assert due.deadlines.next_ms() is None
+    assert len(due.deadlines) == 0
+
+
+def test_stale_entries_do_not_pile_up() -> None:
+    due = Due()
+    for round_ in range(50_000):
+        due.set("a", 100_000 + round_)
+        due.deadlines.disarm(("a",))
+    assert len(due.deadlines._heap) < 3_000
+
+
+def test_sessions_that_are_renewed_all_the_time_cost_the_heap_one_move_per_ttl() -> None:
+    due = Due()
+    for number in range(100):
+        due.set(f"s{number:03}", 1_000)
+    for now_ms in range(0, 10_000, 100):
+        for key in due.times:
+            due.times[key] = now_ms + 1_000
+        assert due.popped(now_ms) == []
+    assert len(due.deadlines._heap) == 100

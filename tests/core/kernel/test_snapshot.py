@@ -1,0 +1,150 @@
+"""Capture, encode, restore, digest: the picture is immutable, and the same bytes come from the same log everywhere."""
+
+from __future__ import annotations
+
+import random
+import threading
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from sidecar.core import commands as c
+from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
+from sidecar.core.kernel import snapshot
+from sidecar.core.kernel.results import Result
+from sidecar.core.machine import Machine, SnapshotError
+from tests.core.derived import check_derived, restored
+from tests.core.history import Step, random_history
+
+
+def run(machine: Machine, steps: list[Step]) -> list[Result]:
+    return [machine.apply(stamp, request)[0] for stamp, request in steps]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_restore_at_any_point_changes_nothing_after_it(seed: int) -> None:
+    chance = random.Random(seed)
+    steps = random_history(seed, 600)
+    direct, broken = Machine(), Machine()
+    results = run(direct, steps)
+    cut = chance.randrange(len(steps))
+    before = run(broken, steps[:cut])
+    assert before + run(restored(broken), steps[cut:]) == results
+    for _ in range(5):
+        broken = Machine()
+        for start in range(0, len(steps), 100):
+            run(broken, steps[start : start + 100])
+            broken = restored(broken)
+    assert broken.digest() == direct.digest()
+    assert b"".join(broken.capture().encode()) == b"".join(direct.capture().encode())
+    check_derived(direct)
+
+
+def test_a_picture_does_not_change_when_the_machine_goes_on() -> None:
+    steps = random_history(3, 600)
+    machine = Machine()
+    run(machine, steps[:300])
+    picture, digest = machine.capture(), machine.digest()
+    run(machine, steps[300:])
+    assert machine.digest() != digest
+    assert picture.digest() == digest
+
+
+def test_a_picture_is_encoded_on_another_thread_while_the_machine_goes_on() -> None:
+    steps = random_history(4, 2_000)
+    machine = Machine()
+    run(machine, steps[:1_000])
+    picture, expected = machine.capture(), machine.capture().encode()
+    encoded: list[list[bytes]] = []
+    thread = threading.Thread(target=lambda: encoded.extend(picture.encode() for _ in range(5)))
+    thread.start()
+    run(machine, steps[1_000:])
+    thread.join()
+    assert encoded == [expected] * 5
+
+
+def test_a_thread_that_encodes_much_gives_way_in_between() -> None:
+    machine, rests = Machine(), 0
+
+    def give_way() -> None:
+        nonlocal rests
+        rests += 1
+
+    machine.capture().encode(give_way)
+    assert not rests  # with little to encode it would only take longer
+    for number in range(2_500):
+        machine.apply(c.Stamp(number, 0), c.Request(command=c.OpenSession(tenant="t", suffix=str(number))))
+    assert machine.capture().encode(give_way) == machine.capture().encode()
+    assert rests >= 2
+    assert restored(machine).counts() == machine.counts(), "each part of a large table is there"
+
+
+def test_the_digest_sees_every_table() -> None:
+    machine, seen = Machine(), [Machine().digest()]
+    for stamp, request in random_history(5, 200):
+        revision = machine.revision
+        machine.apply(stamp, request)
+        if machine.revision != revision:
+            seen.append(machine.digest())
+    assert len(set(seen)) == len(seen)
+
+
+def test_another_format_is_refused_by_name() -> None:
+    wire = msgspec.msgpack.decode(b"".join(Machine().capture().encode()))
+    wire[0] = snapshot.FORMAT + 1
+    with pytest.raises(SnapshotError, match="format 3, this version reads up to 2"):
+        Machine().restore(msgspec.msgpack.encode(wire))
+
+
+def test_damage_is_refused_and_leaves_the_state_as_it_was() -> None:
+    machine = Machine()
+    run(machine, random_history(6, 300))
+    payload, digest = b"".join(machine.capture().encode()), machine.digest()
+    damaged = [b"", b"\x00", payload[:-1], payload + b"\x00", payload[: len(payload) // 2], b"\xff" * 64]
+    for bad in damaged:
+        with pytest.raises(SnapshotError):
+            machine.restore(bad)
+    assert machine.digest() == digest
+
+
+def test_the_limits_travel_with_the_state() -> None:
+    machine = Machine()
+    limits = c.Limits(sessions_max=7)
+    machine.apply(c.Stamp(1, 1), c.Request(command=c.SetLimits(limits=limits)))
+    assert restored(machine).limits == limits
+    assert restored(machine).stamp == c.Stamp(1, 1)
+
+
+def test_rows_are_immutable() -> None:
+    machine = Machine()
+    run(machine, random_history(7, 300))
+    rows = [
+        *machine.sessions("t", "", 10),
+        *machine.leases("t", "", "", 10),
+        *machine.records("t", "", "", 10, None),
+        *machine.events_from(machine.first_revision(), 10),
+    ]
+    assert len({type(row) for row in rows}) == 4
+    for row in rows:
+        with pytest.raises(AttributeError):
+            setattr(row, "tenant", "other")  # noqa: B010 - as an assignment it would not pass the type check
+
+
+def test_a_specification_is_stored_once() -> None:
+    machine = Machine()
+    spec = JobSpec(owner="o", runbook_url="r", schedule=Schedule(kind=ScheduleKind.MANUAL), payload=b"x" * 60_000)
+    earlier = replace(spec, payload=b"y" * 10_000)
+    raised = c.SetLevel(level=2, release="0.2.0", actor="ann")
+    applied = [
+        c.ApplyJobs(jobs=(c.JobDefinition(tenant="t", name="j", spec=each),), actor="ann") for each in (earlier, spec)
+    ]
+    for command in (raised, *applied):
+        machine.apply(c.Stamp(1, 1), c.Request(command=command))
+    assert 70_000 < sum(map(len, machine.capture().encode())) < 72_000
+    again = restored(machine)
+    job = again.job("t", "j")
+    latest, first = again.job_revisions("t", "j")
+    assert job is not None and job.spec == spec
+    assert latest.spec is job.spec
+    assert first.spec == earlier

@@ -1,0 +1,151 @@
+"""Kubernetes CronJobs as jobs that do the same: the same days, the same pauses, the same command."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+from datetime import date, timedelta
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from tenure.v1 import job_pb2
+
+from sidecar.files.errors import FileError
+from sidecar.migrate import cronjob
+from sidecar.migrate.imported import Imported, Report, assign_names, file_of, validate_jobs
+from sidecar.scheduling.cron import EPOCH_ORDINAL, pattern
+
+
+def imported(*objects: object) -> tuple[list[Imported], list[str]]:
+    report = Report()
+    text = "\n---\n".join(map(json.dumps, objects))
+    found = cronjob.read(text.encode(), "k8s", "acme", "o", "https://example.org/r", "", report)
+    return validate_jobs(assign_names(found, "", report), report), report.lines
+
+
+def cronjob_of(container: object = None, **spec: object) -> dict[str, object]:
+    pod = {"spec": {"containers": [container or {"image": "i", "command": ["x"]}]}}
+    made = {"schedule": "0 7 * * *", "jobTemplate": {"spec": {"template": pod}}} | spec
+    return {"kind": "CronJob", "metadata": {"name": "report"}, "spec": made}
+
+
+def bits(field: str, least: int, most: int) -> tuple[set[int], bool]:
+    """A field as Kubernetes reads it: its values, and whether it counts as a star."""
+    values: set[int] = set()
+    star = False
+    for part in field.split(","):
+        range_, _, step = part.partition("/")
+        if range_ in "*?":
+            low, high = least, most
+            star = star or step in ("", "1")
+        else:
+            first, dash, last = range_.partition("-")
+            low, high = int(first), int(last) if dash else most if step else int(first)
+        values |= set(range(low, high + 1, int(step or 1)))
+    return values, star
+
+
+def fires_there(days: str, weekdays: str, day: date) -> bool:
+    (dom, every_day), (dow, every_weekday) = bits(days, 1, 31), bits(weekdays, 0, 6)
+    fits = day.day in dom, day.isoweekday() % 7 in dow
+    return all(fits) if every_day or every_weekday else any(fits)
+
+
+def parts(least: int, most: int) -> st.SearchStrategy[str]:
+    number = st.integers(least, most)
+    steps = st.integers(1, 6).map(lambda step: f"*/{step}")
+    ranges = st.tuples(number, number).filter(lambda ends: ends[0] < ends[1]).map(lambda ends: f"{ends[0]}-{ends[1]}")
+    return st.lists(st.just("*") | steps | number.map(str) | ranges, min_size=1, max_size=3).map(",".join)
+
+
+@given(days=parts(1, 31), weekdays=parts(0, 6))
+def test_the_days_are_those_of_kubernetes(days: str, weekdays: str) -> None:
+    here = pattern(cronjob.convert_day_fields(f"0 9 {days} * {weekdays}"))
+    first = date(2027, 1, 1)
+    for day in (first + timedelta(days=number) for number in range(90)):
+        local_ms = ((day.toordinal() - EPOCH_ORDINAL) * 1_440 + 540) * 60_000
+        assert here.matches(local_ms) == fires_there(days, weekdays, day), day
+
+
+def test_what_is_the_same_already_stays_as_it_was_written() -> None:
+    for same in ("*/5 * * * *", "0 9 */2 * *", "0 9 * * */2", "0 9 1 * 1", "0 9 * * mon-fri", "@daily"):
+        assert cronjob.convert_day_fields(same) == same
+    assert cronjob.convert_day_fields("0 9 */2 * 1") == "0 9 1-31/2 * 1"
+
+
+def test_policies_are_those_of_kubernetes() -> None:
+    (job,), _ = imported(cronjob_of(timeZone="Europe/Berlin", concurrencyPolicy="Forbid"))
+    spec = job.definition.spec
+    assert spec.schedule.dst_policy == job_pb2.DST_POLICY_TWICE
+    assert spec.overlap_policy == job_pb2.OVERLAP_POLICY_BUFFER_ONE
+    assert spec.starting_deadline_ms == spec.catch_up_window_ms == 31 * 86_400_000
+
+
+def test_a_suspended_one_cannot_start_whatever_it_is_called() -> None:
+    for suspend in (True, "yes", "on"):
+        live, paused = (cronjob_of(suspend=each) for each in (False, suspend))
+        live["metadata"] = {"name": "report", "namespace": "production"}
+        paused["metadata"] = {"name": "report", "namespace": "staging"}
+        found, lines = imported(live, paused)
+        modes = {each.definition.name: each.definition.spec.mode for each in found}
+        assert modes == {"report": job_pb2.JOB_MODE_UNSPECIFIED, "report-2": job_pb2.JOB_MODE_SHADOW}
+        assert any(line.startswith("k8s: staging/report: suspend: true") for line in lines)
+        assert not any("tenure pause" in line for line in [*lines, file_of(found)])
+
+
+def test_what_stands_around_a_template_is_reported() -> None:
+    given_ = cronjob_of()
+    template = given_["spec"]["jobTemplate"]  # type: ignore[index]
+    template["metadata"] = {"annotations": {"a": "b"}, "creationTimestamp": None}
+    template["spec"]["template"]["metadata"] = {"labels": {"app": "x"}}
+    _, lines = imported(given_)
+    for said in ("spec.jobTemplate.metadata.annotations", "spec.jobTemplate.spec.template.metadata.labels"):
+        assert any(f"NOT carried over: {said}" in line for line in lines), lines
+
+
+@pytest.mark.process
+def test_the_printed_worker_does_what_the_container_did() -> None:
+    container = {
+        "image": "i", "command": ["sh", "-c", 'echo "$@"; echo "$PLAIN $BOTH"; pwd; cat', "$(PLAIN)"],
+        "args": ["it's $(BOTH)", "$(TOKEN)", "$$(PLAIN)", "$(NONE)", ""], "workingDir": "/usr/bin",
+        "env": [
+            {"name": "PLAIN", "value": "a b"},
+            {"name": "TOKEN", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}},
+            {"name": "BOTH", "value": "$(PLAIN)+$(TOKEN)"},
+        ],
+    }  # fmt: skip
+    (job,), _ = imported(cronjob_of(container))
+    assert f"# its worker: tenure worker --job acme/report -- {job.command}\n" in file_of([job])
+    environment = {"PATH": os.environ["PATH"], "TOKEN": "se cret"}
+    done = subprocess.run(
+        shlex.split(job.command),
+        input="payload",
+        capture_output=True,
+        text=True,
+        check=True,
+        env=environment,
+        timeout=30,
+    )
+    assert done.stdout == "it's a b+se cret se cret $(PLAIN) $(NONE) \na b a b+se cret\n/usr/bin\n"
+
+
+def test_the_command_of_an_image_is_asked_for() -> None:
+    (job,), lines = imported(cronjob_of({"image": "i", "args": ["--all"]}))
+    assert job.command == "/bin/sh -c 'exec ENTRYPOINT --all </dev/null'"
+    assert any("replace ENTRYPOINT in the printed worker command" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "{{- if .Values.on }}\nkind: CronJob\n{{- end }}",
+        "kind: CronJob\nmetadata:\n  name: {{ .Release.Name }}-digest\nspec: {}",
+        "kind: CronJob\n{% if on %}\nspec: {}\n{% endif %}",
+    ],
+)
+def test_a_template_is_called_one(text: str) -> None:
+    with pytest.raises(FileError, match="template"):
+        cronjob.read(text.encode(), "k8s", "acme", "o", "https://example.org/r", "", Report())
