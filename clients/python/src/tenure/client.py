@@ -22,7 +22,8 @@ from tenure import dedup, durations, errors
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
 from tenure._connection.connection import CALL_MAX, Connection, Options
-from tenure._connection.session import ACQUIRE, CHECK, GET_LEASE, GET_RECORD, Session, Timing
+from tenure._connection.session import ACQUIRE, CHECK, GET_LEASE, GET_RECORD, Kind, Session, Timing
+from tenure._connection.unary import iterate_pages
 from tenure._effects.doubts import EffectInDoubt, list_doubts, settle
 from tenure._jobs.calls import JobCalls, resolve_actor
 from tenure._names import normalize_name
@@ -551,15 +552,7 @@ class Client(JobCalls):
         The caller need not hold the lease, so a resource can use this to check the tokens that it receives.
         """
         request = lease_pb2.CheckLeaseRequest(tenant=self.tenant, name=normalize_name(name), token=token)
-        seconds = self._timeout(timeout)
-        if self._with_session:
-            return token_check(await self._connection.call(CHECK, lambda: request, timeout=seconds))
-        return token_check(
-            await self._connection.unary(
-                lambda channel: lease_pb2_grpc.LeaseServiceStub(channel).CheckLease(request, timeout=seconds),
-                timeout=seconds,
-            )
-        )
+        return token_check(await self._read_lease(CHECK, request, timeout))
 
     async def revoke_lease(
         self, name: str, token: int, reason: str, *, actor: str | None = None, timeout: Seconds | None = None
@@ -577,48 +570,29 @@ class Client(JobCalls):
             reason=reason,
             request_id=uuid.uuid4().hex,
         )
-        await self._ask(
-            lambda channel, seconds: lease_pb2_grpc.LeaseServiceStub(channel).ReleaseLease(request, timeout=seconds),
-            timeout,
-            read_only=False,
-        )
+        await self._ask(lease_pb2_grpc.LeaseServiceStub, request, timeout, read_only=False)
 
     async def get_lease(self, name: str, *, timeout: Seconds | None = None) -> LeaseInfo:
         """Return the state of a lease, with a linearizable read. A free lease has no holders and no waiters."""
         request = lease_pb2.GetLeaseRequest(tenant=self.tenant, name=normalize_name(name))
-        seconds = self._timeout(timeout)
-        response: lease_pb2.GetLeaseResponse
-        if self._with_session:
-            response = await self._connection.call(GET_LEASE, lambda: request, timeout=seconds)
-        else:
-            response = await self._connection.unary(
-                lambda channel: lease_pb2_grpc.LeaseServiceStub(channel).GetLease(request, timeout=seconds),
-                timeout=seconds,
-            )
+        response = await self._read_lease(GET_LEASE, request, timeout)
         return lease_info(response.lease, response.read.revision)
+
+    async def _read_lease(self, kind: Kind[Any, Any], request: Any, timeout: Seconds | None) -> Any:
+        if self._with_session:
+            return await self._connection.call(kind, lambda: request, timeout=self._timeout(timeout))
+        return await self._ask(lease_pb2_grpc.LeaseServiceStub, request, timeout)
 
     async def list_leases(
         self, prefix: str = "", *, page_size: int = PAGE_SIZE, timeout: Seconds | None = None
     ) -> AsyncIterator[LeaseInfo]:
         """Yield the leases whose names start with ``prefix``, sorted by name. ``timeout`` applies to each page."""
         seconds = self._timeout(timeout)
-        page_token = ""
-        while True:
-            request = lease_pb2.ListLeasesRequest(
-                tenant=self.tenant, prefix=normalize_name(prefix, "prefix"), page_size=page_size, page_token=page_token
-            )
-            page = await self._list_page(request, seconds)
+        prefix = normalize_name(prefix, "prefix")
+        request = lease_pb2.ListLeasesRequest(tenant=self.tenant, prefix=prefix, page_size=page_size)
+        async for page in iterate_pages(self._connection, lease_pb2_grpc.LeaseServiceStub, request, seconds):
             for lease in page.leases:
                 yield lease_info(lease, page.read.revision)
-            page_token = page.next_page_token
-            if not page_token:
-                return
-
-    async def _list_page(self, request: lease_pb2.ListLeasesRequest, seconds: float) -> lease_pb2.ListLeasesResponse:
-        return await self._connection.unary(
-            lambda channel: lease_pb2_grpc.LeaseServiceStub(channel).ListLeases(request, timeout=seconds),
-            timeout=seconds,
-        )
 
     # ---- the change stream -------------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from tenure import errors
 from tenure._compat.forwarding import forward_old_names
+from tenure._connection.unary import call_unary
 from tenure._providers.deferrals import belongs_to_block
 from tenure._providers.errors import mark_left_limit
 from tenure._runtime.async_with import NeedsAsyncWith
@@ -83,11 +84,7 @@ class Limit(NeedsAsyncWith):
             run_id=run_id,
             request_id=uuid.uuid4().hex,
         )
-        await connection.unary(
-            lambda channel: limit_pb2_grpc.LimitServiceStub(channel).TakeFromLimit(request, timeout=time),
-            timeout=time,
-            read_only=False,
-        )
+        await call_unary(connection, limit_pb2_grpc.LimitServiceStub, request, time, read_only=False)
 
     async def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
         """Block the limit on all replicas for ``after`` seconds, for example because the provider asked for a pause."""
@@ -100,11 +97,7 @@ class Limit(NeedsAsyncWith):
             agent=connection.options.info.agent.encode()[:AGENT_BYTES_MAX].decode(errors="ignore"),
             request_id=uuid.uuid4().hex,
         )
-        await connection.unary(
-            lambda channel: limit_pb2_grpc.LimitServiceStub(channel).HoldLimit(request, timeout=RESPONSE_TIMEOUT_S),
-            timeout=RESPONSE_TIMEOUT_S,
-            read_only=False,
-        )
+        await call_unary(connection, limit_pb2_grpc.LimitServiceStub, request, RESPONSE_TIMEOUT_S, read_only=False)
 
     async def __aenter__(self) -> None:
         await self.take(tokens=self._tokens, wait=self._wait)

@@ -15,6 +15,7 @@ from tenure._runtime.async_with import NeedsAsyncWith
 from tenure._runtime.loop import IOThread
 from tenure._runtime.scopes import BlockScope
 from tenure.v1 import switch_pb2
+from tenure.values import from_message
 
 __all__ = ["Guard", "SwitchInfo", "SwitchMode", "SwitchState", "enum_name", "switch_info"]
 
@@ -66,19 +67,9 @@ def enum_name(enum: Any, value: int, prefix: str) -> str:
 
 
 def switch_info(message: switch_pb2.Switch) -> SwitchInfo:
-    return SwitchInfo(
-        switch_id=message.switch_id,
-        scope=enum_name(switch_pb2.SwitchScope, message.scope, "SWITCH_SCOPE_"),
-        tenant=message.tenant,
-        job=normalize_name(message.job),
-        mode=enum_name(switch_pb2.SwitchMode, message.mode, "SWITCH_MODE_"),
-        actor=message.actor,
-        reason=message.reason,
-        set_wall_ms=message.set_wall_ms,
-        remaining_ms=message.remaining_ms,
-        active=message.active,
-        runs_left=message.runs_left,
-    )
+    scope = enum_name(switch_pb2.SwitchScope, message.scope, "SWITCH_SCOPE_")
+    mode = enum_name(switch_pb2.SwitchMode, message.mode, "SWITCH_MODE_")
+    return from_message(SwitchInfo, message, scope=scope, mode=mode, job=normalize_name(message.job))
 
 
 class SwitchChecks(Protocol):

@@ -8,11 +8,12 @@ fencing token along. If the lease was lost, LeaseLost is raised when the ``with`
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
@@ -176,7 +177,7 @@ def _blocking_iterator(
     def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         inspect.signature(method).bind(self, *args, **kwargs)  # reject wrong arguments now, not at the first item
         bound: Callable[P, AsyncIterator[T]] = getattr(self._client, method.__name__)
-        return self._iterate(lambda: bound(*args, **kwargs))
+        return self._io_thread.iterate_blocking(lambda: bound(*args, **kwargs))
 
     _copy_description(method, call)
     return call
@@ -261,23 +262,13 @@ class SyncClient:
         Each run calls the handler with a `SyncRun` in a thread of its own. A thread cannot be cancelled, so the handler
         must check ``run.cancelled`` or call ``run.raise_if_cancelled()`` before each important step.
         """
-        decorator = self._client.job(name, replace=replace, **define)
-
-        def register(function: Callable[..., Any]) -> None:
-            _reject_async(function)
-            decorator(function)
-
-        return JobDecorator(register)
+        return JobDecorator(functools.partial(_register_plain, self._client.job(name, replace=replace, **define)))
 
     def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
         """Decorate a function that every client calls at each due time of a job. See `Client.on_every_replica`."""
-        decorator = self._client.on_every_replica(name, replace=replace, **define)
-
-        def register(function: Callable[..., Any]) -> None:
-            _reject_async(function)
-            decorator(function)
-
-        return JobDecorator(register)
+        return JobDecorator(
+            functools.partial(_register_plain, self._client.on_every_replica(name, replace=replace, **define))
+        )
 
     def work(self, *, slots: int = 1, finish_timeout: Seconds | None = FINISH_TIMEOUT) -> None:
         """Serve the jobs that have handlers, and block until stopped. `Client.work` describes the arguments.
@@ -410,36 +401,10 @@ class SyncClient:
         self, from_revision: int = 0, *, kinds: Iterable[EventKind] = (), subject_prefix: str = ""
     ) -> Iterator[Event]:
         """Yield events indefinitely, starting at ``from_revision`` (0 means now). See `Client.watch`."""
-        wanted = tuple(kinds)
-        return self._iterate(lambda: self._client.watch(from_revision, kinds=wanted, subject_prefix=subject_prefix))
+        watch = functools.partial(self._client.watch, from_revision, kinds=tuple(kinds), subject_prefix=subject_prefix)
+        return self._io_thread.iterate_blocking(watch)
 
     observe = _blocking_iterator(Client.observe)
-
-    def _iterate(self, open_: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
-        iterator: AsyncIterator[T] | None = None
-
-        async def step() -> T:
-            nonlocal iterator
-            if iterator is None:
-                iterator = open_()
-            return await anext(iterator)
-
-        async def end() -> None:
-            close = getattr(iterator, "aclose", None)
-            if close is not None:
-                await close()
-
-        try:
-            while True:
-                try:
-                    item = self._io_thread.run(step)
-                except StopAsyncIteration:
-                    return
-                yield item
-        finally:
-            if self._io_thread.owner.is_current:
-                with suppress(errors.ClientClosed):
-                    self._io_thread.finish(end)
 
     # ---- idempotency keys ----------------------------------------------------------------------------------------
 
@@ -523,6 +488,11 @@ def connect_sync(address: str | Sequence[str] | None = None, **options: Unpack[C
 def _reject_async(function: Callable[..., Any]) -> None:
     if is_async(function):
         raise TypeError("a coroutine function needs the asynchronous client: tenure.connect()")
+
+
+def _register_plain(decorator: JobDecorator, function: Callable[..., Any]) -> None:
+    _reject_async(function)
+    decorator(function)
 
 
 def _no_way_to_stop() -> None:

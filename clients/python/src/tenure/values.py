@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
+from typing import TypeVar
 
 from tenure.v1 import dedup_pb2, lease_pb2, watch_pb2
 
 __all__ = ["Event", "EventKind", "LeaseHolder", "LeaseInfo", "LeaseWaiter", "RecordInfo", "RecordState", "TokenCheck"]
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,47 +165,20 @@ class RecordInfo:
     expires_ms: int
 
 
+def from_message(kind: type[T], message: object, /, **converted: object) -> T:
+    """Build a dataclass from the message's fields of the same names, except for those that are given."""
+    names: tuple[str, ...] = kind.__match_args__  # type: ignore[attr-defined]
+    return kind(*[converted[name] if name in converted else getattr(message, name) for name in names])
+
+
 def lease_info(lease: lease_pb2.Lease, revision: int) -> LeaseInfo:
-    return LeaseInfo(
-        name=lease.name,
-        tenant=lease.tenant,
-        capacity=lease.capacity,
-        holders=tuple(
-            LeaseHolder(
-                session_id=holder.session_id,
-                token=holder.token,
-                granted_ms=holder.granted_ms,
-                deadline_ms=holder.deadline_ms,
-                remaining_ms=holder.remaining_ms,
-                metadata=holder.metadata,
-                agent=holder.agent,
-                host=holder.host,
-            )
-            for holder in lease.holders
-        ),
-        waiters=tuple(
-            LeaseWaiter(
-                session_id=waiter.session_id,
-                priority=waiter.priority,
-                queued_ms=waiter.queued_ms,
-                deadline_ms=waiter.deadline_ms,
-            )
-            for waiter in lease.waiters
-        ),
-        holder_count=lease.holder_count,
-        waiter_count=lease.waiter_count,
-        delayed_until_ms=lease.delayed_until_ms,
-        revision=revision,
-    )
+    holders = tuple(from_message(LeaseHolder, each) for each in lease.holders)
+    waiters = tuple(from_message(LeaseWaiter, each) for each in lease.waiters)
+    return from_message(LeaseInfo, lease, holders=holders, waiters=waiters, revision=revision)
 
 
 def token_check(response: lease_pb2.CheckLeaseResponse) -> TokenCheck:
-    return TokenCheck(
-        current=response.state == lease_pb2.TOKEN_STATE_CURRENT,
-        current_token=response.current_token,
-        holder_session_id=response.holder_session_id,
-        remaining_ms=response.remaining_ms,
-    )
+    return from_message(TokenCheck, response, current=response.state == lease_pb2.TOKEN_STATE_CURRENT)
 
 
 _KINDS = {kind.value: kind for kind in EventKind}
@@ -210,38 +186,8 @@ _STATES = {state.value: state for state in RecordState}
 
 
 def event(message: watch_pb2.Event) -> Event:
-    return Event(
-        revision=message.revision,
-        kind=_KINDS.get(message.kind, EventKind.UNKNOWN),
-        kind_number=message.kind,
-        tenant=message.tenant,
-        subject=message.subject,
-        session_id=message.session_id,
-        token=message.token,
-        attempt=message.attempt,
-        cause=message.cause,
-        actor=message.actor,
-        identity=message.identity,
-        reason=message.reason,
-        cluster_ms=message.cluster_ms,
-        wall_ms=message.wall_ms,
-        due_wall_ms=message.due_wall_ms,
-        sequence=message.sequence,
-        run_id=message.run_id,
-        count=message.count,
-    )
+    return from_message(Event, message, kind=_KINDS.get(message.kind, EventKind.UNKNOWN), kind_number=message.kind)
 
 
 def record_info(record: dedup_pb2.Record) -> RecordInfo:
-    return RecordInfo(
-        key=record.key,
-        tenant=record.tenant,
-        state=_STATES.get(record.state, RecordState.UNSPECIFIED),
-        attempt=record.attempt,
-        owner_session_id=record.owner_session_id,
-        result=record.result,
-        error=record.error,
-        begun_ms=record.begun_ms,
-        ended_ms=record.ended_ms,
-        expires_ms=record.expires_ms,
-    )
+    return from_message(RecordInfo, record, state=_STATES.get(record.state, RecordState.UNSPECIFIED))

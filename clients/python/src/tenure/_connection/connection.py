@@ -115,7 +115,7 @@ class Connection:
         self.on_orphaned: Callable[[], object] = lambda: None
         self.io_thread = io_loop.current()
         self.switches = Switches(options.switch_staleness, options.fail_open, options.clock)
-        self._feed: Feed | None = None
+        self._feed = Feed()
         # Attempts at idempotency keys that have not been completed or failed yet.
         self.attempts: weakref.WeakSet[OpenAttempt] = weakref.WeakSet()
         self.owner = forks.Owner()
@@ -269,9 +269,8 @@ class Connection:
             unknown_killed=self._on_unknown_killed,
             draining=self._on_draining,
             ended=self._on_session_end,
+            feed=self._feed,
         )
-        if self._feed is not None:
-            hooks.feed = self._feed
         grace_ms = 1_000 if options.grace_ms is None else options.grace_ms
         return Session(options.timing, options.clock, hooks, grace_ms=grace_ms, in_flight_max=options.in_flight_max)
 

@@ -122,24 +122,15 @@ class HeldLease(Protocol):
     def _safe(self) -> None: ...
 
 
-class Feed(Protocol):
-    """A listener that receives a session's run events, switch events and timer ticks."""
+class Feed:
+    """A listener that receives a session's run events, switch events and timer ticks. This base class ignores them."""
 
     def on_attach(self, session: Session, attached: session_pb2.Attached) -> None: ...
     def on_push(self, session: Session, push: session_pb2.Push) -> None: ...
+    def on_session_end(self, session: Session) -> None: ...
     def tick(self, session: Session, now: float) -> float:
         """Handle expired deadlines, and return the time of the next deadline."""
-
-    def on_session_end(self, session: Session) -> None: ...
-
-
-class _NoFeed:
-    def on_attach(self, session: Session, attached: session_pb2.Attached) -> None: ...
-    def on_push(self, session: Session, push: session_pb2.Push) -> None: ...
-    def tick(self, session: Session, now: float) -> float:
         return float("inf")
-
-    def on_session_end(self, session: Session) -> None: ...
 
 
 class Operation(Generic[Response]):
@@ -190,7 +181,7 @@ class Hooks:
     unknown_killed: Callable[[Session, str, int], None] = lambda session, name, token: None
     draining: Callable[[float], None] = lambda stops_in: None
     ended: Callable[[Session], None] = lambda session: None
-    feed: Feed = field(default_factory=_NoFeed)
+    feed: Feed = field(default_factory=Feed)
 
 
 @dataclass(slots=True)
@@ -451,7 +442,7 @@ class Session:
         if kind == "granted":
             self.hooks.granted(self, push.granted.name, push.granted.token)
         elif kind == "jeopardy":
-            self._set_jeopardy(push.jeopardy.cause or "the sidecar cannot confirm renewals")
+            self.enter_jeopardy(push.jeopardy.cause or "the sidecar cannot confirm renewals")
         elif kind == "lease_lost":
             self._on_lease_lost(push.lease_lost)
         elif kind == "session_lost":
@@ -529,7 +520,7 @@ class Session:
         alive = self._keep_alives
         overdue_at = self._overdue_at()
         if now >= overdue_at:
-            self._set_jeopardy("the sidecar does not answer keepalives")
+            self.enter_jeopardy("the sidecar does not answer keepalives")
         if now >= alive.due_at:
             alive.due = True
             # While renewals are not being confirmed (jeopardy), send keepalives more often, so that the session
@@ -565,10 +556,7 @@ class Session:
         self.hooks.wake()
 
     def enter_jeopardy(self, cause: str) -> None:
-        """Mark the session as in jeopardy: a connection problem keeps its renewals from being confirmed."""
-        self._set_jeopardy(cause)
-
-    def _set_jeopardy(self, cause: str) -> None:
+        """Mark the session as in jeopardy: a problem keeps its renewals from being confirmed."""
         if self.ended is None and self.jeopardy is None:
             self.jeopardy = cause
             for lease in list(self.leases.values()):

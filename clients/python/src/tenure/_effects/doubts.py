@@ -6,14 +6,12 @@ import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
 
 from tenure import errors
 from tenure._codec import codec
+from tenure._connection.connection import Connection
+from tenure._connection.unary import call_unary, iterate_pages
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc
-
-if TYPE_CHECKING:
-    from tenure._connection.connection import Connection
 
 __all__ = ["EffectInDoubt", "list_doubts", "list_records", "settle"]
 
@@ -45,17 +43,9 @@ async def list_records(
     connection: Connection, request: dedup_pb2.ListRecordsRequest, timeout: float
 ) -> list[dedup_pb2.Record]:
     """Return the records of all pages."""
-    request.page_size, request.page_token = PAGE_SIZE, ""
-    found: list[dedup_pb2.Record] = []
-    while True:
-        page: dedup_pb2.ListRecordsResponse = await connection.unary(
-            lambda channel: dedup_pb2_grpc.DedupServiceStub(channel).ListRecords(request, timeout=timeout),
-            timeout=timeout,
-        )
-        found += page.records
-        if not page.next_page_token:
-            return found
-        request.page_token = page.next_page_token
+    request.page_size = PAGE_SIZE
+    pages = iterate_pages(connection, dedup_pb2_grpc.DedupServiceStub, request, timeout)
+    return [record async for page in pages for record in page.records]
 
 
 async def list_doubts(connection: Connection, tenant: str, job: str | None, timeout: float) -> list[EffectInDoubt]:
@@ -98,8 +88,4 @@ async def settle(
         reason=reason,
         request_id=uuid.uuid4().hex,
     )
-    await connection.unary(
-        lambda channel: dedup_pb2_grpc.DedupServiceStub(channel).ResolveRecord(request, timeout=timeout),
-        timeout=timeout,
-        read_only=False,
-    )
+    await call_unary(connection, dedup_pb2_grpc.DedupServiceStub, request, timeout, read_only=False)

@@ -6,16 +6,18 @@ import asyncio
 import getpass
 import logging
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar, Unpack
 
-import grpc.aio
+from google.protobuf.message import Message
 
 from tenure import errors
+from tenure._compat.sidecars import retry_if_supported
 from tenure._connection.connection import Connection
 from tenure._connection.session import APPLY_JOBS, GET_JOB, TRIGGER
+from tenure._connection.unary import Stub, call_unary
 from tenure._jobs.checks import reword_rejection
 from tenure._jobs.listing import (
     PAGE_SIZE_MAX,
@@ -236,11 +238,7 @@ class JobCalls:
             expires_after_ms=expires_ms,
             request_id=uuid.uuid4().hex,
         )
-        response = await self._ask(
-            lambda channel, seconds: switch_pb2_grpc.SwitchServiceStub(channel).SetSwitch(request, timeout=seconds),
-            timeout,
-            read_only=False,
-        )
+        response = await self._ask(switch_pb2_grpc.SwitchServiceStub, request, timeout, read_only=False)
         return switch_info(response.switch)
 
     async def clear_switch(
@@ -264,11 +262,7 @@ class JobCalls:
             reason=reason,
             request_id=uuid.uuid4().hex,
         )
-        response = await self._ask(
-            lambda channel, seconds: switch_pb2_grpc.SwitchServiceStub(channel).ClearSwitch(request, timeout=seconds),
-            timeout,
-            read_only=False,
-        )
+        response = await self._ask(switch_pb2_grpc.SwitchServiceStub, request, timeout, read_only=False)
         return switch_info(response.switch)
 
     # ---- jobs --------------------------------------------------------------------------------------------------
@@ -446,19 +440,11 @@ class JobCalls:
             repeat_at_most_once=repeat_at_most_once,
             nothing_since_backup=nothing_since_backup,
         )
-
-        async def call(channel: grpc.aio.Channel, left: float) -> job_pb2.RetryOccurrenceResponse:
-            try:
-                return await job_pb2_grpc.JobServiceStub(channel).RetryOccurrence(request, timeout=left)
-            except grpc.aio.AioRpcError as error:
-                if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-                    raise
-                message = "this sidecar is too old to retry an occurrence: upgrade the cluster"
-                raise errors.Definite(
-                    message, reason="OCCURRENCE_NOT_RETRYABLE", facts={"cause": "feature_level"}
-                ) from None
-
-        return occurrence_info((await self._ask(call, timeout, read_only=dry_run)).occurrence)
+        time = self._timeout(timeout)
+        response = await self._connection.unary(
+            lambda channel: retry_if_supported(channel, request, time), timeout=time, read_only=dry_run
+        )
+        return occurrence_info(response.occurrence)
 
     async def delete_job(
         self,
@@ -480,11 +466,7 @@ class JobCalls:
             reason=reason,
             request_id=uuid.uuid4().hex,
         )
-        await self._ask(
-            lambda channel, left: job_pb2_grpc.JobServiceStub(channel).DeleteJob(request, timeout=left),
-            timeout,
-            read_only=False,
-        )
+        await self._ask(job_pb2_grpc.JobServiceStub, request, timeout, read_only=False)
 
     async def preview_job(
         self, name: str, *, count: int = 10, after: datetime | None = None, timeout: Seconds | None = None
@@ -496,9 +478,7 @@ class JobCalls:
             count=count,
             from_wall_ms=0 if after is None else wall_ms("after", after),
         )
-        response = await self._ask(
-            lambda channel, seconds: job_pb2_grpc.JobServiceStub(channel).PreviewJob(request, timeout=seconds), timeout
-        )
+        response = await self._ask(job_pb2_grpc.JobServiceStub, request, timeout)
         epoch = datetime(1970, 1, 1, tzinfo=UTC)
         return [epoch + timedelta(milliseconds=due.due_wall_ms) for due in response.due]
 
@@ -540,23 +520,13 @@ class JobCalls:
             job=job_name(job, self._connection.options.tenant),
             due_wall_ms=0 if due is None else wall_ms("due", due),
         )
-        response = await self._ask(
-            lambda channel, seconds: job_pb2_grpc.JobServiceStub(channel).ExplainOccurrence(request, timeout=seconds),
-            timeout,
-        )
+        response = await self._ask(job_pb2_grpc.JobServiceStub, request, timeout)
         return tuple(map(occurrence_info, response.occurrences)), response.explanation
 
     # ---- helpers -------------------------------------------------------------------------------------------------
 
-    async def _ask(
-        self,
-        call: Callable[[grpc.aio.Channel, float], Awaitable[Any]],
-        timeout: Seconds | None,
-        *,
-        read_only: bool = True,
-    ) -> Any:
-        time = self._timeout(timeout)
-        return await self._connection.unary(lambda channel: call(channel, time), timeout=time, read_only=read_only)
+    async def _ask(self, stub: Stub, request: Message, timeout: Seconds | None, *, read_only: bool = True) -> Any:
+        return await call_unary(self._connection, stub, request, self._timeout(timeout), read_only=read_only)
 
     def _need_session(self) -> None:
         raise NotImplementedError

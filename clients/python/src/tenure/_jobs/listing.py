@@ -14,6 +14,7 @@ from fnmatch import fnmatchcase
 
 from tenure import errors
 from tenure._connection.connection import Connection
+from tenure._connection.unary import call_unary, iterate_pages
 from tenure.durations import Seconds, seconds
 from tenure.jobs import OccurrenceInfo, occurrence_info, wall_ms
 from tenure.v1 import job_pb2, job_pb2_grpc
@@ -84,22 +85,19 @@ async def fetch_jobs(
     request = job_pb2.ListJobsRequest(
         tenant=connection.options.tenant, prefix=prefix, page_size=page_size, page_token=page_token
     )
-    return await connection.unary(
-        lambda channel: job_pb2_grpc.JobServiceStub(channel).ListJobs(request, timeout=timeout), timeout=timeout
-    )
+    page: job_pb2.ListJobsResponse = await call_unary(connection, job_pb2_grpc.JobServiceStub, request, timeout)
+    return page
 
 
 async def iterate_jobs(
     connection: Connection, pattern: str, page_size: int, timeout: float
 ) -> AsyncIterator[job_pb2.Job]:
-    page_token = ""
-    while True:
-        page = await fetch_jobs(connection, _literal_prefix(pattern), page_size, page_token, timeout)
+    tenant, prefix = connection.options.tenant, _literal_prefix(pattern)
+    request = job_pb2.ListJobsRequest(tenant=tenant, prefix=prefix, page_size=page_size)
+    async for page in iterate_pages(connection, job_pb2_grpc.JobServiceStub, request, timeout):
         for job in page.jobs:
             if _matches(job.name, pattern):
                 yield job
-        if not (page_token := page.next_page_token):
-            return
 
 
 async def iterate_occurrences(
@@ -118,16 +116,9 @@ async def iterate_occurrences(
         request.job = wanted.job
     if len(wanted.states) == 1:
         request.state = _STATES[wanted.states[0]]
-    while True:
-        page = await connection.unary(
-            lambda channel: job_pb2_grpc.JobServiceStub(channel).ListOccurrences(request, timeout=timeout),
-            timeout=timeout,
-        )
+    async for page in iterate_pages(connection, job_pb2_grpc.JobServiceStub, request, timeout):
         for occurrence in filter(wanted.accepts, map(occurrence_info, page.occurrences)):
             yield occurrence
-        if not page.next_page_token:
-            return
-        request.page_token = page.next_page_token
 
 
 async def find_occurrence_to_retry(

@@ -23,15 +23,14 @@ import threading
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tenure import errors
+from tenure._connection.connection import Connection
 from tenure._connection.session import EXTEND_SHARE, Session
+from tenure._connection.unary import call_unary
 from tenure.usage import AMOUNT_MAX, Cost
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2
-
-if TYPE_CHECKING:
-    from tenure._connection.connection import Connection
 
 log = logging.getLogger("tenure")
 
@@ -326,11 +325,7 @@ class Account:
             await asyncio.sleep(pause)
             request.request_id = uuid.uuid4().hex
             try:
-                await self.connection.unary(
-                    lambda channel: budget_pb2_grpc.BudgetServiceStub(channel).SettleRun(request, timeout=time),
-                    timeout=time,
-                    read_only=False,
-                )
+                await call_unary(self.connection, budget_pb2_grpc.BudgetServiceStub, request, time, read_only=False)
                 return
             except errors.TenureError as error:
                 self.drop_doubt(request, error)

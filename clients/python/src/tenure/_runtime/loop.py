@@ -23,7 +23,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
@@ -110,6 +110,23 @@ class _RemoteTask(Generic[T]):
         undo, self._undo = self._undo, None
         if not task.cancelled() and task.exception() is None and undo is not None:
             undo(task.result())
+
+
+class _RemoteIterator(Generic[T]):
+    """An async iterator that is opened, advanced and closed on the I/O thread."""
+
+    def __init__(self, open_: Callable[[], AsyncIterator[T]]) -> None:
+        self._open = open_
+        self._iterator: AsyncIterator[T] | None = None
+
+    async def step(self) -> T:
+        if self._iterator is None:
+            self._iterator = self._open()
+        return await anext(self._iterator)
+
+    async def close(self) -> None:
+        if (close := getattr(self._iterator, "aclose", None)) is not None:
+            await close()
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
@@ -233,25 +250,26 @@ class IOThread:
 
     async def iterate(self, open_: Callable[[], AsyncIterator[T]]) -> AsyncIterator[T]:
         """Yield the items of an async iterator that runs on the I/O thread."""
-        iterator: AsyncIterator[T] | None = None
-
-        async def step() -> T:
-            nonlocal iterator
-            if iterator is None:
-                iterator = open_()
-            return await anext(iterator)
-
+        remote = _RemoteIterator(open_)
         try:
             while True:
                 try:
-                    item = await self.run_async(step)
+                    item = await self.run_async(remote.step)
                 except StopAsyncIteration:
                     return
                 yield item
         finally:
-            if self.owner.is_current:
-                with suppress(errors.ClientClosed):
-                    self.post(lambda: self.loop.create_task(_close(iterator)))
+            self._close_later(remote)
+
+    def _close_later(self, remote: _RemoteIterator[Any]) -> None:
+        """Close an iterator on the I/O thread, without waiting for that.
+
+        The garbage collector can trigger cleanup in any thread, including one that the I/O thread is waiting for.
+        Waiting here would then deadlock.
+        """
+        if self.owner.is_current:
+            with suppress(errors.ClientClosed):
+                self.post(_RemoteTask(remote.close, lambda _: True, None).start)
 
     # ---- calls from threads ------------------------------------------------------------------------------------------
 
@@ -259,13 +277,18 @@ class IOThread:
         """Start a coroutine on the I/O thread. Pass the returned future to `wait` to get the result."""
         return self._submit_from_thread(work, None)[0]
 
-    def finish(self, work: Work[object]) -> None:
-        """Start a cleanup coroutine on the I/O thread, without waiting for it.
-
-        The garbage collector can trigger cleanup in any thread, including one that the I/O thread is waiting for.
-        Waiting here would then deadlock.
-        """
-        self.post(_RemoteTask(work, lambda _: True, None).start)
+    def iterate_blocking(self, open_: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
+        """Yield the items of an async iterator that runs on the I/O thread, and block while waiting for each."""
+        remote = _RemoteIterator(open_)
+        try:
+            while True:
+                try:
+                    item = self.run(remote.step)
+                except StopAsyncIteration:
+                    return
+                yield item
+        finally:
+            self._close_later(remote)
 
     def _submit_from_thread(
         self, work: Work[T], undo: Callable[[T], object] | None
@@ -274,7 +297,7 @@ class IOThread:
         if self.is_current:
             raise RuntimeError("a callback of the synchronous client must not wait for the client: use another thread")
         outcome: concurrent.futures.Future[T] = concurrent.futures.Future()
-        remote = _RemoteTask(work, functools.partial(_copy_outcome_to_thread, outcome), undo)
+        remote = _RemoteTask(work, functools.partial(_copy_outcome, outcome), undo)
         self.post(remote.start)
         return outcome, remote
 
@@ -312,20 +335,13 @@ class IOThread:
         self.loop.close()
 
 
-def _copy_outcome(future: asyncio.Future[T], task: asyncio.Future[T]) -> None:
+def _copy_outcome(future: asyncio.Future[T] | concurrent.futures.Future[T], task: asyncio.Future[T]) -> None:
     if future.done():
         return
     try:
         future.set_result(_outcome(task))
     except BaseException as error:  # noqa: BLE001  re-raised in the caller
         future.set_exception(error)
-
-
-def _copy_outcome_to_thread(outcome: concurrent.futures.Future[T], task: asyncio.Task[T]) -> None:
-    try:
-        outcome.set_result(_outcome(task))
-    except BaseException as error:  # noqa: BLE001  re-raised in the caller
-        outcome.set_exception(error)
 
 
 def _outcome(task: asyncio.Future[T]) -> T:
@@ -349,12 +365,6 @@ def wait(outcome: concurrent.futures.Future[T]) -> T:
 
 async def _await_future(begin: Callable[[], asyncio.Future[T]]) -> T:
     return await begin()
-
-
-async def _close(iterator: object) -> None:
-    close = getattr(iterator, "aclose", None)
-    if close is not None:
-        await close()
 
 
 class _LogOffloader(logging.Filter):

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from tenure import errors
 from tenure._connection.connection import Connection
+from tenure._connection.unary import call_unary
 from tenure._jobs.listing import OccurrenceFilter, fetch_jobs, iterate_occurrences
 from tenure.v1 import job_pb2, job_pb2_grpc
 
@@ -124,8 +125,5 @@ class SlotWarning:
         queued = iterate_occurrences(connection, OccurrenceFilter(job, ("pending",)), 1_000, timeout)
         due_ms = min([each.due_wall_ms async for each in queued], default=0)
         request = job_pb2.ExplainOccurrenceRequest(tenant=connection.options.tenant, job=job, due_wall_ms=due_ms)
-        response = await connection.unary(
-            lambda channel: job_pb2_grpc.JobServiceStub(channel).ExplainOccurrence(request, timeout=timeout),
-            timeout=timeout,
-        )
+        response = await call_unary(connection, job_pb2_grpc.JobServiceStub, request, timeout)
         return WAITS_FOR_SLOT in response.explanation

@@ -28,7 +28,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._connection.connection import Connection
-from tenure._connection.session import SERVE, Session
+from tenure._connection.session import SERVE, Feed, Session
 from tenure._effects import path
 from tenure._runtime import host_process
 from tenure._runtime.loop import wait
@@ -90,7 +90,7 @@ class _Running:
         return not self.over.is_set()
 
 
-class Worker:
+class Worker(Feed):
     """Runs the job handlers of one client. The module docstring lists the rules."""
 
     def __init__(self, connection: Connection) -> None:

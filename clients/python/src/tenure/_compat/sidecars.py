@@ -1,0 +1,70 @@
+"""The features that sidecars of older releases lack, and the client's fallbacks for them."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Protocol
+
+import grpc.aio
+from google.protobuf.message import Message
+
+from tenure import errors
+from tenure.v1 import job_pb2, job_pb2_grpc
+
+__all__ = ["Feature", "drop_new_fields", "effects_not_enabled", "metadata_not_changed", "retry_if_supported"]
+
+# The fields of reports that sidecars before 0.3.0 reject. A report is resent without one group at a time.
+NEW_FIELDS = ({"in_doubt"}, {"nothing_done", "delay_source"})
+
+
+class HasLevel(Protocol):
+    @property
+    def feature_level(self) -> int: ...
+
+
+class Feature(IntEnum):
+    """A feature of the cluster. Its value is the feature level that introduced it."""
+
+    # Sidecars before 0.3.0 state no level. Later ones accept NEW_FIELDS at every level.
+    DETAILED_REPORTS = 1
+    STEPS = EFFECT_NAMES = 3
+    PATHS = 4
+
+    def is_in(self, message: HasLevel) -> bool:
+        """Return whether the cluster had this feature when it sent ``message``."""
+        return message.feature_level >= self
+
+
+def drop_new_fields(request: Message, error: errors.TenureError) -> bool:
+    """Remove fields that an older sidecar has rejected with ``error``. Return True to send the request again."""
+    present = {field.name for field, _ in request.ListFields()} if error.reason == "UNKNOWN_FIELD" else set()
+    dropped = next((present & group for group in NEW_FIELDS if present & group), set())
+    for name in dropped:
+        request.ClearField(name)
+    return bool(dropped)
+
+
+async def retry_if_supported(
+    channel: grpc.aio.Channel, request: job_pb2.RetryOccurrenceRequest, timeout: float
+) -> job_pb2.RetryOccurrenceResponse:
+    """Call RetryOccurrence. Without this check, a sidecar that lacks the method would cause an Indefinite error."""
+    try:
+        return await job_pb2_grpc.JobServiceStub(channel).RetryOccurrence(request, timeout=timeout)
+    except grpc.aio.AioRpcError as error:
+        if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
+            raise
+        message = "this sidecar is too old to retry an occurrence: upgrade the cluster"
+        raise errors.Definite(message, reason="OCCURRENCE_NOT_RETRYABLE", facts={"cause": "feature_level"}) from None
+
+
+def effects_not_enabled(name: str) -> errors.Definite:
+    # Another attempt may succeed: a new cluster also reaches its level only once all its voters are connected.
+    message = (
+        f"effect {name!r} was not called, because tenure.effect needs feature level 4 (release 0.4.0). "
+        "`tenure cluster upgrade` shows how to finish the upgrade. Then retry the occurrence"
+    )
+    return errors.Definite(message, reason="NOT_ENABLED_YET")
+
+
+def metadata_not_changed() -> errors.Definite:
+    return errors.Definite("metadata cannot be changed before all sidecars have version 0.2.0", reason="LEVEL")
