@@ -5,14 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tenure.dedup import Attempt, Completed, Idempotency, JsonSerializer
+from tenure._effects.attempts import AttemptState
+from tenure._effects.idempotency import Idempotency
+from tenure.dedup import Attempt, Completed, JsonSerializer
 
 
 async def test_results_that_cannot_be_stored_or_read_say_why() -> None:
     unused: Any = None
     result: Any = {"ok": 1}
     with pytest.raises(TypeError, match=r"not dict: encode it, as in json\.dumps"):
-        await Attempt(unused, unused, "k", 1).complete(result)
+        await Attempt(AttemptState(unused, unused, "k", 1, unused)).complete(result)
     by_hand = Completed("k", 1, b"by hand", 0)
     with pytest.raises(ValueError, match="Expecting value") as caught:
         Idempotency(str, None, JsonSerializer(), "retry", ()).replay(by_hand)

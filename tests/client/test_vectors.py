@@ -13,9 +13,10 @@ import pytest
 import tenure
 import tenure.testing
 from tenure._codec import codec
-from tenure._compat.effects import effect_options, once_effect
+from tenure._compat.effects import once_effect
 from tenure._effects.arguments import step_identity
 from tenure._effects.calls import current_call
+from tenure._effects.idempotency import effect_options
 from tenure._effects.serialization import JsonSerializer
 from tenure._effects.unawaited import Unawaited
 from tenure._providers.error_outcomes import NOT_DONE, outcome_of_status
@@ -76,7 +77,10 @@ def test_decorated_calls_have_the_shared_keys(vector: dict[str, Any]) -> None:
 
 def test_keys() -> None:
     for vector in VECTORS["keys"]:
-        run: Any = SimpleNamespace(_message=job_pb2.Run(slash_keys=vector["slash"]), idempotency_key=vector["base"])
+        run: Any = SimpleNamespace(
+            _message=job_pb2.Run(slash_keys=vector["slash"], idempotency_key=vector["base"]),
+            idempotency_key=vector["base"],
+        )
         assert Run.key(run, vector["suffix"]) == vector["key"]
 
 

@@ -56,7 +56,7 @@ async def test_a_rolling_upgrade_with_a_role_that_has_only_the_grants_of_the_rel
 
         async def once(token, key):
             """Return the result, and whether the client has warned of an old schema."""
-            fence._warn_once_of_old_schema.cache_clear()
+            fence.warn_of_old_schema.cache_clear()
             caplog.clear()
             lease.token = token
             return await postgres.once(connection, lease, write, key=key), "tenure postgres install" in caplog.text

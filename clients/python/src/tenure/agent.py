@@ -25,6 +25,7 @@ from tenure import errors
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
 from tenure._connection.connection import Connection
+from tenure._effects.idempotency import Idempotency, decorate, decorate_sync
 from tenure._jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
 from tenure._jobs.messages import ShortTraceback
 from tenure._runtime import forks
@@ -37,13 +38,10 @@ from tenure.dedup import (
     BeginResult,
     Classify,
     ErrorOutcome,
-    Idempotency,
     JsonSerializer,
     OwnerLoss,
     Serializer,
     SyncBeginResult,
-    decorate,
-    decorate_sync,
 )
 from tenure.durations import Seconds
 from tenure.jobs import HandlerOptions, JobOptions

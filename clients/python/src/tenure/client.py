@@ -18,13 +18,16 @@ from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 import grpc
 import grpc.aio
 
-from tenure import dedup, durations, errors
+from tenure import durations, errors
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
 from tenure._connection.connection import CALL_MAX, Connection, Options
 from tenure._connection.session import ACQUIRE, CHECK, GET_LEASE, GET_RECORD, Kind, Session, Timing
 from tenure._connection.unary import iterate_pages
+from tenure._effects.attempts import Owner, current_owner
 from tenure._effects.doubts import EffectInDoubt, list_doubts, settle
+from tenure._effects.idempotency import Idempotency, decorate
+from tenure._effects.records import WAIT_MAX, begin_record
 from tenure._jobs.calls import JobCalls, resolve_actor
 from tenure._names import normalize_name
 from tenure._runtime import forks, loop
@@ -38,13 +41,9 @@ from tenure.dedup import (
     BeginResult,
     Classify,
     ErrorOutcome,
-    Idempotency,
     JsonSerializer,
-    Owner,
     OwnerLoss,
     Serializer,
-    current_owner,
-    decorate,
 )
 from tenure.durations import Seconds
 from tenure.lease import Callback, Lease, LeaseContext, LocalQueue
@@ -435,7 +434,7 @@ class Client(JobCalls):
             return lease_pb2.AcquireLeaseRequest(
                 name=name,
                 capacity=capacity,
-                wait_ms=round(min(wait_left(), dedup.WAIT_MAX) * 1000),
+                wait_ms=round(min(wait_left(), WAIT_MAX) * 1000),
                 priority=priority,
                 lock_delay_ms=delay_ms,
                 metadata=metadata,
@@ -457,8 +456,8 @@ class Client(JobCalls):
                 raise self._locally_held_error(name)
             # One request can wait at most WAIT_MAX in the cluster. If the caller wants to wait longer, the request is
             # repeated.
-            again = wait_left() > dedup.WAIT_MAX
-            time_left = min(wait_left(), dedup.WAIT_MAX) + response_timeout
+            again = wait_left() > WAIT_MAX
+            time_left = min(wait_left(), WAIT_MAX) + response_timeout
             leave = self._queue.leave_once(name)
             try:
                 return cast(
@@ -652,7 +651,7 @@ class Client(JobCalls):
         * ``fence``: a lease that must still be held when the attempt begins and when it completes.
         """
         self._need_session()
-        return await dedup.begin_record(
+        return await begin_record(
             self._connection,
             key,
             payload,

@@ -9,14 +9,15 @@ from contextlib import suppress
 from typing import Any, TypeVar, overload
 
 from tenure import errors
-from tenure._compat.effects import FINGERPRINT_DIGITS, InDoubt, bind, effect_options, once_effect
+from tenure._compat.effects import once_effect
 from tenure._compat.forwarding import forward_old_names
-from tenure._effects import path
+from tenure._compat.sidecars import Feature, effects_not_enabled
 from tenure._effects.arguments import captured_by, digest
 from tenure._effects.calls import Call, call_id, current_call
 from tenure._effects.definitions import Caller, Definition, Identity, Key
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
-from tenure._effects.effects import Effect
+from tenure._effects.effects import FINGERPRINT_DIGITS, Effect, bind
+from tenure._effects.idempotency import InDoubt, effect_options
 from tenure._effects.state import EffectRun, current, has_active_runs
 from tenure._effects.steps import Step
 from tenure._effects.unawaited import as_coroutine_function
@@ -106,13 +107,8 @@ def effect(function: Any = None, /, *, name: str | None = None, key: Key = None,
     async def perform(run: EffectRun | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if run is None:
             raise _outside_a_run(definition.name, "tenure.effect")
-        if run._state.message.feature_level < path.LEVEL:
-            # Another attempt may succeed: a new cluster also reaches its level only once all its voters are connected.
-            message = (
-                f"effect {definition.name!r} was not called, because tenure.effect needs feature level 4 (release "
-                "0.4.0). `tenure cluster upgrade` shows how to finish the upgrade. Then retry the occurrence"
-            )
-            raise run._state.refuse(errors.Definite(message, reason="NOT_ENABLED_YET"))
+        if not Feature.PATHS.is_in(run._state.message):
+            raise run._state.refuse(effects_not_enabled(definition.name))
         identity, state = _identify(run, definition, args, kwargs), run._state
         readable = definition.has_key and type(identity.which) in (str, int)
         which = identity.which if readable else identity.digest[:FINGERPRINT_DIGITS]

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 
 from tenure import errors
 from tenure._compat.forwarding import forward_old_names
+from tenure._compat.sidecars import metadata_not_changed
 from tenure._connection.session import ACQUIRE, CHECK, GET_LEASE, RELEASE, TRANSFER, Operation, Session
 from tenure._runtime.async_with import NeedsAsyncWith
 from tenure._runtime.loop import on_io_thread
@@ -476,7 +477,7 @@ class Lease:
             await self._connection.call(RELEASE, lambda: other, timeout=seconds, session=self._session)
             raise self._not_held()
         if (await self._fetch_holder(seconds))[1] != metadata:
-            raise errors.Definite("metadata cannot be changed before all sidecars have version 0.2.0", reason="LEVEL")
+            raise metadata_not_changed()
 
     async def _fetch_holder(self, seconds: float) -> tuple[int, str]:
         """Fetch the lease's capacity and this holder's metadata from the cluster."""

@@ -19,13 +19,15 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from tenure import durations, errors
-from tenure._compat.effects import InDoubt, bind_arguments, effect_options, once_effect, run_step
+from tenure._compat.effects import bind_arguments, once_effect, run_step
+from tenure._compat.formats import old_key
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection.session import CHECKPOINT, Session
 from tenure._effects.arguments import captured_by
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.effects import Effect
+from tenure._effects.idempotency import InDoubt, effect_options
 from tenure._effects.serialization import JsonSerializer
 from tenure._effects.state import RunState
 from tenure._effects.unawaited import must_be_awaited
@@ -276,10 +278,7 @@ class Run:
 
     def key(self, suffix: str) -> str:
         """Return an idempotency key for one of several effects of this occurrence. See `idempotency_key`."""
-        if self._message.slash_keys or "/" in self.idempotency_key:
-            # Keep the key format of release 0.1.0, which used a slash, for occurrences that have such keys.
-            return f"{self.idempotency_key}/{suffix}"
-        return f"{self.idempotency_key}-{file_name(str(suffix))}"
+        return old_key(self._message, suffix) or f"{self.idempotency_key}-{file_name(str(suffix))}"
 
     @property
     def traceparent(self) -> str:

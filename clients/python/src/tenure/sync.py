@@ -20,6 +20,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
 from tenure import errors
 from tenure._compat.forwarding import forward_old_names
+from tenure._effects.idempotency import Idempotency, decorate_sync
+from tenure._effects.records import begin_in_thread
 from tenure._jobs.calls import FINISH_TIMEOUT, JobDecorator
 from tenure._jobs.messages import ShortTraceback
 from tenure._runtime import forks
@@ -32,7 +34,6 @@ from tenure.dedup import (
     Completed,
     ErrorOutcome,
     Failed,
-    Idempotency,
     InProgress,
     JsonSerializer,
     OwnerLoss,
@@ -40,8 +41,6 @@ from tenure.dedup import (
     SyncAttempt,
     SyncBeginResult,
     UnknownOutcome,
-    begin_in_thread,
-    decorate_sync,
 )
 from tenure.durations import Seconds, seconds
 from tenure.jobs import HandlerOptions

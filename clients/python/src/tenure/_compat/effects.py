@@ -10,26 +10,21 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, cast
+from typing import Any, cast
 
 from tenure import errors
 from tenure._effects.arguments import captured_by, step_identity, summarize
 from tenure._effects.calls import Call
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver
-from tenure._effects.effects import Effect
-from tenure._effects.serialization import JsonSerializer
+from tenure._effects.effects import FINGERPRINT_DIGITS, Effect, bind
+from tenure._effects.idempotency import Idempotency, InDoubt
 from tenure._effects.state import EffectRun
 from tenure._effects.steps import Step
 from tenure._metering.notices import warn_once
-from tenure.dedup import Classify, ErrorOutcome, Idempotency
 from tenure.fingerprint import fingerprint
 
-__all__ = ["InDoubt", "bind", "bind_arguments", "effect_options", "once_effect", "run_step"]
-
-InDoubt = Literal["raise", "repeat"] | Callable[..., Any]
-# The number of hex digits of the fingerprint in an effect's key. It only has to be unique within one occurrence.
-FINGERPRINT_DIGITS = 24
+__all__ = ["bind_arguments", "once_effect", "run_step"]
 
 
 async def run_step(
@@ -61,16 +56,6 @@ async def run_step(
     if key is None and not args and not kwargs and call.key in state.saved_steps:
         state.callers.setdefault(call.key, Caller(None, captured_by(function)))
     return value
-
-
-def effect_options(
-    in_doubt: InDoubt, classify: Classify | None = None, other_errors: ErrorOutcome = "not_done", strict: bool = False
-) -> Idempotency:
-    if not callable(in_doubt) and in_doubt not in ("raise", "repeat"):
-        message = f"in_doubt must be 'raise', 'repeat' or a function that checks the outcome, not {in_doubt!r}"
-        raise errors.InvalidArgument(message, facts={"field": "in_doubt"})
-    owner_loss: Literal["unknown", "retry"] = "unknown" if in_doubt == "raise" else "retry"
-    return Idempotency(str, str, JsonSerializer(), owner_loss, (), classify, other_errors, strict)
 
 
 def once_effect(
@@ -127,13 +112,3 @@ def bind_arguments(function: Callable[..., Any], arguments: object) -> Callable[
             continue
         return bind(function, args, kwargs)
     raise errors.UnsupportedType(f"{function!r} does not take {arguments!r}")
-
-
-def bind(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
-    """Return a function without parameters that has the name and the annotations of ``function``."""
-
-    async def call_async() -> Any:
-        return await function(*args, **kwargs)
-
-    call = call_async if inspect.iscoroutinefunction(function) else lambda: function(*args, **kwargs)
-    return functools.wraps(function)(call)

@@ -10,21 +10,30 @@ Rules
 
 from __future__ import annotations
 
+import functools
+import inspect
 import shlex
 from collections.abc import Callable
 from typing import Any
 
-from tenure import dedup, errors
+from tenure import errors
+from tenure._compat.sidecars import Feature
+from tenure._effects import records
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
+from tenure._effects.attempts import AttemptState, current_owner
 from tenure._effects.calls import Call, current_call
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver
+from tenure._effects.idempotency import Idempotency, keep, perform
 from tenure._effects.path import Admission
 from tenure._effects.state import EffectRun
 from tenure._metering.notices import warn_once
-from tenure.dedup import Attempt, BeginResult, Completed, Idempotency
+from tenure.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
 
-__all__ = ["Effect"]
+__all__ = ["FINGERPRINT_DIGITS", "Effect", "bind"]
+
+# The number of hex digits of the fingerprint in an effect's key. It only has to be unique within one occurrence.
+FINGERPRINT_DIGITS = 24
 
 
 class Effect:
@@ -51,20 +60,21 @@ class Effect:
             raise state.refuse(errors.InvalidArgument(message))
         with state.calling(self._run, call):
             admission = await state.admit(self._run, driver, call)
-            beginning = driver.io(state.connection.io_thread, lambda: self._begin(admission), dedup.give_up)
+            beginning = driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
             begun = await state.path.begin(driver, admission.key, beginning)
             if not isinstance(begun, Attempt):
                 return self._replay(begun, admission)
-            begun._owner = dedup.current_owner()
+            attempt = state_of(begun)
+            attempt.owner = current_owner()
             state.callers[call.key], state.did_work = self._caller, True
-            if (found := await self._look_up(driver, begun)) is not None:
+            if (found := await self._look_up(driver, attempt)) is not None:
                 state.path.note_replay(call.key)
-                return await dedup.keep(driver, self._idempotency, begun, found)
+                return await keep(driver, self._idempotency, attempt, found)
             try:
                 check()
                 self._run.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
             except errors.TenureError:
-                state.connection.io_thread.post(begun._give_up)
+                state.connection.io_thread.post(attempt.give_up)
                 raise
             if state.message.attempt > 1 and begun.number == 1 and not state.path.applies:
                 warn_once(
@@ -72,12 +82,12 @@ class Effect:
                     "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
                 )
             self.has_started = True
-            return await dedup.perform(driver, self._idempotency, begun, self._function, call)
+            return await perform(driver, self._idempotency, attempt, self._function, call)
 
     async def _begin(self, admission: Admission) -> BeginResult:
         """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""
-        state, described = self._state, self._state.message.feature_level >= 3
-        begun = await dedup.begin_record(
+        state, described = self._state, Feature.EFFECT_NAMES.is_in(self._state.message)
+        begun = await records.begin_record(
             state.connection,
             admission.key,
             on_owner_loss=self._idempotency.owner_loss,
@@ -87,16 +97,17 @@ class Effect:
             admission=admission,
         )
         if isinstance(begun, Attempt):
-            begun._persistent = True
-            begun._may_repeat |= state.message.restored and self._idempotency.owner_loss == "retry"
+            attempt = state_of(begun)
+            attempt.persistent = True
+            attempt.may_repeat |= state.message.restored and self._idempotency.owner_loss == "retry"
             unreported = state.connection.attempts
             state.open_effects.difference_update([each for each in list(state.open_effects) if each not in unreported])
-            state.open_effects.add(begun)
+            state.open_effects.add(attempt)
         return begun
 
-    async def _look_up(self, driver: Driver, attempt: Attempt) -> Any:
+    async def _look_up(self, driver: Driver, attempt: AttemptState) -> Any:
         """Return the result of an earlier try, or None if the effect has not happened."""
-        if self._lookup is None or not attempt._may_repeat:
+        if self._lookup is None or not attempt.may_repeat:
             return None
         # Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
         token = current_call.set(Call(f"{self._call.key}/lookup/{attempt.number}"))
@@ -106,13 +117,13 @@ class Effect:
             text = "nobody could find out whether it has happened"
             await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
             raise failure
-        attempt._may_repeat = False
+        attempt.may_repeat = False
         return found
 
-    def _replay(self, begun: dedup.Known, admission: Admission) -> Any:
+    def _replay(self, begun: Known, admission: Admission) -> Any:
         state, call = self._state, self._call
         state.path.note_replay(call.key)
-        finished = isinstance(begun, Completed) or (isinstance(begun, dedup.Failed) and begun.took_effect)
+        finished = isinstance(begun, Completed) or (isinstance(begun, Failed) and begun.took_effect)
         if finished and (difference := state.callers.setdefault(call.key, self._caller).difference(self._caller)):
             if call.decorated:
                 message = f"effect {call} was not called, because {difference}"
@@ -144,3 +155,13 @@ class Effect:
             f"`{resolve} retry`"
         )
         return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
+
+
+def bind(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
+    """Return a function without parameters that has the name and the annotations of ``function``."""
+
+    async def call_async() -> Any:
+        return await function(*args, **kwargs)
+
+    call = call_async if inspect.iscoroutinefunction(function) else lambda: function(*args, **kwargs)
+    return functools.wraps(function)(call)

@@ -30,6 +30,7 @@ from itertools import islice
 from typing import TypeVar
 
 from tenure import errors
+from tenure._compat.sidecars import Feature
 from tenure._effects.calls import Call, call_id
 from tenure._effects.definitions import is_current
 from tenure._effects.drivers import Driver
@@ -38,12 +39,10 @@ from tenure._runtime.spawned import runs_alone
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_IN_PROGRESS, RECORD_STATE_RETRYABLE, Record
 
-__all__ = ["LEVEL", "Admission", "Path"]
+__all__ = ["Admission", "Path"]
 
 T = TypeVar("T")
 
-# The feature level from which the cluster records paths.
-LEVEL = 4
 POLL_S = 0.05
 
 
@@ -166,7 +165,7 @@ class Path:
             if call.decorated and not self._decorated:
                 self._decorated = True
                 self._blockers.clear()
-        if self._message.feature_level < LEVEL:
+        if not Feature.PATHS.is_in(self._message):
             return Admission(call.key)
         definition = "" if self._step_not_stored else call.key_definition
         placement = dedup_pb2.Placement(decorated=call.decorated, key_definition=definition, inside=call.inside)

@@ -19,6 +19,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from tenure import errors
+from tenure._compat.formats import KEY_SEPARATORS
 from tenure._effects.calls import Call, current_call
 from tenure._effects.definitions import Caller
 from tenure._effects.doubts import list_records
@@ -30,7 +31,7 @@ from tenure.v1 import dedup_pb2, job_pb2
 
 if TYPE_CHECKING:
     from tenure._connection.connection import Connection
-    from tenure._connection.session import Session
+    from tenure._connection.session import Kind, Session
     from tenure._metering.account import Account
 
 __all__ = ["EffectRun", "RunState", "current", "enter", "has_active_runs", "owner_of"]
@@ -78,7 +79,7 @@ def has_active_runs() -> bool:
 
 def owner_of(connection: Connection, key: str) -> EffectRun | None:
     """Return the run that the cluster will link a record to. The key starts with that run's idempotency key."""
-    prefixes = (key[:end] for end in range(len(key) - 1, 0, -1) if key[end] in "-/") if _active else ()
+    prefixes = (key[:end] for end in range(len(key) - 1, 0, -1) if key[end] in KEY_SEPARATORS) if _active else ()
     return next(filter(None, (_active.get((connection, prefix)) for prefix in prefixes)), None)
 
 
@@ -97,6 +98,11 @@ class RunState:
         # The attempts at effects whose outcome the cluster may not know yet.
         self.open_effects: set[Any] = set()
         self.replayed_step = self.did_work = self.ended = False
+
+    async def ask(self, kind: Kind[Any, Any], request: Any) -> Any:
+        """Send a request in the run's own session."""
+        connection = self.connection
+        return await connection.call(kind, lambda: request, timeout=connection.options.timeout, session=self.session)
 
     def refuse(self, error: errors.TenureError) -> errors.TenureError:
         """Keep the run from succeeding because of a mistake in a call. Return the error, for the caller to raise."""

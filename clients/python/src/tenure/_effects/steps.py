@@ -4,7 +4,6 @@ Rules
   * A result is committed before the call returns, with one commit. An exception is not stored.
   * A result that cannot be stored still reaches the caller, with a warning. A later attempt repeats that step.
   * Concurrent calls with one key wait for the first call.
-  * A cluster below feature level 3 cannot store steps. It stores the result as an idempotency record with the same key.
 """
 
 from __future__ import annotations
@@ -16,17 +15,18 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from tenure import dedup, errors
+from tenure import errors
 from tenure._codec import codec
-from tenure._connection.session import GET_RECORD, GET_STEP, SAVE_STEP
+from tenure._compat.sidecars import Feature
+from tenure._compat.steps import load_from_record, save_as_record
+from tenure._connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
+from tenure._effects.attempts import RESULT_BYTES_MAX
 from tenure._effects.calls import Call
 from tenure._effects.drivers import Driver
-from tenure._effects.path import Admission
 from tenure._effects.serialization import return_hint
 from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, EffectRun, persist
-from tenure.dedup import RESULT_BYTES_MAX, Attempt
-from tenure.v1 import dedup_pb2, job_pb2
+from tenure.v1 import job_pb2
 
 __all__ = ["Step"]
 
@@ -64,7 +64,7 @@ class Step:
 
     async def _replay(self, driver: Driver) -> Any:
         state, message = self._state, self._message
-        if not (message.may_have_steps or message.feature_level < 3 or self._key in state.saved_steps):
+        if not (message.may_have_steps or not Feature.STEPS.is_in(message) or self._key in state.saved_steps):
             return _MISSING
         step = await state.path.load_step(driver, lambda: driver.io(state.connection.io_thread, self._load))
         if step.HasField("result"):
@@ -121,13 +121,11 @@ class Step:
 
     async def _load(self) -> job_pb2.GetStepResponse:
         request = job_pb2.GetStepRequest(run_id=self._message.run_id, key=self._key)
-        get_step = functools.partial(self._ask, GET_STEP, request)
-        return await self._persist(get_step if self._message.feature_level >= 3 else self._get_record)
+        return await self._persist(GET_STEP, request, load_from_record)
 
     async def _save(self, request: job_pb2.SaveStepRequest) -> None:
-        save = functools.partial(self._ask, SAVE_STEP) if self._message.feature_level >= 3 else self._save_record
         try:
-            await self._persist(functools.partial(save, request))
+            await self._persist(SAVE_STEP, request, save_as_record)
         except (errors.RunEnded, *UNANSWERED):
             raise
         except errors.TenureError as error:
@@ -137,25 +135,7 @@ class Step:
         else:
             self._state.saved_steps.add(self._key)
 
-    async def _persist(self, request: Callable[[], Awaitable[T]]) -> T:
-        return await persist(self._message, self._run.remaining, request)
-
-    async def _ask(self, kind: Any, request: Any) -> Any:
-        connection = self._state.connection
-        timeout = connection.options.timeout
-        return await connection.call(kind, lambda: request, timeout=timeout, session=self._state.session)
-
-    async def _get_record(self) -> job_pb2.GetStepResponse:
-        try:
-            record: dedup_pb2.Record = (await self._ask(GET_RECORD, dedup_pb2.GetRecordRequest(key=self._key))).record
-        except errors.NotFound:
-            return job_pb2.GetStepResponse()
-        stored = record.state == dedup_pb2.RECORD_STATE_COMPLETED and not record.error
-        return job_pb2.GetStepResponse(result=record.result if stored else None)
-
-    async def _save_record(self, request: job_pb2.SaveStepRequest) -> None:
-        if not request.not_stored:
-            begun = await dedup.begin_record(self._state.connection, self._key, admission=Admission(self._key))
-            if isinstance(begun, Attempt):
-                begun._persistent = True
-                await begun._keep(request.result, "")
+    async def _persist(self, kind: Kind[Any, Any], request: Any, fallback: Callable[..., Awaitable[T]]) -> T:
+        state, supported = self._state, Feature.STEPS.is_in(self._message)
+        send = functools.partial(state.ask, kind) if supported else functools.partial(fallback, state)
+        return await persist(self._message, self._run.remaining, lambda: send(request))

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from tenure import errors
 
-__all__ = ["Unawaited", "as_coroutine_function", "must_be_awaited"]
+__all__ = ["CHECKPOINT_CALL", "Unawaited", "as_coroutine_function", "must_be_awaited"]
 
 log = logging.getLogger("tenure")
 
@@ -19,6 +19,8 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 # Finished calls are dropped when the list has grown to twice its size after the last time, plus this many.
 SLACK = 16
+# The description of every call of `Run.checkpoint`. It omits the state, which may be large or secret.
+CHECKPOINT_CALL = "run.checkpoint(...)"
 
 
 class Unawaited:
@@ -87,7 +89,9 @@ def must_be_awaited(method: F) -> F:
 
     @functools.wraps(method)
     def call(run: Any, /, *args: Any, **kwargs: Any) -> Any:
-        name = repr(args[0]) if args and method.__name__ != "checkpoint" else "..."
-        return run._state.unawaited.track(method(run, *args, **kwargs), f"run.{method.__name__}({name})")
+        description = CHECKPOINT_CALL
+        if method.__name__ != "checkpoint":
+            description = f"run.{method.__name__}({repr(args[0]) if args else '...'})"
+        return run._state.unawaited.track(method(run, *args, **kwargs), description)
 
     return as_coroutine_function(call)  # type: ignore[return-value]

@@ -26,6 +26,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from tenure import errors
+from tenure._compat.sidecars import Feature, drop_new_fields
 from tenure._connection.connection import Connection
 from tenure._connection.session import EXTEND_SHARE, Session
 from tenure._connection.unary import call_unary
@@ -39,7 +40,7 @@ BACKOFF_FIRST_S, BACKOFF_MAX_S = 0.05, 1.0
 # may notice the loss later than this process does.
 SETTLE_AFTER_S = (0, 5, 30)
 REPORT_INTERVAL_S = 1.0
-# The pause after the cluster has rejected a report. Below feature level 2 it rejects all of them, until it is upgraded.
+# The pause after the cluster has rejected a report. A cluster without budgets rejects all of them.
 REJECTED_PAUSE_S = 60.0
 
 
@@ -55,8 +56,7 @@ class Account:
         self._usd_named = self._tokens_named = self._closed = self._reporting = self._urgent = False
         self._in_doubt = self._reported = Cost()  # `_reported` is the last total that the cluster has confirmed
         self._wake = asyncio.Event()  # ends the delay before the first report
-        # Sidecars before 0.3.0 reject the field `in_doubt`. They also do not state a feature level.
-        self._sends_doubt = run.feature_level > 0
+        self._sends_doubt = Feature.DETAILED_REPORTS.is_in(run)
         self._refusal: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
         self._refused_total = Cost()  # the total in that report, including open reservations
         # The cost up to the last checkpoint, and of later steps and effects. The next attempt need not spend it again.
@@ -222,7 +222,7 @@ class Account:
                 )
                 break
             except errors.TenureError as error:
-                if not self.drop_doubt(request, error):
+                if not self.fall_back(request, error):
                     raise
         with self._lock:
             self._reported, self._confirmed_version = spent, request.share_version
@@ -284,13 +284,11 @@ class Account:
         if any(in_doubt) and self._sends_doubt:
             request.in_doubt.CopyFrom(_message(*in_doubt))
 
-    def drop_doubt(self, request: Any, error: errors.TenureError) -> bool:
-        """Remove ``in_doubt`` if the session has moved to an older sidecar. Return True to send the request again."""
-        if error.reason != "UNKNOWN_FIELD" or not request.HasField("in_doubt"):
-            return False
-        self._sends_doubt = False
-        request.ClearField("in_doubt")
-        return True
+    def fall_back(self, request: Any, error: errors.TenureError) -> bool:
+        """Simplify a report if the session has moved to an older sidecar. Return True to send the report again."""
+        if dropped := drop_new_fields(request, error):
+            self._sends_doubt = False
+        return dropped
 
     def close(self, request: Any) -> bool:
         """Close the account, and write the final cost into ``request``. Return False if the handler reported none."""
@@ -328,7 +326,7 @@ class Account:
                 await call_unary(self.connection, budget_pb2_grpc.BudgetServiceStub, request, time, read_only=False)
                 return
             except errors.TenureError as error:
-                self.drop_doubt(request, error)
+                self.fall_back(request, error)
                 log.info("the cost of the lost run %s of %s is not settled: %s", run.run_id, run.job, error)
 
 

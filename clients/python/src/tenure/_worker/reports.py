@@ -33,8 +33,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from tenure import errors
+from tenure._compat.sidecars import Feature
 from tenure._connection.connection import Connection
 from tenure._connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
+from tenure._effects.arguments import shorten
+from tenure._effects.unawaited import CHECKPOINT_CALL
 from tenure._metering.notices import warn_once
 from tenure._providers.deferrals import delay_source, find_hold
 from tenure._worker.handler_errors import is_deferral, unwrap
@@ -85,7 +88,7 @@ class Reports:
         error = outcome.exception() or state.root.refusal
         # A call that was never awaited fails the run, because its work did not happen. `run.checkpoint` is exempt,
         # because it only saves progress.
-        skipped = [call for call in state.unawaited.list().values() if not call.startswith("run.checkpoint")]
+        skipped = [call for call in state.unawaited.list().values() if call != CHECKPOINT_CALL]
         if error is None and skipped:
             error = Permanent(f"{skipped[0]} was never awaited, so it did not run. Write `await` before it")
             log.error("the handler of run %s of %s failed: %s", run.run_id, run.job, error)
@@ -175,15 +178,15 @@ class Reports:
         request = job_pb2.FailRunRequest(
             run_id=run.run_id,
             token=run.token,
-            error=_truncate(text),
+            error=shorten(text, ERROR_BYTES_MAX),
             retryable=retryable,
             retry_after_ms=round(min(after, RETRY_AFTER_MAX_S) * 1000),
             worker_stopped=disturbed,
             not_now=not_now,
             needed=needed,
-            nothing_done=nothing_done and run._message.feature_level > 0,
-            delay_source=source if run._message.feature_level > 0 else job_pb2.DELAY_SOURCE_UNSPECIFIED,
         )
+        if Feature.DETAILED_REPORTS.is_in(run._message):
+            request.nothing_done, request.delay_source = nothing_done, source
         await self._send(run, FAIL_RUN, request)
 
     async def _report_stopped(self, run: Run, acknowledgement: str, failure: str) -> None:
@@ -209,11 +212,13 @@ class Reports:
             except errors.TooLarge as error:
                 problem = error.message
         log.error("run %s of %s is done, but its result is not stored: %s", run.run_id, run.job, problem)
-        request.result, request.not_kept = b"", _truncate(problem, NOT_KEPT_BYTES_MAX)
+        request.result, request.not_kept = b"", shorten(problem, NOT_KEPT_BYTES_MAX)
         await self._send(run, COMPLETE_RUN, request)
 
     async def _acknowledge(self, run: Run, detail: str) -> None:
-        request = job_pb2.AcknowledgeInterruptRequest(run_id=run.run_id, token=run.token, detail=_truncate(detail))
+        request = job_pb2.AcknowledgeInterruptRequest(
+            run_id=run.run_id, token=run.token, detail=shorten(detail, ERROR_BYTES_MAX)
+        )
         await self._send(run, ACKNOWLEDGE, request)
 
     async def _send(self, run: Run, kind: Kind[Any, Any], request: Any) -> None:
@@ -245,13 +250,7 @@ class Reports:
             except (errors.Unavailable, errors.Overloaded) as error:
                 log.warning("could not report run %s of %s, retrying: %s", run.run_id, run.job, error)
             except errors.TenureError as error:
-                if run._account.drop_doubt(request, error):
-                    continue
-                newer = [name for name in ("nothing_done", "delay_source") if getattr(request, name, 0)]
-                if error.reason == "UNKNOWN_FIELD" and newer:
-                    # The session has moved to an older sidecar. Resend the report without the fields that it lacks.
-                    for name in newer:
-                        request.ClearField(name)
+                if run._account.fall_back(request, error):
                     continue
                 log.error("the report of run %s of %s was rejected: %s", run.run_id, run.job, error)
                 return
@@ -270,7 +269,3 @@ def _compute_needed(found: Sequence[BaseException]) -> job_pb2.Cost | None:
 def _format_message(error: BaseException, default: str) -> str:
     """Return the handler's own error message, or ``default`` if the message is empty."""
     return errors.format_error(error) if isinstance(error, BaseExceptionGroup) else str(error) or default
-
-
-def _truncate(text: str, limit: int = ERROR_BYTES_MAX) -> str:
-    return text.encode("utf-8", "replace")[:limit].decode("utf-8", "ignore")

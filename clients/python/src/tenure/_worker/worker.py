@@ -27,9 +27,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tenure import errors
+from tenure._compat.sidecars import Feature
 from tenure._connection.connection import Connection
 from tenure._connection.session import SERVE, Feed, Session
-from tenure._effects import path
 from tenure._runtime import host_process
 from tenure._runtime.loop import wait
 from tenure._runtime.scopes import wait_uninterrupted
@@ -439,7 +439,7 @@ class Worker(Feed):
 
     def on_attach(self, session: Session, attached: session_pb2.Attached) -> None:
         self._switches.update(session, attached.switches if attached.HasField("switches") else None)
-        self._follows_paths = attached.switches.feature_level >= path.LEVEL
+        self._follows_paths = Feature.PATHS.is_in(attached.switches)
         self._adjust_keepalives(session)
         listed = {message.run_id for message in attached.runs}
         for run_id, running in list(self._runs.items()):
@@ -462,7 +462,7 @@ class Worker(Feed):
             self._on_assigned(session, push.run_assigned.run)
         elif kind == "switches":
             self._switches.update(session, push.switches)
-            self._follows_paths = push.switches.feature_level >= path.LEVEL
+            self._follows_paths = Feature.PATHS.is_in(push.switches)
             if self._slots:
                 self._announce()
         elif kind == "run_interrupted":

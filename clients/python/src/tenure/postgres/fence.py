@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from functools import cache
 from typing import Any, TypeVar, cast
 
 from tenure import errors
+from tenure._compat.formats import warn_of_old_schema
 from tenure._compat.forwarding import forward_old_names
 from tenure._effects.serialization import serializer_for
 from tenure._fencing import (
@@ -34,16 +33,14 @@ STALE, NO_SCHEMA, NO_FUNCTION = "TN001", "3F000", "42883"
 SERIALIZATION_FAILURE = "40001"
 
 # The setting tenure.direct tells successors whether they may disconnect this transaction (see tenure.take_over). It is
-# set within an argument, so that it precedes the call without another round trip. The schema of 0.2.0 ignores it.
-# Postgres prefers the overload for a varchar name, which survives an installation by 0.2.0, and else takes the old one.
+# set within an argument, so that it precedes the call without another round trip. An older schema ignores it.
+# Postgres prefers the overload for a varchar name, which an older release does not replace, and else takes the old one.
 ENTER = """
     select done, result, current_setting('tenure.version', true) from tenure.enter(
         cast(%s || left(set_config('tenure.direct', cast(pg_backend_pid() = cast(%s as bigint) as text), true), 0)
              as varchar),
         %s, %s, %s, %s)
 """
-
-log = logging.getLogger("tenure")
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,16 +142,8 @@ async def enter_fence(database: Database, right: Right, key: str | None, name: s
         raise
     done, result, version = rows[0]
     if not version:
-        _warn_once_of_old_schema()
+        warn_of_old_schema()
     return Done(result) if done else None
-
-
-@cache
-def _warn_once_of_old_schema() -> None:
-    log.warning(
-        "the database has the functions of Tenure 0.2.0, which limit the lanes of a transaction and can be unsafe "
-        "behind a connection pooler. Update them: tenure postgres install"
-    )
 
 
 forward_old_names(__name__)

@@ -82,7 +82,7 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
         except Exception as error:
             if sqlstate_of(error) != NO_FUNCTION:
                 raise
-            return False  # the schema of 0.2.0: the message stays in the outbox, like any other that failed
+            return False  # an older schema: the message stays in the outbox, like any other that failed
         return True
 
     while batch := await execute_fenced(WAITING, last, [*stopped], BATCH):

@@ -28,7 +28,7 @@ WORDS_MAX = 7_000
 # ARGV: the fencing token, the TTL of the fence in ms, the TTL of the record in ms (0 for no record), and then each
 # command, preceded by its length.
 # Tokens are compared as text, because Lua rounds large numbers. The corrections (integers.py) come last in the record,
-# where clients of 0.2.0 ignore them.
+# where older clients ignore them.
 FENCED = (
     CALL_EXACTLY
     + """
