@@ -8,7 +8,7 @@ from sidecar.core.commands import ApplyFile, ApplyJobs, SetBudget, SetSharedLimi
 from sidecar.core.extensions.access.audit import Audit
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.jobs.jobs import Jobs
-from sidecar.core.jobs.shared_limits import SharedLimits
+from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import JobRolledBack, JobsApplied, Refused
 

@@ -14,9 +14,9 @@ from sidecar.core import commands as c
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.jobs.jobs import Growth, Job, Jobs
+from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.retries import Retries
-from sidecar.core.jobs.shared_limits import SharedLimits
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Reason, Refused

@@ -32,13 +32,13 @@ from sidecar.core.extensions.notifications.notifications import Told
 from sidecar.core.extensions.notifications.webhooks import Hooks, Scope
 from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.jobs import Growth, Job, JobRevision, Jobs
+from sidecar.core.jobs.limits.shared_limits import SharedLimit, SharedLimits
+from sidecar.core.jobs.limits.start_rate import StartRate
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs import Run, Runs, Worker
-from sidecar.core.jobs.shared_limits import SharedLimit, SharedLimits
-from sidecar.core.jobs.start_rate import StartRate
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.event_history import EventHistory

@@ -26,11 +26,11 @@ from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
 from sidecar.core.extensions.notifications.webhooks import Hooks
 from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.jobs import Job, JobCallbacks, Jobs
-from sidecar.core.jobs.limit_queues import LimitQueues
+from sidecar.core.jobs.limits.limit_queues import LimitQueues
+from sidecar.core.jobs.limits.shared_limits import SharedLimitCallbacks
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState
 from sidecar.core.jobs.occurrences import OccurrenceCallbacks, Occurrences
 from sidecar.core.jobs.runs import Runs
-from sidecar.core.jobs.shared_limits import SharedLimitCallbacks
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.waits import Question
 from sidecar.core.kernel.context import Context

@@ -14,7 +14,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from sidecar.core.jobs.shared_limits import used_in_minute
+from sidecar.core.jobs.limits.shared_limits import used_in_minute
 from sidecar.core.machine import Machine
 from sidecar.server.turns import take_in_turns
 

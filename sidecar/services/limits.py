@@ -11,8 +11,8 @@ from tenure.v1 import lease_pb2, limit_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import RequestKey
-from sidecar.core.jobs.limit_queues import GRANTED, waiter_of
-from sidecar.core.jobs.shared_limits import EVERY_TENANT, SharedLimit, used_in_minute
+from sidecar.core.jobs.limits.limit_queues import GRANTED, waiter_of
+from sidecar.core.jobs.limits.shared_limits import EVERY_TENANT, SharedLimit, used_in_minute
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event
 from sidecar.services.calls import fields as check

@@ -4,7 +4,7 @@ import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.extensions.access import audit
-from sidecar.core.jobs import shared_limits
+from sidecar.core.jobs.limits import shared_limits
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
 from sidecar.core.jobs.specification import Approval, Decision, JobSpec, Required, Retry, Schedule, ScheduleKind
 from sidecar.core.kernel.identity import Author, Role

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 from tenure.v1 import limit_pb2
 
 from sidecar.core.commands import HoldSharedLimit, Request, SetLevel, SetSharedLimit, Stamp, TakeFromLimit
-from sidecar.core.jobs.limit_queues import TAKERS
+from sidecar.core.jobs.limits.limit_queues import TAKERS
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.machine import Machine
 from sidecar.server.limit_metrics import LimitMetrics

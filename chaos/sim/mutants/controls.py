@@ -14,11 +14,11 @@ from sidecar.core.extensions.budgets import overruns
 from sidecar.core.extensions.budgets.budgets import Budget, Budgets
 from sidecar.core.extensions.budgets.coverage import Coverage
 from sidecar.core.extensions.budgets.spending import Spending
-from sidecar.core.jobs import shared_limits
-from sidecar.core.jobs.limit_queues import LimitQueues
+from sidecar.core.jobs.limits import shared_limits
+from sidecar.core.jobs.limits.limit_queues import LimitQueues
+from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs import Runs
-from sidecar.core.jobs.shared_limits import SharedLimits
 from sidecar.core.kernel.costs import NOTHING
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.snapshot import Stored

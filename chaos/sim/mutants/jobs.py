@@ -14,11 +14,11 @@ from sidecar.core.extensions.gates import Gates
 from sidecar.core.jobs import occurrences
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.limits.start_rate import STARTED, StartRate
 from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs import Runs
-from sidecar.core.jobs.start_rate import STARTED, StartRate
 from sidecar.core.kernel.results import Refused
 from sidecar.core.kernel.snapshot import Stored
 from sidecar.duties.scheduler import Scheduler

@@ -21,10 +21,10 @@ from collections.abc import Callable, Container, Iterable
 
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrence_table import LANES, JobIndex, lane_of, position_of
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.shared_limits import SharedLimits
 from sidecar.core.jobs.specification import Canary, Mode
 from sidecar.core.kernel.ordering import Key
 

@@ -93,6 +93,8 @@ from sidecar.core.jobs import deferrals
 from sidecar.core.jobs.assignment import Assignment, Free, needed_limits
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.limits.shared_limits import SharedLimits
+from sidecar.core.jobs.limits.start_rate import StartRate
 from sidecar.core.jobs.occurrence_rows import (
     IN_DOUBT,
     KEY_FORMAT,
@@ -109,9 +111,7 @@ from sidecar.core.jobs.occurrence_rows import (
     progress_key,
 )
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.shared_limits import SharedLimits
 from sidecar.core.jobs.specification import Delivery, HolderLoss, Mode
-from sidecar.core.jobs.start_rate import StartRate
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost, ShareChange

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.jobs import limit_queues
+from sidecar.core.jobs.limits import limit_queues
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.machine import Machine
 

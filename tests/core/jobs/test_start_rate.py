@@ -7,7 +7,7 @@ import random
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.jobs.start_rate import STEP_MS
+from sidecar.core.jobs.limits.start_rate import STEP_MS
 from sidecar.core.machine import Machine
 from tests.core.derived import restored
 
