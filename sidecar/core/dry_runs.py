@@ -9,7 +9,6 @@ Rules
 
 from __future__ import annotations
 
-from sidecar.core import bounds
 from sidecar.core import commands as c
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.extensions.budgets.budgets import Budgets
@@ -27,7 +26,7 @@ def find_rejection(context: Context, command: c.Command, by: Author, earlier: Gr
 
     A large file is applied in several commands. ``earlier`` is the capacity that the preceding commands would take.
     """
-    problem = bounds.problem(c.Request(command=command), context.level)
+    problem = c.Request(command=command).problem(context.level)
     if problem is not None:
         return Refused(reason=Reason.INVALID_COMMAND, message=problem)
     found = _check(context, command, by, earlier)

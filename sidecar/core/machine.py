@@ -37,7 +37,6 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core import bounds
 from sidecar.core.apply_file import Files
 from sidecar.core.commands import (
     AcquireLease,
@@ -265,7 +264,7 @@ class Machine(Reads):
         return result, context.take_new_events()
 
     def _answer(self, request: Request) -> Result:
-        problem = bounds.problem(request, self._context.level)
+        problem = request.problem(self._context.level)
         if problem is not None:
             return Refused(reason=Reason.INVALID_COMMAND, message=problem)
         if request.key is not None:

@@ -10,7 +10,8 @@ import re
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
-from sidecar.core.kernel.costs import AMOUNT_MAX, MICROS, Unit, Window
+from sidecar.core.extensions.budgets.specification import Window
+from sidecar.core.kernel.costs import AMOUNT_MAX, MICROS, Unit
 from sidecar.files.job_fields import Fields, Report, format_enum, suggest_key
 from sidecar.files.yaml_nodes import Entry, Items, Mapping, Node
 

@@ -1,7 +1,8 @@
 """A state machine with one job under the shared budget "team", for directed tests of costs."""
 
 from sidecar.core import commands as c
-from sidecar.core.kernel.costs import NOTHING, BudgetSpec, Cap, Cost, Unit, Window
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
+from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from tests.core.job_world import WHO, World
 
 TEAM = ("t", "team")

@@ -1,8 +1,9 @@
 """A state machine with budgets and several tenants, for directed tests of costs."""
 
 from sidecar.core import commands as c
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
-from sidecar.core.kernel.costs import MICROS, BudgetSpec, Cap, Cost, Unit, Window
+from sidecar.core.kernel.costs import MICROS, Cost, Unit
 from tests.core.job_world import WHO, World
 
 HOUR_MS = 3_600_000

@@ -50,6 +50,7 @@ import msgspec
 from sidecar.core import commands as c
 from sidecar.core.coordination.records import RecordState
 from sidecar.core.extensions.budgets.budgets import Budget
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.extensions.notifications.notifications import Told
 from sidecar.core.jobs import specification as spec
 from sidecar.core.jobs.jobs import Job, JobRevision
@@ -175,12 +176,12 @@ class Scenario:
         caps = []
         for unit, name, factor in ((costs.Unit.USD_MICROS, "usd", CENT), (costs.Unit.TOKENS, "tokens", 1)):
             for amount, window in re.findall(r"(\d+)/(\w+)", line.text(name)):
-                caps.append(costs.Cap(unit, costs.Window[window.upper()], int(amount) * factor))
-        made = costs.BudgetSpec(
+                caps.append(Cap(unit, Window[window.upper()], int(amount) * factor))
+        made = BudgetSpec(
             caps=tuple(caps),
             parent=line.text("parent"),
             all_jobs=line.text("all") == "yes",
-            when_spent=costs.WhenSpent[line.text("when", "wait").upper()],
+            when_spent=WhenSpent[line.text("when", "wait").upper()],
             default_estimate=line.cost("estimate"),
         )
         return c.SetBudget(tenant=tenant, name=line.words[0], spec=made if caps else None, actor="ann")

@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sidecar.core import bounds
 from sidecar.core import commands as c
+from sidecar.core.kernel.commands import _checks
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Refused, Result
 from sidecar.core.machine import Machine
 from tests.core.derived import check_derived
 
-COMMANDS: tuple[type[c.Command], ...] = get_args(c.Command)
+COMMANDS: tuple[type[c.Command], ...] = get_args(c.AnyCommand)
 TEXTS = st.sampled_from(["", " ", "a", "t", "x", "s1-q", "ä" * 300, "n" * 257, "n" * 5_000, "\x00", "\U0001f600"])
 PAYLOADS = st.sampled_from([b"", b"r", b"\xff" * 64, b"\xff" * 65, bytes(65_536), bytes(65_537)])
 NUMBERS = st.sampled_from([-(2**63), -1, 0, 1, 2, 500, 1_000, 15_000, 2**31, 2**62, 2**63 - 1])
@@ -79,7 +79,7 @@ def test_no_request_raises(steps: list[tuple[int, c.Request]]) -> None:
 
 @pytest.mark.parametrize("kind", COMMANDS, ids=lambda kind: kind.__name__)
 def test_every_text_payload_and_number_of_a_command_has_a_bound(kind: type[c.Command]) -> None:
-    numbers, texts, payloads = bounds._CHECKS[LEVEL][kind]
+    numbers, texts, payloads = _checks(kind, LEVEL)
     bounded = {name for name, *_ in (*texts, *payloads, *numbers)}
     # Compared with the state, never stored before they were found in it.
     compared = {"token", "attempt", "fence_token", "due_ms", "sequence", "revision"}
@@ -101,7 +101,7 @@ def test_every_text_payload_and_number_of_a_command_has_a_bound(kind: type[c.Com
 )
 def test_bounds_count_bytes_not_characters(text: str, fits: bool) -> None:
     request = c.Request(command=c.Tick(), key=c.RequestKey("t", "", text))
-    assert (bounds.problem(request, LEVEL) is None) == fits
+    assert (request.problem(LEVEL) is None) == fits
 
 
 def test_limits_and_tags_are_what_they_were() -> None:

@@ -7,7 +7,8 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 from sidecar.core import commands as c
-from sidecar.core.kernel.costs import BudgetSpec, Cap, Unit, Window
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
+from sidecar.core.kernel.costs import Unit
 from sidecar.dev.ports import free_ports
 from sidecar.duties.formats import Sender, render_test
 from sidecar.duties.webhooks import Webhooks

@@ -7,8 +7,9 @@ import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.coordination.tenants import NOTIFICATIONS_KIND
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.jobs.specification import Approval
-from sidecar.core.kernel.costs import BudgetSpec, Cap, Unit, Window
+from sidecar.core.kernel.costs import Unit
 from sidecar.duties.http_client import Response
 from sidecar.duties.outbox import Outbox
 from sidecar.duties.webhook_responses import Attempt, interpret

@@ -46,6 +46,7 @@ from sidecar.core.commands import (
     TriggerJob,
 )
 from sidecar.core.coordination.records import RecordState
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.extensions.budgets.windows import DAY_MS, HOUR_MS
 from sidecar.core.jobs.specification import (
     Approval,
@@ -63,7 +64,7 @@ from sidecar.core.jobs.specification import (
     Schedule,
     ScheduleKind,
 )
-from sidecar.core.kernel.costs import BudgetSpec, Cap, Cost, Unit, WhenSpent, Window
+from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.results import Done, Reason, Refused
 from sidecar.core.machine import Machine
 

@@ -14,9 +14,10 @@ from datetime import UTC, datetime
 from chaos.sim.checkers.repeats import Repeats
 from chaos.sim.world.invariants import Checkers
 from sidecar.core import commands as c
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Window
 from sidecar.core.jobs.specification import Decision, Delivery, JobSpec, Required
 from sidecar.core.kernel import results
-from sidecar.core.kernel.costs import NOTHING, BudgetSpec, Cost, Unit, Window
+from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine

@@ -32,12 +32,13 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import AcquireLease, CancelWait, ReleaseLease, RequestKey, TransferLease
+from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, TransferLease
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions, not_found
 from sidecar.core.coordination.switches import Switches, switched_off
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.commands import RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.ordering import SortedKeys

@@ -43,7 +43,7 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import (
+from sidecar.core.coordination.commands import (
     NO_PLACEMENT,
     BeginRecord,
     CompleteRecord,

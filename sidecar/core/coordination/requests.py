@@ -23,20 +23,9 @@ from hashlib import blake2b
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import (
-    AcquireLease,
-    ApplyFile,
-    BeginRecord,
-    Command,
-    HoldSharedLimit,
-    OpenSession,
-    RequestKey,
-    SetBudget,
-    TakeFromLimit,
-    TriggerJob,
-)
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.tenants import fits_reserve
+from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.levels import omit_added_defaults
 from sidecar.core.kernel.part import EndedSession, Part
@@ -60,26 +49,10 @@ UnaryKey = tuple[str, str]  # tenant, the caller's request id
 StreamKey = tuple[str, int]  # session, the operation's id
 
 
-# The fields that may differ between a request and its retry. Before a command is hashed, these fields are set to the
-# values given here, so that the request and its retry get the same fingerprint.
-_VARYING_FIELDS: dict[type[Command], dict[str, object]] = {
-    OpenSession: {"suffix": "", "connection": "", "node": "", "generation": 1, "of_operator": False},
-    TriggerJob: {"for_fleet": False},
-    AcquireLease: {"wait_ms": 0, "waiter": ""},
-    BeginRecord: {"keep_long": False},
-    SetBudget: {"offsets": ()},
-    TakeFromLimit: {"wait_max_ms": 0},
-    HoldSharedLimit: {"held_by": "", "identity": ""},
-}
-
-
 def fingerprint_of(command: Command) -> bytes:
     """Return a hash that is equal for a command and its retries."""
-    if placeholders := _VARYING_FIELDS.get(type(command)):
-        command = replace(command, **placeholders)
-    elif type(command) is ApplyFile:
-        command = replace(command, budgets=tuple(replace(each, offsets=()) for each in command.budgets))
-    return blake2b(_ENCODER.encode(omit_added_defaults(command)), digest_size=_FINGERPRINT_BYTES).digest()
+    encoded = _ENCODER.encode(omit_added_defaults(command.normalized()))
+    return blake2b(encoded, digest_size=_FINGERPRINT_BYTES).digest()
 
 
 UNARY = Table(4, list[tuple[UnaryKey, Answer]])

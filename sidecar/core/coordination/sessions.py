@@ -24,7 +24,7 @@ from typing import Annotated, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import AttachSession, DetachSession, OpenSession, RenewSessions
+from sidecar.core.coordination.commands import AttachSession, DetachSession, OpenSession, RenewSessions
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context, reject_at_capacity

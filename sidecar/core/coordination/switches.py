@@ -36,7 +36,7 @@ from typing import Annotated, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import ClearSwitch, SetSwitch, SwitchMode
+from sidecar.core.coordination.commands import ClearSwitch, SetSwitch, SwitchMode
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.agenda import Rank

@@ -20,7 +20,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from sidecar.core.commands import Limits, SetShares
+from sidecar.core.coordination.commands import SetShares
+from sidecar.core.kernel.commands import Limits
 from sidecar.core.kernel.context import FULL_RETRY_DELAY_MS, Context
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Refused

@@ -24,13 +24,14 @@ from sidecar.core.extensions.approvals.approvals import Approvals
 from sidecar.core.extensions.budgets import run_caps
 from sidecar.core.extensions.budgets.budgets import Budgets, Shortage
 from sidecar.core.extensions.budgets.estimates import Estimates
-from sidecar.core.extensions.budgets.spending import NO_SHARE, Share, Spending
+from sidecar.core.extensions.budgets.specification import WhenSpent
+from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import Cost, WhenSpent
+from sidecar.core.kernel.costs import NO_SHARE, UNCAPPED, Cost, Share
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 
@@ -69,7 +70,7 @@ class Gates(Part):
         cap = run_caps.remaining(job.spec, row)
         share = self._spending.estimate(job) if self._budgets.table else NO_SHARE
         if not share.budgets:
-            return NO_SHARE if cap == run_caps.UNCAPPED else Share(cap=cap)
+            return NO_SHARE if cap == UNCAPPED else Share(cap=cap)
         granted = (row.needed if row.may_exceed else share.granted.at_least(row.needed)).at_most(cap)
         need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
         shortage = self._budgets.shortage(job.tenant, (key for key in share.budgets if key not in row.may_exceed), need)

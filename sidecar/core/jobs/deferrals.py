@@ -15,7 +15,7 @@ Older feature levels
 
 from __future__ import annotations
 
-from sidecar.core.commands import DelaySource, FailRun
+from sidecar.core.jobs.commands import DelaySource, FailRun
 from sidecar.core.jobs.occurrence_rows import Occurrence, backoff_ms
 from sidecar.core.jobs.specification import Retry
 

@@ -29,13 +29,13 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core import bounds
-from sidecar.core.commands import ApplyJobs, DefineJob, DeleteJob, JobDefinition
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs import protection
+from sidecar.core.jobs.commands import ApplyJobs, DefineJob, DeleteJob, JobDefinition
 from sidecar.core.jobs.jobs import BY_CODE, Job, Jobs, size_of
 from sidecar.core.jobs.specification import JobSpec, Retry
+from sidecar.core.jobs.specification_checks import specification_problem
 from sidecar.core.jobs.tombstones import Tombstones
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Since
@@ -301,7 +301,7 @@ def _merge(base: JobSpec, present: JobSpec, new: JobSpec, edited: tuple[str, ...
     has such edits, and otherwise ``new``.
     """
     merged = _with_changes(base, present, new, edited)
-    if not bounds.specification_problem(merged):
+    if not specification_problem(merged):
         return merged
     return present if edited else new
 

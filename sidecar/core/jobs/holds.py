@@ -13,9 +13,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.commands import OccurrenceResolution, ResolveOccurrence, SwitchMode
+from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import ProgressKey
 from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.jobs.commands import OccurrenceResolution, ResolveOccurrence
 from sidecar.core.jobs.jobs import Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import (
     IN_DOUBT,

@@ -46,10 +46,11 @@ from typing import Annotated, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import ApplyJobs, DeleteJob, JobDefinition, RollbackJob, SetSwitch, Settlement, SetTzdata
+from sidecar.core.coordination.commands import SetSwitch
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import protection
 from sidecar.core.jobs.approval_policies import notify_of, within_ms_of
+from sidecar.core.jobs.commands import ApplyJobs, DeleteJob, JobDefinition, RollbackJob, Settlement, SetTzdata
 from sidecar.core.jobs.specification import Approval, JobSpec, Mode, Required, Schedule, ScheduleKind
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind

@@ -54,11 +54,12 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from sidecar.core.commands import BackfillJob, FailRun, NameCluster, SettleDue, SwitchMode, TriggerJob
+from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import RecordState
 from sidecar.core.coordination.switches import WORDS as SWITCHED
 from sidecar.core.coordination.switches import Switch, Switches, switched_off
 from sidecar.core.jobs import deferrals, protection
+from sidecar.core.jobs.commands import BackfillJob, FailRun, NameCluster, SettleDue, TriggerJob
 from sidecar.core.jobs.jobs import Job, job_not_found, revision_mismatch
 from sidecar.core.jobs.occurrence_rows import (
     IN_DOUBT,

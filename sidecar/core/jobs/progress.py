@@ -25,9 +25,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.commands import BeginRecord, OwnerLoss, ResolveRecord, SaveStep
+from sidecar.core.coordination.commands import BeginRecord, OwnerLoss, ResolveRecord
 from sidecar.core.coordination.records import Effect, Record, Records, RecordState
 from sidecar.core.coordination.steps import Steps, StoredStep
+from sidecar.core.jobs.commands import SaveStep
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.occurrences import Occurrences

@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import msgspec
 
-from sidecar.core.commands import IdentifyCluster
+from sidecar.core.jobs.commands import IdentifyCluster
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.part import Handlers, Part

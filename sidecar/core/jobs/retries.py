@@ -15,9 +15,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.commands import RetryOccurrence, SwitchMode
+from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.jobs.commands import RetryOccurrence
 from sidecar.core.jobs.holds import occurrence_not_found
 from sidecar.core.jobs.jobs import Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState, Origin, is_canary, progress_key

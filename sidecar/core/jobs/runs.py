@@ -66,31 +66,30 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import (
-    AcknowledgeInterrupt,
-    CheckpointRun,
-    ClaimRun,
-    CompleteRun,
-    DelaySource,
-    DeliverRun,
-    ExtendShare,
-    FailRun,
-    InterruptRun,
-    SaveStep,
-    ServeJobs,
-    SetNodesAway,
-    SwitchMode,
-)
+from sidecar.core.coordination.commands import SetNodesAway, SwitchMode
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import Records, RecordState
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.switches import Switch, Switches
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.extensions.budgets import run_caps
-from sidecar.core.extensions.budgets.spending import NO_SHARE, Share, Spending
+from sidecar.core.extensions.budgets.commands import ExtendShare
+from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.gates import Gates
 from sidecar.core.jobs import deferrals
 from sidecar.core.jobs.assignment import Assignment, Free, needed_limits
+from sidecar.core.jobs.commands import (
+    AcknowledgeInterrupt,
+    CheckpointRun,
+    ClaimRun,
+    CompleteRun,
+    DelaySource,
+    DeliverRun,
+    FailRun,
+    InterruptRun,
+    SaveStep,
+    ServeJobs,
+)
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
@@ -114,7 +113,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.specification import Delivery, HolderLoss, Mode
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Cost, ShareChange
+from sidecar.core.kernel.costs import NO_SHARE, NOTHING, Cost, Share, ShareChange
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.field_bounds import OUTCOME, RETRY_AFTER_MAX_MS
 from sidecar.core.kernel.levels import Since

@@ -19,7 +19,6 @@ import msgspec
 
 from sidecar.core.kernel.levels import Since
 
-JOB_NAME_BYTES_MAX = 128
 TEXT_BYTES_MAX = 256  # for the owner, the time zone and the cron expression
 URL_BYTES_MAX = 1_024
 PAYLOAD_BYTES_MAX = 65_536

@@ -16,8 +16,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from sidecar.core.commands import DefineJob, DeleteJob
 from sidecar.core.coordination.requests import fingerprint_of
+from sidecar.core.jobs.commands import DefineJob, DeleteJob
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.ordering import Key

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
-from sidecar.core.commands import Limits, Stamp
 from sidecar.core.kernel.agenda import Agenda
+from sidecar.core.kernel.commands import Limits, Stamp
 from sidecar.core.kernel.event_history import EventHistory
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.identity import Author

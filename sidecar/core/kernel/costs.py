@@ -1,4 +1,4 @@
-"""Amounts of money and model tokens, and budget definitions. These structs are written to the log and snapshots."""
+"""Amounts of money and model tokens, and what a run may spend. These structs are written to the log and snapshots."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Annotated
 import msgspec
 
 from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.ordering import Key
 
 AMOUNT_MAX = 10**15
 # A sum that would exceed this value is capped at it, so that every amount fits into 64 bits.
@@ -58,6 +59,27 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 NOTHING = Cost()
 
+UNCAPPED = Cost(SUM_MAX, SUM_MAX)
+
+
+class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The amount that a run may spend from its budgets. The amounts are totals, and ``granted`` includes ``spent``."""
+
+    budgets: tuple[Key, ...] = ()
+    granted: Cost = NOTHING
+    spent: Cost = NOTHING
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    # The most that the job's own cap lets the run spend, and whether it denied the last extension (run_caps.py).
+    cap: Annotated[Cost, Since(3)] = UNCAPPED
+    cap_reached: Annotated[bool, Since(3)] = False
+
+    @property
+    def held(self) -> Cost:
+        return self.granted - self.spent
+
+
+NO_SHARE = Share()
+
 
 class ShareChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The state of a run's allowance after its budgets have changed (coverage.py)."""
@@ -67,44 +89,6 @@ class ShareChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     allowed: Cost | None = None
     # True if the allowance was withdrawn, and the holder has sent no request since.
     unconfirmed: bool = False
-
-
-@unique
-class Window(IntEnum):
-    HOUR = 1
-    DAY = 2
-    MONTH = 3
-
-
-@unique
-class WhenSpent(IntEnum):
-    """The policy for a job whose budget is exhausted.
-
-    If several of the job's budgets are exhausted, the policy with the lowest number applies.
-    """
-
-    SKIP = 1
-    WAIT = 2
-    ASK = 3
-
-
-class Cap(msgspec.Struct, frozen=True, array_like=True):
-    unit: Unit
-    window: Window
-    amount: int
-
-
-class BudgetSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    caps: tuple[Cap, ...]
-    zone: str = "UTC"
-    parent: str = ""
-    all_jobs: bool = False
-    when_spent: WhenSpent = WhenSpent.WAIT
-    default_estimate: Cost = NOTHING
-    owner: str = ""
-    runbook_url: str = ""
-    # The webhook URL or job that is asked to approve overspending.
-    notify: Annotated[str, Since(3)] = ""
 
 
 def format_change(before: Cost, after: Cost) -> str:
@@ -120,3 +104,10 @@ def format_amount(unit: int, amount: int) -> str:
         return f"{amount:,} token{'' if amount == 1 else 's'}"
     whole, micros = divmod(amount, MICROS)
     return f"${whole:,}" + (f".{micros:06}".rstrip("0").ljust(3, "0") if micros else "")
+
+
+def costs_problem(*costs: Cost | None) -> str | None:
+    for cost in costs:
+        if cost is not None and not (0 <= cost.usd_micros <= AMOUNT_MAX and 0 <= cost.tokens <= AMOUNT_MAX):
+            return f"amounts must be 0 to {AMOUNT_MAX}"
+    return None

@@ -1,13 +1,11 @@
 """The size limits and ranges of command fields, and the annotated types that carry them.
 
-The services quote these bounds in their error messages, and bounds.py enforces them inside the state machine.
+The services quote these bounds in their error messages, and the state machine enforces them again (commands.py).
 """
 
 from __future__ import annotations
 
 from typing import Annotated, NamedTuple
-
-from sidecar.core.jobs.specification import JOB_NAME_BYTES_MAX
 
 TTL_MIN_MS, TTL_MAX_MS, TTL_DEFAULT_MS = 500, 3_600_000, 15_000
 DISCONNECT_GRACE_DEFAULT_MS = 1_000
@@ -20,6 +18,7 @@ RETENTION_MIN_MS, RETENTION_MAX_MS, RETENTION_DEFAULT_MS = 1_000, 90 * 86_400_00
 # because duplicate messages about payments and emails can arrive days later.
 RETENTION_LONG_MS = 30 * 86_400_000
 NAME_BYTES_MAX = 256
+JOB_NAME_BYTES_MAX = 128
 KEY_BYTES_MAX = 512
 TENANT_BYTES_MAX = 64
 REQUEST_ID_BYTES_MAX = 128
@@ -39,6 +38,7 @@ DUE_MAX = 1_000
 BACKFILL_MAX = 1_000
 SERVED_JOBS_MAX, SLOTS_MAX = 1_000, 1_000
 SHARES_MAX = 32
+NODES_MAX = 64
 TRUSTED_MAX = 100
 DETAIL_BYTES_MAX = 4_096
 NOT_KEPT_BYTES_MAX = 256
@@ -91,3 +91,37 @@ CHECKPOINT = OUTCOME = Bound(0, 16_384, later=((2, KEPT_BYTES_MAX),))  # the che
 Payload = Annotated[bytes, RESULT]
 Checkpoint = Annotated[bytes, CHECKPOINT]
 Outcome = Annotated[bytes, OUTCOME]
+
+
+Check = tuple[str, int, int]  # a field's name, and its lowest and highest value or size
+
+
+def fits(text: str, low: int, high: int) -> bool:
+    """Return whether a string's UTF-8 size is in bounds. Encode it only if its length in characters is inconclusive."""
+    length = len(text)
+    return low <= length and (length * 4 <= high or (length <= high and len(text.encode()) <= high))
+
+
+def texts_problem(row: object, where: str, checks: tuple[Check, ...]) -> str | None:
+    for name, low, high in checks:
+        text = getattr(row, name)
+        if not fits(text, low, high) or (low and not text.strip()):
+            return f"{where}{name} must be {low} to {high} bytes of UTF-8, and not blank"
+    return None
+
+
+def numbers_problem(row: object, where: str, checks: tuple[Check, ...]) -> str | None:
+    for name, low, high in checks:
+        if not low <= getattr(row, name) <= high:
+            return f"{where}{name} must be {low} to {high}"
+    return None
+
+
+def labels_problem(labels: tuple[tuple[str, str], ...], count_max: int) -> str | None:
+    high = INFO_FIELD_BYTES_MAX
+    fit = len(labels) <= count_max and all(fits(key, 1, high) and fits(value, 0, high) for key, value in labels)
+    return None if fit else f"labels must be at most {count_max}, each bounded"
+
+
+def operator_problem(session: str, actor: str, reason: str) -> str | None:
+    return None if session or (actor and reason) else "an operator must give actor and reason"

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.extensions.budgets.budgets import Shortage
+from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
-from sidecar.core.kernel.costs import WhenSpent
 from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
 from sidecar.core.wiring import CLUSTER_ACTOR

@@ -7,8 +7,9 @@ from typing import Any
 from tenure.v1 import budget_pb2, job_pb2
 
 from sidecar.core.extensions.budgets import windows
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.jobs import specification as s
-from sidecar.core.kernel.costs import AMOUNT_MAX, NOTHING, BudgetSpec, Cap, Cost, Unit, WhenSpent, Window
+from sidecar.core.kernel.costs import AMOUNT_MAX, NOTHING, Cost, Unit
 from sidecar.scheduling import zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem

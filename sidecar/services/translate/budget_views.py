@@ -9,12 +9,13 @@ from tenure.v1 import budget_pb2, job_pb2
 
 from sidecar.core.extensions.budgets import overruns
 from sidecar.core.extensions.budgets.budgets import Budget
-from sidecar.core.extensions.budgets.run_caps import OPTIONS, UNCAPPED
+from sidecar.core.extensions.budgets.run_caps import OPTIONS
 from sidecar.core.extensions.budgets.run_costs import RunCost
+from sidecar.core.extensions.budgets.specification import Cap
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.runs import Run
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.kernel.costs import NOTHING, Cap, Cost, Unit, format_amount
+from sidecar.core.kernel.costs import NOTHING, UNCAPPED, Cost, Unit, format_amount
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.machine import Machine
 from sidecar.services.translate.budget_specs import budget_message, cap_message, cost_message

@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 from tenure.v1 import job_pb2
 
-from sidecar.core import bounds
 from sidecar.core.jobs import specification as s
+from sidecar.core.jobs import specification_checks as bounds
 from sidecar.core.jobs.specification import JobSpec, Retry, Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.costs import AMOUNT_MAX

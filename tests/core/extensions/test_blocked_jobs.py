@@ -4,10 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from sidecar.core import commands as c
+from sidecar.core.extensions.budgets.specification import WhenSpent, Window
 from sidecar.core.extensions.notifications.blocked_jobs import LONG_WAIT_MS
 from sidecar.core.extensions.notifications.webhooks import BY_HOOK
 from sidecar.core.jobs.specification import HookTargets, Overlap
-from sidecar.core.kernel.costs import Cost, WhenSpent, Window
+from sidecar.core.kernel.costs import Cost
 from tests.core.cost_world import HOUR_MS, CostWorld, usd
 from tests.core.job_world import EPOCH_MS, WHO, World
 

@@ -3,8 +3,9 @@
 import pytest
 
 from sidecar.core import commands as c
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.jobs.specification import HookTargets
-from sidecar.core.kernel.costs import BudgetSpec, Cap, Cost, Unit, Window
+from sidecar.core.kernel.costs import Cost, Unit
 from tests.core.cost_world import HOUR_MS, CostWorld, usd
 from tests.core.job_world import WHO
 

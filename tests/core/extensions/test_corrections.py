@@ -4,8 +4,9 @@ import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.extensions.budgets import run_caps, run_costs
+from sidecar.core.extensions.budgets.specification import WhenSpent, Window
 from sidecar.core.jobs.specification import Retry
-from sidecar.core.kernel.costs import Cost, WhenSpent, Window
+from sidecar.core.kernel.costs import Cost
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.results import Done, Reason
 from tests.core.cost_world import CostWorld, usd

@@ -9,8 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sidecar.core import commands as c
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.jobs.specification import Decision, Overlap
-from sidecar.core.kernel.costs import NOTHING, BudgetSpec, Cap, Cost, Unit, WhenSpent, Window
+from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.results import Refused
 from sidecar.services.translate.budget_views import run_share

@@ -3,8 +3,9 @@
 import pytest
 
 from sidecar.core import commands as c
+from sidecar.core.extensions.budgets.specification import WhenSpent, Window
 from sidecar.core.jobs.specification import Decision
-from sidecar.core.kernel.costs import Unit, WhenSpent, Window
+from sidecar.core.kernel.costs import Unit
 from tests.core.cost_world import HOUR_MS, CostWorld, usd
 from tests.core.job_world import EPOCH_MS, WHO
 

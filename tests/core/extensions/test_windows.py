@@ -5,8 +5,8 @@ from datetime import datetime
 from hypothesis import given
 from hypothesis import strategies as st
 
+from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.windows import DAY_MS, HOUR_MS, UTC, around
-from sidecar.core.kernel.costs import Window
 from sidecar.scheduling import zones
 from sidecar.services.translate.budget_specs import offsets_of
 

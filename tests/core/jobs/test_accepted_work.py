@@ -4,10 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from sidecar.core import commands as c
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
 from sidecar.core.jobs.specification import Approval, Decision, Overlap, Required, Retry, Schedule, ScheduleKind
 from sidecar.core.kernel import results
-from sidecar.core.kernel.costs import BudgetSpec, Cap, Unit, WhenSpent, Window
+from sidecar.core.kernel.costs import Unit
 from tests.core.job_world import DAY_MS, EPOCH_MS, WHO, World
 
 DUE_MS = EPOCH_MS + 10_000

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from sidecar.core import bounds
 from sidecar.core import commands as c
 from sidecar.core.jobs import specification as s
+from sidecar.core.jobs import specification_checks as bounds
 from sidecar.core.kernel.levels import LEVEL
 
 SPEC = s.JobSpec(
@@ -115,7 +115,7 @@ def settlement(**changes: Any) -> c.Settlement:
 
 
 def problem(*settlements: c.Settlement) -> str | None:
-    return bounds.problem(c.Request(command=c.SettleDue(settlements=settlements)), LEVEL)
+    return c.Request(command=c.SettleDue(settlements=settlements)).problem(LEVEL)
 
 
 def test_a_settlement_that_fits() -> None:
@@ -171,4 +171,4 @@ def test_a_settlement_that_does_not(changes: dict[str, Any]) -> None:
     ],
 )
 def test_commands_about_jobs_and_switches(command: c.Command, fits: bool) -> None:
-    assert (bounds.problem(c.Request(command=command), LEVEL) is None) == fits
+    assert (c.Request(command=command).problem(LEVEL) is None) == fits

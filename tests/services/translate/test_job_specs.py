@@ -12,8 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tenure.v1 import job_pb2, switch_pb2
 
-from sidecar.core import bounds, commands
+from sidecar.core import commands
 from sidecar.core.jobs import specification as s
+from sidecar.core.jobs import specification_checks as bounds
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import ApiError
 from sidecar.services.translate import job_specs

@@ -24,7 +24,10 @@ from typing import Annotated, Any
 
 import msgspec
 
-from sidecar.core.commands import ApplyFile, ApplyJobs, ClearSwitch, Command, NoteAct, SetSwitch
+from sidecar.core.coordination.commands import ClearSwitch, SetSwitch
+from sidecar.core.extensions.access.commands import NoteAct
+from sidecar.core.jobs.commands import ApplyJobs
+from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import format_change
 from sidecar.core.kernel.identity import Author, Role
@@ -106,7 +109,7 @@ def capacity_of(section: Section) -> int:
 
 def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
     """Return the names of the jobs that a command defines."""
-    inner = command.jobs if isinstance(command, ApplyFile) else command
+    inner = command if isinstance(command, ApplyJobs) else getattr(command, "jobs", None)  # a file wraps it
     names: dict[str, list[str]] = {}
     for job in inner.jobs if isinstance(inner, ApplyJobs) else ():
         names.setdefault(job.tenant, []).append(job.name)

@@ -23,8 +23,8 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import MakeToken, RevokeToken
 from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.extensions.access.commands import MakeToken, RevokeToken
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Since

@@ -32,7 +32,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from sidecar.core.commands import AddApprovalLink, DecideApproval, TrustApprovalTarget
+from sidecar.core.extensions.approvals.commands import AddApprovalLink, DecideApproval, TrustApprovalTarget
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.jobs.approval_policies import DEFAULT_POLICY, notify_of, policy_for_change
 from sidecar.core.jobs.jobs import Job, Jobs, job_not_found

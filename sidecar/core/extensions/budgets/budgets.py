@@ -23,13 +23,14 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import RaiseBudget, SetBudget
 from sidecar.core.extensions.budgets import overruns, windows
+from sidecar.core.extensions.budgets.commands import RaiseBudget, SetBudget
 from sidecar.core.extensions.budgets.overruns import Overruns
 from sidecar.core.extensions.budgets.portions import PORTIONS, Booked, Portions
+from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.kernel.context import Context, reject_at_capacity
-from sidecar.core.kernel.costs import NOTHING, SUM_MAX, BudgetSpec, Cap, Cost, Unit, Window, format_amount
+from sidecar.core.kernel.costs import NOTHING, SUM_MAX, Cost, Unit, format_amount
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part

@@ -17,16 +17,17 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.commands import SettleRun
 from sidecar.core.extensions.budgets.budgets import Budgets
+from sidecar.core.extensions.budgets.commands import SettleRun
 from sidecar.core.extensions.budgets.estimates import Estimates
 from sidecar.core.extensions.budgets.portions import Booked, Portion
 from sidecar.core.extensions.budgets.run_costs import Charge, Correction, RunCost, RunCosts
+from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Cost, Unit, Window
+from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Refused, RunCorrected
 

@@ -26,13 +26,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sidecar.core.commands import ExtendShare
 from sidecar.core.extensions.budgets.budgets import Budget, Budgets
+from sidecar.core.extensions.budgets.commands import ExtendShare
+from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.runs import Run, Runs
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Cost, ShareChange, Unit, Window
+from sidecar.core.kernel.costs import NOTHING, Cost, ShareChange, Unit
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Refused, ShareExtended

@@ -14,7 +14,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from sidecar.core.kernel.costs import NOTHING, Cost, Window
+from sidecar.core.extensions.budgets.specification import Window
+from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.snapshot import Table
 

@@ -14,9 +14,8 @@ from __future__ import annotations
 
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.kernel.costs import SUM_MAX, Cost, Unit, format_amount
+from sidecar.core.kernel.costs import SUM_MAX, UNCAPPED, Cost, Unit, format_amount
 
-UNCAPPED = Cost(SUM_MAX, SUM_MAX)
 OPTIONS = {Unit.USD_MICROS: "max_cost_micros", Unit.TOKENS: "max_tokens"}
 OVER_CAP = "over_cap"
 

@@ -24,11 +24,12 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.extensions.budgets.portions import Booked, Portion, corrected_portion
+from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.windows import DAY_MS
 from sidecar.core.jobs.occurrence_rows import TIMELINE_MAX, OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Cost, Unit, Window
+from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part

@@ -21,48 +21,24 @@ Older feature levels
 
 from __future__ import annotations
 
-from typing import Annotated
-
-import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import ExtendShare
 from sidecar.core.extensions.budgets.budgets import Budgets, Shortage
+from sidecar.core.extensions.budgets.commands import ExtendShare
 from sidecar.core.extensions.budgets.corrections import Corrections
 from sidecar.core.extensions.budgets.estimates import Estimates
-from sidecar.core.extensions.budgets.run_caps import UNCAPPED
 from sidecar.core.extensions.budgets.run_costs import Charge
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Cost
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.costs import NOTHING, Cost, Share
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 
 # A run that requests a larger allowance may get a spare amount on top of what it needs. The spare amount is at most the
 # remaining budget divided by SPARE_PART.
 SPARE_PART = 4
-
-
-class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The amount that a run may spend from its budgets. The amounts are totals, and ``granted`` includes ``spent``."""
-
-    budgets: tuple[Key, ...] = ()
-    granted: Cost = NOTHING
-    spent: Cost = NOTHING
-    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
-    # The most that the job's own cap lets the run spend, and whether it denied the last extension (run_caps.py).
-    cap: Annotated[Cost, Since(3)] = UNCAPPED
-    cap_reached: Annotated[bool, Since(3)] = False
-
-    @property
-    def held(self) -> Cost:
-        return self.granted - self.spent
-
-
-NO_SHARE = Share()
 
 
 class Spending(Part):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from itertools import pairwise
 
-from sidecar.core.kernel.costs import Window
+from sidecar.core.extensions.budgets.specification import Window
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 OFFSETS_MAX = 200

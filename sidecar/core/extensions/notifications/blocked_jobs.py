@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.extensions.budgets.budgets import Shortage
+from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.extensions.notifications.webhooks import Hooks
 from sidecar.core.jobs.approval_policies import notify_of
 from sidecar.core.jobs.assignment import needed_limits
@@ -32,7 +33,6 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs import Runs
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import WhenSpent
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table

@@ -25,11 +25,12 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.extensions.budgets.budgets import Budget, Budgets, Shortage
+from sidecar.core.extensions.budgets.specification import Cap, Window
 from sidecar.core.extensions.notifications.notifications import BUDGET_EXHAUSTED, BUDGET_RECOVERED, BUDGET_WARNING, Told
 from sidecar.core.extensions.notifications.webhooks import Hooks, is_job
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import Cap, Unit, Window, format_amount
+from sidecar.core.kernel.costs import Unit, format_amount
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table

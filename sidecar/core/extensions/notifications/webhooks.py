@@ -31,9 +31,9 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import HookTried, MessageTried, SetHooks, TellLate
 from sidecar.core.coordination.tenants import NOTIFICATIONS_KIND, Tenants
 from sidecar.core.extensions.notifications.alerts import Alerts
+from sidecar.core.extensions.notifications.commands import HookTried, MessageTried, SetHooks, TellLate
 from sidecar.core.extensions.notifications.notifications import (
     BUDGET_RECOVERED,
     FAILED,

@@ -19,12 +19,13 @@ from itertools import count
 
 import msgspec
 
-from sidecar.core.commands import LeaveLimit, RequestKey, TakeFromLimit
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.jobs.jobs import Jobs
+from sidecar.core.jobs.limits.commands import LeaveLimit, TakeFromLimit
 from sidecar.core.jobs.limits.shared_limits import STEP_MS, SharedLimits
 from sidecar.core.jobs.runs import Runs
 from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.commands import RequestKey
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.ordering import Key, Sorted

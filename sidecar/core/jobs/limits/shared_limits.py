@@ -32,7 +32,7 @@ from typing import Annotated, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.commands import HoldSharedLimit, SetSharedLimit, TakeFromLimit
+from sidecar.core.jobs.limits.commands import HoldSharedLimit, SetSharedLimit, TakeFromLimit
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.identity import Role, describe_author

@@ -1,0 +1,356 @@
+"""The commands for sessions, leases, idempotency records, switches and quotas."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated, Self
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.kernel import field_bounds as bounds
+from sidecar.core.kernel.commands import Command
+from sidecar.core.kernel.field_bounds import (
+    Actor,
+    Bound,
+    Error,
+    Fingerprint,
+    Info,
+    JobName,
+    Key,
+    Metadata,
+    Name,
+    Payload,
+    SessionId,
+    Tenant,
+    Why,
+)
+from sidecar.core.kernel.levels import Since
+
+
+class OpenSession(Command, frozen=True, tag=10):
+    GROWS = True
+    REQUIRED = ("tenant", "suffix")
+
+    tenant: Tenant
+    # The random end of the new session's id, chosen by the proposing sidecar. A retry may have another suffix and still
+    # counts as the same request.
+    suffix: Info
+    agent: Info = ""
+    version: Info = ""
+    host: Info = ""
+    labels: tuple[tuple[str, str], ...] = ()
+    ttl_ms: Annotated[int, Bound(bounds.TTL_MIN_MS, bounds.TTL_MAX_MS)] = bounds.TTL_DEFAULT_MS
+    disconnect_grace_ms: Annotated[int, Bound(0, bounds.TTL_MAX_MS)] = bounds.DISCONNECT_GRACE_DEFAULT_MS
+    # The stream that carries the session, and the sidecar that serves the stream. Both are empty if unary calls keep
+    # the session alive. A retry may have other values and still counts as the same request.
+    connection: Name = ""
+    node: Name = ""
+    # The client's number for the stream that opens the session (see AttachSession). A retry arrives on a new stream
+    # with a higher number, and still counts as the same request.
+    generation: Annotated[int, Bound(0, bounds.COUNT_MAX)] = 1
+    # True if the caller has at least the operator role. Agents cannot use such a session.
+    of_operator: Annotated[bool, Since(3)] = False
+
+    def normalized(self) -> Self:
+        return replace(self, suffix="", connection="", node="", generation=1, of_operator=False)
+
+    def problem(self) -> str | None:
+        if self.disconnect_grace_ms > self.ttl_ms:
+            return "disconnect_grace_ms must be at most ttl_ms"
+        return bounds.labels_problem(self.labels, bounds.LABELS_MAX)
+
+
+class RenewSessions(Command, frozen=True, tag=11):
+    """Renew a batch of sessions. A session that has already ended stays ended, and is listed in the result."""
+
+    REPEATABLE = True
+
+    sessions: tuple[str, ...]
+    # For each session, the stream on which its keepalive arrived, or "" for a unary call. The tuple may also be empty.
+    #
+    # A keepalive is ignored if its stream no longer carries the session. Otherwise a late keepalive could extend a
+    # deadline that was shortened because the stream broke. A unary call always renews the session, because it proves
+    # that the agent is alive.
+    connections: tuple[str, ...] = ()
+
+    def problem(self) -> str | None:
+        matched = not self.connections or len(self.connections) == len(self.sessions)
+        return None if matched else "connections must be empty or as many as sessions"
+
+
+class AttachSession(Command, frozen=True, tag=12):
+    """Move a session to a new stream, and renew it. A later detach of the previous stream has no effect."""
+
+    REPEATABLE = True
+    REQUIRED = ("connection",)
+
+    tenant: Tenant
+    session: SessionId
+    connection: Name
+    node: Name
+    # The client numbers the streams of a session, starting at 1 for the stream that opened it. An attach with an
+    # outdated number is rejected, because it would move the session back to a dead stream. 0 skips this check.
+    generation: Annotated[int, Bound(0, bounds.COUNT_MAX)] = 0
+
+
+class DetachSession(Command, frozen=True, tag=13):
+    """Report a broken stream, which shortens the session's deadline to its disconnect grace period.
+
+    The command has no effect if another stream has attached in the meantime.
+    """
+
+    REPEATABLE = True
+
+    session: SessionId
+    connection: Name
+    # True if the agent may not have noticed that the stream ended. Such an agent relies on its leases until its TTL has
+    # passed, so the session's deadline is not shortened. The session receives no more work.
+    agent_unaware: Annotated[bool, Since(2)] = False
+
+
+class CloseSession(Command, frozen=True, tag=14):
+    tenant: Tenant
+    session: SessionId
+
+
+class SetNodesAway(Command, frozen=True, tag=15):
+    """Set the nodes that the leader has lost contact with.
+
+    Sessions on these nodes receive no work, because the work could not reach them. Their deadlines are not shortened,
+    because an agent on a partitioned node still relies on its leases.
+    """
+
+    LEVEL = 2
+    REPEATABLE = IS_DUTY = True
+
+    nodes: tuple[str, ...]
+
+    def problem(self) -> str | None:
+        valid = len(self.nodes) <= bounds.NODES_MAX and all(
+            bounds.fits(node, 1, bounds.NAME_BYTES_MAX) for node in self.nodes
+        )
+        return None if valid else f"nodes must be at most {bounds.NODES_MAX} names"
+
+
+class AcquireLease(Command, frozen=True, tag=20):
+    GROWS = True
+    REQUIRED = ("tenant", "name")
+
+    tenant: Tenant
+    name: Name
+    session: SessionId
+    capacity: Annotated[int, Bound(1, bounds.CAPACITY_MAX)] = 1
+    # How long the caller stays queued, counted from the batch's timestamp. 0 tries once without queueing.
+    wait_ms: Annotated[int, Bound(0, bounds.WAIT_MAX_MS)] = 0
+    priority: Annotated[int, Bound(bounds.PRIORITY_MIN, bounds.PRIORITY_MAX)] = 0
+    lock_delay_ms: Annotated[int, Bound(0, bounds.LOCK_DELAY_MAX_MS)] = 0
+    metadata: Metadata = ""
+    # A name for this call, so that CancelWait undoes only this call's wait or grant. Required when wait_ms > 0.
+    #
+    # A retry has a new ``waiter`` and a smaller ``wait_ms``, but still counts as the same request. It takes over the
+    # original call's queue position or grant.
+    waiter: Name = ""
+
+    def normalized(self) -> Self:
+        return replace(self, wait_ms=0, waiter="")
+
+    def problem(self) -> str | None:
+        return "waiter is required when wait_ms is over 0" if self.wait_ms and not self.waiter else None
+
+
+class CancelWait(Command, frozen=True, tag=21):
+    """Remove a waiter from the queue, or release the lease if that waiter has been granted it in the meantime.
+
+    The cached result of the cancelled request is dropped too, so a retry counts as a new request.
+    """
+
+    REPEATABLE = True
+
+    tenant: Tenant
+    name: Name
+    session: SessionId
+    waiter: Name
+
+
+class ReleaseLease(Command, frozen=True, tag=22):
+    tenant: Tenant
+    name: Name
+    token: int
+    # Empty if an operator releases the lease. The operator must then give an actor and a reason.
+    session: SessionId = ""
+    actor: Actor = ""
+    reason: Why = ""
+
+    def problem(self) -> str | None:
+        return bounds.operator_problem(self.session, self.actor, self.reason)
+
+
+class TransferLease(Command, frozen=True, tag=23):
+    tenant: Tenant
+    name: Name
+    token: int
+    to_session: SessionId
+    session: SessionId = ""
+    actor: Actor = ""
+    reason: Why = ""
+
+    def problem(self) -> str | None:
+        return bounds.operator_problem(self.session, self.actor, self.reason)
+
+
+class OwnerLoss(IntEnum):
+    RETRY = 1
+    UNKNOWN = 2
+
+
+class Placement(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """The place of an effect in its handler (progress.py). Only clients interpret ``key_definition`` and ``inside``."""
+
+    decorated: bool = False
+    key_definition: str = ""
+    inside: str = ""
+    # If the effect is held without having started, the key of the earlier effect that it may repeat.
+    stands_for: str = ""
+
+
+NO_PLACEMENT = Placement()
+
+
+_PLACEMENT: tuple[bounds.Check, ...] = (
+    ("key_definition", 0, bounds.KEY_DEFINITION_BYTES_MAX),
+    ("inside", 0, bounds.INSIDE_BYTES_MAX),
+    ("stands_for", 0, bounds.KEY_BYTES_MAX),
+)
+
+
+class BeginRecord(Command, frozen=True, tag=30):
+    GROWS = True
+    REQUIRED = ("tenant", "key")
+
+    tenant: Tenant
+    key: Key
+    session: SessionId
+    fingerprint: Fingerprint = b""
+    owner_loss: OwnerLoss = OwnerLoss.RETRY
+    retention_ms: Annotated[int, Bound(bounds.RETENTION_MIN_MS, bounds.RETENTION_MAX_MS)] = bounds.RETENTION_DEFAULT_MS
+    # An optional lease whose fencing token must be current both when the attempt begins and when it completes.
+    fence_lease: Name = ""
+    fence_token: int = 0
+    # True if the caller chose no retention. The record is then kept longer if the table has plenty of capacity. This
+    # field is ignored when a retry is compared with the original request.
+    keep_long: Annotated[bool, Since(2)] = False
+    # A readable name for the work. Operators see it if a run of a job began the record (see progress.py).
+    name: Annotated[str, Since(3), Bound(0, bounds.INFO_FIELD_BYTES_MAX)] = ""
+    detail: Annotated[str, Since(3), Bound(0, bounds.NAME_BYTES_MAX)] = ""
+    placement: Annotated[Placement, Since(4)] = NO_PLACEMENT
+
+    def normalized(self) -> Self:
+        return replace(self, keep_long=False)
+
+    def problem(self) -> str | None:
+        return bounds.texts_problem(self.placement, "placement.", _PLACEMENT)
+
+
+class CompleteRecord(Command, frozen=True, tag=31):
+    tenant: Tenant
+    key: Key
+    session: SessionId
+    attempt: int
+    result: Payload = b""
+
+
+class FailRecord(Command, frozen=True, tag=32):
+    tenant: Tenant
+    key: Key
+    session: SessionId
+    attempt: int
+    retryable: bool
+    error: Error = ""
+    # True if the work was done but its result cannot be stored. ``error`` explains why.
+    took_effect: Annotated[bool, Since(2)] = False
+    # True if the caller does not know whether the effect happened.
+    in_doubt: Annotated[bool, Since(3)] = False
+    # True if no attempt at the effect can have happened. It counts only if the record becomes retryable.
+    rejected: Annotated[bool, Since(4)] = False
+
+
+class Resolution(IntEnum):
+    COMPLETED = 1
+    FAILED = 2
+    RETRY = 3
+    FORGET = 4
+
+
+class ResolveRecord(Command, frozen=True, tag=33):
+    REQUIRED = ("actor", "reason")
+
+    tenant: Tenant
+    key: Key
+    attempt: int
+    resolution: Resolution
+    result: Payload = b""
+    error: Error = ""
+    actor: Actor = ""
+    reason: Why = ""
+    new_path: Annotated[bool, Since(4)] = False
+
+
+class SwitchMode(IntEnum):
+    """Switch modes, from the weakest to the strongest."""
+
+    PAUSE = 1
+    DRAIN = 2
+    KILL = 3
+
+
+class SetSwitch(Command, frozen=True, tag=60):
+    """Pause, drain or kill a job, a whole tenant (``job`` is empty), or the fleet (``tenant`` is empty too)."""
+
+    mode: SwitchMode
+    REQUIRED = ("actor", "reason")
+
+    actor: Actor
+    reason: Why
+    tenant: Tenant = ""
+    job: JobName = ""
+    # 0 keeps the switch active until it is cleared.
+    expires_after_ms: Annotated[int, Bound(0, bounds.SWITCH_EXPIRY_MAX_MS)] = 0
+    # The id of an active switch. If set, the command only replaces that switch's reason.
+    reason_for: Annotated[Name, Since(2)] = ""
+
+    def problem(self) -> str | None:
+        if self.job and not self.tenant:
+            return "a job's switch must name its tenant"
+        if 0 < self.expires_after_ms < bounds.SWITCH_EXPIRY_MIN_MS:
+            return f"expires_after_ms must be 0, or {bounds.SWITCH_EXPIRY_MIN_MS} to {bounds.SWITCH_EXPIRY_MAX_MS}"
+        return None
+
+
+class ClearSwitch(Command, frozen=True, tag=61):
+    REQUIRED = ("switch", "actor", "reason")
+
+    # The tenant that the switch belongs to. Empty for a fleet switch.
+    tenant: Tenant
+    switch: Name
+    actor: Actor
+    reason: Why
+
+
+class SetShares(Command, frozen=True, tag=80):
+    """Set a tenant's quotas. Tenant "" sets the default quotas for tenants that have none of their own."""
+
+    LEVEL = 2
+    REQUIRED = ("actor", "reason")
+
+    tenant: Tenant
+    # (kind, maximum) pairs, with kinds from tenants.KINDS. If empty, the tenant falls back to the default quotas.
+    most: tuple[tuple[str, int], ...]
+    actor: Actor
+    reason: Why
+
+    def problem(self) -> str | None:
+        valid = len(self.most) <= bounds.SHARES_MAX and all(
+            bounds.fits(kind, 1, bounds.NAME_BYTES_MAX) and 0 <= most <= bounds.COUNT_MAX for kind, most in self.most
+        )
+        return None if valid else f"most must be at most {bounds.SHARES_MAX} kinds, each with a number from 0 on"

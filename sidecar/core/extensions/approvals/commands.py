@@ -1,0 +1,46 @@
+"""The commands for approvals."""
+
+from __future__ import annotations
+
+from sidecar.core.jobs.specification import Decision
+from sidecar.core.kernel.commands import Command
+from sidecar.core.kernel.field_bounds import Actor, Fingerprint, JobName, Name, Tenant, Why
+
+
+class DecideApproval(Command, frozen=True, tag=97):
+    LEVEL = 2
+    REQUIRED = ("actor",)
+
+    tenant: Tenant
+    approval: Name
+    decision: Decision
+    actor: Actor
+    reason: Why = ""
+    # True if the caller may act for all tenants.
+    for_fleet: bool = False
+
+
+class AddApprovalLink(Command, frozen=True, tag=98):
+    LEVEL = 2
+    REQUIRED = ("actor",)
+
+    tenant: Tenant
+    approval: Name
+    digest: Fingerprint
+    actor: Actor
+    reason: Why = ""
+    # True if the caller may act for all tenants.
+    for_fleet: bool = False
+
+
+class TrustApprovalTarget(Command, frozen=True, tag=107):
+    """Let a job's ``approval.notify`` receive approval links, if it equals ``notify``."""
+
+    LEVEL = 3
+    REQUIRED = ("tenant", "name", "notify", "actor")
+
+    tenant: Tenant
+    name: JobName
+    notify: Why
+    actor: Actor
+    reason: Why = ""

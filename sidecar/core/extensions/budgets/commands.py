@@ -1,0 +1,122 @@
+"""The commands for budgets and the costs of runs."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import Annotated, Self
+
+from msgspec.structs import replace
+
+from sidecar.core.extensions.budgets import windows
+from sidecar.core.extensions.budgets.specification import BudgetSpec
+from sidecar.core.extensions.budgets.windows import UTC, Offsets
+from sidecar.core.jobs import specification
+from sidecar.core.kernel import field_bounds as bounds
+from sidecar.core.kernel.commands import Command
+from sidecar.core.kernel.costs import NOTHING, Cost, costs_problem
+from sidecar.core.kernel.field_bounds import Actor, Bound, Name, SessionId, Tenant, Why
+from sidecar.core.kernel.levels import Since
+
+
+class SetBudget(Command, frozen=True, tag=93):
+    """Create or change a budget, or remove it if ``spec`` is None."""
+
+    LEVEL = 2
+    GROWS = True
+    REQUIRED = ("name", "actor")
+
+    tenant: Tenant
+    name: Name
+    spec: BudgetSpec | None
+    actor: Actor
+    reason: Why = ""
+    source: Name = ""
+    # The UTC offsets of the budget's time zone, as computed by the proposing sidecar. A retry may have other offsets
+    # and still counts as the same request.
+    offsets: Offsets = UTC
+
+    def normalized(self) -> Self:
+        return replace(self, offsets=())
+
+    def problem(self) -> str | None:
+        spec, offsets = self.spec, self.offsets
+        if spec is None:
+            return None
+        if not spec.caps or len({(cap.unit, cap.window): None for cap in spec.caps}) < len(spec.caps):
+            return "caps must be at least one, and at most one for each unit and window"
+        if not 1 <= len(offsets) <= windows.OFFSETS_MAX or any(a[0] >= b[0] for a, b in pairwise(offsets)):
+            return f"offsets must be 1 to {windows.OFFSETS_MAX}, in order"
+        if not all(
+            0 <= from_ms <= specification.WALL_MAX_MS and abs(ahead_ms) < windows.DAY_MS
+            for from_ms, ahead_ms in offsets
+        ):
+            return "each offset must be less than a day"
+        texts = tuple(
+            (name, 0, specification.URL_BYTES_MAX) for name in ("zone", "parent", "owner", "runbook_url", "notify")
+        )
+        amounts = (Cost(cap.amount) for cap in spec.caps)
+        return bounds.texts_problem(spec, "", texts) or costs_problem(spec.default_estimate, *amounts)
+
+
+class RaiseBudget(Command, frozen=True, tag=94):
+    LEVEL = 2
+    REQUIRED = ("name", "actor", "reason")
+
+    tenant: Tenant
+    name: Name
+    by: Cost
+    for_ms: Annotated[int, Bound(bounds.RAISE_MIN_MS, bounds.RAISE_MAX_MS)]
+    actor: Actor
+    reason: Why
+
+    def problem(self) -> str | None:
+        return costs_problem(self.by)
+
+
+class ExtendShare(Command, frozen=True, tag=95):
+    """Report a run's spending and request a larger budget allowance.
+
+    All amounts are totals for the run, not increments.
+    """
+
+    LEVEL = 2
+
+    tenant: Tenant
+    session: SessionId
+    run: Name
+    token: int
+    spent: Cost = NOTHING
+    needed: Cost = NOTHING
+    wanted: Cost = NOTHING
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    # The version of the allowance that the holder obeys, and its spending plus its open reservations (coverage.py).
+    share_version: Annotated[int, Bound(0, bounds.COUNT_MAX), Since(3)] = 0
+    in_use: Annotated[Cost, Since(3)] = NOTHING
+
+    def problem(self) -> str | None:
+        return costs_problem(self.spent, self.needed, self.wanted, self.in_use, self.in_doubt)
+
+
+class SettleRun(Command, frozen=True, tag=96):
+    """Report the actual cost of an ended run. ``session`` is empty if an operator reports it."""
+
+    LEVEL = 2
+
+    tenant: Tenant
+    run: Name
+    spent: Cost
+    session: SessionId = ""
+    actor: Actor = ""
+    reason: Why = ""
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    # An operator's exact totals, which replace ``spent`` if either is set. None leaves that unit unchanged.
+    usd_micros: Annotated[int | None, Since(3)] = None
+    tokens: Annotated[int | None, Since(3)] = None
+
+    def problem(self) -> str | None:
+        if self.session and (self.usd_micros, self.tokens) != (None, None):
+            return "only an operator can set exact totals"
+        exact = Cost(self.usd_micros or 0, self.tokens or 0)
+        return costs_problem(self.spent, self.in_doubt, exact) or bounds.operator_problem(
+            self.session, self.actor, self.reason
+        )

@@ -1,0 +1,66 @@
+"""The commands for notification targets and deliveries."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from sidecar.core.jobs.specification import HookTargets
+from sidecar.core.jobs.specification_checks import WEBHOOK_TARGETS
+from sidecar.core.kernel import field_bounds as bounds
+from sidecar.core.kernel.commands import Command
+from sidecar.core.kernel.field_bounds import Actor, Bound, JobName, Tenant, Why
+
+
+class SetHooks(Command, frozen=True, tag=81):
+    """Set the default notification targets for jobs that define none. Tenant "" sets the defaults of the fleet."""
+
+    LEVEL = 2
+    REQUIRED = ("actor", "reason")
+
+    tenant: Tenant
+    hooks: HookTargets
+    actor: Actor
+    reason: Why
+
+    def problem(self) -> str | None:
+        return bounds.texts_problem(self.hooks, "hooks.", WEBHOOK_TARGETS)
+
+
+class TellLate(Command, frozen=True, tag=82):
+    """Report that a job should have succeeded by ``by_ms`` and has not. The leader proposes this.
+
+    ``met_ms`` is the value of ``Job.met_ms`` that the leader saw. A success changes that value, so the report is
+    ignored if the job has succeeded in the meantime. Both fields are wall times.
+    """
+
+    LEVEL = 2
+    REPEATABLE = IS_DUTY = True
+
+    tenant: Tenant
+    name: JobName
+    met_ms: Annotated[int, Bound(0, bounds.COUNT_MAX)]
+    by_ms: Annotated[int, Bound(0, bounds.COUNT_MAX)]
+
+
+class HookTried(Command, frozen=True, tag=83):
+    """Record the outcome of the leader's attempt to deliver a notification. ``tries`` counts the earlier attempts."""
+
+    LEVEL = 2
+    REPEATABLE = IS_DUTY = True
+
+    number: Annotated[int, Bound(0, bounds.COUNT_MAX)]
+    tries: Annotated[int, Bound(0, bounds.COUNT_MAX)]
+    trouble: Why = ""  # the delivery error; empty on success
+
+
+class MessageTried(Command, frozen=True, tag=112):
+    """Record the outcome of one message, which can carry several notifications. It replaces ``HookTried``."""
+
+    LEVEL = 3
+    REPEATABLE = IS_DUTY = True
+
+    sent: tuple[tuple[int, int, int], ...]  # the ``number``, ``tries`` and ``times`` of each notification
+    trouble: Why = ""  # the delivery error; empty on success
+    retry_after_ms: Annotated[int, Bound(0, bounds.RETRY_AFTER_MAX_MS)] = 0
+    gone: bool = False
+    overtaken: tuple[int, ...] = ()  # the earlier notifications that a success leaves out of date

@@ -1,0 +1,473 @@
+"""The commands for jobs, occurrences and runs."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from itertools import pairwise
+from typing import Annotated, Self
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.jobs import specification
+from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.jobs.specification_checks import job_name_problem, specification_problem
+from sidecar.core.kernel import field_bounds as bounds
+from sidecar.core.kernel.commands import Command
+from sidecar.core.kernel.costs import NOTHING, Cost, costs_problem
+from sidecar.core.kernel.field_bounds import (
+    Actor,
+    Bound,
+    Checkpoint,
+    Detail,
+    Error,
+    Info,
+    JobName,
+    Key,
+    Name,
+    Outcome,
+    SessionId,
+    Tenant,
+    Why,
+)
+from sidecar.core.kernel.levels import Since
+
+
+class JobDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    tenant: str
+    name: str
+    spec: JobSpec
+    # -1 applies unconditionally, 0 requires that the job does not exist, and n requires that it is at revision n.
+    expected_revision: int = -1
+    # The file that defines the job.
+    source: Annotated[str, Since(2)] = ""
+
+
+class ApplyJobs(Command, frozen=True, tag=40):
+    """Create or update jobs atomically. A job that already has the given specification is left unchanged."""
+
+    GROWS = True
+
+    jobs: tuple[JobDefinition, ...]
+    REQUIRED = ("actor",)
+
+    actor: Actor
+    reason: Why = ""
+
+    def problem(self) -> str | None:
+        if not 1 <= len(self.jobs) <= bounds.APPLY_JOBS_MAX:
+            return f"jobs must be 1 to {bounds.APPLY_JOBS_MAX}"
+        if len({(job.tenant, job.name): None for job in self.jobs}) < len(self.jobs):
+            return "a job may be named once only"
+        for job in self.jobs:
+            if not bounds.fits(job.tenant, 1, bounds.TENANT_BYTES_MAX):
+                return f"tenant must be 1 to {bounds.TENANT_BYTES_MAX} bytes of UTF-8"
+            found = job_name_problem(job.name) or specification_problem(job.spec)
+            if found is None and not -1 <= job.expected_revision <= bounds.COUNT_MAX:
+                found = "expected_revision must be -1 or more"
+            if found is None and not bounds.fits(job.source, 0, bounds.NAME_BYTES_MAX):
+                found = f"source must be at most {bounds.NAME_BYTES_MAX} bytes of UTF-8"
+            if found is not None:
+                return f"job {job.name[:100]}: {found}"
+        return None
+
+
+class DeleteJob(Command, frozen=True, tag=41):
+    REQUIRED = ("tenant", "name", "actor", "reason")
+
+    tenant: Tenant
+    name: JobName
+    actor: Actor
+    reason: Why
+    # If True, running or restarted agents cannot create the job again from a definition that the cluster has already
+    # seen (see tombstones.py).
+    blocks_definitions: Annotated[bool, Since(3)] = False
+
+
+class RollbackJob(Command, frozen=True, tag=42):
+    """Create a new revision of a job from the specification of an earlier, retained revision."""
+
+    REQUIRED = ("tenant", "name", "actor", "reason")
+
+    tenant: Tenant
+    name: JobName
+    # 0 means the revision before the current one.
+    to_revision: Annotated[int, Bound(0, bounds.COUNT_MAX)]
+    actor: Actor
+    reason: Why
+
+
+class DefineJob(Command, frozen=True, tag=47):
+    """Register a job definition from an agent's code. Among all live sessions, the newest definition wins."""
+
+    LEVEL = 2
+    GROWS = True
+    REQUIRED = ("tenant", "name")
+
+    tenant: Tenant
+    name: JobName
+    session: SessionId
+    spec: JobSpec
+    # True to also overwrite changes that were made to the job outside of the code.
+    replaces: bool = False
+    # The authenticated identity of the caller, which approvers see.
+    identity: Annotated[Why, Since(3)] = ""
+
+    def problem(self) -> str | None:
+        return job_name_problem(self.name) or specification_problem(self.spec)
+
+
+class Due(msgspec.Struct, frozen=True, array_like=True):
+    """An occurrence to create. Times are UTC wall milliseconds."""
+
+    due_ms: int
+    catch_up: bool = False
+
+
+class Missed(msgspec.Struct, frozen=True, array_like=True):
+    """A range of consecutive due times that are not run, with the reason."""
+
+    first_due_ms: int
+    last_due_ms: int
+    count: int
+    reason: str
+
+
+class Settlement(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """The scheduler's decision on which of a job's due times run and which are missed.
+
+    It covers the due times after ``settled_ms``, up to and including ``through_ms``. ``next_due_ms`` is the job's next
+    due time, or 0 if the job will never be due again.
+
+    The decision is ignored unless the job's ``revision`` and ``settled_ms`` still equal those given here. Each due time
+    is therefore handled exactly once, despite leader changes and repeated proposals.
+    """
+
+    tenant: str
+    name: str
+    revision: int
+    settled_ms: int
+    through_ms: int
+    next_due_ms: int
+    due: tuple[Due, ...] = ()
+    missed: tuple[Missed, ...] = ()
+    failed: Annotated[bool, Since(3)] = False  # True if the leader cannot compute the schedule
+
+    def problem(self) -> str | None:
+        start_ms, end_ms, next_ms = self.settled_ms, self.through_ms, self.next_due_ms
+        if not (
+            bounds.fits(self.tenant, 1, bounds.TENANT_BYTES_MAX)
+            and bounds.fits(self.name, 1, bounds.JOB_NAME_BYTES_MAX)
+        ):
+            return "tenant and name must be those of a job"
+        if not 0 <= start_ms <= end_ms <= specification.WALL_MAX_MS:
+            return f"times must be in order, and 0 to {specification.WALL_MAX_MS}"
+        if next_ms and not end_ms < next_ms <= specification.WALL_MAX_MS:
+            return "next_due_ms must be after through_ms, or 0"
+        if len(self.due) > bounds.DUE_MAX or len(self.missed) > bounds.DUE_MAX:
+            return f"due and missed must be at most {bounds.DUE_MAX}"
+        for missed in self.missed:
+            if not (1 <= missed.count <= bounds.COUNT_MAX and bounds.fits(missed.reason, 1, bounds.REASON_BYTES_MAX)):
+                return "a missed range must have a count and a reason"
+        spans = [(due.due_ms, due.due_ms) for due in self.due]
+        spans += [(missed.first_due_ms, missed.last_due_ms) for missed in self.missed]
+        spans.sort()
+        if not all(start_ms < first_ms <= last_ms <= end_ms for first_ms, last_ms in spans):
+            return "every due time must be in (settled_ms, through_ms]"
+        if not all(before[1] < after[0] for before, after in pairwise(spans)):
+            return "due times must be distinct, and no missed range may lie over another one or over a due time"
+        return None
+
+
+class SettleDue(Command, frozen=True, tag=43):
+    """Record the leader's decisions on which due times run and which are missed.
+
+    A decision is ignored if its job has changed since the leader computed it.
+    """
+
+    REPEATABLE = IS_DUTY = True
+
+    settlements: tuple[Settlement, ...]
+
+    def problem(self) -> str | None:
+        if len(self.settlements) > bounds.SETTLEMENTS_MAX:
+            return f"settlements must be at most {bounds.SETTLEMENTS_MAX}"
+        for settlement in self.settlements:
+            found = settlement.problem()
+            if found is not None:
+                return f"settlement of {settlement.name[:100]}: {found}"
+        return None
+
+
+class SetTzdata(Command, frozen=True, tag=44):
+    """Record the version of the time zone database that the leader uses to compute due times.
+
+    When the version changes, the leader recomputes every job's next due time. Due times that the leader has already
+    processed do not change.
+    """
+
+    REPEATABLE = IS_DUTY = True
+    REQUIRED = ("version",)
+
+    version: Annotated[str, Bound(0, bounds.TZDATA_BYTES_MAX)]
+
+
+class TriggerJob(Command, frozen=True, tag=45):
+    GROWS = True
+    REQUIRED = ("tenant", "name", "actor", "reason")
+
+    tenant: Tenant
+    name: JobName
+    actor: Actor
+    reason: Why
+    # None uses the job's payload. A trigger with its own payload is always queued, regardless of the overlap policy.
+    payload: bytes | None = None
+    # True to run one attempt even though the job is paused.
+    despite_pause: Annotated[bool, Since(2)] = False
+    # The caller's W3C trace context.
+    traceparent: Annotated[str, Since(2), Bound(0, bounds.TRACEPARENT_BYTES)] = ""
+    # True if the caller's role applies to all tenants, which ``despite_pause`` needs during a pause of the fleet.
+    for_fleet: Annotated[bool, Since(3)] = False
+
+    def normalized(self) -> Self:
+        return replace(self, for_fleet=False)
+
+    def problem(self) -> str | None:
+        too_large = self.payload is not None and len(self.payload) > specification.PAYLOAD_BYTES_MAX
+        return f"payload must be at most {specification.PAYLOAD_BYTES_MAX} bytes" if too_large else None
+
+
+class BackfillJob(Command, frozen=True, tag=46):
+    """Create occurrences for past due times.
+
+    The due times were computed from the schedule of ``revision``. The command is rejected if the job has changed since.
+    """
+
+    GROWS = True
+    REQUIRED = ("tenant", "name", "actor", "reason")
+
+    tenant: Tenant
+    name: JobName
+    revision: int
+    due_ms: tuple[int, ...]
+    actor: Actor
+    reason: Why
+
+    def problem(self) -> str | None:
+        due_ms = self.due_ms
+        if not 1 <= len(due_ms) <= bounds.BACKFILL_MAX:
+            return f"due_ms must be 1 to {bounds.BACKFILL_MAX} times"
+        if not (due_ms[0] >= 0 and due_ms[-1] <= specification.WALL_MAX_MS and all(a < b for a, b in pairwise(due_ms))):
+            return f"due_ms must be in order, distinct, and 0 to {specification.WALL_MAX_MS}"
+        return None
+
+
+class NameCluster(Command, frozen=True, tag=48):
+    """Give the cluster a name, which makes the idempotency keys of occurrences unique across tenants and clusters.
+
+    The leader proposes this once.
+    """
+
+    LEVEL = 2
+    REPEATABLE = IS_DUTY = True
+    REQUIRED = ("cluster",)
+
+    # The name is partly random, so that two clusters that are configured with the same id still get different names.
+    cluster: Name
+
+
+class IdentifyCluster(Command, frozen=True, tag=4):
+    """Give the cluster its identity, unless it has one. See restored.py."""
+
+    LEVEL = 3
+    REPEATABLE = IS_DUTY = True
+    REQUIRED = ("identity",)
+
+    identity: Name
+
+
+class OccurrenceResolution(IntEnum):
+    SUCCEEDED = 1
+    FAILED = 2
+    RETRY = 3
+
+
+class ResolveOccurrence(Command, frozen=True, tag=57):
+    REQUIRED = ("actor", "reason")
+
+    tenant: Tenant
+    job: JobName
+    due_ms: int
+    sequence: int
+    attempt: int
+    resolution: OccurrenceResolution
+    actor: Actor
+    reason: Why
+    result: Outcome = b""
+    error: Error = ""
+
+
+class RetryOccurrence(Command, frozen=True, tag=49):
+    """Give new attempts to an occurrence that ended without success (see retries.py).
+
+    If ``attempt`` is not None, it must be the number of the occurrence's last attempt.
+    """
+
+    LEVEL = 3
+    REQUIRED = ("actor", "reason")
+
+    tenant: Tenant
+    job: JobName
+    due_ms: int
+    sequence: int
+    actor: Actor
+    reason: Why
+    attempt: int | None = None
+    repeat_at_most_once: bool = False
+    nothing_since_backup: bool = False
+
+
+# ---- runs
+
+
+def _served_problem(jobs: tuple[str, ...], low: int) -> str | None:
+    if not low <= len(jobs) <= bounds.SERVED_JOBS_MAX:
+        return f"jobs must be {low} to {bounds.SERVED_JOBS_MAX}"
+    if not all(bounds.fits(job, 1, bounds.JOB_NAME_BYTES_MAX) for job in jobs):
+        return f"each of jobs must be 1 to {bounds.JOB_NAME_BYTES_MAX} bytes of UTF-8"
+    return None
+
+
+class ServeJobs(Command, frozen=True, tag=50):
+    """Replace the list of jobs that a session serves. Each entry is a job name, or a prefix followed by ``*``."""
+
+    tenant: Tenant
+    session: SessionId
+    jobs: tuple[str, ...]
+    slots: Annotated[int, Bound(0, bounds.SLOTS_MAX)]
+    plain_keys: Annotated[bool, Since(2)] = False
+    follows_paths: Annotated[bool, Since(4)] = False
+
+    def problem(self) -> str | None:
+        return _served_problem(self.jobs, 0)  # an empty list is how a worker stops taking runs
+
+
+class ClaimRun(Command, frozen=True, tag=51):
+    """Assign the next run of these jobs to a session that polls for work. The session needs no free slot."""
+
+    tenant: Tenant
+    session: SessionId
+    jobs: tuple[str, ...]
+
+    def problem(self) -> str | None:
+        return _served_problem(self.jobs, 1)
+
+
+class DeliverRun(Command, frozen=True, tag=58):
+    """Record that a run is about to be sent to its worker. The worker cannot have started it before this entry."""
+
+    LEVEL = 2
+    REPEATABLE = True
+
+    tenant: Tenant
+    session: SessionId
+    run: Name
+    token: int
+
+
+class CheckpointRun(Command, frozen=True, tag=52):
+    tenant: Tenant
+    session: SessionId
+    run: Name
+    token: int
+    state: Checkpoint
+
+
+class SaveStep(Command, frozen=True, tag=59):
+    """Store the result of a step, so that later attempts of the same occurrence can reuse it."""
+
+    LEVEL = 3
+    REQUIRED = ("key",)
+
+    tenant: Tenant
+    session: SessionId
+    run: Name
+    token: int
+    key: Key
+    name: Info = ""
+    detail: Name = ""
+    result: Annotated[bytes, Bound(0, bounds.KEPT_BYTES_MAX)] = b""
+    # The reason why the step's result could not be stored, or empty.
+    not_stored: Annotated[str, Bound(0, bounds.NOT_KEPT_BYTES_MAX)] = ""
+    duration_ms: Annotated[int, Bound(0, bounds.STEP_DURATION_MAX_MS)] = 0
+
+
+class CompleteRun(Command, frozen=True, tag=53):
+    tenant: Tenant
+    session: SessionId
+    run: Name
+    token: int
+    result: Outcome = b""
+    # If the run succeeded but its result could not be stored, the reason why.
+    not_kept: Annotated[str, Since(2), Bound(0, bounds.NOT_KEPT_BYTES_MAX)] = ""
+    # The total cost of the run, or None if the worker reported none.
+    spent: Annotated[Cost | None, Since(2)] = None
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+
+    def problem(self) -> str | None:
+        return costs_problem(self.spent, self.in_doubt)
+
+
+class DelaySource(IntEnum):
+    """The source of a deferral's delay (deferrals.py). Clients before 0.3.0 do not report it."""
+
+    UNKNOWN = 0
+    HANDLER = 1
+    PROVIDER = 2
+    GUESS = 3
+
+
+class FailRun(Command, frozen=True, tag=54):
+    tenant: Tenant
+    session: SessionId
+    run: Name
+    token: int
+    error: Error
+    retryable: bool
+    retry_after_ms: Annotated[int, Bound(0, bounds.RETRY_AFTER_MAX_MS)] = 0
+    # The attempt ended because its worker was stopped, not because the work failed.
+    worker_stopped: Annotated[bool, Since(2)] = False
+    # True for a deferral: the run did not fail, but an external service asked the run to try again later.
+    not_now: Annotated[bool, Since(2)] = False
+    spent: Annotated[Cost | None, Since(2)] = None
+    # If a budget stopped the run, the amount that the next attempt needs from its budgets. ``not_now`` is then True.
+    needed: Annotated[Cost, Since(2)] = NOTHING
+    # True if the worker states that the attempt had no effect. Even an at-most-once occurrence may then start again.
+    nothing_done: Annotated[bool, Since(3)] = False
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    delay_source: Annotated[DelaySource, Since(3)] = DelaySource.UNKNOWN
+
+    def problem(self) -> str | None:
+        return costs_problem(self.spent, self.needed, self.in_doubt)
+
+
+class AcknowledgeInterrupt(Command, frozen=True, tag=55):
+    tenant: Tenant
+    session: SessionId
+    run: Name
+    token: int
+    detail: Detail = ""
+    spent: Annotated[Cost | None, Since(2)] = None
+    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+
+    def problem(self) -> str | None:
+        return costs_problem(self.spent, self.in_doubt)
+
+
+class InterruptRun(Command, frozen=True, tag=56):
+    REQUIRED = ("actor", "reason")
+
+    tenant: Tenant
+    run: Name
+    actor: Actor
+    reason: Why

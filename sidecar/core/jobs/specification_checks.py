@@ -1,0 +1,175 @@
+"""The state machine's own validation of job specifications. Each function returns the first problem, or None."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from sidecar.core.jobs import specification as s
+from sidecar.core.kernel import field_bounds as bounds
+from sidecar.core.kernel.costs import AMOUNT_MAX
+
+MULTIPLIER_MIN_PERCENT, MULTIPLIER_MAX_PERCENT = 100, 10_000
+
+DESCRIPTION_BYTES_MAX = 1_024
+
+COST_MAX_MICROS = 2**53
+
+WEBHOOK_TARGETS: tuple[bounds.Check, ...] = tuple((name, 0, s.URL_BYTES_MAX) for name in s.HookTargets._fields)
+_SPECIFICATION_TEXTS: tuple[bounds.Check, ...] = (
+    ("owner", 1, s.TEXT_BYTES_MAX),
+    ("runbook_url", 1, s.URL_BYTES_MAX),
+    ("description", 0, DESCRIPTION_BYTES_MAX),
+    ("expected_by", 0, s.CLOCK_BYTES),
+    ("budget", 0, bounds.NAME_BYTES_MAX),
+    *WEBHOOK_TARGETS,
+)
+_SPECIFICATION_NUMBERS: tuple[bounds.Check, ...] = (
+    ("jitter_ms", 0, s.JITTER_MAX_MS),
+    ("catch_up_max", 0, s.CATCH_UP_MAX),
+    ("catch_up_window_ms", 0, s.CATCH_UP_WINDOW_MAX_MS),
+    ("starting_deadline_ms", s.STARTING_DEADLINE_MIN_MS, s.STARTING_DEADLINE_MAX_MS),
+    ("buffer_max", 0, s.BUFFER_MAX),
+    ("concurrent_max", 0, s.CONCURRENT_MAX),
+    ("timeout_ms", s.TIMEOUT_MIN_MS, s.TIMEOUT_MAX_MS),
+    ("interrupt_grace_ms", 0, s.GRACE_MAX_MS),
+    ("priority", s.PRIORITY_MIN, s.PRIORITY_MAX),
+    ("estimated_cost_micros", 0, COST_MAX_MICROS),
+    ("estimated_tokens", 0, AMOUNT_MAX),
+    ("max_cost_micros", 0, AMOUNT_MAX),
+    ("max_tokens", 0, AMOUNT_MAX),
+    ("history_count", 1, s.HISTORY_COUNT_MAX),
+    ("history_age_ms", s.HISTORY_AGE_MIN_MS, s.HISTORY_AGE_MAX_MS),
+    ("pause_after_failures", 0, s.FAILURES_MAX),
+    ("expected_within_ms", 0, s.EXPECTED_WITHIN_MAX_MS),
+)
+_RETRY_NUMBERS: tuple[bounds.Check, ...] = (
+    ("attempts_max", 1, s.ATTEMPTS_MAX),
+    ("initial_ms", 0, s.BACKOFF_MAX_MS),
+    ("multiplier_percent", MULTIPLIER_MIN_PERCENT, MULTIPLIER_MAX_PERCENT),
+    ("max_ms", 0, s.BACKOFF_MAX_MS),
+    ("jitter_percent", 0, 100),
+)
+_SCHEDULE_NUMBERS: tuple[bounds.Check, ...] = (
+    ("anchor_ms", 0, s.WALL_MAX_MS),
+    ("at_ms", 0, s.WALL_MAX_MS),
+    ("start_ms", 0, s.WALL_MAX_MS),
+    ("end_ms", 0, s.WALL_MAX_MS),
+    ("after_ms", -1, s.AFTER_MAX_MS),
+)
+
+
+def specification_problem(spec: s.JobSpec) -> str | None:
+    """Return the reason why a job specification is out of bounds or inconsistent, or None if it is valid."""
+    return (
+        bounds.texts_problem(spec, "", _SPECIFICATION_TEXTS)
+        or bounds.numbers_problem(spec, "", _SPECIFICATION_NUMBERS)
+        or bounds.numbers_problem(spec.retry, "retry.", _RETRY_NUMBERS)
+        or _schedule_problem(spec.schedule)
+        or _payload_problem(spec)
+        or bounds.labels_problem(spec.labels, s.LABELS_MAX)
+        or _selector_problem(spec.selector)
+        or _shared_limits_problem(spec.limits)
+        or _canary_problem(spec.canary)
+        or _approval_problem(spec.approval)
+        or _policy_problem(spec)
+    )
+
+
+def _schedule_problem(schedule: s.Schedule) -> str | None:
+    cron = schedule.kind is s.ScheduleKind.CRON
+    texts = (("cron", int(cron), s.TEXT_BYTES_MAX), ("zone", 1, s.TEXT_BYTES_MAX))
+    # Only interval schedules may set interval_ms.
+    low, high = (s.INTERVAL_MIN_MS, s.INTERVAL_MAX_MS) if schedule.kind is s.ScheduleKind.INTERVAL else (0, 0)
+    numbers = (("interval_ms", low, high), *_SCHEDULE_NUMBERS)
+    found = bounds.texts_problem(schedule, "schedule.", texts) or bounds.numbers_problem(schedule, "schedule.", numbers)
+    if found is not None:
+        return found
+    if schedule.kind is s.ScheduleKind.ONCE and not schedule.at_ms and schedule.after_ms < 0:
+        return "schedule.at_ms is required for a one-shot"
+    if len(schedule.exclude) > s.EXCLUDE_MAX or not all(
+        bounds.fits(each, 1, s.EXCLUDE_BYTES_MAX) for each in schedule.exclude
+    ):
+        return f"schedule.exclude must be at most {s.EXCLUDE_MAX} dates and windows"
+    if schedule.end_ms and schedule.end_ms <= schedule.start_ms:
+        return "schedule.end_ms must be after schedule.start_ms"
+    return None
+
+
+def _approval_problem(policy: s.Approval | None) -> str | None:
+    if policy is None:
+        return None
+    texts = (("notify", 0, s.URL_BYTES_MAX),)
+    numbers = (("within_ms", s.STARTING_DEADLINE_MIN_MS, s.STARTING_DEADLINE_MAX_MS),)
+    return bounds.texts_problem(policy, "approval.", texts) or bounds.numbers_problem(policy, "approval.", numbers)
+
+
+def _payload_problem(spec: s.JobSpec) -> str | None:
+    valid = len(spec.payload) <= s.PAYLOAD_BYTES_MAX
+    return None if valid else f"payload must be at most {s.PAYLOAD_BYTES_MAX} bytes"
+
+
+def _selector_problem(selector: tuple[tuple[str, tuple[str, ...]], ...]) -> str | None:
+    high = bounds.INFO_FIELD_BYTES_MAX
+    if len(selector) > s.SELECTOR_TERMS_MAX or not _distinct([key for key, _ in selector]):
+        return f"selector must have at most {s.SELECTOR_TERMS_MAX} terms, each of a key of its own"
+    for key, values in selector:
+        if not bounds.fits(key, 1, high) or not 1 <= len(values) <= s.SELECTOR_VALUES_MAX or not _distinct(values):
+            return f"selector must accept 1 to {s.SELECTOR_VALUES_MAX} different values for each key"
+        if not all(bounds.fits(value, 0, high) for value in values):
+            return f"values of selector must be at most {high} bytes of UTF-8"
+    return None
+
+
+def _shared_limits_problem(limits: tuple[str, ...]) -> str | None:
+    valid = len(limits) <= s.SHARED_LIMITS_MAX and _distinct(limits)
+    if valid and all(bounds.fits(name, 1, bounds.NAME_BYTES_MAX) for name in limits):
+        return None
+    return f"limits must be at most {s.SHARED_LIMITS_MAX} different names"
+
+
+def _canary_problem(canary: s.Canary | None) -> str | None:
+    if canary is None:
+        return None
+    high = bounds.INFO_FIELD_BYTES_MAX
+    return bounds.numbers_problem(canary, "canary.", (("percent", 1, 99),)) or bounds.texts_problem(
+        canary, "canary.", (("label", 1, high), ("value", 0, high))
+    )
+
+
+def _policy_problem(spec: s.JobSpec) -> str | None:
+    """Check that the job's policies are consistent with each other."""
+    if spec.misfire is s.Misfire.ALL and not spec.catch_up_max:
+        return "catch_up_max must be 1 or more for misfire ALL"
+    if spec.overlap is s.Overlap.ALLOW and not spec.concurrent_max:
+        return "concurrent_max must be 1 or more for overlap ALLOW"
+    if spec.overlap is s.Overlap.BUFFER_ALL and not spec.buffer_max:
+        return "buffer_max must be 1 or more for overlap BUFFER_ALL"
+    if spec.expected_by and spec.expected_within_ms:
+        return "expected_by and expected_within_ms say the same: one of them must be left out"
+    if spec.is_expected and spec.schedule.kind is s.ScheduleKind.MANUAL:
+        return "nothing can be expected of a job that is never due"
+    if spec.free and (spec.estimated_cost_micros or spec.estimated_tokens):
+        return "a free job cannot have an estimate"
+    if 0 < spec.max_cost_micros < spec.estimated_cost_micros or 0 < spec.max_tokens < spec.estimated_tokens:
+        return "an estimate cannot exceed max_cost_micros or max_tokens"
+    if spec.delivery is not s.Delivery.AT_MOST_ONCE:
+        return None
+    if spec.retry.attempts_max != 1:
+        return "retry.attempts_max must be 1 for delivery AT_MOST_ONCE"
+    if spec.on_holder_loss is s.HolderLoss.RETRY:
+        return "on_holder_loss must be SKIP or HOLD_FOR_PERSON for delivery AT_MOST_ONCE"
+    return None
+
+
+def _distinct(texts: Sequence[str]) -> bool:
+    return len(dict.fromkeys(texts)) == len(texts)
+
+
+def job_name_problem(name: str) -> str | None:
+    if not bounds.fits(name, 1, bounds.JOB_NAME_BYTES_MAX):
+        return f"name must be 1 to {bounds.JOB_NAME_BYTES_MAX} bytes of UTF-8"
+    if "/" in name or name != name.strip() or name.endswith("*"):
+        return "name must have no slash, no white space around it, and no * at its end"
+    if any(ord(letter) < 32 or 127 <= ord(letter) < 160 for letter in name):
+        return "name must have no control characters"
+    return None

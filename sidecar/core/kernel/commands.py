@@ -1,0 +1,173 @@
+"""The base class of all commands, and the commands that concern the state machine as a whole.
+
+Tags are written to the log and to snapshots, so a tag is never reused and never changes its meaning. Structs are
+encoded as arrays, so a field is never moved or removed. A new field goes last and has a default.
+
+Times are integer milliseconds. The ``*_ms`` fields of commands are durations, and those of stored rows are cluster
+times, unless a comment states otherwise.
+
+The services explain to a caller which field is wrong and why. The checks of a command are a safety net behind them:
+they only ensure that no log entry, whatever its origin, can break an invariant or grow the state without limit.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Annotated, ClassVar, Self, get_type_hints
+
+import msgspec
+
+from sidecar.core.kernel import field_bounds as bounds
+from sidecar.core.kernel.field_bounds import Actor, Bound, Info, Why
+from sidecar.core.kernel.levels import LEVEL, Becomes, Since
+
+
+class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """Limits on the size of the replicated state.
+
+    ``SetLimits`` carries them through the log, so they are equal on all nodes. No node ever evicts or rejects anything
+    because of its own configuration.
+    """
+
+    sessions_max: int = 20_000
+    sessions_per_tenant_max: int = 20_000
+    # The most lease names in use. The same maximum applies separately to the total number of lease holders.
+    leases_max: int = 200_000
+    waiters_per_lease_max: int = 10_000
+    records_max: int = 1_000_000
+    # The total size of all idempotency records: keys, fingerprints, results and errors, plus a reserve for each attempt
+    # that has no outcome yet.
+    record_bytes_max: int = 256 * 1024 * 1024
+    requests_max: int = 200_000
+    # How long the result of a unary request is cached. A full cache may evict a result sooner, but only once the result
+    # is ``request_retention_min_ms`` old.
+    request_retention_ms: int = 300_000
+    request_retention_min_ms: int = 30_000
+    events_max: int = 10_000
+    waiters_max: int = 200_000
+    # The most operations per stream whose results the client has not acknowledged.
+    stream_requests_max: int = 10_000
+    jobs_max: int = 20_000
+    # The total size of the specifications of all retained job revisions, and of the payloads, checkpoints, results and
+    # errors of occurrences.
+    job_bytes_max: int = 256 * 1024 * 1024
+    job_revisions_max: int = 20
+    # The most occurrences of all jobs, including finished ones. At this limit, new ones are recorded as missed.
+    occurrences_max: int = 500_000
+    # The most runs that the whole fleet may start in any one second. A node can apply about 2,000.
+    starts_per_second_max: Annotated[int, Becomes(3, 2_000)] = 200
+    switches_max: int = 10_000
+    # The total size of the results, keys and names of all stored steps.
+    step_bytes_max: Annotated[int, Since(3)] = 64 * 1024 * 1024
+
+
+class Stamp(msgspec.Struct, frozen=True, array_like=True):
+    """The timestamp that the leader gives a batch: monotonic cluster time, and UTC wall time."""
+
+    cluster_ms: int
+    wall_ms: int
+
+
+class Command(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    # The feature level that introduced the command. A cluster below that level does not accept it (see levels.py).
+    LEVEL: ClassVar[int] = 1
+    # True if applying the command twice is harmless. The proposer may then propose the command again when it cannot
+    # tell whether the first proposal was applied, even without a request key.
+    REPEATABLE: ClassVar[bool] = False
+    # True if the command adds rows. Only such commands are rejected when the state is full or the node is overloaded.
+    # The other commands finish existing work, so they must still be accepted.
+    GROWS: ClassVar[bool] = False
+    # True if a background task of the leader proposes the command. Such a command is accepted even when the cluster is
+    # overloaded, because schedules would otherwise stall.
+    IS_DUTY: ClassVar[bool] = False
+    # The names of the string fields that must not be empty. Session ids need not be listed, because the command's
+    # handler rejects any session, fencing token or attempt that does not exist.
+    REQUIRED: ClassVar[tuple[str, ...]] = ()
+
+    def normalized(self) -> Self:
+        """Return the command without the fields that may differ between a request and its retry (requests.py)."""
+        return self
+
+    def out_of_bounds(self, level: int) -> str | None:
+        """Return the first field that violates its ``Bound`` annotation at a feature level, or None."""
+        numbers, texts, payloads = _checks(type(self), level)
+        for name, low, high in numbers:
+            if not low <= getattr(self, name) <= high:
+                return f"{name} must be {low} to {high}"
+        for name, low, high in texts:
+            text = getattr(self, name)
+            # A character takes at most 4 bytes in UTF-8, so most strings pass on their length alone.
+            if not low <= len(text) <= high // 4 and not bounds.fits(text, low, high):
+                return f"{name} must be {low} to {high} bytes of UTF-8"
+        for name, _, high in payloads:
+            if len(getattr(self, name)) > high:
+                return f"{name} must be at most {high} bytes"
+        return None
+
+    def problem(self) -> str | None:
+        """Return what else is wrong with the fields, or None. This covers what annotations cannot express."""
+        return None
+
+
+@cache
+def _checks(kind: type[Command], level: int) -> tuple[list[bounds.Check], ...]:
+    """Return the (field, low, high) checks of a command's numbers, strings and payloads at a feature level."""
+    found: dict[type, list[bounds.Check]] = {int: [], str: [], bytes: []}
+    for name, hint in get_type_hints(kind, include_extras=True).items():
+        for bound in getattr(hint, "__metadata__", ()):
+            if isinstance(bound, Bound):
+                low = 1 if name in kind.REQUIRED else bound.low
+                found[hint.__origin__].append((name, low, bound.high_at(level)))
+    return found[int], found[str], found[bytes]
+
+
+class Tick(Command, frozen=True, tag=1):
+    """Advance time, so that every deadline at or before the batch's timestamp expires."""
+
+    REPEATABLE = True
+
+
+class SetLimits(Command, frozen=True, tag=2):
+    """Replace the limits. A new leader proposes this if its configured limits differ from the replicated ones."""
+
+    REPEATABLE = True
+
+    limits: Limits
+
+    def problem(self) -> str | None:
+        return None if all(value >= 1 for value in msgspec.structs.astuple(self.limits)) else "limits must be over 0"
+
+
+class SetLevel(Command, frozen=True, tag=3):
+    """Raise the cluster's feature level from this log entry on. A level that is not higher changes nothing.
+
+    The leader proposes this once every voter has reported that it supports the level, or when an operator requests it.
+    The command itself belongs to level 1, so every release can read it.
+    """
+
+    REPEATABLE = IS_DUTY = True
+    REQUIRED = ("release", "actor")
+
+    level: Annotated[int, Bound(1, LEVEL)]
+    # The first release that supports the level.
+    release: Info
+    actor: Actor
+    reason: Why = ""
+
+
+class RequestKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The key that makes a request exactly-once: a retry with the same key and command gets the original result.
+
+    For a unary call, ``origin`` is empty, ``name`` is the caller's request id, and ``sequence`` is 0. The result is
+    kept for the request retention.
+
+    For an operation on a stream, ``origin`` is the session id, ``name`` is empty, and ``sequence`` is the operation's
+    id. The result is kept until the session ends or the client acknowledges it. ``acknowledged`` is the sequence number
+    up to which results may be dropped.
+    """
+
+    tenant: str
+    origin: str
+    name: str
+    sequence: int = 0
+    acknowledged: int = 0
