@@ -10,14 +10,14 @@ from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import JobRolledBack, JobsApplied, Refused
+from sidecar.core.kernel.results import JobRolledBack, JobsApplied, Rejected
 
 
 class Files(Part):
     def handlers(self) -> Handlers:
         return {ApplyFile: self.apply}
 
-    def apply(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Refused:
+    def apply(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Rejected:
         """Apply the whole file, or reject it without changing anything.
 
         The order is: check the limits and budgets, apply the jobs, then set the limits and budgets. Nothing can fail
@@ -25,7 +25,7 @@ class Files(Part):
         """
         limits, budgets = self._context.part(SharedLimits), self._context.part(Budgets)
         result = limits.refusal_of(command.limits) or budgets.refusal_of(command.budgets) or self._jobs(command)
-        if isinstance(result, Refused):
+        if isinstance(result, Rejected):
             return result
         changes: tuple[SetSharedLimit | SetBudget, ...] = (*command.limits, *command.budgets)
         for each in changes:
@@ -37,7 +37,7 @@ class Files(Part):
                 self._context.part(Audit).note(replace(by, call=call, object=each.name), each, done)
         return result
 
-    def _jobs(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Refused:
+    def _jobs(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Rejected:
         jobs, change = self._context.part(Jobs), command.jobs
         if change is None:
             return JobsApplied(jobs=(), revision=self._context.revision)

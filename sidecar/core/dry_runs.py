@@ -18,19 +18,19 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 
 
-def find_rejection(context: Context, command: c.Command, by: Author, earlier: Growth) -> Refused | None:
+def find_rejection(context: Context, command: c.Command, by: Author, earlier: Growth) -> Rejected | None:
     """Return the rejection that the caller ``by`` would get, or None.
 
     A large file is applied in several commands. ``earlier`` is the capacity that the preceding commands would take.
     """
     problem = c.Request(command=command).problem(context.level)
     if problem is not None:
-        return Refused(reason=Reason.INVALID_COMMAND, message=problem)
+        return Rejected(reason=Reason.INVALID_COMMAND, message=problem)
     found = _check(context, command, by, earlier)
-    return found if isinstance(found, Refused) else None
+    return found if isinstance(found, Rejected) else None
 
 
 def _check(context: Context, command: c.Command, by: Author, earlier: Growth) -> object:

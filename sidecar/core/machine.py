@@ -4,7 +4,7 @@ Rules of this package
   * ``apply(stamp, request)`` maps the state and a request to a result and events. It uses no clock, I/O, randomness or
     logging. Every node applies the same requests in the same order and gets the same state, bit for bit. No decision
     depends on ``hash()``, set order, floats or a node's own configuration.
-  * User input never raises an exception. A rejection is a result (``Refused``) and changes nothing but the time. A
+  * User input never raises an exception. A rejection is a result (``Rejected``) and changes nothing but the time. A
     broken invariant is an assertion, which stops the node before the damage can spread.
   * Rows are frozen, and are replaced rather than modified. ``capture`` therefore copies only references, and another
     thread can encode the copy while the machine continues.
@@ -74,9 +74,9 @@ from sidecar.core.extensions.budgets.estimates import Estimates
 from sidecar.core.extensions.budgets.run_costs import RunCosts
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.gates import Gates
-from sidecar.core.extensions.notifications.blocked_jobs import HeldJobs
+from sidecar.core.extensions.notifications.blocked_jobs import BlockedJobs
 from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
-from sidecar.core.extensions.notifications.webhooks import Hooks
+from sidecar.core.extensions.notifications.webhooks import Notifier
 from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.jobs import Jobs
@@ -102,7 +102,7 @@ from sidecar.core.kernel.results import (
     LeaseQueued,
     Reason,
     RecordBegun,
-    Refused,
+    Rejected,
     Result,
     SessionAttached,
 )
@@ -143,8 +143,8 @@ PARTS: tuple[PartFactory, ...] = (
     Audit,
     Tombstones,
     Definitions,
-    Hooks,
-    HeldJobs,
+    Notifier,
+    BlockedJobs,
     BudgetAlerts,
     LimitQueues,
     Files,
@@ -168,7 +168,7 @@ class Machine(Reads):
         context.stored = Stored()  # Every part has loaded its rows, so release the snapshot's memory.
         self._bind(context)
         self._wiring, self._parts, self._coverage = wiring, parts, context.part(Coverage)
-        self._held_jobs, self._budget_alerts = context.part(HeldJobs), context.part(BudgetAlerts)
+        self._held_jobs, self._budget_alerts = context.part(BlockedJobs), context.part(BudgetAlerts)
         # The result of ``next_deadline_ms`` is cached until the next apply, because the leader polls it often.
         self._deadline_is_known = False
         self._expiring_parts = [part for part in parts if type(part).remove_expired is not Part.remove_expired]
@@ -266,7 +266,7 @@ class Machine(Reads):
     def _answer(self, request: Request) -> Result:
         problem = request.problem(self._context.level)
         if problem is not None:
-            return Refused(reason=Reason.INVALID_COMMAND, message=problem)
+            return Rejected(reason=Reason.INVALID_COMMAND, message=problem)
         if request.key is not None:
             return self._answer_once(request, request.key)
         return self._reject_if_expired(request) or self._run_as(request, None)
@@ -274,7 +274,7 @@ class Machine(Reads):
     def _answer_once(self, request: Request, key: RequestKey) -> Result:
         if key.origin:
             session = self._sessions.find(key.tenant, key.origin)
-            if isinstance(session, Refused):
+            if isinstance(session, Rejected):
                 return session
         command = request.command
         fingerprint = fingerprint_of(command)
@@ -289,12 +289,12 @@ class Machine(Reads):
             self._requests.remember(key, fingerprint, _without_payload(result))
         return result
 
-    def _reject_if_expired(self, request: Request) -> Refused | None:
+    def _reject_if_expired(self, request: Request) -> Rejected | None:
         late_ms = self._context.now_ms - request.not_after_ms
         if not request.not_after_ms or late_ms <= 0:
             return None
         message = f"the caller's deadline had passed {late_ms} ms before the request was applied"
-        return Refused(reason=Reason.EXPIRED_REQUEST, message=message)
+        return Rejected(reason=Reason.EXPIRED_REQUEST, message=message)
 
     def _run_as(self, request: Request, key: RequestKey | None) -> Result:
         command = request.command
@@ -309,7 +309,7 @@ class Machine(Reads):
         return result
 
     def _is_remembered(self, command: Command, key: RequestKey, result: Result) -> bool:
-        if isinstance(result, Refused):
+        if isinstance(result, Rejected):
             return result.reason not in UNCACHED_REASONS
         if isinstance(result, LeaseQueued) and isinstance(command, AcquireLease):
             # Two requests may use the same waiter name. Cache "queued" only for the request that owns the queue
@@ -412,7 +412,7 @@ class Machine(Reads):
             self._occurrences.accept_queued_work()
         return self._done_result()
 
-    def _attach(self, command: AttachSession) -> SessionAttached | Refused:
+    def _attach(self, command: AttachSession) -> SessionAttached | Rejected:
         result = self._sessions.attach(command)
         self._runs.on_attached(command.session)
         return result
@@ -423,16 +423,16 @@ class Machine(Reads):
         self._context.agenda.fire_due(self._context.now_ms)
         return self._done_result()
 
-    def _close(self, command: CloseSession) -> Done | Refused:
+    def _close(self, command: CloseSession) -> Done | Rejected:
         row = self._sessions.find(command.tenant, command.session)
-        if isinstance(row, Refused):
+        if isinstance(row, Rejected):
             return row
         self._wiring.end_session(row, Kind.SESSION_CLOSED)
         return self._done_result()
 
-    def _delete_job(self, command: DeleteJob) -> JobDeleted | Done | Refused:
+    def _delete_job(self, command: DeleteJob) -> JobDeleted | Done | Rejected:
         job = self._jobs.find_deletable(command)
-        if isinstance(job, Refused):
+        if isinstance(job, Rejected):
             return job
         cancelled, interrupted = self.count_unfinished(job.tenant, job.name)
         blocked = command.blocks_definitions and self._definitions.block(command)
@@ -469,7 +469,7 @@ class Machine(Reads):
             pause = SetSwitch(mode=SwitchMode.PAUSE, tenant=tenant, job=name, actor=CLUSTER_ACTOR, reason=reason)
             # A rejected pause needs no handling here, because the job's next failure causes another attempt to pause
             # it.
-            if not isinstance(self._set_switch(pause), Refused):
+            if not isinstance(self._set_switch(pause), Rejected):
                 self._jobs.put(replace(self._jobs.table[(tenant, name)], failed_in_row=0))
                 self._held_jobs.on_paused(job, reason)
 
@@ -484,7 +484,7 @@ class Machine(Reads):
         if (refusal := self._jobs.check_switch(command, self._context.by)) is not None:
             return refusal
         result = self._switches.set(command, runs_at_set=self._runs.count_in_scope(*key))
-        if isinstance(result, Refused):
+        if isinstance(result, Rejected):
             return result
         row = self._switches.table[result.switch]
         kill = row.mode is SwitchMode.KILL
@@ -496,9 +496,9 @@ class Machine(Reads):
                 self._runs.kill(each, row)
         return result
 
-    def _clear_switch(self, command: ClearSwitch) -> Done | Refused:
+    def _clear_switch(self, command: ClearSwitch) -> Done | Rejected:
         ended = self._switches.clear(command)
-        if isinstance(ended, Refused):
+        if isinstance(ended, Rejected):
             return ended
         revision = self._context.revision
         self._wiring.on_switch_ended(ended)

@@ -18,8 +18,8 @@ from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.steps import Steps, StoredStep
 from sidecar.core.coordination.switches import Switch, Switches
-from sidecar.core.coordination.tenants import Shares, Tenants, Usage
-from sidecar.core.extensions.access.audit import Audit, Change, Partition
+from sidecar.core.coordination.tenants import Quotas, Tenants, Usage
+from sidecar.core.extensions.access.audit import Audit, AuditEntry, Partition
 from sidecar.core.extensions.access.tokens import Token, Tokens
 from sidecar.core.extensions.approvals import facts as approval_facts
 from sidecar.core.extensions.approvals.approvals import Approvals
@@ -28,8 +28,8 @@ from sidecar.core.extensions.budgets.estimates import Estimates
 from sidecar.core.extensions.budgets.run_costs import RunCosts
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.gates import Gates
-from sidecar.core.extensions.notifications.notifications import Told
-from sidecar.core.extensions.notifications.webhooks import Hooks, Scope
+from sidecar.core.extensions.notifications.notifications import Notification
+from sidecar.core.extensions.notifications.webhooks import DefaultTargets, Notifier
 from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.jobs import Growth, Job, JobRevision, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimit, SharedLimits
@@ -45,7 +45,7 @@ from sidecar.core.kernel.event_history import EventHistory
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import FeatureLevel
-from sidecar.core.kernel.results import Refused, Result
+from sidecar.core.kernel.results import Rejected, Result
 
 
 class Reads:
@@ -69,7 +69,7 @@ class Reads:
         # Code outside the core may read these two parts, but must not change them.
         self.budgets, self.spending = context.part(Budgets), context.part(Spending)
         self.estimates, self.run_costs = context.part(Estimates), context.part(RunCosts)
-        self._hooks, self._steps = context.part(Hooks), context.part(Steps)
+        self._hooks, self._steps = context.part(Notifier), context.part(Steps)
         self._retries = context.part(Retries)
 
     # ---- the state as a whole ------------------------------------------------------------------------------------
@@ -170,7 +170,7 @@ class Reads:
         """Return the active switches of the fleet, the tenant and the tenant's jobs."""
         return self._switches.concerning(tenant)
 
-    def check_override(self, tenant: str, job: str, by: Author, *, for_fleet: bool) -> Refused | None:
+    def check_override(self, tenant: str, job: str, by: Author, *, for_fleet: bool) -> Rejected | None:
         """Return a rejection unless ``by`` may override every pause over a job."""
         return self._switches.check_override(tenant, job, by, for_fleet=for_fleet)
 
@@ -257,7 +257,7 @@ class Reads:
         refusal = self._retries.check_occurrence(row)
         return "" if refusal is None else refusal.message
 
-    def find_rejection(self, command: Command, by: Author, earlier: Growth) -> Refused | None:
+    def find_rejection(self, command: Command, by: Author, earlier: Growth) -> Rejected | None:
         """Return the rejection that a command would get, for a dry run (dry_runs.py)."""
         return dry_runs.find_rejection(self._context, command, by, earlier)
 
@@ -350,7 +350,7 @@ class Reads:
         """Return the occurrence that is waiting for the approval with this id."""
         return self._approvals.find(approval)
 
-    def approval_facts(self, row: Occurrence) -> approval_facts.Facts:
+    def approval_facts(self, row: Occurrence) -> approval_facts.ApprovalFacts:
         """Return the facts for the approver of an occurrence that is waiting for an approval."""
         key = (row.tenant, row.job)
         job = self._jobs.table[key]
@@ -405,17 +405,17 @@ class Reads:
         return self._tenants.usage
 
     @property
-    def notifications(self) -> Mapping[int, Told]:
+    def notifications(self) -> Mapping[int, Notification]:
         """The webhook notifications that are pending or could not be delivered, oldest first."""
         return self._hooks.notifications
 
     @property
-    def outboxes(self) -> Mapping[str, Mapping[int, Told]]:
+    def outboxes(self) -> Mapping[str, Mapping[int, Notification]]:
         """The notifications of each tenant that has any, oldest first."""
         return self._hooks.outboxes
 
     @property
-    def open_alerts(self) -> Mapping[tuple[str, str], Mapping[int, Told]]:
+    def open_alerts(self) -> Mapping[tuple[str, str], Mapping[int, Notification]]:
         """The alerts that are open in pagers, by (tenant, URL)."""
         return self._hooks.alerts.by_target
 
@@ -423,7 +423,7 @@ class Reads:
         return self._hooks.quota(tenant)
 
     @property
-    def hooks(self) -> Mapping[str, Scope]:
+    def hooks(self) -> Mapping[str, DefaultTargets]:
         """The default webhooks of each tenant. The key "" holds those of the fleet."""
         return self._hooks.scopes
 
@@ -439,7 +439,7 @@ class Reads:
         return self._hooks.notified_late_ms(job)
 
     @property
-    def shares(self) -> Mapping[str, Shares]:
+    def shares(self) -> Mapping[str, Quotas]:
         """The quotas of each tenant. The key "" holds the defaults for tenants that are not listed."""
         return self._tenants.shares
 
@@ -497,7 +497,7 @@ class Reads:
         """Return the size of a partition of the audit log."""
         return self._audit.used(partition)
 
-    def audit_entries(self, since_wall_ms: int, before: int) -> Iterator[Change]:
+    def audit_entries(self, since_wall_ms: int, before: int) -> Iterator[AuditEntry]:
         """Iterate over the audit log, newest first. If ``before`` is not 0, start below that entry number."""
         return self._audit.since(since_wall_ms, before)
 

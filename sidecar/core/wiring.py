@@ -21,9 +21,9 @@ from sidecar.core.extensions.budgets.coverage import Coverage
 from sidecar.core.extensions.budgets.run_costs import RunCosts
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.gates import GateCallbacks
-from sidecar.core.extensions.notifications.blocked_jobs import HeldJobs
+from sidecar.core.extensions.notifications.blocked_jobs import BlockedJobs
 from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
-from sidecar.core.extensions.notifications.webhooks import Hooks
+from sidecar.core.extensions.notifications.webhooks import Notifier
 from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.jobs import Job, JobCallbacks, Jobs
 from sidecar.core.jobs.limits.limit_queues import LimitQueues
@@ -32,7 +32,7 @@ from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, Occurre
 from sidecar.core.jobs.occurrences import OccurrenceCallbacks, Occurrences
 from sidecar.core.jobs.runs import Runs
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.jobs.waits import Question
+from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.part import EndedSession, Part
@@ -72,9 +72,9 @@ class Wiring(
         self._occurrences, self._runs = context.part(Occurrences), context.part(Runs)
         self._approvals, self._spending = context.part(Approvals), context.part(Spending)
         self._run_costs = context.part(RunCosts)
-        self._hooks, self._limit_queues = context.part(Hooks), context.part(LimitQueues)
+        self._hooks, self._limit_queues = context.part(Notifier), context.part(LimitQueues)
         self._coverage = context.part(Coverage)
-        self._held_jobs, self._budget_alerts = context.part(HeldJobs), context.part(BudgetAlerts)
+        self._held_jobs, self._budget_alerts = context.part(BlockedJobs), context.part(BudgetAlerts)
 
     # ---- sessions, switches and shared limits --------------------------------------------------------------------
 
@@ -133,7 +133,7 @@ class Wiring(
     def request_approval_if_needed(self, row: Occurrence, job: Job) -> None:
         self._approvals.review(row, job)
 
-    def on_approval_requested(self, job: Job, row: Occurrence, question: Question, target: str) -> None:
+    def on_approval_requested(self, job: Job, row: Occurrence, question: ApprovalRequest, target: str) -> None:
         self._hooks.on_approval_requested(job, row, question, target)
 
     def on_approval_timeout(self, row: Occurrence) -> None:

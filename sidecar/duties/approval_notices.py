@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from sidecar.core.extensions.approvals.approvals import describe_change
 from sidecar.core.extensions.approvals.facts import format_payload
-from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.webhooks import is_job
-from sidecar.core.jobs.waits import Cause
+from sidecar.core.jobs.waits import ApprovalCause
 from sidecar.core.machine import Machine
 
 
-def add_facts(machine: Machine, notification: Told) -> tuple[Told, bool]:
+def add_facts(machine: Machine, notification: Notification) -> tuple[Notification, bool]:
     """Return the notification with the facts of its open request, and whether its target may decide the request.
 
     Only such a target gets the payload and the changed values. A job never may, because agents must not approve.
@@ -39,6 +39,6 @@ def add_facts(machine: Machine, notification: Told) -> tuple[Told, bool]:
     }
     if trusted:
         data["payload_text"] = format_payload(facts.payload)
-    if row.approval_request()[1].cause is Cause.CHANGE:
+    if row.approval_request()[1].cause is ApprovalCause.CHANGE:
         notification = replace(notification, reason=describe_change(job))
     return replace(notification, facts=msgspec.json.encode(data)), trusted

@@ -27,12 +27,20 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from sidecar.consensus.ports import Clock
-from sidecar.core.commands import AddApprovalLink, Command, HookTried, MessageTried, RequestKey, TellLate, TriggerJob
-from sidecar.core.extensions.notifications.notifications import NEEDS_APPROVAL, Told
+from sidecar.core.commands import (
+    AddApprovalLink,
+    Command,
+    RecordDelivery,
+    RecordMessage,
+    ReportLate,
+    RequestKey,
+    TriggerJob,
+)
+from sidecar.core.extensions.notifications.notifications import NEEDS_APPROVAL, Notification
 from sidecar.core.extensions.notifications.receivers import CHATS, PAGERS, Receiver, check_options, receiver_of
 from sidecar.core.extensions.notifications.webhooks import BY_HOOK, is_job
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.duties.approval_notices import add_facts
 from sidecar.duties.formats import Sender, render
@@ -124,7 +132,7 @@ class Hooks:
         self._wake_s = math.inf
         self._schedule(now_s + POLL_S)
         changed, self._changed = self._changed, {}
-        if not self._node.is_current_leader() or self._machine.level < TellLate.LEVEL:
+        if not self._node.is_current_leader() or self._machine.level < ReportLate.LEVEL:
             # Another leader may send meanwhile, so the plans are void.
             for each in self._tenants.values():
                 each.plan, each.plan_s = {}, -math.inf
@@ -225,8 +233,8 @@ class Hooks:
                 self._keep_quiet(rows[0].target, now_ms + CHAT_PAUSE_MS)
         else:
             tenant.outbox.on_failed(rows[0], now_ms, rejected=attempt.rejected)
-        if self._machine.level >= MessageTried.LEVEL:
-            command = MessageTried(
+        if self._machine.level >= RecordMessage.LEVEL:
+            command = RecordMessage(
                 sent=tuple((row.number, row.tries, row.times) for row in rows),
                 trouble=trouble,
                 retry_after_ms=attempt.retry_after_ms,
@@ -245,15 +253,15 @@ class Hooks:
                 done(next((each for each in outcomes if isinstance(each, Failed)), outcome))
 
         for row in rows:
-            self._propose(HookTried(number=row.number, tries=row.tries, trouble=trouble), on_recorded)
+            self._propose(RecordDelivery(number=row.number, tries=row.tries, trouble=trouble), on_recorded)
 
     def _trigger(
-        self, row: Told, record_attempt: Callable[[Attempt], None], release_queue: Callable[[Outcome], None]
+        self, row: Notification, record_attempt: Callable[[Attempt], None], release_queue: Callable[[Outcome], None]
     ) -> None:
         key = RequestKey(row.tenant, "", f"{message_id(row)}-{row.tries}")
 
         def on_triggered(outcome: Outcome) -> None:
-            if isinstance(outcome, Refused) and outcome.reason is Reason.REQUEST_ID_REUSED:
+            if isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_ID_REUSED:
                 # This attempt was already made, and the facts in its payload have changed since. Its result counts.
                 outcome = self._machine.cached_result(key.tenant, key.name) or outcome
             # The trigger may have been applied, so record no attempt. The next poll then retries with the same request
@@ -261,19 +269,19 @@ class Hooks:
             if isinstance(outcome, Failed):
                 release_queue(outcome)
             else:
-                record_attempt(Attempt(outcome.message if isinstance(outcome, Refused) else ""))
+                record_attempt(Attempt(outcome.message if isinstance(outcome, Rejected) else ""))
 
         why = f"{row.job or row.budget} {row.what}"
         command = TriggerJob(tenant=row.tenant, name=row.target, actor=BY_HOOK, reason=why, payload=encode_payload(row))
         self._propose(command, on_triggered, key)
 
-    def _post(self, rows: Sequence[Told], done: Callable[[Attempt], None]) -> None:
+    def _post(self, rows: Sequence[Notification], done: Callable[[Attempt], None]) -> None:
         if wrong := check_options(rows[0].target):
             done(Attempt(f"not sent: {wrong}"))
         else:
             self._send(render(rows, Sender(self._clock.wall_ms(), self._page_url, self._cluster)), done)
 
-    def _send_with_link(self, row: Told, record_attempt: Callable[[Attempt], None]) -> None:
+    def _send_with_link(self, row: Notification, record_attempt: Callable[[Attempt], None]) -> None:
         link = new_link(row.approval)
 
         def on_link_added(outcome: Outcome) -> None:
@@ -281,7 +289,7 @@ class Hooks:
                 record_attempt(Attempt("the cluster could not store the link"))
             else:
                 # The state machine rejects the link if the approval was decided in the meantime.
-                self._post([row if isinstance(outcome, Refused) else replace(row, link=link)], record_attempt)
+                self._post([row if isinstance(outcome, Rejected) else replace(row, link=link)], record_attempt)
 
         # For a fleet budget, the only trusted target is the budget's own, which an operator of all tenants has set.
         command = AddApprovalLink(
@@ -307,7 +315,7 @@ class Hooks:
                 if part:
                     self._refresh(*key, part)
 
-    def _refresh(self, tenant: str, target: str, alerts: list[Told]) -> None:
+    def _refresh(self, tenant: str, target: str, alerts: list[Notification]) -> None:
         # The target is busy meanwhile, so that an alert cannot arrive after its end.
         in_flight = self._tenants[tenant].in_flight
         in_flight[target] = Batch([])
@@ -340,7 +348,7 @@ class Hooks:
             return
         notified_ms = self._machine.late_notified_ms(job)
         if notified_ms is not None and notified_ms < by_ms:
-            self._propose(TellLate(tenant=tenant, name=name, met_ms=job.met_ms, by_ms=by_ms), lambda outcome: None)
+            self._propose(ReportLate(tenant=tenant, name=name, met_ms=job.met_ms, by_ms=by_ms), lambda outcome: None)
 
     def _propose(self, command: Command, done: Callable[[Outcome], None], key: RequestKey | None = None) -> None:
         self._proposer.submit(command, done, timeout_ms=PROPOSE_TIMEOUT_MS, key=key)

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from sidecar.core.extensions.notifications.notifications import Subject, Told
+from sidecar.core.extensions.notifications.notifications import Notification, Subject
 from sidecar.core.extensions.notifications.receivers import CHATS, PAGERS, Receiver, receiver_of
 
 PATIENCE_MS = 300_000
@@ -39,7 +39,7 @@ _Stream = tuple[str, object]
 class Batch:
     """The notifications of one message."""
 
-    rows: list[Told]
+    rows: list[Notification]
     overtakes: list[int] = field(default_factory=list)
 
 
@@ -59,16 +59,16 @@ class Outbox:
         # When each piece of news was last delivered, oldest first.
         self._delivered_ms: dict[tuple[str, Subject, str, int], int] = {}
 
-    def is_pending(self, row: Told) -> bool:
+    def is_pending(self, row: Notification) -> bool:
         return row.next_ms >= 0 and row.number not in self.abandoned
 
-    def on_failed(self, row: Told, now_ms: int, *, rejected: bool) -> None:
+    def on_failed(self, row: Notification, now_ms: int, *, rejected: bool) -> None:
         if rejected:
             self._rejected_ms[row.number] = now_ms
         else:
             self._rejected_ms.pop(row.number, None)
 
-    def on_delivered(self, rows: list[Told], now_ms: int) -> None:
+    def on_delivered(self, rows: list[Notification], now_ms: int) -> None:
         receiver = receiver_of(rows[0].target)
         if receiver in (Receiver.GENERIC, Receiver.ALERTMANAGER):
             return
@@ -88,14 +88,14 @@ class Outbox:
         self._paces = {key: pace for key, pace in self._paces.items() if now_ms < pace.next_ms + GAP_MAX_MS}
         return not (self._delivered_ms or self._paces)
 
-    def plan(self, rows: Mapping[int, Told], quota: int, now_ms: int) -> dict[str, deque[Batch]]:
+    def plan(self, rows: Mapping[int, Notification], quota: int, now_ms: int) -> dict[str, deque[Batch]]:
         """Return the messages that each target can get now, in order. A failure voids the rest of its target's list."""
         self.abandoned = {number for number in self.abandoned if number in rows}
         self._rejected_ms = {number: at_ms for number, at_ms in self._rejected_ms.items() if number in rows}
         pending = [row for row in rows.values() if self.is_pending(row)]
         receivers = {target: receiver_of(target) for target in {row.target for row in pending}}
         free, overtakes = _order_across_targets(pending, receivers, now_ms)
-        streams: dict[_Stream, list[Told]] = {}
+        streams: dict[_Stream, list[Notification]] = {}
         for row in free:
             streams.setdefault(_stream(row, receivers[row.target]), []).append(row)
         batches: list[Batch] = []
@@ -114,7 +114,7 @@ class Outbox:
             plan.setdefault(batch.rows[0].target, deque()).append(batch)
         return plan
 
-    def _one_by_one(self, rows: list[Told], now_ms: int) -> Iterator[Batch]:
+    def _one_by_one(self, rows: list[Notification], now_ms: int) -> Iterator[Batch]:
         """Yield the messages about one subject for a target that gets one for each notification."""
         head = rows[0]
         rejected_ms = self._rejected_ms.get(head.number)
@@ -130,7 +130,7 @@ class Outbox:
                 return
             yield Batch([row])
 
-    def _group(self, rows: list[Told], receiver: Receiver, now_ms: int, *, urgent: bool) -> list[Told]:
+    def _group(self, rows: list[Notification], receiver: Receiver, now_ms: int, *, urgent: bool) -> list[Notification]:
         """Return the notifications of a stream's next message, or none if it must wait."""
         is_repeat = {row.number: _news(row) in self._delivered_ms for row in rows}
         due = [row for row in rows if row.next_ms <= now_ms]
@@ -146,11 +146,11 @@ class Outbox:
         return (rows if receiver in CHATS else list(_one_state_each(rows, is_repeat)))[:GROUP_MAX]
 
 
-def _news(row: Told) -> tuple[str, Subject, str, int]:
+def _news(row: Notification) -> tuple[str, Subject, str, int]:
     return row.target, row.subject, row.what, row.since_ms
 
 
-def _stream(row: Told, receiver: Receiver) -> _Stream:
+def _stream(row: Notification, receiver: Receiver) -> _Stream:
     if receiver is Receiver.GENERIC:
         return row.target, row.subject
     if receiver is Receiver.PAGERDUTY:
@@ -159,10 +159,10 @@ def _stream(row: Told, receiver: Receiver) -> _Stream:
     return row.target, row.approval if receiver in CHATS else ""
 
 
-def _one_state_each(rows: list[Told], is_repeat: Mapping[int, bool]) -> Iterator[Told]:
+def _one_state_each(rows: list[Notification], is_repeat: Mapping[int, bool]) -> Iterator[Notification]:
     """Yield the oldest notifications for a pager, so that it sees each alert open before it sees it end."""
     is_pagerduty = receiver_of(rows[0].target) is Receiver.PAGERDUTY
-    latest: dict[object, Told] = {}
+    latest: dict[object, Notification] = {}
     unseen: set[object] = set()  # the alerts with news in this message
     closed: set[object] = set()  # the alerts whose further notifications need another message
     for row in rows:
@@ -180,14 +180,14 @@ def _one_state_each(rows: list[Told], is_repeat: Mapping[int, bool]) -> Iterator
 
 
 def _order_across_targets(
-    pending: list[Told], receivers: Mapping[str, Receiver], now_ms: int
-) -> tuple[list[Told], dict[int, list[int]]]:
+    pending: list[Notification], receivers: Mapping[str, Receiver], now_ms: int
+) -> tuple[list[Notification], dict[int, list[int]]]:
     """Return the notifications that wait for no other target, and those that each of them overtakes."""
-    free: list[Told] = []
+    free: list[Notification] = []
     overtakes: dict[int, list[int]] = {}
     failing = {row.target for row in pending if row.trouble}
     # Each job's notifications so far, by target and by whether they are recoveries.
-    earlier: dict[str, dict[tuple[str, bool], list[Told]]] = {}
+    earlier: dict[str, dict[tuple[str, bool], list[Notification]]] = {}
     waiting: set[tuple[str, str]] = set()
     for row in pending:
         if not row.job or row.approval or receivers[row.target] in PAGERS:
@@ -206,5 +206,5 @@ def _order_across_targets(
     return free, overtakes
 
 
-def _is_stuck(row: Told, failing: set[str], now_ms: int) -> bool:
+def _is_stuck(row: Notification, failing: set[str], now_ms: int) -> bool:
     return row.target in failing and row.created_ms + PATIENCE_MS <= now_ms

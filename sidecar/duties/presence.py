@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from sidecar.consensus.ports import Clock
-from sidecar.core.commands import SetNodesAway
+from sidecar.core.commands import SetUnreachableNodes
 from sidecar.core.kernel.field_bounds import TTL_MAX_MS
 from sidecar.proposer import Outcome, Proposer
 
@@ -64,7 +64,7 @@ class Presence:
         if self._proposed or now_s < self._leads_since_s + AWAY_MS / 1000:
             return
         away = self._find_away(members)
-        if self._proposer.machine.level >= SetNodesAway.LEVEL and away != self._proposer.machine.nodes_away:
+        if self._proposer.machine.level >= SetUnreachableNodes.LEVEL and away != self._proposer.machine.nodes_away:
             self._propose(away)
 
     def _find_away(self, members: Mapping[str, tuple[bool, int, int]]) -> tuple[str, ...]:
@@ -77,4 +77,4 @@ class Presence:
             self._proposed = False
 
         self._proposed = True
-        self._proposer.submit(SetNodesAway(nodes=away), on_outcome, timeout_ms=PROPOSE_TIMEOUT_MS)
+        self._proposer.submit(SetUnreachableNodes(nodes=away), on_outcome, timeout_ms=PROPOSE_TIMEOUT_MS)

@@ -34,7 +34,7 @@ from sidecar.consensus.ports import Clock
 from sidecar.core.commands import Due, Missed, SettleDue, Settlement, SetTzdata
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.results import Refused
+from sidecar.core.kernel.results import Rejected
 from sidecar.duties.timer import round_to_beat
 from sidecar.proposer import Failed, Outcome, Proposer
 from sidecar.scheduling.misfires import Plan, plan
@@ -275,7 +275,7 @@ class Scheduler:
         def on_outcome(outcome: Outcome) -> None:
             """Allow these jobs to be proposed again. If this proposal failed, the next poll finds them still due."""
             self._in_flight.difference_update(keys)
-            if isinstance(outcome, Refused):
+            if isinstance(outcome, Rejected):
                 self._set_aside(settlements, outcome.message)
                 return
             late = isinstance(outcome, Failed)

@@ -39,7 +39,7 @@ from sidecar.core.commands import (
     RequestKey,
     SetLevel,
     SetLimits,
-    SetShares,
+    SetQuotas,
     SetSwitch,
     Stamp,
     Tick,
@@ -48,7 +48,7 @@ from sidecar.core.coordination.tenants import LEVEL_2_KINDS, REQUESTS
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import LEVEL, NewerLevel, as_of_level, required_level
-from sidecar.core.kernel.results import Reason, Refused, Result, SessionsRenewed
+from sidecar.core.kernel.results import Reason, Rejected, Result, SessionsRenewed
 from sidecar.core.kernel.snapshot import array_start, as_bytes, never_yield
 from sidecar.core.machine import Captured as MachineCaptured
 from sidecar.core.machine import Machine
@@ -306,7 +306,7 @@ class Proposer:
         ``connection`` names the stream on which the keepalive arrived. ``done`` receives one of:
 
         * SessionsRenewed. If the session is listed in ``superseded``, another stream owns it and it was not renewed.
-        * Refused(SESSION_NOT_FOUND), if the session has ended.
+        * Rejected(SESSION_NOT_FOUND), if the session has ended.
         * Failed.
 
         High latency never causes a renewal to be rejected, because leases depend on renewals.
@@ -434,8 +434,8 @@ class Proposer:
         # Never reject AttachSession because of load: when a voter is lost, all of its sessions must move at once.
         if self.shedding(tenant) and type(command) is not AttachSession:
             return self._shed("latency")
-        # SetShares changes the quotas, so it is exempt from them. Otherwise a quota of 0 could never be raised.
-        return None if type(command) is SetShares else self._check_quota(tenant)
+        # SetQuotas changes the quotas, so it is exempt from them. Otherwise a quota of 0 could never be raised.
+        return None if type(command) is SetQuotas else self._check_quota(tenant)
 
     def _check_quota(self, tenant: str) -> Failed | None:
         share = self.machine.share(tenant, REQUESTS)
@@ -870,7 +870,7 @@ class Proposer:
 
     def _deliver(self, pending: Pending, result: Result, now_s: float) -> None:
         recalled = pending.request.not_after_ms == LONG_AGO_MS
-        expired = isinstance(result, Refused) and result.reason is Reason.EXPIRED_REQUEST and not recalled
+        expired = isinstance(result, Rejected) and result.reason is Reason.EXPIRED_REQUEST and not recalled
         if expired and now_s < pending.deadline_s:
             # The request was rejected as expired although its caller still has time. This node computed the request's
             # deadline from an outdated estimate of cluster time, for example after a partition. Applying the entry has
@@ -1011,7 +1011,7 @@ class Proposer:
 
 def level_of(command: Command) -> int:
     """Return the feature level required by the command and by the fields that it uses."""
-    if isinstance(command, SetShares) and any(kind not in LEVEL_2_KINDS for kind, _ in command.most):
+    if isinstance(command, SetQuotas) and any(kind not in LEVEL_2_KINDS for kind, _ in command.most):
         return 3
     return max(command.LEVEL, required_level(command))
 
@@ -1036,7 +1036,7 @@ def _renewal_outcome(session: str, outcome: Outcome) -> Outcome:
         return outcome
     if session in outcome.ended:
         message = f"session {session} has ended"
-        return Refused(reason=Reason.SESSION_NOT_FOUND, message=message, facts=(("session_id", session),))
+        return Rejected(reason=Reason.SESSION_NOT_FOUND, message=message, facts=(("session_id", session),))
     return SessionsRenewed(superseded=(session,) if session in outcome.superseded else ())
 
 
@@ -1046,5 +1046,5 @@ def _is_forgotten(request: Request, result: Result) -> bool:
     The results of a stream's requests are stored with its session. Once the session has ended, a retry cannot learn the
     outcome of the first attempt.
     """
-    gone = isinstance(result, Refused) and result.reason is Reason.SESSION_NOT_FOUND
+    gone = isinstance(result, Rejected) and result.reason is Reason.SESSION_NOT_FOUND
     return gone and request.key is not None and bool(request.key.origin)

@@ -13,7 +13,7 @@ from typing import Any
 
 from sidecar.config.settings import Settings
 from sidecar.config.values import OTLP_FROM_ENV
-from sidecar.core.jobs.occurrence_rows import NOT_NOW, SETTLED, Occurrence, OccurrenceState, Step
+from sidecar.core.jobs.occurrence_rows import NOT_NOW, SETTLED, Occurrence, OccurrenceState, TimelineEntry
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.observability import logs
 from sidecar.observability.traces import Spans, is_disabled
@@ -86,14 +86,14 @@ class OccurrenceSpans:
             self._spans.add(f"attempt {row.job}", context, whole, begun.wall_ms, last.wall_ms, facts | about, error)
 
 
-def _attempts(row: Occurrence) -> Iterator[tuple[Step, Step]]:
+def _attempts(row: Occurrence) -> Iterator[tuple[TimelineEntry, TimelineEntry]]:
     """Yield each attempt's first and last recorded step."""
     begun = [at for at, step in enumerate(row.steps) if step.what == "assigned" and step.run]
     for at, after in pairwise([*begun, len(row.steps)]):
         yield row.steps[at], [step for step in row.steps[at:after] if step.run == row.steps[at].run][-1]
 
 
-def _attempt_outcome(last: Step) -> str:
+def _attempt_outcome(last: TimelineEntry) -> str:
     """Return how an attempt ended, or "" if the timeline has dropped its end. The result never has an agent's text."""
     if last.what not in ("run_ended", "ended"):
         return ""

@@ -76,7 +76,7 @@ class AccessControl(Resource):
         caller.need(role, "to create a token with that role")
         if (size := len(request.sha256)) != DIGEST_BYTES:
             raise check.invalid(Problem.FIELD_INVALID, "sha256", f"{size} bytes", f"{DIGEST_BYTES} bytes")
-        command = commands.MakeToken(
+        command = commands.CreateToken(
             tenant=caller.tenant,
             name=_name(request.name),
             digest=request.sha256,

@@ -14,7 +14,7 @@ from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.specification import URL_BYTES_MAX, Decision
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.identity import Role
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Access, Answer, Caller, allows_empty_tenant
@@ -37,7 +37,7 @@ class Approvals(Resource):
             rows = [row for row in self._machine.approvals(caller.tenants) if job in ("", row.job)]
             if only and not (rows := [row for row in rows if row.approval_request()[1].approval == only]):
                 message = f"there is no open approval {only}: it was decided or has expired, or the job has changed"
-                raise error_from_rejection(Refused(reason=Reason.APPROVAL_NOT_FOUND, message=message))
+                raise error_from_rejection(Rejected(reason=Reason.APPROVAL_NOT_FOUND, message=message))
             shown = [approval_views.approval(self._machine, row, listed=not only) for row in rows[:LISTED_MAX]]
             return pb.ListApprovalsResponse(approvals=shown, total=len(rows), read=info)
 
@@ -114,5 +114,5 @@ class Approvals(Resource):
         maker = None if row is None else dict(row.approval_request()[1].links).get(digest_of(link))
         if row is None or maker is None:
             message = "this link is not valid: the approval was decided or has expired, or the job has changed"
-            raise error_from_rejection(Refused(reason=Reason.APPROVAL_NOT_FOUND, message=message))
+            raise error_from_rejection(Rejected(reason=Reason.APPROVAL_NOT_FOUND, message=message))
         return row, maker

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from tenure.v1 import access_pb2, audit_pb2, lease_pb2
 
-from sidecar.core.extensions.access.audit import Change
+from sidecar.core.extensions.access.audit import AuditEntry
 from sidecar.core.kernel import field_bounds
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
@@ -27,7 +27,7 @@ class Audit(Resource):
         page = Page(scope, request.page_size, request.page_token, r"\d{1,18}")
         seen = caller.tenants if caller.tenant else (FLEET, *caller.tenants)
 
-        def fits(row: Change) -> bool:
+        def fits(row: AuditEntry) -> bool:
             return (
                 row.tenant in seen
                 # Below feature level 3, a rejected ApplyJobs is recorded without a tenant, but names a tenant's jobs.
@@ -37,7 +37,7 @@ class Audit(Resource):
                 and wanted["person"] in ("", row.identity, row.note)
             )
 
-        def rows() -> Iterator[Change]:
+        def rows() -> Iterator[AuditEntry]:
             return self._machine.audit_entries(since_ms, int(page.after or 0))
 
         def produce(info: lease_pb2.ReadInfo) -> audit_pb2.ListChangesResponse:
@@ -47,7 +47,7 @@ class Audit(Resource):
         self._read(request, caller, answer, produce)
 
 
-def change_message(row: Change) -> audit_pb2.Change:
+def change_message(row: AuditEntry) -> audit_pb2.Change:
     return audit_pb2.Change(
         number=row.number,
         wall_ms=row.wall_ms,

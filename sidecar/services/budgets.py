@@ -45,7 +45,7 @@ class Budgets(Resource):
         self._change(command, request, caller, answer, revision_response(budget_pb2.RaiseBudgetResponse))
 
     def extend_share(self, request: budget_pb2.ExtendShareRequest, caller: Caller, answer: Answer) -> None:
-        command = commands.ExtendShare(
+        command = commands.ExtendAllowance(
             tenant=caller.tenant,
             session=caller.session_of(request.session_id),
             run=check.identifier(request.run_id, "run_id", field_bounds.RUN_ID_BYTES_MAX),
@@ -58,7 +58,7 @@ class Budgets(Resource):
             in_use=cost_of(request.in_use, "in_use"),
         )
 
-        def build_response(result: results.ShareExtended) -> budget_pb2.ExtendShareResponse:
+        def build_response(result: results.AllowanceExtended) -> budget_pb2.ExtendShareResponse:
             # The result of a repeated request may date from before a change of the budgets, so prefer the run's row.
             run = self._machine.run(command.run)
             cap = result.granted if run is None else run.share.cap  # a run that has ended since may spend no more

@@ -201,7 +201,7 @@ class Cluster(Resource):
         runtime = self._runtime
         to = check.optional_identifier(request.to_node_id, "to_node_id", check.NODE_ID_BYTES_MAX) or None
         reason = check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX)
-        note = commands.NoteAct(actor=caller.actor_of(request.actor) if request.actor else "", reason=reason)
+        note = commands.AuditOperation(actor=caller.actor_of(request.actor) if request.actor else "", reason=reason)
         nodes = sorted(runtime.node.roster().addresses)
         if to is not None and to not in nodes:
             raise problem(Problem.NODE_NOT_FOUND, f"there is no node {to} in this cluster", nodes=",".join(nodes))
@@ -258,11 +258,11 @@ class Cluster(Resource):
             for start in range(0, len(piece), BACKUP_PART_BYTES):
                 await writer.write(cluster_pb2.SaveBackupResponse(data=bytes(piece[start : start + BACKUP_PART_BYTES])))
 
-    def _note(self, caller: Caller, node: str, act: commands.NoteAct = commands.NoteAct()) -> None:  # noqa: B008 - frozen
+    def _note(self, caller: Caller, node: str, act: commands.AuditOperation = commands.AuditOperation()) -> None:  # noqa: B008 - frozen
         """Add an audit record for an action that does not change the replicated state."""
         by = caller.author(node)
         write_audit_line(by, "", "done", act.actor, act.reason)
-        if self._machine.level >= commands.NoteAct.LEVEL:
+        if self._machine.level >= commands.AuditOperation.LEVEL:
             self._proposer.submit(act, lambda _: None, timeout_ms=NOTE_TIMEOUT_MS, by=by)
 
     async def get_digest(self, _: cluster_pb2.GetDigestRequest, __: Caller) -> cluster_pb2.GetDigestResponse:

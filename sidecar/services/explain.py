@@ -16,7 +16,7 @@ from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, IN_DOUBT, KEY_FORMAT, Occurrence, OccurrenceState
 from sidecar.core.jobs.runs import Run, Worker
 from sidecar.core.jobs.specification import Decision, JobSpec, ScheduleKind
-from sidecar.core.jobs.waits import Question
+from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.identity import describe_author
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
@@ -373,7 +373,7 @@ def _describe_attempt_counts(job: Job, row: Occurrence) -> str:
     return text + (f", {row.postponed} deferred (not counted)" if row.postponed else "")
 
 
-def describe_default_decision(question: Question, left: str) -> str:
+def describe_default_decision(question: ApprovalRequest, left: str) -> str:
     return (
         f"it {'runs' if question.otherwise is Decision.APPROVE else 'is missed'} if there is no decision within {left}"
     )

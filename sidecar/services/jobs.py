@@ -17,7 +17,7 @@ from sidecar.core.jobs.jobs import BY_CODE, Growth, Job
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.results import AppliedJob, JobChange, Reason, Refused
+from sidecar.core.kernel.results import AppliedJob, JobChange, Reason, Rejected
 from sidecar.proposer import Outcome
 from sidecar.scheduling import schedules, zones
 from sidecar.services.calls import fields as check
@@ -377,7 +377,7 @@ class RetryWhileBehind:
         self._proposer.submit(self._command, self._on_outcome, timeout_ms=timeout_ms, key=self._key, by=self._by)
 
     def _on_outcome(self, outcome: Outcome) -> None:
-        if isinstance(outcome, Refused) and outcome.reason is Reason.JOB_BEHIND and not self._over:
+        if isinstance(outcome, Rejected) and outcome.reason is Reason.JOB_BEHIND and not self._over:
             again_s = self._loop.time() + outcome.retry_delay_ms / 1000
             if again_s < self._deadline_s:
                 self._loop.call_at(again_s, self._propose)
@@ -389,7 +389,7 @@ def job_gone(tenant: str, name: str) -> ApiError:
     """Build the error for a job that does not exist."""
     message = f"tenant {tenant} has no job {name}"
     return error_from_rejection(
-        Refused(reason=Reason.JOB_NOT_FOUND, message=message, facts=(("tenant", tenant), ("job", name)))
+        Rejected(reason=Reason.JOB_NOT_FOUND, message=message, facts=(("tenant", tenant), ("job", name)))
     )
 
 

@@ -30,7 +30,7 @@ from sidecar.core.coordination.leases import Holder, Lease
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, Reason, Refused
+from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, Reason, Rejected
 from sidecar.proposer import Failed, Failure, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
@@ -341,14 +341,14 @@ class AcquireCall:
             self._on_queued()
         elif isinstance(outcome, Failed) and not outcome.definite and not self._dropped:
             self._on_unknown_outcome(outcome)
-        elif isinstance(outcome, Refused) and self._is_out_of_date(outcome):
+        elif isinstance(outcome, Rejected) and self._is_out_of_date(outcome):
             self._retry()
-        elif self._given_up and isinstance(outcome, Refused) and outcome.reason is Reason.EXPIRED_REQUEST:
+        elif self._given_up and isinstance(outcome, Rejected) and outcome.reason is Reason.EXPIRED_REQUEST:
             self._undo()  # the cancelled request has already been undone, so no result was found
         else:
             self._answer(error_from_outcome(outcome))
 
-    def _is_out_of_date(self, refusal: Refused) -> bool:
+    def _is_out_of_date(self, refusal: Rejected) -> bool:
         """Return whether the cause of a temporary rejection has ended, so that the acquire must be proposed again.
 
         The cluster remembers each request's result, so a retry can receive an old rejection.
@@ -484,7 +484,7 @@ class AcquireCall:
             self._answer(outcome_unknown("leaving the queue was not confirmed", outcome.failure.name))
 
     def _on_cancelled(self, outcome: Outcome) -> None:
-        if isinstance(outcome, Refused) and outcome.reason is Reason.REQUEST_ID_REUSED:
+        if isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_ID_REUSED:
             # A duplicate of this operation was applied before the cancellation, and may have received the lease. Fetch
             # the duplicate's outcome under a new waiter name, so that this call owns any such grant and can undo it.
             self._rename()
@@ -514,7 +514,7 @@ class AcquireCall:
         if lease is not None and lease.holders:
             newest = lease.holders[-1]
             facts = (("holder", newest.session), ("token", str(newest.token)), *more)
-        return error_from_rejection(Refused(reason=Reason.LEASE_HELD, message=message, facts=facts))
+        return error_from_rejection(Rejected(reason=Reason.LEASE_HELD, message=message, facts=facts))
 
 
 def _cancelled_error() -> ApiError:

@@ -42,7 +42,7 @@ class Members(Resource):
         self, request: cluster_pb2.ChangeMemberRequest, caller: Caller
     ) -> cluster_pb2.ChangeMemberResponse:
         change = _change_of(request)
-        note = commands.NoteAct(actor=caller.actor_of(request.actor), reason=check.reason(request.reason))
+        note = commands.AuditOperation(actor=caller.actor_of(request.actor), reason=check.reason(request.reason))
         by = caller.author(f"{change.action.name.lower()} {change.node} {change.address}".strip())
         try:
             changed = await self._make(change, caller.timeout_ms)

@@ -15,7 +15,7 @@ from sidecar.core.commands import BeginRecord, FailRecord, RequestKey
 from sidecar.core.coordination.records import Record, RecordState
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event
-from sidecar.core.kernel.results import BeginOutcome, Reason, RecordBegun, Refused
+from sidecar.core.kernel.results import BeginOutcome, Reason, RecordBegun, Rejected
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
@@ -142,7 +142,7 @@ class Records(Resource):
             if row is None:
                 message = "there is no record of this key"
                 raise error_from_rejection(
-                    Refused(reason=Reason.RECORD_NOT_FOUND, message=message, facts=(("key", key),))
+                    Rejected(reason=Reason.RECORD_NOT_FOUND, message=message, facts=(("key", key),))
                 )
             return dedup_pb2.GetRecordResponse(record=_record_message(row), read=info)
 
@@ -385,7 +385,7 @@ class BeginCall:
         else:
             message = f"this request began attempt {result.attempt}, which has ended; retry with a new request id"
             facts = (("attempt", str(row.attempt if row is not None else 0)),)
-            self._answer(error_from_rejection(Refused(reason=Reason.ATTEMPT_STALE, message=message, facts=facts)))
+            self._answer(error_from_rejection(Rejected(reason=Reason.ATTEMPT_STALE, message=message, facts=facts)))
 
     def _wait(self) -> None:
         command = self._command

@@ -24,7 +24,7 @@ from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.results import Done, Reason, Refused, RunClaimed
+from sidecar.core.kernel.results import Done, Reason, Rejected, RunClaimed
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
@@ -191,14 +191,14 @@ class Runs(Resource):
         """Propose a report that ends a run. A repeat gets the original response, even with a new request id."""
 
         def on_outcome(outcome: Outcome) -> None:
-            if isinstance(outcome, Refused) and outcome.reason is Reason.RUN_NOT_FOUND:
+            if isinstance(outcome, Rejected) and outcome.reason is Reason.RUN_NOT_FOUND:
                 # RUN_NOT_FOUND may mean that this report repeats one that has just ended the run. Check for that only
                 # after this event loop iteration has dispatched its events, so that ``_ended`` knows of that end.
                 asyncio.get_running_loop().call_soon(check_for_repeat, outcome)
             else:
                 respond_to_outcome(answer, build_response)(outcome)
 
-        def check_for_repeat(refusal: Refused) -> None:
+        def check_for_repeat(refusal: Rejected) -> None:
             event = self._ended.find_matching_end(command)
             if event is None:
                 answer(error_from_outcome(refusal))
@@ -261,7 +261,7 @@ def _run_id(value: str) -> str:
 
 def _run_not_found(run: str) -> ApiError:
     message = f"run {run} does not exist or has ended"
-    return error_from_rejection(Refused(reason=Reason.RUN_NOT_FOUND, message=message, facts=(("run_id", run),)))
+    return error_from_rejection(Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=(("run_id", run),)))
 
 
 class ClaimCall:

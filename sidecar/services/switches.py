@@ -11,7 +11,7 @@ from sidecar.core import commands
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Role
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection
@@ -168,5 +168,5 @@ def _absent(value: str, field: str, allowed: str) -> None:
 def _switch_not_found(switch: str) -> ApiError:
     message = f"switch {switch} was not found: it never existed, or ended long ago"
     return error_from_rejection(
-        Refused(reason=Reason.SWITCH_NOT_FOUND, message=message, facts=(("switch_id", switch),))
+        Rejected(reason=Reason.SWITCH_NOT_FOUND, message=message, facts=(("switch_id", switch),))
     )

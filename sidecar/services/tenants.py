@@ -11,7 +11,7 @@ from sidecar.core import commands
 from sidecar.core.coordination.tenants import EVENTS, NOTIFICATIONS_KIND, QUOTA_KINDS
 from sidecar.core.extensions.access.audit import ALL_PARTITIONS_MAX, Section, capacity_of
 from sidecar.core.extensions.notifications.webhooks import NOTIFICATIONS_MAX
-from sidecar.core.jobs.specification import HookTargets
+from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
@@ -41,7 +41,7 @@ class Tenants(Resource):
             if kind not in QUOTA_KINDS:
                 raise check.invalid(Problem.FIELD_INVALID, "shares", kind, ", ".join(QUOTA_KINDS))
             check.number(most, f"shares[{kind}]", 0, QUOTA_MAX)
-        command = commands.SetShares(
+        command = commands.SetQuotas(
             tenant=caller.tenant,
             most=tuple(sorted(request.shares.items())),
             actor=caller.actor_of(request.actor),
@@ -68,10 +68,10 @@ class Tenants(Resource):
 
     @allows_empty_tenant
     def set_tenant_hooks(self, request: tenant_pb2.SetTenantHooksRequest, caller: Caller, answer: Answer) -> None:
-        targets = {name: getattr(request.hooks, name) for name in HookTargets._fields}
-        command = commands.SetHooks(
+        targets = {name: getattr(request.hooks, name) for name in WebhookTargets._fields}
+        command = commands.SetWebhooks(
             tenant=caller.tenant,
-            hooks=HookTargets(**{name: hooks.target(text, f"hooks.{name}") for name, text in targets.items()}),
+            hooks=WebhookTargets(**{name: hooks.target(text, f"hooks.{name}") for name, text in targets.items()}),
             actor=caller.actor_of(request.actor),
             reason=check.reason(request.reason),
         )

@@ -15,7 +15,7 @@ from sidecar.core import commands
 from sidecar.core.extensions.notifications.receivers import check_options
 from sidecar.core.extensions.notifications.webhooks import is_job
 from sidecar.core.jobs.approval_policies import notify_of
-from sidecar.core.jobs.specification import HookTargets
+from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.levels import required_level
 from sidecar.duties.formats import Sender, render_test
@@ -44,7 +44,7 @@ class TestMessages(Resource):
     @allows_empty_tenant
     async def test_hooks(self, request: tenant_pb2.TestHooksRequest, caller: Caller) -> tenant_pb2.TestHooksResponse:
         reason = check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX)
-        note = commands.NoteAct(actor=caller.actor_of(request.actor), reason=reason, tenant=caller.tenant)
+        note = commands.AuditOperation(actor=caller.actor_of(request.actor), reason=reason, tenant=caller.tenant)
         job = check.job_name(request.job, "job") if request.job else ""
         if request.url and is_job(request.url):
             raise check.invalid(Problem.FIELD_INVALID, "url", HIDDEN, "an http or https URL")
@@ -71,14 +71,16 @@ class TestMessages(Resource):
                 raise job_gone(tenant, name)
             scopes.insert(0, job.spec.hooks)
             approvers = [("approval.notify", each) for each in dict.fromkeys((notify_of(job.spec), job.trusted_notify))]
-        named = [(key, next(filter(None, (getattr(each, key) for each in scopes)), "")) for key in HookTargets._fields]
+        named = [
+            (key, next(filter(None, (getattr(each, key) for each in scopes)), "")) for key in WebhookTargets._fields
+        ]
         targets: dict[str, list[str]] = {}
         for option, target in (*named, *approvers):
             if target:
                 targets.setdefault(target, []).append(option)
         return targets
 
-    def _audit(self, note: commands.NoteAct, caller: Caller, about: str) -> None:
+    def _audit(self, note: commands.AuditOperation, caller: Caller, about: str) -> None:
         """Record the test before anything is sent, because the caller may leave before the receivers respond."""
         by = caller.author(about)
         write_audit_line(by, caller.tenant, "done", note.actor, note.reason)

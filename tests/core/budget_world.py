@@ -27,7 +27,7 @@ class BudgetWorld(World):
         return self.machine.run(self.row.run).share
 
     def extend(self, needed, spent=NOTHING, wanted=NOTHING):
-        return self.do(c.ExtendShare(**self.holder, spent=spent, needed=needed, wanted=wanted))
+        return self.do(c.ExtendAllowance(**self.holder, spent=spent, needed=needed, wanted=wanted))
 
     def succeed(self, spent=None):
         self.do(c.CompleteRun(**self.holder, spent=spent))

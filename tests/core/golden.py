@@ -51,7 +51,7 @@ from sidecar.core import commands as c
 from sidecar.core.coordination.records import RecordState
 from sidecar.core.extensions.budgets.budgets import Budget
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
-from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.jobs import specification as spec
 from sidecar.core.jobs.jobs import Job, JobRevision
 from sidecar.core.jobs.occurrence_rows import Occurrence
@@ -155,7 +155,7 @@ class Scenario:
     def read_share(self, line: Line, tenant: str) -> c.Command:
         shares = tuple((kind, int(most)) for kind, most in sorted(line.options.items()))
         line.options.clear()
-        return c.SetShares(tenant=tenant, most=shares, actor="ann", reason="fair")
+        return c.SetQuotas(tenant=tenant, most=shares, actor="ann", reason="fair")
 
     def read_limit(self, line: Line, tenant: str) -> c.Command:
         most = {f"{kind}_max": line.number(kind) for kind in ("runs", "starts", "requests", "tokens")}
@@ -193,7 +193,7 @@ class Scenario:
     def read_extend(self, line: Line, tenant: str) -> c.Command:
         session, run = line.words
         amounts = {name: line.cost(name) for name in ("spent", "needed", "wanted")} | {"in_doubt": line.cost("doubt")}
-        return c.ExtendShare(tenant=tenant, session=self.id(session), run=run, token=int(run[1:]), **amounts)
+        return c.ExtendAllowance(tenant=tenant, session=self.id(session), run=run, token=int(run[1:]), **amounts)
 
     def read_reckon(self, line: Line, tenant: str) -> c.Command:
         session, run = line.words
@@ -217,24 +217,24 @@ class Scenario:
         return c.DecideApproval(tenant=tenant, approval=name, decision=decision, actor="cy", for_fleet=for_fleet)
 
     def read_hooks(self, line: Line, tenant: str) -> c.Command:
-        hooks = spec.HookTargets(**line.options)
+        hooks = spec.WebhookTargets(**line.options)
         line.options.clear()
-        return c.SetHooks(tenant=tenant, hooks=hooks, actor="ann", reason="on call")
+        return c.SetWebhooks(tenant=tenant, hooks=hooks, actor="ann", reason="on call")
 
     def read_late(self, line: Line, tenant: str) -> c.Command:
         job = self.machine.job(tenant, line.words[0])
         met_ms = line.number("met", job.met_ms if job is not None else 0)
-        return c.TellLate(tenant=tenant, name=line.words[0], met_ms=met_ms, by_ms=int(line.words[1]))
+        return c.ReportLate(tenant=tenant, name=line.words[0], met_ms=met_ms, by_ms=int(line.words[1]))
 
     def read_tried(self, line: Line, tenant: str) -> c.Command:
         number, tries = map(int, line.words)
-        return c.HookTried(number=number, tries=tries, trouble=line.text("trouble"))
+        return c.RecordDelivery(number=number, tries=tries, trouble=line.text("trouble"))
 
     def read_name(self, line: Line, tenant: str) -> c.Command:
         return c.NameCluster(cluster=line.words[0])
 
     def read_away(self, line: Line, tenant: str) -> c.Command:
-        return c.SetNodesAway(nodes=tuple(line.words))
+        return c.SetUnreachableNodes(nodes=tuple(line.words))
 
     def read_open(self, line: Line, tenant: str) -> c.Command:
         return c.OpenSession(
@@ -663,7 +663,7 @@ def about_occurrence(row: Occurrence) -> str:
     return f"{row.due_ms}{which} {row.origin.name.lower()} {row.state.name}{held}{count}{attempt}{reason}"
 
 
-def about_told(row: Told) -> str:
+def about_told(row: Notification) -> str:
     again = f"again at {row.next_ms}" if row.next_ms >= 0 else "never again"
     tried = f"; tried {row.tries} times ({row.trouble}), {again}" if row.tries else ""
     why = f" ({row.reason}{row.error and f', {row.error}'})" if row.reason else ""
@@ -705,7 +705,7 @@ def changed(old: spec.JobSpec, options: dict[str, str]) -> spec.JobSpec:
     for name, text in options.items():
         if name in CHOICES:
             fields_[name] = CHOICES[name][text.upper()]
-        elif name in spec.HookTargets._fields and text not in ("yes", "no"):
+        elif name in spec.WebhookTargets._fields and text not in ("yes", "no"):
             fields_[name] = text
         elif name in spec.Retry.__struct_fields__:
             retry[name] = text == "yes" if name.startswith("on_") else int(text)
@@ -753,7 +753,7 @@ def render(value: Any) -> str:
     """The kind of a result or a row, then its fields that are not at their default."""
     if value is None:
         return "nothing"
-    if isinstance(value, results.Refused):
+    if isinstance(value, results.Rejected):
         facts = (f"{name}={fact}" for name, fact in value.facts if fact)
         retry = (f"retry={value.retry_delay_ms}",) if value.retry_delay_ms else ()
         return " ".join(("refused", value.reason.name, *facts, *retry))

@@ -350,7 +350,7 @@ class World:
             return self.define()
         if self.one_in(10):
             return c.NameCluster(cluster=self.pick(("one", "two")))
-        return c.SetNodesAway(nodes=self.pick(((), (), ("n",), ("m", "n"))))
+        return c.SetUnreachableNodes(nodes=self.pick(((), (), ("n",), ("m", "n"))))
 
     def define(self) -> c.Command:
         tenant, name = self.pick(JOBS)

@@ -93,9 +93,9 @@ class Judge:
             again = answered_ms is not None and self.now_ms < answered_ms + self.machine.limits.request_retention_ms
             if not again:
                 self.answered[request.key] = self.now_ms
-        if again and isinstance(command, c.ServeJobs | c.SetNodesAway | c.DeliverRun):
+        if again and isinstance(command, c.ServeJobs | c.SetUnreachableNodes | c.DeliverRun):
             return c.Request(command=c.Tick())
-        if isinstance(command, c.SetNodesAway):
+        if isinstance(command, c.SetUnreachableNodes):
             self.away = command.nodes
         if any(event.kind is Kind.SWITCH_SET and event.cause == "kill" for event in events):
             self.kills += 1

@@ -104,7 +104,7 @@ def test_a_record_that_an_operator_resolved_stays_so():
 
 def test_agents_cannot_use_up_an_operators_capacity_for_switches():
     world = World()
-    world.do(c.SetShares(tenant="t", most=(("switches", 1),), **WHO))
+    world.do(c.SetQuotas(tenant="t", most=(("switches", 1),), **WHO))
     world.define("k")
     pause(world, JOB, AGENT)
     assert pause(world, ("t", "k"), AGENT).reason is Reason.SWITCHES_FULL

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from sidecar.core import commands as c
 from sidecar.core.kernel.commands import _checks
 from sidecar.core.kernel.levels import LEVEL
-from sidecar.core.kernel.results import Refused, Result
+from sidecar.core.kernel.results import Rejected, Result
 from sidecar.core.machine import Machine
 from tests.core.derived import check_derived
 
@@ -69,7 +69,7 @@ def test_no_request_raises(steps: list[tuple[int, c.Request]]) -> None:
     for passing_ms, request in steps:
         now_ms += passing_ms
         result, events = machine.apply(c.Stamp(now_ms, 0), request)
-        if isinstance(result, Refused):
+        if isinstance(result, Rejected):
             assert result.message
         assert [event.revision for event in events] == list(
             range(machine.revision - len(events) + 1, machine.revision + 1)
@@ -110,7 +110,7 @@ def test_limits_and_tags_are_what_they_were() -> None:
     assert tags == {
         "Tick": 1, "SetLimits": 2, "SetLevel": 3,
         "OpenSession": 10, "RenewSessions": 11, "AttachSession": 12, "DetachSession": 13, "CloseSession": 14,
-        "SetNodesAway": 15,
+        "SetUnreachableNodes": 15,
         "AcquireLease": 20, "CancelWait": 21, "ReleaseLease": 22, "TransferLease": 23,
         "BeginRecord": 30, "CompleteRecord": 31, "FailRecord": 32, "ResolveRecord": 33,
         "ApplyJobs": 40, "DeleteJob": 41, "RollbackJob": 42, "SettleDue": 43, "SetTzdata": 44, "TriggerJob": 45,
@@ -118,18 +118,18 @@ def test_limits_and_tags_are_what_they_were() -> None:
         "ServeJobs": 50, "ClaimRun": 51, "CheckpointRun": 52, "CompleteRun": 53, "FailRun": 54,
         "AcknowledgeInterrupt": 55, "InterruptRun": 56, "ResolveOccurrence": 57,
         "RetryOccurrence": 49, "DeliverRun": 58, "SaveStep": 59,
-        "SetSwitch": 60, "ClearSwitch": 61, "MakeToken": 70, "RevokeToken": 71, "NoteAct": 72,
-        "SetShares": 80, "SetHooks": 81, "TellLate": 82, "HookTried": 83, "MessageTried": 112,
+        "SetSwitch": 60, "ClearSwitch": 61, "CreateToken": 70, "RevokeToken": 71, "AuditOperation": 72,
+        "SetQuotas": 80, "SetWebhooks": 81, "ReportLate": 82, "RecordDelivery": 83, "RecordMessage": 112,
         "SetSharedLimit": 90, "HoldSharedLimit": 91, "TakeFromLimit": 92,
-        "SetBudget": 93, "RaiseBudget": 94, "ExtendShare": 95, "SettleRun": 96, "DecideApproval": 97,
+        "SetBudget": 93, "RaiseBudget": 94, "ExtendAllowance": 95, "SettleRun": 96, "DecideApproval": 97,
         "AddApprovalLink": 98, "TrustApprovalTarget": 107, "LeaveLimit": 110, "ApplyFile": 111,
     }  # fmt: skip
     results = {kind.__name__: kind.__struct_config__.tag for kind in get_args(Result)}
     assert results == {
-        "Done": 1, "Refused": 2, "SessionOpened": 10, "SessionsRenewed": 11, "SessionAttached": 12,
+        "Done": 1, "Rejected": 2, "SessionOpened": 10, "SessionsRenewed": 11, "SessionAttached": 12,
         "LeaseGranted": 20, "LeaseQueued": 21, "LeaseTransferred": 22, "RecordBegun": 30, "RecordCompleted": 31,
         "JobsApplied": 40, "JobRolledBack": 41, "OccurrenceCreated": 42, "Backfilled": 43, "JobDeleted": 44,
         "PauseOverridden": 45,
-        "RunClaimed": 50, "RunFailed": 51, "SwitchIsSet": 60, "LimitQueued": 61, "ShareExtended": 62,
+        "RunClaimed": 50, "RunFailed": 51, "SwitchIsSet": 60, "LimitQueued": 61, "AllowanceExtended": 62,
         "RunCorrected": 64, "TokenRevoked": 105,
     }  # fmt: skip

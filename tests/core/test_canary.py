@@ -28,7 +28,7 @@ class Life:
     def do(self, command: c.Command) -> results.Result:
         self.now_ms += 1
         result, _ = self.machine.apply(c.Stamp(self.now_ms, NOW_MS + self.now_ms), c.Request(command=command))
-        assert not isinstance(result, results.Refused), result
+        assert not isinstance(result, results.Rejected), result
         check_derived(self.machine)
         return result
 

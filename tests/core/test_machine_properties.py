@@ -36,7 +36,7 @@ def simple(result: results.Result) -> Outcome:
     match result:
         case results.Done():
             return ("done",)
-        case results.Refused():
+        case results.Rejected():
             return ("refused", result.reason.name)
         case results.SessionAttached():
             return ("attached", result.deadline_ms)

@@ -6,7 +6,7 @@ import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
-from sidecar.core.kernel.results import Reason, Refused, Result, SessionOpened
+from sidecar.core.kernel.results import Reason, Rejected, Result, SessionOpened
 from sidecar.core.machine import Machine
 from tests.core.derived import check_derived
 
@@ -15,7 +15,7 @@ class Cluster:
     def __init__(self, level: int, **limits: int) -> None:
         self.machine, self.now_ms = Machine(c.Limits(**limits)), 1_000
         for each in range(2, level + 1):
-            assert not isinstance(self.do(c.SetLevel(level=each, release="test", actor="ann")), Refused)
+            assert not isinstance(self.do(c.SetLevel(level=each, release="test", actor="ann")), Rejected)
 
     def do(self, command: c.Command, key: c.RequestKey | None = None) -> Result:
         stamp = c.Stamp(self.now_ms, self.now_ms + 1_000_000)
@@ -31,7 +31,7 @@ class Cluster:
             self.now_ms += 1
             job = self.machine.job(tenant, "j")
             assert job is not None
-            self.do(c.TellLate(tenant=tenant, name="j", met_ms=job.met_ms, by_ms=self.now_ms))
+            self.do(c.ReportLate(tenant=tenant, name="j", met_ms=job.met_ms, by_ms=self.now_ms))
 
     def outboxes(self) -> dict[str, list[int]]:
         return {tenant: list(rows) for tenant, rows in self.machine.outboxes.items()}
@@ -53,7 +53,7 @@ def test_a_tenant_evicts_only_its_own_notifications(
 def test_a_lower_quota_stops_the_growth_of_an_outbox_and_keeps_its_backlog() -> None:
     cluster = Cluster(3)
     cluster.notify("a", 3)
-    cluster.do(c.SetShares(tenant="", most=(("notifications", 0),), actor="ann", reason="test"))
+    cluster.do(c.SetQuotas(tenant="", most=(("notifications", 0),), actor="ann", reason="test"))
     cluster.notify("a", 1)
     cluster.notify("b", 2)
     assert cluster.outboxes() == {"a": [2, 3, 4], "b": [6]}
@@ -68,7 +68,7 @@ def test_a_full_request_cache_has_a_reserve_for_small_tenants(level: int, on_str
 
     def is_full(key: c.RequestKey) -> bool:
         result = cluster.do(c.OpenSession(tenant=key.tenant, suffix=f"x{cluster.machine.revision}"), key)
-        return isinstance(result, Refused) and result.reason is Reason.REQUESTS_FULL
+        return isinstance(result, Rejected) and result.reason is Reason.REQUESTS_FULL
 
     keys = [
         c.RequestKey("a", opened.session, "", n) if on_stream else c.RequestKey("a", "", f"r{n}") for n in range(1, 22)

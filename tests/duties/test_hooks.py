@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from sidecar.core.commands import ApplyJobs, JobDefinition, SetLevel, TriggerJob
-from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.webhooks import BY_HOOK
 from sidecar.core.jobs.specification import Approval, JobSpec, Schedule, ScheduleKind
 from sidecar.core.machine import Machine
@@ -30,7 +30,7 @@ class Telling:
         self.cluster.await_call(self.cluster.lead().submit(SetLevel(level=2, release="0.2.0", actor="a person")))
         self.duties: dict[object, Hooks] = {}
         self.answers: dict[str, str | None] = {}
-        self.sent: list[Told] = []
+        self.sent: list[Notification] = []
 
     def send(self, message: Message, done: Callable[[Attempt], None]) -> None:
         (row,) = (each for each in self.told().values() if message_id(each) == message.id)
@@ -61,7 +61,7 @@ class Telling:
         command = TriggerJob(tenant=tenant, name=name, actor="ann", reason="now")
         self.cluster.await_call(self.cluster.lead().submit(command, f"miss {name}"))
 
-    def told(self) -> dict[int, Told]:
+    def told(self) -> dict[int, Notification]:
         return dict(self.cluster.lead().machine.notifications)
 
 

@@ -242,7 +242,7 @@ def test_an_alert_is_resolved_once(how):
         world.define()
     world.delete() if how == "deleted" else world.end()
     if how == "outbox full":
-        world.do(c.SetShares(tenant="t", most=((NOTIFICATIONS_KIND, 2),), **WHO))
+        world.do(c.SetQuotas(tenant="t", most=((NOTIFICATIONS_KIND, 2),), **WHO))
         for name in jobs(world, 3, on_failure=URL):
             world.end(name, "no")
     world.run(1)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sidecar.core.commands import CloseSession, DetachSession, SetLevel, SetShares
+from sidecar.core.commands import CloseSession, DetachSession, SetLevel, SetQuotas
 from sidecar.core.kernel.results import Done
 from tests.support.proposing import ProposingCluster
 
@@ -17,7 +17,7 @@ def test_a_share_of_no_requests_can_be_taken_back_and_holds_back_nothing_of_the_
         return call.result
 
     def share(tenant, *most):
-        return SetShares(tenant=tenant, most=most, actor="ann", reason="fair")
+        return SetQuotas(tenant=tenant, most=most, actor="ann", reason="fair")
 
     assert isinstance(ask(SetLevel(level=2, release="0.2.0", actor="ann")), Done)
     for tenant in ("", "other"):

@@ -10,7 +10,7 @@ import pytest
 from sidecar.core.commands import ApplyJobs, Command, JobDefinition, SetLevel, SettleDue
 from sidecar.core.jobs.occurrence_rows import OccurrenceState, Origin
 from sidecar.core.jobs.specification import JobSpec, Misfire, Schedule, ScheduleKind
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.duties import scheduler
 from sidecar.proposer import Done
 from sidecar.scheduling import misfires, zones
@@ -263,7 +263,7 @@ def test_an_edit_waits_for_what_is_due_by_the_old_schedule(cluster: SchedulingCl
     later = cron("5 0 1 1 *")
     edit = ApplyJobs(jobs=(JobDefinition(tenant="default", name="report", spec=later),), actor="a person")
     refused = cluster.await_call(leading.submit(edit))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejected)
     assert refused.reason is Reason.JOB_BEHIND
     leading.scheduler.poll = poll  # type: ignore[method-assign]
     leading.scheduler.poll()

@@ -29,7 +29,15 @@ from sidecar.core.commands import (
 )
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import LEVEL, NewerLevel
-from sidecar.core.kernel.results import Done, LeaseGranted, Reason, Refused, SessionOpened, SessionsRenewed, SwitchIsSet
+from sidecar.core.kernel.results import (
+    Done,
+    LeaseGranted,
+    Reason,
+    Rejected,
+    SessionOpened,
+    SessionsRenewed,
+    SwitchIsSet,
+)
 from sidecar.core.machine import Machine
 from sidecar.proposer import ClusterTime, Failure, MalformedBatch, Proposer, ProposerSettings
 from sidecar.proposer.batches import (
@@ -179,7 +187,7 @@ def test_a_recalled_request_is_answered_as_before_or_not_at_all(cluster: Proposi
     follower = cluster.follow()[0]
     session = cluster.open_session(follower)
     unknown = cluster.await_call(follower.submit(acquire(session), "ask", recall=True))
-    assert isinstance(unknown, Refused) and unknown.reason is Reason.EXPIRED_REQUEST
+    assert isinstance(unknown, Rejected) and unknown.reason is Reason.EXPIRED_REQUEST
     assert follower.machine.lease("default", "job") is None
     granted = cluster.await_call(follower.submit(acquire(session), "ask"))
     assert cluster.await_call(follower.submit(acquire(session), "ask", recall=True)) == granted
@@ -482,7 +490,7 @@ def test_a_renewal_of_a_session_that_has_ended_says_so(cluster: ProposingCluster
     good, bad = host.renew(alive), host.renew(gone)
     cluster.run(200)
     assert good.result == SessionsRenewed()
-    assert isinstance(bad.result, Refused) and bad.result.reason is Reason.SESSION_NOT_FOUND
+    assert isinstance(bad.result, Rejected) and bad.result.reason is Reason.SESSION_NOT_FOUND
 
 
 def test_a_keepalive_of_a_stream_that_no_longer_carries_the_session_does_not_count(cluster: ProposingCluster) -> None:

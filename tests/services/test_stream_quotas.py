@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tenure.v1 import lease_pb2, session_pb2, tenant_pb2
 
-from sidecar.core.commands import Limits, SetShares
+from sidecar.core.commands import Limits, SetQuotas
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.proposer.proposer import level_of
 from tests.services.api import DEADLINE_S, refused_stream
@@ -63,5 +63,5 @@ async def test_a_quota_of_observers_rejects_only_its_tenant_until_one_is_closed(
 
 def test_the_new_kinds_of_quota_need_level_3() -> None:
     kinds = ("jobs", "requests", "watches", "observers", "events")
-    commands = [SetShares(tenant="a", most=((kind, 1),), actor="ann", reason="fair") for kind in kinds]
+    commands = [SetQuotas(tenant="a", most=((kind, 1),), actor="ann", reason="fair") for kind in kinds]
     assert [level_of(command) for command in commands] == [2, 2, 3, 3, 3]

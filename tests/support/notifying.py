@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sidecar.core import commands as c
-from sidecar.core.kernel.results import Refused
+from sidecar.core.kernel.results import Rejected
 from sidecar.duties.hooks import Hooks
 from sidecar.duties.webhooks import Attempt
 from tests.core.derived import check_derived, restored
@@ -25,7 +25,7 @@ class Notifying(World):
         """Apply a command without World's copy from a snapshot, which is too slow for hundreds of jobs."""
         stamp = c.Stamp(self.now_ms, self.wall_ms())
         result, _ = self.machine.apply(stamp, c.Request(command=command, by=by))
-        assert not isinstance(result, Refused), result
+        assert not isinstance(result, Rejected), result
         return result
 
     def change_leader(self):

@@ -51,7 +51,7 @@ from sidecar.core.kernel.results import (
     LeaseTransferred,
     RecordBegun,
     RecordCompleted,
-    Refused,
+    Rejected,
     Result,
     SessionAttached,
     SessionOpened,
@@ -73,7 +73,7 @@ SidecarCall = Callable[
 
 def _is_definite(outcome: object) -> bool:
     """Return True if the request definitely was not applied and never will be."""
-    return (isinstance(outcome, Failed) and outcome.definite) or (isinstance(outcome, Refused) and is_expired(outcome))
+    return (isinstance(outcome, Failed) and outcome.definite) or (isinstance(outcome, Rejected) and is_expired(outcome))
 
 
 class SessionOver(Exception):
@@ -470,7 +470,7 @@ class Agent:
                 if self._connection == connection:
                     self._trust_if_not_lapsed(sent_us)
                 again(self._keepalive_us())
-            elif isinstance(outcome, Refused):
+            elif isinstance(outcome, Rejected):
                 self._end_life()
             else:
                 if sidecar_host is self._sidecar_host and not isinstance(outcome, SessionsRenewed):
@@ -543,7 +543,7 @@ class Agent:
             if isinstance(outcome, SessionAttached):
                 self._world.reach("session attached again")
                 self._trust_if_not_lapsed(sent_us)
-            elif isinstance(outcome, Refused) and not is_expired(outcome):
+            elif isinstance(outcome, Rejected) and not is_expired(outcome):
                 self._end_life()
 
         self._send(sidecar_host, self._make_attach_call(command), _CALL_TIMEOUT_MS, on_response)

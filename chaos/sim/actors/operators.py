@@ -37,8 +37,8 @@ from sidecar.core.commands import (
     RetryOccurrence,
     RollbackJob,
     SetBudget,
+    SetQuotas,
     SetSharedLimit,
-    SetShares,
     SetSwitch,
     SettleRun,
     SwitchMode,
@@ -65,7 +65,7 @@ from sidecar.core.jobs.specification import (
     ScheduleKind,
 )
 from sidecar.core.kernel.costs import Cost, Unit
-from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.core.machine import Machine
 
 if TYPE_CHECKING:
@@ -252,7 +252,7 @@ class Operator(Agent):
         key, to_revision = self._pick_job(), self._world.between(0, 2)
         command = RollbackJob(tenant=key[0], name=key[1], to_revision=to_revision, actor=self.name, reason="sim")
         result = yield from self._call_with_retries(lambda: command)
-        if result is not None and not isinstance(result, Refused):
+        if result is not None and not isinstance(result, Rejected):
             self._world.reach("job rolled back")
 
     def _delete(self) -> Step:
@@ -308,7 +308,7 @@ class Operator(Agent):
             self._note_rejection((yield from self._call(command)))
 
     def _note_rejection(self, result: object) -> None:
-        if isinstance(result, Refused):
+        if isinstance(result, Rejected):
             self._world.reach(f"operator refused: {result.reason.name.lower()}")
 
     def _interrupt(self) -> Step:
@@ -349,7 +349,7 @@ class Operator(Agent):
         )  # fmt: skip
         yield from self._queue_work((tenant, job))
         result = yield from self._call(command)
-        if result is not None and not isinstance(result, Refused):
+        if result is not None and not isinstance(result, Rejected):
             self._switches.append((scope[0], result.switch))
             if world.chance(300):
                 level = yield from self._read_state(lambda machine: machine.level)
@@ -452,7 +452,7 @@ class Operator(Agent):
         self._note_rejection(
             (
                 yield from self._call_with_retries(
-                    lambda: SetShares(tenant=tenant, most=most, actor=self.name, reason="sim")
+                    lambda: SetQuotas(tenant=tenant, most=most, actor=self.name, reason="sim")
                 )
             )
         )
@@ -499,7 +499,7 @@ class Operator(Agent):
         result: Any = None
         for _ in range(40 if self._world.calm else 10):
             result = yield from self._call(built, key=key)
-            if isinstance(result, Refused) and result.reason is Reason.JOB_BEHIND:
+            if isinstance(result, Rejected) and result.reason is Reason.JOB_BEHIND:
                 self._world.reach("schedule change waited for settlement")
                 yield self._sleep(result.retry_delay_ms * MILLISECOND)
             elif result is not None or not self._world.calm:

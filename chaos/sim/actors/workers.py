@@ -41,7 +41,7 @@ from sidecar.core.commands import (
     CompleteRun,
     DelaySource,
     DeliverRun,
-    ExtendShare,
+    ExtendAllowance,
     FailRecord,
     FailRun,
     OwnerLoss,
@@ -54,15 +54,15 @@ from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.field_bounds import RETENTION_MIN_MS
 from sidecar.core.kernel.results import (
+    AllowanceExtended,
     BeginOutcome,
     Done,
     RecordBegun,
     RecordCompleted,
-    Refused,
+    Rejected,
     RunClaimed,
     SessionAttached,
     SessionOpened,
-    ShareExtended,
 )
 from sidecar.proposer import Failed
 from sidecar.services.sessions.run_feed import RUN_EVENTS, RunFeed
@@ -270,7 +270,7 @@ class Worker(Agent):
             if isinstance(outcome, SessionAttached) and command.connection == self._connection:
                 self._trust_if_not_lapsed(sent_us)
                 return
-            if isinstance(outcome, Refused):
+            if isinstance(outcome, Rejected):
                 break
             yield self._sleep(self._world.between(10 * MILLISECOND, 200 * MILLISECOND))
             self._sidecar_host = self._any_host()
@@ -593,12 +593,12 @@ class Worker(Agent):
         needed, share = spent + Cost(*most), work.granted.at_least(Cost(run.share.usd_micros, run.share.tokens))
         if run.HasField("share") and not needed.fits(share):
             version = run.share.version if run.token % 3 else 0  # One run in three acts like an older client.
-            extend = ExtendShare(
+            extend = ExtendAllowance(
                 tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, spent=spent, needed=needed,
                 wanted=needed + needed, share_version=version, in_use=spent if version else NOTHING,
             )  # fmt: skip
             result = yield from self._call(extend)
-            if not isinstance(result, ShareExtended) or result.refused_by:
+            if not isinstance(result, AllowanceExtended) or result.refused_by:
                 work.needed = needed
                 return False
             work.granted = result.granted
@@ -772,6 +772,6 @@ _REPORT_NAMES: dict[type, str] = {
 
 def _describe_response(command: Command, result: object) -> str:
     report = _REPORT_NAMES[type(command)]
-    if isinstance(result, Refused):
+    if isinstance(result, Rejected):
         return f"{report} refused: {result.reason.name.lower()}"
     return f"{report} {'not answered' if result is None or isinstance(result, Failed) else 'accepted'}"

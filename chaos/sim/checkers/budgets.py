@@ -130,7 +130,7 @@ class BudgetChecker:
         """
         self._follow_clock(wall_ms)
         self._cover_active_runs()
-        command = None if isinstance(result, results.Refused) or self._repeats.record(request.key) else request.command
+        command = None if isinstance(result, results.Rejected) or self._repeats.record(request.key) else request.command
         for event in events:
             if event.kind is Kind.RUN_ENDED:
                 self._on_run_ended(event, command)
@@ -192,7 +192,7 @@ class BudgetChecker:
             budget.raised, budget.raised_until_ms = command.by, wall_ms + command.for_ms
         elif isinstance(command, c.DeliverRun):
             self._undelivered.discard(command.run)
-        elif isinstance(command, c.ExtendShare) and isinstance(result, results.ShareExtended):
+        elif isinstance(command, c.ExtendAllowance) and isinstance(result, results.AllowanceExtended):
             held = self._held[command.run]
             # A raise may have ended in this entry, just before the command.
             changes = sum(e.kind is Kind.RUN_SHARE_CHANGED and e.run == command.run for e in events)

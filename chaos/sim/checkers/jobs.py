@@ -45,7 +45,7 @@ from sidecar.core.jobs.jobs import BY_CODE
 from sidecar.core.jobs.occurrence_rows import is_canary
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Delivery, JobSpec, Mode, Overlap
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.results import Refused, Result, RunClaimed, SessionOpened
+from sidecar.core.kernel.results import Rejected, Result, RunClaimed, SessionOpened
 from sidecar.core.machine import Machine
 from sidecar.dev import effects
 from sidecar.dev.effects import OPEN
@@ -260,7 +260,7 @@ class JobChecker:
         return self._level >= 2 and event.attempt == 1 and not bound and not recorded
 
     def _note_command(self, command: object, result: Result, stamp: Stamp) -> None:
-        if isinstance(result, Refused):
+        if isinstance(result, Rejected):
             return
         if isinstance(command, ServeJobs):
             self._serving[command.session] = (command.jobs, command.slots)

@@ -35,7 +35,7 @@ from sidecar.core.commands import (
     TriggerJob,
 )
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.results import LeaseQueued, Reason, Refused, Result
+from sidecar.core.kernel.results import LeaseQueued, Reason, Rejected, Result
 from sidecar.core.machine import Machine
 
 _EVENT_FIELDS = ("session", "waiter", "token", "attempt", "due_ms", "sequence", "run", "cause", "reason")
@@ -286,11 +286,11 @@ class LeaseHistory:
             if isinstance(result, LeaseQueued):
                 self._waits_until_ms[command.session, result.waiter] = result.deadline_ms
         elif isinstance(command, CancelWait):
-            if not isinstance(result, Refused) or result.reason is Reason.WAIT_NOT_FOUND:
+            if not isinstance(result, Rejected) or result.reason is Reason.WAIT_NOT_FOUND:
                 self._cancelled[command.session, command.waiter] = None
-            if not isinstance(result, Refused) and (command.session, command.waiter) in self._request_of:
+            if not isinstance(result, Rejected) and (command.session, command.waiter) in self._request_of:
                 forgotten = identity(self._request_of[command.session, command.waiter])
-        elif isinstance(command, SetSwitch) and command.mode is SwitchMode.KILL and not isinstance(result, Refused):
+        elif isinstance(command, SetSwitch) and command.mode is SwitchMode.KILL and not isinstance(result, Rejected):
             for lease, tokens in self._current.items():
                 if not command.job and command.tenant in ("", self._tenant_of[lease]):
                     tokens.clear()
@@ -386,7 +386,7 @@ def name_of(command: Command, key: RequestKey | None) -> str:
 
 def _took_effect(command: Command, result: Result, events: Sequence[Event]) -> bool:
     """Return whether applying the request changed anything. A repeat gets the cached result and changes nothing."""
-    if isinstance(result, Refused):
+    if isinstance(result, Rejected):
         return False
     if isinstance(command, OpenSession):
         return any(event.kind is Kind.SESSION_OPENED for event in events)

@@ -46,7 +46,7 @@ class LimitChecker:
                 if event.cause == "granted":
                     self._on_grant(host, now_ms, self._queue[event.waiter], not isinstance(command, c.SetSharedLimit))
                 del self._queue[event.waiter]
-        if isinstance(result, results.Refused):
+        if isinstance(result, results.Rejected):
             return
         if isinstance(command, c.TakeFromLimit) and isinstance(result, results.LimitQueued):
             self._queue[f"{command.tenant}/{command.request}"] = command

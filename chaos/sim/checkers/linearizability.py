@@ -34,7 +34,7 @@ from sidecar.core.kernel.results import (
     Reason,
     RecordBegun,
     RecordCompleted,
-    Refused,
+    Rejected,
 )
 
 _ACTIONS: dict[type, tuple[str, str]] = {
@@ -98,7 +98,7 @@ class LinearizabilityChecker:
             fields = {"state": result.outcome.name.lower(), "attempt": result.attempt, "value": value}
         if fields is not None:
             self._answer(number, "done", fields)
-        elif isinstance(result, Refused) and (first_try or result.reason is Reason.LEASE_HELD):
+        elif isinstance(result, Rejected) and (first_try or result.reason is Reason.LEASE_HELD):
             held = result.reason is Reason.LEASE_HELD
             token = int(dict(result.facts).get("token", "0")) if held else 0
             self._answer(number, "refused", {"state": "held" if token else result.reason.name.lower(), "token": token})

@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 
 from chaos.sim.checkers.repeats import Repeats
 from chaos.sim.world.invariants import Checkers
-from sidecar.core.commands import RenewSessions, Request, SetShares, SetSwitch, SettleDue, Tick
+from sidecar.core.commands import RenewSessions, Request, SetQuotas, SetSwitch, SettleDue, Tick
 from sidecar.core.coordination.switches import WORDS
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.results import Refused, Result
+from sidecar.core.kernel.results import Rejected, Result
 
 # Events that change a tenant's quota usage, each with the resource and the amount.
 COUNTED = {
@@ -43,7 +43,11 @@ class TenantChecker:
         delayed that event's run.
         """
         command = request.command
-        if isinstance(command, SetShares) and not isinstance(result, Refused) and not self._repeats.record(request.key):
+        if (
+            isinstance(command, SetQuotas)
+            and not isinstance(result, Rejected)
+            and not self._repeats.record(request.key)
+        ):
             self._quotas[command.tenant] = dict(command.most)
         for event in events:
             if event.kind is Kind.SWITCH_SET and isinstance(command, SetSwitch):

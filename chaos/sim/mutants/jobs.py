@@ -19,7 +19,7 @@ from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs import Runs
-from sidecar.core.kernel.results import Refused
+from sidecar.core.kernel.results import Rejected
 from sidecar.core.kernel.snapshot import Stored
 from sidecar.duties.scheduler import Scheduler
 
@@ -229,7 +229,7 @@ def _retrying_with(**changes: Any) -> Callable[..., Any]:
 
     def check_and_change(*args: Any) -> Any:
         row = check(*args)
-        return row if isinstance(row, Refused) else replace(row, **changes)
+        return row if isinstance(row, Rejected) else replace(row, **changes)
 
     return check_and_change
 

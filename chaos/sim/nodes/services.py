@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from tenure.v1 import lease_pb2
 
 from sidecar.core.commands import AcquireLease, RequestKey
-from sidecar.core.kernel.results import LeaseGranted, Reason, Refused, Result
+from sidecar.core.kernel.results import LeaseGranted, Reason, Rejected, Result
 from sidecar.core.machine import Machine
 from sidecar.proposer import Done, Failed, Failure, Outcome, Proposer
 from sidecar.services.calls.errors import ApiError
@@ -115,7 +115,7 @@ def _to_outcome(response: Message | ApiError) -> Result | Failed:
     """Convert an API response or error to the corresponding result of the state machine."""
     if isinstance(response, ApiError):
         if response.reason in Reason.__members__:
-            return Refused(
+            return Rejected(
                 reason=Reason[response.reason], message=response.message, facts=tuple(response.facts.items())
             )
         return Failed(failure=Failure.OUTCOME_UNKNOWN, definite=response.row.definite, message=response.reason)

@@ -15,7 +15,7 @@ from chaos.sim.world.world import Host
 from sidecar.consensus.ports import Role
 from sidecar.core.commands import Command, Limits, OpenSession, RequestKey
 from sidecar.core.kernel.events import Event
-from sidecar.core.kernel.results import Reason, Refused, Result
+from sidecar.core.kernel.results import Reason, Rejected, Result
 from sidecar.core.machine import Machine
 from sidecar.proposer import Done, Failed, Proposer
 from sidecar.proposer.batches import decode_batch
@@ -145,7 +145,7 @@ class CoreProcess(NodeProcess):
         try:
             request = self._version.from_current(command)
         except LookupError:  # this sidecar's release does not have the command
-            done(Refused(reason=Reason.INVALID_COMMAND, message="there is no such call"))
+            done(Rejected(reason=Reason.INVALID_COMMAND, message="there is no such call"))
             return
         self._request_count += 1
         number = self._request_count
@@ -157,7 +157,7 @@ class CoreProcess(NodeProcess):
                 self._world.checkers.violation("answered-twice", self._host.name, f"{command}: {outcome}")
             if not isinstance(outcome, Failed):
                 self._checker.on_response(self._host.name, command, key, outcome)
-            if not isinstance(outcome, Failed | Refused):
+            if not isinstance(outcome, Failed | Rejected):
                 self._world.checkers.acks += 1
                 self._world.checkers.on_observe(getattr(outcome, "revision", 0))
                 check_copies(self._world, self._host.name, self._applied_index)
@@ -244,4 +244,4 @@ def limits_of(shape: Shape) -> Limits:
 
 
 def is_expired(result: Result) -> bool:
-    return isinstance(result, Refused) and result.reason is Reason.EXPIRED_REQUEST
+    return isinstance(result, Rejected) and result.reason is Reason.EXPIRED_REQUEST

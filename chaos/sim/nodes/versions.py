@@ -35,6 +35,14 @@ from sidecar.proposer import Proposer, outcomes
 
 CURRENT_PACKAGE = "sidecar"
 SHARED = "sidecar.consensus.ports"
+# The structs whose names have changed since a release, with their current names.
+RENAMED = {
+    "SetShares": "SetQuotas", "ExtendShare": "ExtendAllowance", "ShareExtended": "AllowanceExtended", "NoteAct": "AuditOperation",
+    "HookTried": "RecordDelivery", "MessageTried": "RecordMessage", "TellLate": "ReportLate",
+    "SetHooks": "SetWebhooks", "Refused": "Rejected", "MakeToken": "CreateToken",
+    "SetNodesAway": "SetUnreachableNodes", "Told": "Notification", "Shares": "Quotas", "Share": "Allowance",
+    "Scope": "DefaultTargets", "Change": "AuditEntry", "Step": "TimelineEntry", "Question": "ApprovalRequest",
+}  # fmt: skip
 
 
 class Version:
@@ -71,7 +79,7 @@ class Version:
             return value
         if isinstance(value, list | tuple):
             return type(value)(map(self.to_current, value))
-        known = _find_current_structs().get(type(value).__name__) if isinstance(value, msgspec.Struct) else None
+        known = _find_current_structs().get(_current_name(type(value))) if isinstance(value, msgspec.Struct) else None
         return value if known is None else msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=known)
 
     def from_current(self, value: msgspec.Struct | None) -> Any:
@@ -164,12 +172,16 @@ def _isolate_library(library: str) -> Iterator[None]:
 
 
 def _find_structs(package: ModuleType) -> dict[str, type[msgspec.Struct]]:
-    """Return the ``msgspec.Struct`` classes in a package's modules, by name."""
+    """Return the ``msgspec.Struct`` classes in a package's modules, by their current names."""
     modules = [
         importlib.import_module(each.name) for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
     ]
     found = [each for module in modules for each in vars(module).values() if inspect.isclass(each)]
-    return {each.__name__: each for each in found if issubclass(each, msgspec.Struct)}
+    return {_current_name(each): each for each in found if issubclass(each, msgspec.Struct)}
+
+
+def _current_name(kind: type) -> str:
+    return RENAMED.get(kind.__name__, kind.__name__)
 
 
 @functools.cache

@@ -114,7 +114,7 @@ class CloseSession(Command, frozen=True, tag=14):
     session: SessionId
 
 
-class SetNodesAway(Command, frozen=True, tag=15):
+class SetUnreachableNodes(Command, frozen=True, tag=15):
     """Set the nodes that the leader has lost contact with.
 
     Sessions on these nodes receive no work, because the work could not reach them. Their deadlines are not shortened,
@@ -337,7 +337,7 @@ class ClearSwitch(Command, frozen=True, tag=61):
     reason: Why
 
 
-class SetShares(Command, frozen=True, tag=80):
+class SetQuotas(Command, frozen=True, tag=80):
     """Set a tenant's quotas. Tenant "" sets the default quotas for tenants that have none of their own."""
 
     LEVEL = 2

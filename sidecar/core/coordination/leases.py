@@ -43,7 +43,7 @@ from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.ordering import SortedKeys
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
-from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, LeaseTransferred, Reason, Refused, Result
+from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, LeaseTransferred, Reason, Rejected, Result
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 # The longest retry delay to suggest for a held lease. It is short because the holder may release at any moment.
@@ -170,7 +170,7 @@ class Leases(Part):
 
     def acquire(self, command: AcquireLease, request: RequestKey | None) -> Result:
         session = self._sessions.find(command.tenant, command.session)
-        if isinstance(session, Refused):
+        if isinstance(session, Rejected):
             return session
         killed = self._switches.active_kill(command.tenant)
         if killed is not None:
@@ -253,7 +253,7 @@ class Leases(Part):
         self._add_waiter(key, waiter)
         return self._queued_result(waiter)
 
-    def cancel(self, command: CancelWait) -> Done | Refused:
+    def cancel(self, command: CancelWait) -> Done | Rejected:
         """Remove a waiter from the queue, or release the slot if the waiter has been granted one.
 
         Also drop the request's cached result. Otherwise a retry would receive the fencing token that was just released.
@@ -269,14 +269,14 @@ class Leases(Part):
         token = self.held.get(command.session, {}).get(key)
         holder = None if token is None else _holder(self.table[key], token)
         if holder is None or not command.waiter or holder.waiter != command.waiter:
-            return Refused(reason=Reason.WAIT_NOT_FOUND, message="no wait and no grant of that name")
+            return Rejected(reason=Reason.WAIT_NOT_FOUND, message="no wait and no grant of that name")
         self._requests.forget(holder.request)
         self._end_hold(key, holder, Kind.LEASE_RELEASED, cause="cancelled")
         return Done(revision=self._context.revision)
 
-    def release(self, command: ReleaseLease) -> Done | Refused:
+    def release(self, command: ReleaseLease) -> Done | Rejected:
         holder = self._authorized_holder(command.tenant, command.name, command.token, command.session)
-        if isinstance(holder, Refused):
+        if isinstance(holder, Rejected):
             return holder
         self._end_hold(
             (command.tenant, command.name),
@@ -288,10 +288,10 @@ class Leases(Part):
         )
         return Done(revision=self._context.revision)
 
-    def transfer(self, command: TransferLease) -> LeaseTransferred | Refused:
+    def transfer(self, command: TransferLease) -> LeaseTransferred | Rejected:
         key = (command.tenant, command.name)
         holder = self._authorized_holder(*key, command.token, command.session)
-        if isinstance(holder, Refused):
+        if isinstance(holder, Rejected):
             return holder
         # A transfer grants the lease to the target, and nothing is granted during a kill. The transfer is also rejected
         # if a past kill has made the holder's fencing token stale.
@@ -301,11 +301,11 @@ class Leases(Part):
         if self._killed_by(self.table[key], holder):
             return self._token_stale(key, command.token)
         target = self._sessions.find(command.tenant, command.to_session)
-        if isinstance(target, Refused):
-            return Refused(reason=Reason.TRANSFER_TARGET_INVALID, message=target.message)
+        if isinstance(target, Rejected):
+            return Rejected(reason=Reason.TRANSFER_TARGET_INVALID, message=target.message)
         if key in self.held.get(command.to_session, {}):
             message = f"session {command.to_session} holds the lease already"
-            return Refused(reason=Reason.TRANSFER_TARGET_INVALID, message=message)
+            return Rejected(reason=Reason.TRANSFER_TARGET_INVALID, message=message)
         self._take_from(key, holder)
         self._context.emit(
             Kind.LEASE_TRANSFERRED,
@@ -571,7 +571,7 @@ class Leases(Part):
         if not held:
             del self.held[holder.session]
 
-    def _authorized_holder(self, tenant: str, name: str, token: int, session: str) -> Holder | Refused:
+    def _authorized_holder(self, tenant: str, name: str, token: int, session: str) -> Holder | Rejected:
         """Return the holder of a fencing token if ``session`` may release or transfer it. Session "" is an operator."""
         lease = self.table.get((tenant, name))
         holder = None if lease is None else _holder(lease, token)
@@ -579,19 +579,19 @@ class Leases(Part):
             if token > self.last_token:
                 facts = self.current_facts(tenant, name)
                 message = f"token {token} was never granted; it comes from elsewhere"
-                return Refused(reason=Reason.TOKEN_UNKNOWN, message=message, facts=facts)
+                return Rejected(reason=Reason.TOKEN_UNKNOWN, message=message, facts=facts)
             return self._token_stale((tenant, name), token)
         if session and holder.session != session:
             message = f"token {token} belongs to another session"
-            return Refused(reason=Reason.NOT_HOLDER, message=message, facts=(("holder", holder.session),))
+            return Rejected(reason=Reason.NOT_HOLDER, message=message, facts=(("holder", holder.session),))
         return holder
 
-    def _token_stale(self, key: LeaseKey, token: int) -> Refused:
+    def _token_stale(self, key: LeaseKey, token: int) -> Rejected:
         facts = self.current_facts(*key)
         message = f"token {token} is not current: the lease was released, lost or granted anew"
         if facts[-1][0] == "killed_by":
             message = f"token {token} is not current: a kill has made it stale"
-        return Refused(reason=Reason.TOKEN_STALE, message=message, facts=facts)
+        return Rejected(reason=Reason.TOKEN_STALE, message=message, facts=facts)
 
     # ---- the queue -----------------------------------------------------------------------------------------------
 
@@ -647,21 +647,21 @@ class Leases(Part):
     def _queued_result(self, waiter: Waiter) -> LeaseQueued:
         return LeaseQueued(waiter=waiter.waiter, deadline_ms=waiter.deadline_ms, revision=self._context.revision)
 
-    def _held_refusal(self, lease: Lease) -> Refused:
+    def _held_refusal(self, lease: Lease) -> Rejected:
         now_ms = self._context.now_ms
         if lease.delays:
             left_ms = lease.delays[0] - now_ms
             message = f"a holder's session expired, and nobody is granted its place for {left_ms} ms more"
             facts = (("delayed_until_ms", str(lease.delays[0])), ("remaining_ms", str(left_ms)))
-            return Refused(reason=Reason.LOCK_DELAY, message=message, facts=facts, retry_delay_ms=max(1, left_ms))
+            return Rejected(reason=Reason.LOCK_DELAY, message=message, facts=facts, retry_delay_ms=max(1, left_ms))
         # The lease can be without a holder here if the holder's session ended at the same moment as the wait.
         if not lease.holders:
             message = "the wait ended before the lease was granted"
-            return Refused(reason=Reason.LEASE_HELD, message=message, retry_delay_ms=1)
+            return Rejected(reason=Reason.LEASE_HELD, message=message, retry_delay_ms=1)
         newest = lease.holders[-1]
         session = self._sessions.table[newest.session]
         remaining_ms = max(0, session.deadline_ms - now_ms)
-        return Refused(
+        return Rejected(
             reason=Reason.LEASE_HELD,
             message=f"held by {newest.session} with token {newest.token}",
             facts=(
@@ -706,8 +706,8 @@ def _queue_entry(waiter: Waiter) -> QueueEntry:
     return (-waiter.priority, waiter.order, waiter.session, waiter.waiter)
 
 
-def _capacity_mismatch(lease: Lease, capacity: int) -> Refused:
-    return Refused(
+def _capacity_mismatch(lease: Lease, capacity: int) -> Rejected:
+    return Rejected(
         reason=Reason.LEASE_CAPACITY_MISMATCH,
         message=f"the lease is in use with capacity {lease.capacity}, not {capacity}",
         facts=(("capacity", str(lease.capacity)),),

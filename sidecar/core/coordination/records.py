@@ -64,7 +64,7 @@ from sidecar.core.kernel.field_bounds import ERROR_BYTES_MAX, RETENTION_LONG_MS
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import SortedKeys
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
-from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, RecordCompleted, Refused, Result
+from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, RecordCompleted, Rejected, Result
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # Each record counts this many bytes against ``record_bytes_max``, in addition to its key, fingerprint, result and
@@ -188,9 +188,9 @@ class Records(Part):
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
-    def begin(self, command: BeginRecord) -> RecordBegun | Refused:
+    def begin(self, command: BeginRecord) -> RecordBegun | Rejected:
         session = self._sessions.find(command.tenant, command.session)
-        if isinstance(session, Refused):
+        if isinstance(session, Rejected):
             return session
         # Check for a kill before looking up the record, so that a kill also stops callers whose key already has a
         # result.
@@ -205,12 +205,12 @@ class Records(Part):
         record = self._current(command.tenant, command.key)
         if record is not None and record.fingerprint != command.fingerprint:
             message = "the key was used before, for another payload (the fingerprints differ)"
-            return Refused(reason=Reason.RECORD_MISMATCH, message=message)
+            return Rejected(reason=Reason.RECORD_MISMATCH, message=message)
         if record is not None and record.state is not RecordState.RETRYABLE:
             return self._begin_result(record)
         return self._begin_attempt(command, record)
 
-    def _begin_attempt(self, command: BeginRecord, before: Record | None) -> RecordBegun | Refused:
+    def _begin_attempt(self, command: BeginRecord, before: Record | None) -> RecordBegun | Rejected:
         refusal = self._rows.refusal(command.tenant, int(before is None))
         if refusal is not None:
             return refusal
@@ -263,15 +263,15 @@ class Records(Part):
         self._emit(Kind.RECORD_FAILED, record, cause="in doubt")
         return self._begin_result(record)
 
-    def complete(self, command: CompleteRecord) -> RecordCompleted | Refused:
+    def complete(self, command: CompleteRecord) -> RecordCompleted | Rejected:
         record = self._attempt(command.tenant, command.key, command.session, command.attempt)
-        if isinstance(record, Refused):
+        if isinstance(record, Rejected):
             return record
         if record.state is RecordState.COMPLETED:
             if record.result == command.result:
                 return RecordCompleted(already_completed=True, revision=self._context.revision)
             message = "this attempt was completed before, with another result"
-            return Refused(reason=Reason.RECORD_RESULT_MISMATCH, message=message)
+            return Rejected(reason=Reason.RECORD_RESULT_MISMATCH, message=message)
         if record.state is not RecordState.IN_PROGRESS:
             return _not_running(record)
         stale = self._stale_fence(record.tenant, record.fence_lease, record.fence_token)
@@ -284,10 +284,10 @@ class Records(Part):
         self._put(ended)
         return RecordCompleted(already_completed=False, revision=self._emit(Kind.RECORD_COMPLETED, ended))
 
-    def fail(self, command: FailRecord) -> Done | Refused:
+    def fail(self, command: FailRecord) -> Done | Rejected:
         """End an attempt without a result. The fencing token is not checked, because giving up does no harm."""
         record = self._attempt(command.tenant, command.key, command.session, command.attempt)
-        if isinstance(record, Refused):
+        if isinstance(record, Rejected):
             return record
         if record.state is not RecordState.IN_PROGRESS:
             return _not_running(record)
@@ -307,7 +307,7 @@ class Records(Part):
         self._put(ended)
         return Done(revision=self._emit(Kind.RECORD_FAILED, ended, cause="retryable" if command.retryable else "final"))
 
-    def resolve(self, command: ResolveRecord) -> Done | Refused:
+    def resolve(self, command: ResolveRecord) -> Done | Rejected:
         record = self._current(command.tenant, command.key)
         if record is None:
             return _not_found(command.key)
@@ -319,7 +319,7 @@ class Records(Part):
             return Done(revision=self._emit(Kind.RECORD_FORGOTTEN, record, cause="operator", **audit))
         if record.state is RecordState.COMPLETED:
             message = "the record is completed, and completes once: it can only be forgotten"
-            return Refused(reason=Reason.RECORD_NOT_RUNNING, message=message, facts=(("state", record.state.name),))
+            return Rejected(reason=Reason.RECORD_NOT_RUNNING, message=message, facts=(("state", record.state.name),))
         state = {
             Resolution.COMPLETED: RecordState.COMPLETED,
             Resolution.FAILED: RecordState.FAILED,
@@ -347,7 +347,7 @@ class Records(Part):
         if record is not None and record.attempt == begun.attempt and _outcome_of(record) is begun.outcome:
             return self._begin_result(record)
         message = "the record was known when the request was first answered, and has been forgotten since"
-        return Refused(reason=Reason.RECORD_NOT_FOUND, message=message)
+        return Rejected(reason=Reason.RECORD_NOT_FOUND, message=message)
 
     # ---- expiry and cleanup --------------------------------------------------------------------------------------
 
@@ -443,7 +443,7 @@ class Records(Part):
             return None
         return record
 
-    def _attempt(self, tenant: str, key: str, session: str, attempt: int) -> Record | Refused:
+    def _attempt(self, tenant: str, key: str, session: str, attempt: int) -> Record | Rejected:
         """Return the record if ``attempt`` is its latest attempt and belongs to the session, or else a rejection."""
         record = self._current(tenant, key)
         if record is None:
@@ -452,13 +452,13 @@ class Records(Part):
             return _attempt_stale(record, attempt)
         if record.owner != session:
             message = f"attempt {attempt} belongs to session {record.owner}"
-            return Refused(reason=Reason.RECORD_OWNED_BY_OTHER, message=message, facts=(("owner", record.owner),))
+            return Rejected(reason=Reason.RECORD_OWNED_BY_OTHER, message=message, facts=(("owner", record.owner),))
         return record
 
-    def _stale_fence(self, tenant: str, lease: str, token: int) -> Refused | None:
+    def _stale_fence(self, tenant: str, lease: str, token: int) -> Rejected | None:
         if not lease or self._leases.is_current(tenant, lease, token):
             return None
-        return Refused(
+        return Rejected(
             reason=Reason.FENCE_STALE,
             message=f"token {token} of lease {lease} is not current",
             facts=(("lease", lease), *self._leases.current_facts(tenant, lease)),
@@ -488,7 +488,7 @@ class Records(Part):
     def _has_ample_capacity(self) -> bool:
         return all(usage.total < usage.limit // 4 for usage in (self._rows, self._bytes))
 
-    def _check_capacity(self, record: Record, extra: int = 0) -> Refused | None:
+    def _check_capacity(self, record: Record, extra: int = 0) -> Rejected | None:
         """Return a rejection if storing the record would exceed the byte limit, even after removing expired records."""
         before = self.table.get((record.tenant, record.key))
         growth = _size(record) + extra - (_size(before) if before is not None else 0)
@@ -578,20 +578,20 @@ def _placement_size(placement: Placement) -> int:
     return len((placement.key_definition + placement.inside + placement.stands_for).encode())
 
 
-def _not_found(key: str) -> Refused:
-    return Refused(reason=Reason.RECORD_NOT_FOUND, message=f"nothing is known of the key {key}")
+def _not_found(key: str) -> Rejected:
+    return Rejected(reason=Reason.RECORD_NOT_FOUND, message=f"nothing is known of the key {key}")
 
 
-def _attempt_stale(record: Record, attempt: int) -> Refused:
-    return Refused(
+def _attempt_stale(record: Record, attempt: int) -> Rejected:
+    return Rejected(
         reason=Reason.ATTEMPT_STALE,
         message=f"attempt {attempt} is not the current one, which is {record.attempt}",
         facts=(("attempt", str(record.attempt)), ("state", record.state.name)),
     )
 
 
-def _not_running(record: Record) -> Refused:
-    return Refused(
+def _not_running(record: Record) -> Rejected:
+    return Rejected(
         reason=Reason.RECORD_NOT_RUNNING,
         message=f"attempt {record.attempt} is over: the record is {record.state.name}",
         facts=(("attempt", str(record.attempt)), ("state", record.state.name)),

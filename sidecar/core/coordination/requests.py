@@ -29,7 +29,7 @@ from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.levels import omit_added_defaults
 from sidecar.core.kernel.part import EndedSession, Part
-from sidecar.core.kernel.results import Reason, Refused, Result
+from sidecar.core.kernel.results import Reason, Rejected, Result
 from sidecar.core.kernel.snapshot import Items, Saved, Table
 
 _FINGERPRINT_BYTES = 16
@@ -37,7 +37,7 @@ _FINGERPRINT_BYTES = 16
 _ENCODER = msgspec.msgpack.Encoder()
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A cached result. The fingerprint detects a different request that reuses the same key."""
 
     fingerprint: bytes
@@ -55,8 +55,8 @@ def fingerprint_of(command: Command) -> bytes:
     return blake2b(encoded, digest_size=_FINGERPRINT_BYTES).digest()
 
 
-UNARY = Table(4, list[tuple[UnaryKey, Answer]])
-STREAM = Table(5, list[tuple[StreamKey, Answer]])
+UNARY = Table(4, list[tuple[UnaryKey, CachedResult]])
+STREAM = Table(5, list[tuple[StreamKey, CachedResult]])
 ACKNOWLEDGED = Table(6, list[tuple[str, int]])
 
 
@@ -100,21 +100,21 @@ class Requests(Part):
             answer = self.stream.get((key.origin, key.sequence))
             if answer is None and key.sequence <= self.acknowledged.get(key.origin, 0):
                 message = f"operation {key.sequence} was acknowledged by the client itself"
-                return Refused(reason=Reason.REQUEST_FORGOTTEN, message=message)
+                return Rejected(reason=Reason.REQUEST_FORGOTTEN, message=message)
         else:
             answer = self.unary.get((key.tenant, key.name))
         if answer is None:
             return None
         if answer.fingerprint != fingerprint:
             message = "this request id was used before, for another request"
-            return Refused(reason=Reason.REQUEST_ID_REUSED, message=message)
+            return Rejected(reason=Reason.REQUEST_ID_REUSED, message=message)
         return answer.result
 
     def last_operation(self, session: str) -> int:
         """Return the highest known operation id of a session, or 0 if there is none."""
         return max(self.acknowledged.get(session, 0), *self._operations.get(session, (0,)), 0)
 
-    def ensure_capacity(self, key: RequestKey) -> Refused | None:
+    def ensure_capacity(self, key: RequestKey) -> Rejected | None:
         """Free capacity for a request's result, or return a rejection.
 
         Call this before running the command, because a command whose result cannot be cached must not run.
@@ -137,7 +137,7 @@ class Requests(Part):
         return self._context.level >= 3
 
     def remember(self, key: RequestKey, fingerprint: bytes, result: Result) -> None:
-        answer = Answer(fingerprint, self._context.now_ms, result)
+        answer = CachedResult(fingerprint, self._context.now_ms, result)
         self.used[key.tenant] += 1
         if key.origin:
             self._tenant_of[key.origin] = key.tenant

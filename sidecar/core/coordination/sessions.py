@@ -32,7 +32,7 @@ from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import SortedKeys
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Reason, Refused, SessionAttached, SessionOpened, SessionsRenewed
+from sidecar.core.kernel.results import Reason, Rejected, SessionAttached, SessionOpened, SessionsRenewed
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 
@@ -97,18 +97,18 @@ class Sessions(Part):
         row = self.table.get(session)
         return row is not None and bool(row.connection) and row.node not in self.nodes_away
 
-    def find(self, tenant: str, session: str) -> Session | Refused:
+    def find(self, tenant: str, session: str) -> Session | Rejected:
         found = self.table.get(session)
         if found is None:
             return not_found(session)
         if found.tenant != tenant:
-            return Refused(reason=Reason.SESSION_FOREIGN, message=f"session {session} belongs to another tenant")
+            return Rejected(reason=Reason.SESSION_FOREIGN, message=f"session {session} belongs to another tenant")
         return found
 
     def count_of(self, tenant: str) -> int:
         return self._usage.used.get(tenant, 0)
 
-    def open(self, command: OpenSession) -> SessionOpened | Refused:
+    def open(self, command: OpenSession) -> SessionOpened | Rejected:
         context, limits = self._context, self._context.limits
         refusal = self._usage.refusal(command.tenant)
         if refusal is not None:
@@ -158,13 +158,13 @@ class Sessions(Part):
                 table[session] = replace(row, deadline_ms=now_ms + row.ttl_ms)
         return SessionsRenewed(ended=tuple(ended), superseded=tuple(superseded))
 
-    def attach(self, command: AttachSession) -> SessionAttached | Refused:
+    def attach(self, command: AttachSession) -> SessionAttached | Rejected:
         row = self.find(command.tenant, command.session)
-        if isinstance(row, Refused):
+        if isinstance(row, Rejected):
             return row
         if command.generation and command.generation < row.generation:
             message = f"stream {command.generation} of the session was overtaken by stream {row.generation}"
-            return Refused(reason=Reason.SESSION_TAKEN_OVER, message=message)
+            return Rejected(reason=Reason.SESSION_TAKEN_OVER, message=message)
         context = self._context
         deadline_ms = context.now_ms + row.ttl_ms
         moved = (row.connection, row.node) != (command.connection, command.node)
@@ -223,8 +223,8 @@ class Sessions(Part):
         self._usage.add(row.tenant, change)
 
 
-def not_found(session: str) -> Refused:
-    return Refused(
+def not_found(session: str) -> Rejected:
+    return Rejected(
         reason=Reason.SESSION_NOT_FOUND,
         message=f"session {session} does not live: it expired, was closed, or never was",
     )

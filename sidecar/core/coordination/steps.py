@@ -23,7 +23,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import Sorted
 from sidecar.core.kernel.part import Part
-from sidecar.core.kernel.results import Refused
+from sidecar.core.kernel.results import Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # Each step counts this many bytes against ``step_bytes_max``, in addition to its texts and result.
@@ -68,7 +68,7 @@ class Steps(Part):
         """Return the steps of an occurrence by key. The caller must not change them."""
         return self._table.get(occurrence, {})
 
-    def save(self, step: StoredStep) -> Refused | None:
+    def save(self, step: StoredStep) -> Rejected | None:
         """Store a step of an occurrence that is running or may run again."""
         before = self.of(step.occurrence).get(step.key)
         if before is not None and before.result is not None:

@@ -45,7 +45,7 @@ from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Author, Role, describe_author
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.part import Part
-from sidecar.core.kernel.results import Reason, Refused, SwitchIsSet
+from sidecar.core.kernel.results import Reason, Rejected, SwitchIsSet
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 # The number of ended switches to keep, across all scopes.
@@ -166,7 +166,7 @@ class Switches(Part):
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
-    def set(self, command: SetSwitch, runs_at_set: int) -> SwitchIsSet | Refused:
+    def set(self, command: SetSwitch, runs_at_set: int) -> SwitchIsSet | Rejected:
         """Set a switch. ``runs_at_set`` is the number of active runs in its scope; the caller must interrupt them."""
         context = self._context
         before = self.of_scope(command.tenant, command.job)
@@ -201,16 +201,16 @@ class Switches(Part):
         revision = self._emit_set(row, row.actor, row.reason)
         return SwitchIsSet(switch=row.switch, replaced="" if before is None else before.switch, revision=revision)
 
-    def check_set(self, command: SetSwitch, by: Author | None) -> Refused | None:
+    def check_set(self, command: SetSwitch, by: Author | None) -> Rejected | None:
         before = self.of_scope(command.tenant, command.job)
         if before is None:
             return self._check_capacity(command, by)
         return _check_strength(before, command) or self._check_role(before, by)
 
-    def explain(self, command: SetSwitch) -> SwitchIsSet | Refused:
+    def explain(self, command: SetSwitch) -> SwitchIsSet | Rejected:
         """Replace the reason of an active switch, so that an operator can stop something first and explain later."""
         row = self.find_changeable(command.tenant, command.reason_for, self._context.by)
-        if isinstance(row, Refused):
+        if isinstance(row, Rejected):
             return row
         self.table[row.switch] = replace(row, reason=command.reason)
         return SwitchIsSet(switch=row.switch, replaced="", revision=self._emit_set(row, command.actor, command.reason))
@@ -221,10 +221,10 @@ class Switches(Part):
             Kind.SWITCH_SET, row.tenant, row.switch, cause=cause, actor=actor, reason=reason, count=count
         )
 
-    def clear(self, command: ClearSwitch) -> Switch | Refused:
+    def clear(self, command: ClearSwitch) -> Switch | Rejected:
         """Clear an active switch, and return its final row."""
         row = self.find_changeable(command.tenant, command.switch, self._context.by)
-        return row if isinstance(row, Refused) else self._end(row, "cleared", command.actor, command.reason)
+        return row if isinstance(row, Rejected) else self._end(row, "cleared", command.actor, command.reason)
 
     def make_way_for_restore(self) -> bool:
         """Prepare to pause the fleet after a restore from a backup, and return whether the pause is needed.
@@ -241,27 +241,27 @@ class Switches(Part):
             self._end(row, "replaced")
         return True
 
-    def find_changeable(self, tenant: str, switch: str, by: Author | None) -> Switch | Refused:
+    def find_changeable(self, tenant: str, switch: str, by: Author | None) -> Switch | Rejected:
         row = self.find(tenant, switch)
         if row is None:
             message = f"no switch {switch} is known here: it never was, or ended long ago"
-            return Refused(reason=Reason.SWITCH_NOT_FOUND, message=message)
+            return Rejected(reason=Reason.SWITCH_NOT_FOUND, message=message)
         return self._stale_refusal(row) if row.ended_ms else self._check_role(row, by) or row
 
-    def _stale_refusal(self, row: Switch) -> Refused:
+    def _stale_refusal(self, row: Switch) -> Rejected:
         now = self.of_scope(row.tenant, row.job)
         follows = f"{now.switch} is in force now" if now is not None else "none of its scope is in force now"
-        return Refused(
+        return Rejected(
             reason=Reason.SWITCH_STALE,
             message=f"switch {row.switch} has ended ({row.end_cause}); {follows}",
             facts=(("current_switch_id", now.switch if now is not None else ""), ("end_cause", row.end_cause)),
         )
 
-    def _check_role(self, row: Switch, by: Author | None) -> Refused | None:
+    def _check_role(self, row: Switch, by: Author | None) -> Rejected | None:
         if by is None or row.may_be_ended_by(by.identity, by.role):
             return None
         needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
-        return Refused(
+        return Rejected(
             reason=Reason.SWITCH_PROTECTED,
             message=f"switch {row.switch} of {row.describe_setter(self._context.level)} is in force "
             f"({row.reason}). To end or replace it needs the "
@@ -309,13 +309,13 @@ class Switches(Part):
         rows = (self.of_scope(*FLEET), self.of_scope(tenant, ""), self.of_scope(tenant, job))
         return [row for row in rows if row is not None and row.mode is SwitchMode.PAUSE]
 
-    def check_override(self, tenant: str, job: str, by: Author, *, for_fleet: bool) -> Refused | None:
+    def check_override(self, tenant: str, job: str, by: Author, *, for_fleet: bool) -> Rejected | None:
         """Return a rejection unless ``by`` may end every pause over a job. ``for_fleet``: its role is fleet-wide."""
         for row in self.pauses_over(tenant, job):
             if row.may_be_ended_by(by.identity, by.role) and (row.tenant or for_fleet):
                 continue
             needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
-            return Refused(
+            return Rejected(
                 reason=Reason.SWITCH_PROTECTED,
                 message=f"job {job} is paused by switch {row.switch} of {row.describe_setter(self._context.level)}. "
                 "Overriding that pause needs the "
@@ -330,7 +330,7 @@ class Switches(Part):
         row = self.effective(tenant, "")
         return row if row is not None and row.mode is SwitchMode.KILL else None
 
-    def refusal(self, tenant: str, job: str) -> Refused | None:
+    def refusal(self, tenant: str, job: str) -> Rejected | None:
         row = self.effective(tenant, job)
         return None if row is None else switched_off(row, self._context.level)
 
@@ -413,7 +413,7 @@ class Switches(Part):
 
     # ---- helpers -------------------------------------------------------------------------------------------------
 
-    def _check_capacity(self, command: SetSwitch, by: Author | None) -> Refused | None:
+    def _check_capacity(self, command: SetSwitch, by: Author | None) -> Rejected | None:
         """Return a rejection if the tenant has no capacity for another switch. A fleet switch is always allowed."""
         refusal = self._usage.refusal(command.tenant) if command.tenant else None
         if refusal is None or by is None or by.role < Role.OPERATOR or self._legacy_shared_capacity():
@@ -494,10 +494,10 @@ class Switches(Part):
         del self._numbers[bisect_left(self._numbers, _number(switch))]
 
 
-def switched_off(row: Switch, level: int) -> Refused:
+def switched_off(row: Switch, level: int) -> Rejected:
     """Build the rejection for a command that an active switch forbids."""
     whole = {"fleet": "the whole fleet", "tenant": f"tenant {row.tenant}", "job": f"job {row.job}"}[row.scope]
-    return Refused(
+    return Rejected(
         reason=Reason.SWITCHED_OFF,
         message=f"{whole} is {WORDS[row.mode]} by switch {row.switch} of {row.describe_setter(level)}: {row.reason}",
         facts=(
@@ -511,10 +511,10 @@ def switched_off(row: Switch, level: int) -> Refused:
     )
 
 
-def _check_strength(before: Switch, command: SetSwitch) -> Refused | None:
+def _check_strength(before: Switch, command: SetSwitch) -> Rejected | None:
     if command.mode >= before.mode:
         return None
-    return Refused(
+    return Rejected(
         reason=Reason.SWITCH_STRONGER,
         message=f"switch {before.switch} is in force, and {before.mode.name.lower()} is stronger: clear it first",
         facts=(("switch_id", before.switch), ("mode", before.mode.name.lower())),

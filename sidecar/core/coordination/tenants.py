@@ -1,7 +1,7 @@
 """Each tenant's usage of the cluster's limits, tenant quotas, and fairness between tenants.
 
 Rules
-  * The values in ``Limits`` apply to the whole cluster. A tenant may have a quota (``Shares``) for each kind of
+  * The values in ``Limits`` apply to the whole cluster. A tenant may have a quota (``Quotas``) for each kind of
     resource, and never exceeds it. A tenant without a quota may use whatever the other tenants leave, unless the
     kind has a built-in quota.
   * Each limit has an extra reserve of 25% for small tenants. When the limit is reached, a tenant may still grow while
@@ -20,11 +20,11 @@ from collections.abc import Mapping
 
 import msgspec
 
-from sidecar.core.coordination.commands import SetShares
+from sidecar.core.coordination.commands import SetQuotas
 from sidecar.core.kernel.commands import Limits
 from sidecar.core.kernel.context import FULL_RETRY_DELAY_MS, Context
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 # Each cluster limit has an extra reserve for small tenants, whose size is the limit divided by this number. A tenant
@@ -75,7 +75,7 @@ def fits_reserve(limit: int, total: int, used: int) -> bool:
     return used * RESERVE_PART <= limit // RESERVE_PART - (total - limit)
 
 
-class Shares(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class Quotas(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The quotas of a tenant. Tenant "" holds the default quotas for tenants that have none of their own."""
 
     tenant: str
@@ -85,7 +85,7 @@ class Shares(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     wall_ms: int = 0
 
 
-SHARES = Table(14, list[Shares], since=2)
+SHARES = Table(14, list[Quotas], since=2)
 # A tenant that has started no run for this long may use the reserved part of the start rate (start_rate.py).
 QUIET_MS = 500
 
@@ -154,13 +154,13 @@ class Usage:
         limit, total = self.limit, self.total + growth + beside
         return total <= limit or (self._tenants.fairness_enabled and fits_reserve(limit, total, used))
 
-    def refusal_of(self, growths: Mapping[str, int]) -> Refused | None:
+    def refusal_of(self, growths: Mapping[str, int]) -> Rejected | None:
         """Return a rejection unless all of these tenants can grow by the given amounts at once."""
         total = sum(growths.values())
         refusals = (self.refusal(tenant, growth, beside=total - growth) for tenant, growth in growths.items())
         return next((refusal for refusal in refusals if refusal is not None), None)
 
-    def refusal(self, tenant: str, growth: int = 1, what: str = "", beside: int = 0) -> Refused | None:
+    def refusal(self, tenant: str, growth: int = 1, what: str = "", beside: int = 0) -> Rejected | None:
         """Return a rejection if the tenant cannot grow by ``growth``, or None. A growth of 0 or less always fits."""
         if growth <= 0 or self.fits(tenant, growth, beside):
             return None
@@ -179,7 +179,7 @@ class Usage:
             facts += [("most_used_by", largest_user), ("most_used", str(self.used[largest_user]))]
         if self._tenants.fairness_enabled:
             facts += [("tenant", tenant), ("used", str(used))]
-        return Refused(reason=self.reason, message=message, facts=tuple(facts), retry_delay_ms=FULL_RETRY_DELAY_MS)
+        return Rejected(reason=self.reason, message=message, facts=tuple(facts), retry_delay_ms=FULL_RETRY_DELAY_MS)
 
     def largest_user(self) -> str:
         """Return the tenant that uses the most."""
@@ -199,7 +199,7 @@ class Tenants(Part):
         self._update_event_quotas()
 
     def handlers(self) -> Handlers:
-        return {SetShares: self.set_shares}
+        return {SetQuotas: self.set_shares}
 
     def collect_state(self) -> Saved:
         return {
@@ -216,11 +216,11 @@ class Tenants(Part):
         """True if small tenants have a capacity reserve and tenants take turns starting runs (feature level 2 on)."""
         return self._context.level >= 2
 
-    def set_shares(self, command: SetShares) -> Done:
+    def set_shares(self, command: SetQuotas) -> Done:
         """Set a tenant's quotas. An empty list returns the tenant to the default quotas."""
         self.shares.pop(command.tenant, None)
         if command.most:
-            self.shares[command.tenant] = Shares(
+            self.shares[command.tenant] = Quotas(
                 tenant=command.tenant,
                 most=command.most,
                 actor=command.actor,

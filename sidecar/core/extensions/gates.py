@@ -31,7 +31,7 @@ from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NO_SHARE, UNCAPPED, Cost, Share
+from sidecar.core.kernel.costs import NO_ALLOWANCE, UNCAPPED, Allowance, Cost
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 
@@ -54,7 +54,7 @@ class Gates(Part):
         self._budgets, self._spending = context.part(Budgets), context.part(Spending)
         self._estimates = context.part(Estimates)
 
-    def admit(self, row: Occurrence, job: Job) -> Share | None:
+    def admit(self, row: Occurrence, job: Job) -> Allowance | None:
         """Return the budget allowance for the run, or None if the occurrence must wait or has ended."""
         if (unit := run_caps.exhausted_unit(job.spec, row)) is not None:
             error = run_caps.describe_exhaustion(unit, job.spec, row)
@@ -68,9 +68,9 @@ class Gates(Part):
             self._callbacks.on_budget_blocked(job, row, None)
             return None
         cap = run_caps.remaining(job.spec, row)
-        share = self._spending.estimate(job) if self._budgets.table else NO_SHARE
+        share = self._spending.estimate(job) if self._budgets.table else NO_ALLOWANCE
         if not share.budgets:
-            return NO_SHARE if cap == UNCAPPED else Share(cap=cap)
+            return NO_ALLOWANCE if cap == UNCAPPED else Allowance(cap=cap)
         granted = (row.needed if row.may_exceed else share.granted.at_least(row.needed)).at_most(cap)
         need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
         shortage = self._budgets.shortage(job.tenant, (key for key in share.budgets if key not in row.may_exceed), need)

@@ -41,7 +41,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
-from sidecar.core.kernel.results import AppliedJob, JobChange, JobsApplied, Refused
+from sidecar.core.kernel.results import AppliedJob, JobChange, JobsApplied, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # How many unused definitions each job keeps. If an old replica restarts and sends one of them, the cluster recognizes
@@ -61,7 +61,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     edited: Annotated[tuple[str, ...], Since(3)] = ()
 
 
-class Definer(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class SessionDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """A row that records which definition of a job one session has sent."""
 
     session: str
@@ -74,7 +74,7 @@ class Definer(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 DEFINITIONS = Table(17, list[Definition], since=2)
-DEFINERS = Table(18, list[Definer], since=2)
+DEFINERS = Table(18, list[SessionDefinition], since=2)
 
 
 class Definitions(Part):
@@ -85,7 +85,7 @@ class Definitions(Part):
         self._bytes = context.part(Tenants).usage["job_bytes"]
         # For each job: its definitions in order of number, and the sessions that define it.
         self._known: dict[Key, dict[int, Definition]] = {}
-        self._definers: dict[Key, dict[str, Definer]] = {}
+        self._definers: dict[Key, dict[str, SessionDefinition]] = {}
         # Derived: the jobs that each session defines, and the jobs whose newest definition is pending.
         self._of_session: dict[str, dict[Key, None]] = {}
         self._waiting: dict[Key, None] = {}
@@ -108,9 +108,9 @@ class Definitions(Part):
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
-    def define(self, command: DefineJob) -> JobsApplied | Refused:
+    def define(self, command: DefineJob) -> JobsApplied | Rejected:
         session = self._sessions.find(command.tenant, command.session)
-        if isinstance(session, Refused):
+        if isinstance(session, Rejected):
             return session
         if command.spec.protected:
             return protection.reject_option(command.name, "protected")
@@ -121,7 +121,7 @@ class Definitions(Part):
         received = next((row for row in known.values() if row.spec == command.spec), None)
         if received is None:
             received = self._new_definition(key, command.spec)
-        definer = Definer(
+        definer = SessionDefinition(
             session=session.session,
             tenant=key[0],
             name=key[1],
@@ -133,7 +133,7 @@ class Definitions(Part):
         others = [row for row in self._definers.get(key, {}).values() if row.session != session.session]
         newest = max([*others, definer], key=_rank)
         applied = self._apply_definition(key, newest, {**known, received.number: received}[newest.number])
-        if isinstance(applied, Refused):
+        if isinstance(applied, Rejected):
             return applied
         if received.number not in known:
             self._known.setdefault(key, {})[received.number] = received
@@ -158,7 +158,7 @@ class Definitions(Part):
     def _next_number(self, key: Key) -> int:
         return max(self._tombstones.last_number(key), max(self._known.get(key, {}), default=0)) + 1
 
-    def _apply_definition(self, key: Key, newest: Definer, definition: Definition) -> JobsApplied | Refused:
+    def _apply_definition(self, key: Key, newest: SessionDefinition, definition: Definition) -> JobsApplied | Rejected:
         """Update the job with the fields that the newest definition has changed."""
         job = self._jobs.table.get(key)
         before = next((row for row in self._known.get(key, {}).values() if row.counts), None)
@@ -175,7 +175,7 @@ class Definitions(Part):
             return JobsApplied(jobs=(same,), revision=self._context.revision)
         wanted = JobDefinition(tenant=key[0], name=key[1], spec=spec)
         applied = self._jobs.apply(ApplyJobs(jobs=(wanted,), actor=newest.agent, reason=BY_CODE), newest.identity)
-        if job is not None and not isinstance(applied, Refused) and definition.number not in self._known.get(key, {}):
+        if job is not None and not isinstance(applied, Rejected) and definition.number not in self._known.get(key, {}):
             overwritten = _changed_fields(job.spec, spec)
             self._set_edited(key, lambda row: (each for each in row.edited if each not in overwritten))
         return applied
@@ -228,7 +228,7 @@ class Definitions(Part):
             if key not in self._waiting:
                 continue
             newest = self._newest(key)
-            if not isinstance(self._apply_definition(key, newest, self._known[key][newest.number]), Refused):
+            if not isinstance(self._apply_definition(key, newest, self._known[key][newest.number]), Rejected):
                 self._activate(key, newest.number)
 
     def job_gone(self, key: Key, *, keep_tombstone: bool) -> None:
@@ -249,7 +249,7 @@ class Definitions(Part):
 
     # ---- the tables ----------------------------------------------------------------------------------------------
 
-    def _newest(self, key: Key) -> Definer:
+    def _newest(self, key: Key) -> SessionDefinition:
         return max(self._definers[key].values(), key=_rank)
 
     def _update_pending(self, key: Key) -> None:
@@ -259,7 +259,7 @@ class Definitions(Part):
         else:
             self._waiting.pop(key, None)
 
-    def _add(self, definer: Definer) -> None:
+    def _add(self, definer: SessionDefinition) -> None:
         key = (definer.tenant, definer.name)
         self._definers.setdefault(key, {})[definer.session] = definer
         self._of_session.setdefault(definer.session, {})[key] = None
@@ -283,7 +283,7 @@ class Definitions(Part):
         return self._context.level < 3
 
 
-def _rank(row: Definer) -> tuple[int, bool, str]:
+def _rank(row: SessionDefinition) -> tuple[int, bool, str]:
     """Return the sort key that decides which session's definition applies; the highest key wins.
 
     If two sessions have the same definition, the one that has ``replaces`` set wins.

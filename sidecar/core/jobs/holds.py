@@ -32,7 +32,7 @@ from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.kernel.results import Done, Reason, Rejected
 
 
 class Holds(Part):
@@ -44,7 +44,7 @@ class Holds(Part):
     def handlers(self) -> Handlers:
         return {ResolveOccurrence: self.resolve}
 
-    def resolve(self, command: ResolveOccurrence) -> Done | Refused:
+    def resolve(self, command: ResolveOccurrence) -> Done | Rejected:
         row = self._occurrences.table.get((command.tenant, command.job, command.due_ms, command.sequence))
         if row is None:
             return occurrence_not_found(command.job)
@@ -101,14 +101,14 @@ class Holds(Part):
             if self._occurrences.table[key].reason == IN_DOUBT:
                 self._occurrences.put(replace(self._occurrences.table[key], reason=reason))
 
-    def _check_resolution(self, row: Occurrence, command: ResolveOccurrence) -> Refused | None:
+    def _check_resolution(self, row: Occurrence, command: ResolveOccurrence) -> Rejected | None:
         facts = (("state", row.state.name), ("attempt", str(row.attempt)))
         if row.state is not OccurrenceState.UNKNOWN:
             message = f"only an unknown outcome can be resolved, and this one is {row.state.name.lower()}"
-            return Refused(reason=Reason.OCCURRENCE_NOT_HELD, message=message, facts=facts)
+            return Rejected(reason=Reason.OCCURRENCE_NOT_HELD, message=message, facts=facts)
         if row.attempt != command.attempt:
             message = f"attempt {command.attempt} is not its last one, which is {row.attempt}"
-            return Refused(reason=Reason.ATTEMPT_STALE, message=message, facts=facts)
+            return Rejected(reason=Reason.ATTEMPT_STALE, message=message, facts=facts)
         if command.resolution is not OccurrenceResolution.RETRY:
             return None
         if (row.tenant, row.job) not in self._jobs.table:
@@ -119,6 +119,6 @@ class Holds(Part):
         )
 
 
-def occurrence_not_found(job: str) -> Refused:
+def occurrence_not_found(job: str) -> Rejected:
     message = f"job {job} has no such occurrence: it never was, or its history is over"
-    return Refused(reason=Reason.OCCURRENCE_NOT_FOUND, message=message, facts=(("job", job),))
+    return Rejected(reason=Reason.OCCURRENCE_NOT_FOUND, message=message, facts=(("job", job),))

@@ -58,7 +58,7 @@ from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, round_robin
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import AppliedJob, Done, JobChange, JobRolledBack, JobsApplied, Reason, Refused
+from sidecar.core.kernel.results import AppliedJob, Done, JobChange, JobRolledBack, JobsApplied, Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 NOT_COMPUTED = -1
@@ -238,7 +238,7 @@ class Jobs(Part):
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
-    def apply(self, command: ApplyJobs, identity: str = "") -> JobsApplied | Refused:
+    def apply(self, command: ApplyJobs, identity: str = "") -> JobsApplied | Rejected:
         """Create or update jobs atomically. All definitions are checked before any job changes.
 
         ``identity`` names the author of a definition from code, whose request has no audited author.
@@ -265,7 +265,7 @@ class Jobs(Part):
 
     def check_apply(
         self, command: ApplyJobs, by: Author, earlier: Growth, is_idle: Callable[[Job], bool]
-    ) -> Refused | None:
+    ) -> Rejected | None:
         """Return the rejection that the command would get, or None. This changes nothing.
 
         ``earlier`` is the capacity that the preceding commands of the same dry run would take.
@@ -307,7 +307,7 @@ class Jobs(Part):
         spec = protection.effective_spec(self._spec_of(definition), definition.spec, by)
         return self._with_absolute_time(replace(definition, spec=spec))
 
-    def _check_definition(self, definition: JobDefinition, by: Author | None) -> Refused | None:
+    def _check_definition(self, definition: JobDefinition, by: Author | None) -> Rejected | None:
         mismatch = self._check_revision(definition)
         return mismatch or protection.check_change(definition.name, self._spec_of(definition), definition.spec, by)
 
@@ -319,7 +319,7 @@ class Jobs(Part):
         dated = replace(schedule, at_ms=max(1, self._context.stamp.wall_ms + schedule.after_ms), after_ms=-1)
         return replace(definition, spec=replace(definition.spec, schedule=dated))
 
-    def _check_revision(self, definition: JobDefinition) -> Refused | None:
+    def _check_revision(self, definition: JobDefinition) -> Rejected | None:
         job = self.table.get((definition.tenant, definition.name))
         if job is not None and job.spec == definition.spec:
             return None
@@ -442,7 +442,7 @@ class Jobs(Part):
         self.put(updated)
         return updated
 
-    def find_rollback_target(self, command: RollbackJob) -> JobRevision | Refused:
+    def find_rollback_target(self, command: RollbackJob) -> JobRevision | Rejected:
         kept = self.revisions.get((command.tenant, command.name))
         if kept is None:
             return job_not_found(command.name)
@@ -452,9 +452,9 @@ class Jobs(Part):
             target = kept[-2] if len(kept) > 1 else None
         return target or _revision_gone(command, kept)
 
-    def rollback(self, command: RollbackJob) -> JobRolledBack | Refused:
+    def rollback(self, command: RollbackJob) -> JobRolledBack | Rejected:
         target = self.find_rollback_target(command)
-        if isinstance(target, Refused):
+        if isinstance(target, Rejected):
             return target
         job = self.table[(command.tenant, command.name)]
         refusal = self._reject_if_behind(job, target.spec.schedule)
@@ -471,21 +471,21 @@ class Jobs(Part):
         )
         return JobRolledBack(from_revision=job.revision, job_revision=updated.revision, revision=revision)
 
-    def find_deletable(self, command: DeleteJob) -> Job | Refused:
+    def find_deletable(self, command: DeleteJob) -> Job | Rejected:
         job = self.check_delete(command, self._context.by)
-        return job if isinstance(job, Refused) else self._reject_if_behind(job, None) or job
+        return job if isinstance(job, Rejected) else self._reject_if_behind(job, None) or job
 
-    def check_delete(self, command: DeleteJob, by: Author | None) -> Job | Refused:
+    def check_delete(self, command: DeleteJob, by: Author | None) -> Job | Rejected:
         """Return the job if the caller ``by`` may delete it, or else the rejection."""
         job = self.table.get((command.tenant, command.name))
         if job is None:
             return job_not_found(command.name)
         if protection.is_agent(by) and _mark_unapproved(job).unapproved is not None:
             message = f"changes of job {job.name} need an approval, so only an operator can delete it"
-            return Refused(reason=Reason.APPROVAL_PROTECTED, message=message, facts=(("job", job.name),))
+            return Rejected(reason=Reason.APPROVAL_PROTECTED, message=message, facts=(("job", job.name),))
         return protection.check_action(job.name, job.spec, "delete it", by) or job
 
-    def check_switch(self, command: SetSwitch, by: Author | None) -> Refused | None:
+    def check_switch(self, command: SetSwitch, by: Author | None) -> Rejected | None:
         """Return a rejection if the switch is for a job that does not exist, or that the caller may not stop."""
         if not command.job:
             return None
@@ -546,7 +546,7 @@ class Jobs(Part):
     def next_due_ms(self) -> int | None:
         return next((due_ms for due_ms, _, _ in self._due), None)
 
-    def _reject_if_behind(self, job: Job, schedule: Schedule | None) -> Refused | None:
+    def _reject_if_behind(self, job: Job, schedule: Schedule | None) -> Rejected | None:
         """Reject a schedule change or a deletion while the leader has not processed all of the job's past due times.
 
         ``schedule`` is None for a deletion. The check also applies to a paused, drained or killed job, because its
@@ -557,7 +557,7 @@ class Jobs(Part):
         due = job.settled_ms < wall_ms if unknown else 0 < job.next_due_ms <= wall_ms
         if schedule == job.spec.schedule or not due:
             return None
-        return Refused(
+        return Rejected(
             reason=Reason.JOB_BEHIND,
             message=f"job {job.name}: due times of its present schedule are not dealt with yet",
             facts=(("job", job.name), ("settled_ms", str(job.settled_ms))),
@@ -656,7 +656,7 @@ class Jobs(Part):
 
     def _check_capacity(
         self, definitions: Sequence[JobDefinition], used_rows: Usage, used_bytes: Usage, evict: Callable[[Job], None]
-    ) -> Refused | None:
+    ) -> Rejected | None:
         """Return a rejection if the definitions do not fit, even after deleting jobs that will not be due again.
 
         Each new revision is counted at its full size, although storing it may drop an old revision. The callback
@@ -706,24 +706,24 @@ class Jobs(Part):
         return self._context.level < 2
 
 
-def job_not_found(name: str) -> Refused:
-    return Refused(reason=Reason.JOB_NOT_FOUND, message=f"there is no job {name}", facts=(("job", name),))
+def job_not_found(name: str) -> Rejected:
+    return Rejected(reason=Reason.JOB_NOT_FOUND, message=f"there is no job {name}", facts=(("job", name),))
 
 
-def revision_mismatch(job: Job, expected: int) -> Refused:
+def revision_mismatch(job: Job, expected: int) -> Rejected:
     found = f"revision {expected} was expected, it has revision {job.revision}"
     return _mismatch(job.name, expected, job.revision, found)
 
 
-def _mismatch(name: str, expected: int, found: int, why: str) -> Refused:
+def _mismatch(name: str, expected: int, found: int, why: str) -> Rejected:
     facts = (("job", name), ("expected", str(expected)), ("revision", str(found)))
-    return Refused(reason=Reason.JOB_REVISION_MISMATCH, message=f"job {name}: {why}", facts=facts)
+    return Rejected(reason=Reason.JOB_REVISION_MISMATCH, message=f"job {name}: {why}", facts=facts)
 
 
-def _revision_gone(command: RollbackJob, kept: tuple[JobRevision, ...]) -> Refused:
+def _revision_gone(command: RollbackJob, kept: tuple[JobRevision, ...]) -> Rejected:
     what = f"revision {command.to_revision}" if command.to_revision else "the revision before the present one"
     revisions = ", ".join(str(each.revision) for each in kept)
-    return Refused(
+    return Rejected(
         reason=Reason.JOB_REVISION_GONE,
         message=f"job {command.name}: {what} is not kept; these are: {revisions}",
         facts=(("job", command.name), ("kept", revisions)),

@@ -4,7 +4,7 @@ Rules
   * Idempotency keys are used outside the cluster, so they include a hash of the cluster's name and the tenant.
 
 Older feature levels
-  * A cluster gets its name at level 2 or later. Occurrences that were due up to that time (``Identity.since_ms``) keep
+  * A cluster gets its name at level 2 or later. Occurrences that were due up to that time keep
     the key format of release 0.1.0, in every attempt and backfill.
 """
 
@@ -18,7 +18,7 @@ import msgspec
 
 from sidecar.core.coordination.records import ProgressKey
 from sidecar.core.jobs.specification import JobSpec, Retry
-from sidecar.core.jobs.waits import Question, Wait
+from sidecar.core.jobs.waits import ApprovalRequest, Wait
 from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import Key
@@ -71,7 +71,7 @@ class Origin(IntEnum):
     BACKFILL = 4
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """One entry in the timeline of an occurrence. Not to be confused with a handler's stored steps (steps.py)."""
 
     what: str
@@ -124,7 +124,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     held: bool = False
     canary: bool = False
     shadow: bool = False
-    steps: tuple[Step, ...] = ()
+    steps: tuple[TimelineEntry, ...] = ()
     # The number of attempts that ended because their worker was stopped or lost.
     disturbed: Annotated[int, Since(2)] = 0
     # True while the occurrence briefly waits for the job's previous run to report its end. If no report arrives, the
@@ -197,10 +197,10 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
         return self.disturbed - self.disturbed_before_progress
 
     @property
-    def question(self) -> Question | None:
+    def question(self) -> ApprovalRequest | None:
         return None if self.wait is None else self.wait.question
 
-    def approval_request(self) -> tuple[Wait, Question]:
+    def approval_request(self) -> tuple[Wait, ApprovalRequest]:
         """Return the wait and its approval request. The occurrence must be waiting for an approval."""
         assert self.wait is not None, f"{self.job} of {self.due_ms} is not set aside"
         assert self.wait.question is not None, f"{self.job} of {self.due_ms} waits for no approval"
@@ -237,7 +237,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
 OccurrenceKey = tuple[str, str, int, int]
 
 
-class Identity(msgspec.Struct, frozen=True, array_like=True):
+class ClusterName(msgspec.Struct, frozen=True, array_like=True):
     """The cluster's name, which goes into the idempotency keys of due times after ``since_ms``.
 
     The name is empty until the leader sets it.
@@ -262,7 +262,7 @@ class OccurrenceRef(Protocol):
     def origin(self) -> Origin: ...
 
 
-def idempotency_key(row: OccurrenceRef, identity: Identity) -> str:
+def idempotency_key(row: OccurrenceRef, identity: ClusterName) -> str:
     """Return the occurrence's idempotency key, which is safe to use in HTTP headers and file names.
 
     A backfill has the same key as the scheduled occurrence of its due time. Each trigger has its own key.
@@ -321,7 +321,7 @@ UNFINISHED = frozenset({OccurrenceState.PENDING, OccurrenceState.RUNNING, Occurr
 WAITING = frozenset({OccurrenceState.PENDING, OccurrenceState.RETRYING})
 
 
-def append_to_timeline(steps: tuple[Step, ...], step: Step) -> tuple[Step, ...]:
+def append_to_timeline(steps: tuple[TimelineEntry, ...], step: TimelineEntry) -> tuple[TimelineEntry, ...]:
     """Return the timeline with ``step`` appended.
 
     A full timeline keeps its first and its latest entries. Consecutive checkpoints are collapsed into the last one.

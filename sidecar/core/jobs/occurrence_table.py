@@ -44,7 +44,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.deadlines import Deadlines
 from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys
 from sidecar.core.kernel.part import Part
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # The maximum number of history rows that are evicted to fit one new occurrence.
@@ -430,14 +430,14 @@ class OccurrenceTable(Part, ABC):
         expiries = self._expiries_of.get(tenant)
         return None if expiries is None else expiries.first()
 
-    def _reserve(self, tenant: str, count: int, size: int) -> Refused | None:
+    def _reserve(self, tenant: str, count: int, size: int) -> Rejected | None:
         """Free capacity for the rows and payloads of a trigger or a backfill. Return a rejection if they do not fit."""
         if self._legacy_history():
             return self._legacy_reserve(tenant, count, size)
         refusal = self.free_bytes_for(tenant, size)
         return refusal or (None if self._evict_for(tenant, count) else self._rows.refusal(tenant, count))
 
-    def _check_reserve(self, tenant: str, count: int) -> Refused | None:
+    def _check_reserve(self, tenant: str, count: int) -> Rejected | None:
         """Return the rejection that ``_reserve`` would give for rows without payloads, but evict nothing."""
         rows = self._rows.copy()
         if not rows.tenant_to_evict(tenant, count):
@@ -455,7 +455,7 @@ class OccurrenceTable(Part, ABC):
             rows.add(owner, -1)
         return rows.refusal(tenant, count)
 
-    def free_bytes_for(self, tenant: str, growth: int) -> Refused | None:
+    def free_bytes_for(self, tenant: str, growth: int) -> Rejected | None:
         """Free ``growth`` bytes for a payload, a checkpoint or a result. Return a rejection if they do not fit."""
         if growth > 0:
             self._drop_results(tenant, growth)
@@ -501,7 +501,7 @@ class OccurrenceTable(Part, ABC):
             self._drop_oldest(oldest)
         return False
 
-    def _legacy_reserve(self, tenant: str, count: int, size: int) -> Refused | None:
+    def _legacy_reserve(self, tenant: str, count: int, size: int) -> Rejected | None:
         """Free capacity for a trigger or a backfill. Evict rows only if the whole request is accepted."""
         surplus = len(self.table) + count - self._context.limits.occurrences_max
         if surplus > min(self._history, EVICTIONS_MAX + count):

@@ -68,13 +68,13 @@ from sidecar.core.jobs.occurrence_rows import (
     NOT_NOW,
     UNFINISHED,
     WAITING,
-    Identity,
+    ClusterName,
     Occurrence,
     OccurrenceKey,
     OccurrenceRef,
     OccurrenceState,
     Origin,
-    Step,
+    TimelineEntry,
     append_to_timeline,
     idempotency_key,
     is_canary,
@@ -95,7 +95,7 @@ from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers
-from sidecar.core.kernel.results import Backfilled, Done, OccurrenceCreated, PauseOverridden, Refused
+from sidecar.core.kernel.results import Backfilled, Done, OccurrenceCreated, PauseOverridden, Rejected
 from sidecar.core.kernel.snapshot import Saved, Value
 
 # How long to keep an occurrence that ended after its job was deleted.
@@ -113,7 +113,7 @@ NOT_NOW_SPREAD_MAX_MS = 60_000
 # How many of a job's latest occurrences ``is_overtaken`` searches.
 OVERTAKING_SEARCH_MAX = 100
 
-IDENTITY = Value(11, Identity, Identity(), since=2)
+IDENTITY = Value(11, ClusterName, ClusterName(), since=2)
 
 
 class OccurrenceCallbacks(Protocol):
@@ -207,12 +207,12 @@ class Occurrences(OccurrenceTable):
     def name_cluster(self, command: NameCluster) -> Done:
         if not self.identity.cluster:
             since_ms = max([self._context.stamp.wall_ms, *(row.due_ms for row in self.table.values())])
-            self.identity = Identity(command.cluster, since_ms if self._jobs.table or self.table else 0)
+            self.identity = ClusterName(command.cluster, since_ms if self._jobs.table or self.table else 0)
         return Done(revision=self._context.revision)
 
-    def trigger(self, command: TriggerJob) -> OccurrenceCreated | Refused:
+    def trigger(self, command: TriggerJob) -> OccurrenceCreated | Rejected:
         job = self._find_startable(command.tenant, command.name, despite_pause=command.despite_pause)
-        if isinstance(job, Refused):
+        if isinstance(job, Rejected):
             return job
         by, refusal = self._context.by, None
         if command.payload is not None:
@@ -239,9 +239,9 @@ class Occurrences(OccurrenceTable):
             return PauseOverridden(due_ms=due_ms, sequence=sequence, revision=self._context.revision, switches=pauses)
         return OccurrenceCreated(due_ms=due_ms, sequence=sequence, revision=self._context.revision)
 
-    def backfill(self, command: BackfillJob) -> Backfilled | Refused:
+    def backfill(self, command: BackfillJob) -> Backfilled | Rejected:
         job = self._find_backfillable(command)
-        if isinstance(job, Refused):
+        if isinstance(job, Rejected):
             return job
         refusal = self._reserve(command.tenant, len(command.due_ms), 0)
         if refusal is not None:
@@ -255,18 +255,18 @@ class Occurrences(OccurrenceTable):
             due.append((due_ms, sequence, skipped_for))
         return Backfilled(due=tuple(due), revision=self._context.revision)
 
-    def check_backfill(self, command: BackfillJob) -> Refused | None:
+    def check_backfill(self, command: BackfillJob) -> Rejected | None:
         """Return the rejection that a backfill would get. This changes nothing."""
         job = self._find_backfillable(command)
-        return job if isinstance(job, Refused) else self._check_reserve(command.tenant, len(command.due_ms))
+        return job if isinstance(job, Rejected) else self._check_reserve(command.tenant, len(command.due_ms))
 
-    def _find_backfillable(self, command: BackfillJob) -> Job | Refused:
+    def _find_backfillable(self, command: BackfillJob) -> Job | Rejected:
         job = self._find_startable(command.tenant, command.name)
-        if isinstance(job, Refused) or job.revision == command.revision:
+        if isinstance(job, Rejected) or job.revision == command.revision:
             return job
         return revision_mismatch(job, command.revision)
 
-    def _find_startable(self, tenant: str, name: str, *, despite_pause: bool = False) -> Job | Refused:
+    def _find_startable(self, tenant: str, name: str, *, despite_pause: bool = False) -> Job | Rejected:
         job = self._jobs.table.get((tenant, name))
         if job is None:
             return job_not_found(name)
@@ -808,11 +808,13 @@ class Occurrences(OccurrenceTable):
 
     # ---- timeline and events -----------------------------------------------------------------------------------------
 
-    def new_timeline_entry(self, what: str, attempt: int, **facts: str) -> Step:
+    def new_timeline_entry(self, what: str, attempt: int, **facts: str) -> TimelineEntry:
         context = self._context
         if facts.get("actor"):
             facts["identity"] = context.caller_identity
-        return Step(what=what, wall_ms=context.stamp.wall_ms, cluster_ms=context.now_ms, attempt=attempt, **facts)
+        return TimelineEntry(
+            what=what, wall_ms=context.stamp.wall_ms, cluster_ms=context.now_ms, attempt=attempt, **facts
+        )
 
     def emit(self, kind: Kind, row: Occurrence, *, attempt: int = 0, count: int = 0, **facts: str) -> int:
         return self._context.emit(

@@ -36,7 +36,7 @@ from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs import Run, Runs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import BeginOutcome, Done, RecordBegun, Refused
+from sidecar.core.kernel.results import BeginOutcome, Done, RecordBegun, Rejected
 
 UNRECORDED = "the cluster was restored from a backup, and the effect may have happened after that backup was taken"
 
@@ -51,10 +51,10 @@ class Progress(Part):
     def handlers(self) -> Handlers:
         return {BeginRecord: self.begin_record, ResolveRecord: self.resolve_record, SaveStep: self.save_step}
 
-    def begin_record(self, command: BeginRecord) -> RecordBegun | Refused:
+    def begin_record(self, command: BeginRecord) -> RecordBegun | Rejected:
         before = self._records.find(command.tenant, command.key)
         begun = self._records.begin(command)
-        if isinstance(begun, Refused) or self._legacy_has_no_effects():
+        if isinstance(begun, Rejected) or self._legacy_has_no_effects():
             return begun
         run = self._runs.owner_of_key(command.session, command.key)
         if run is None:
@@ -83,10 +83,10 @@ class Progress(Part):
             return False
         return self._restoration.may_have_run(self._occurrences.table[(run.tenant, run.job, run.due_ms, run.sequence)])
 
-    def resolve_record(self, command: ResolveRecord) -> Done | Refused:
+    def resolve_record(self, command: ResolveRecord) -> Done | Rejected:
         before = self._records.find(command.tenant, command.key)
         resolved = self._records.resolve(command)
-        if isinstance(resolved, Refused) or before is None or before.effect is None:
+        if isinstance(resolved, Rejected) or before is None or before.effect is None:
             return resolved
         run = self._runs.table.get(before.effect.run)
         if run is not None and before.state is RecordState.UNKNOWN:
@@ -95,9 +95,9 @@ class Progress(Part):
             self._holds.on_doubts_settled(before.effect.occurrence, command.actor, command.reason)
         return Done(revision=self._context.revision)
 
-    def save_step(self, command: SaveStep) -> Done | Refused:
+    def save_step(self, command: SaveStep) -> Done | Rejected:
         run = self._runs.held_by(command)
-        if isinstance(run, Refused):
+        if isinstance(run, Rejected):
             return run
         step = StoredStep(
             occurrence=progress_key(run),

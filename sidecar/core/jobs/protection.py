@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 
 
 def is_agent(by: Author | None) -> bool:
@@ -32,7 +32,7 @@ def effective_spec(present: JobSpec | None, wanted: JobSpec, by: Author | None) 
     return replace(wanted, protected=True) if present is not None and present.protected and is_agent(by) else wanted
 
 
-def check_change(name: str, present: JobSpec | None, wanted: JobSpec, by: Author | None) -> Refused | None:
+def check_change(name: str, present: JobSpec | None, wanted: JobSpec, by: Author | None) -> Rejected | None:
     """Return the rejection for replacing ``present`` (None for a new job) with ``wanted``, or None."""
     if not is_agent(by) or wanted == present:
         return None
@@ -43,7 +43,7 @@ def check_change(name: str, present: JobSpec | None, wanted: JobSpec, by: Author
     return reject_option(name, "free") if wanted.free and not (present is not None and present.free) else None
 
 
-def check_action(name: str, spec: JobSpec, action: str, by: Author | None) -> Refused | None:
+def check_action(name: str, spec: JobSpec, action: str, by: Author | None) -> Rejected | None:
     """Return a rejection if an agent attempts ``action``, such as "delete it", on a protected job."""
     if not spec.protected or not is_agent(by):
         return None
@@ -51,10 +51,10 @@ def check_action(name: str, spec: JobSpec, action: str, by: Author | None) -> Re
     return _reject(name, f"job {name} is protected, so only an operator can {action}. {remedy}")
 
 
-def reject_option(name: str, option: str) -> Refused:
+def reject_option(name: str, option: str) -> Rejected:
     remedy = "Remove the option, or ask an operator to apply the job from a job file"
     return _reject(name, f"job {name}: only an operator's apply can set the option {option}. {remedy}")
 
 
-def _reject(name: str, message: str) -> Refused:
-    return Refused(reason=Reason.JOB_PROTECTED, message=message, facts=(("job", name), ("needs", "operator")))
+def _reject(name: str, message: str) -> Rejected:
+    return Rejected(reason=Reason.JOB_PROTECTED, message=message, facts=(("job", name), ("needs", "operator")))

@@ -28,7 +28,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.kernel.results import Done, Reason, Rejected
 
 
 class Retries(Part):
@@ -40,11 +40,11 @@ class Retries(Part):
     def handlers(self) -> Handlers:
         return {RetryOccurrence: self.retry}
 
-    def retry(self, command: RetryOccurrence) -> Done | Refused:
+    def retry(self, command: RetryOccurrence) -> Done | Rejected:
         by, now_ms = self._context.by, self._context.now_ms
         role = Role.OPERATOR if by is None else by.role
         row = self.check(command, role)
-        if isinstance(row, Refused):
+        if isinstance(row, Rejected):
             return row
         key = (row.tenant, row.job)
         if row.state is OccurrenceState.UNKNOWN:
@@ -81,27 +81,27 @@ class Retries(Part):
             )
         )
 
-    def check(self, command: RetryOccurrence, role: Role) -> Occurrence | Refused:
+    def check(self, command: RetryOccurrence, role: Role) -> Occurrence | Rejected:
         """Return the occurrence that the command would retry, or the rejection for a caller with ``role``."""
         row = self._occurrences.table.get((command.tenant, command.job, command.due_ms, command.sequence))
         if row is None:
             return occurrence_not_found(command.job)
         if command.attempt not in (None, row.attempt):
             message = f"attempt {command.attempt} is not the occurrence's last attempt, which is {row.attempt}"
-            return Refused(reason=Reason.ATTEMPT_STALE, message=message, facts=_facts(row))
+            return Rejected(reason=Reason.ATTEMPT_STALE, message=message, facts=_facts(row))
         refusal = self.check_occurrence(row)
         if refusal is not None:
             return refusal
         if role < Role.OPERATOR and _needs_operator(row, command):
             message = f"this retry needs the role operator, and the caller has {role.name.lower()}"
-            return Refused(reason=Reason.OCCURRENCE_PROTECTED, message=message, facts=_facts(row))
+            return Rejected(reason=Reason.OCCURRENCE_PROTECTED, message=message, facts=_facts(row))
         at_most_once = self._jobs.table[(row.tenant, row.job)].spec.delivery is Delivery.AT_MOST_ONCE
         if at_most_once and row.attempt and not command.repeat_at_most_once:
             message = "the job is at-most-once and this occurrence has started, so a retry must be confirmed"
             return _not_retryable(row, "at_most_once", message)
         return row
 
-    def check_occurrence(self, row: Occurrence) -> Refused | None:
+    def check_occurrence(self, row: Occurrence) -> Rejected | None:
         """Return the rejection that any caller would get for a retry of this occurrence, or None."""
         if row.state in UNFINISHED or row.state is OccurrenceState.SUCCEEDED:
             succeeded = row.state is OccurrenceState.SUCCEEDED
@@ -147,5 +147,5 @@ def _facts(row: Occurrence) -> tuple[tuple[str, str], ...]:
     return (("state", row.state.name), ("attempt", str(row.attempt)))
 
 
-def _not_retryable(row: Occurrence, cause: str, message: str) -> Refused:
-    return Refused(reason=Reason.OCCURRENCE_NOT_RETRYABLE, message=message, facts=(*_facts(row), ("cause", cause)))
+def _not_retryable(row: Occurrence, cause: str, message: str) -> Rejected:
+    return Rejected(reason=Reason.OCCURRENCE_NOT_RETRYABLE, message=message, facts=(*_facts(row), ("cause", cause)))

@@ -66,14 +66,14 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import SetNodesAway, SwitchMode
+from sidecar.core.coordination.commands import SetUnreachableNodes, SwitchMode
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import Records, RecordState
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.switches import Switch, Switches
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.extensions.budgets import run_caps
-from sidecar.core.extensions.budgets.commands import ExtendShare
+from sidecar.core.extensions.budgets.commands import ExtendAllowance
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.gates import Gates
 from sidecar.core.jobs import deferrals
@@ -113,13 +113,13 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.specification import Delivery, HolderLoss, Mode
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NO_SHARE, NOTHING, Cost, Share, ShareChange
+from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, AllowanceChange, Cost
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.field_bounds import OUTCOME, RETRY_AFTER_MAX_MS
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Refused, RunClaimed, RunFailed, ShareExtended
+from sidecar.core.kernel.results import AllowanceExtended, Done, Reason, Rejected, RunClaimed, RunFailed
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # An occurrence cannot start while another caller has an attempt in progress on the same idempotency key. The occurrence
@@ -187,11 +187,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     undelivered: Annotated[bool, Since(2)] = False
     # The names of the shared limits that the run counts against.
     limits: Annotated[tuple[str, ...], Since(2)] = ()
-    share: Annotated[Share, Since(2)] = NO_SHARE
+    share: Annotated[Allowance, Since(2)] = NO_ALLOWANCE
     # True if the run skipped an effect because it was in doubt, and the doubt has since been resolved. Another attempt
     # must then follow.
     skipped_effect: Annotated[bool, Since(3)] = False
-    change: Annotated[ShareChange, Since(3)] = ShareChange()
+    change: Annotated[AllowanceChange, Since(3)] = AllowanceChange()
 
     @property
     def allowance(self) -> Cost:
@@ -200,7 +200,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 
 
 # The commands that only a run's holder may send.
-HolderCommand = DeliverRun | CheckpointRun | SaveStep | CompleteRun | FailRun | AcknowledgeInterrupt | ExtendShare
+HolderCommand = DeliverRun | CheckpointRun | SaveStep | CompleteRun | FailRun | AcknowledgeInterrupt | ExtendAllowance
 
 RUNS = Table(12, list[Run])
 WORKERS = Table(13, list[Worker])
@@ -258,7 +258,7 @@ class Runs(Part):
             AcknowledgeInterrupt: self.acknowledge,
             InterruptRun: self.interrupt_by_operator,
             DeliverRun: self.deliver,
-            SetNodesAway: self.set_nodes_away,
+            SetUnreachableNodes: self.set_nodes_away,
         }
 
     def collect_state(self) -> Saved:
@@ -266,9 +266,9 @@ class Runs(Part):
 
     # ---- workers -------------------------------------------------------------------------------------------------
 
-    def serve(self, command: ServeJobs) -> Done | Refused:
+    def serve(self, command: ServeJobs) -> Done | Rejected:
         session = self._sessions.find(command.tenant, command.session)
-        if isinstance(session, Refused):
+        if isinstance(session, Rejected):
             return session
         before = self.workers.get(session.session)
         self.workers[session.session] = Worker(
@@ -291,7 +291,7 @@ class Runs(Part):
         """Make a session available for runs after its stream has connected or reconnected."""
         self._assignment.on_slot_freed(session)
 
-    def set_nodes_away(self, command: SetNodesAway) -> Done:
+    def set_nodes_away(self, command: SetUnreachableNodes) -> Done:
         before, self._sessions.nodes_away = self._sessions.nodes_away, command.nodes
         back = [node for node in before if node not in command.nodes]
         for session in self.workers if back else ():
@@ -368,9 +368,9 @@ class Runs(Part):
         groups = self._assignment.groups.serving(row.tenant, row.job)
         return any(member in self._slash_workers for group in groups for member in group.members)
 
-    def claim(self, command: ClaimRun) -> RunClaimed | Refused:
+    def claim(self, command: ClaimRun) -> RunClaimed | Rejected:
         session = self._sessions.find(command.tenant, command.session)
-        if isinstance(session, Refused):
+        if isinstance(session, Rejected):
             return session
         while True:
             row = self._assignment.poll(session, command.jobs)
@@ -392,12 +392,12 @@ class Runs(Part):
             if run is not None:
                 return RunClaimed(run=run.run, token=run.token, revision=self._context.revision)
 
-    def _reject_if_all_off(self, command: ClaimRun) -> Refused | None:
+    def _reject_if_all_off(self, command: ClaimRun) -> Rejected | None:
         """Return a rejection if every requested job is paused, drained or killed.
 
         A request for a job name prefix, such as ``mail-*``, is blocked only by a switch on the tenant or the fleet.
         """
-        refusal: Refused | None = None
+        refusal: Rejected | None = None
         for job in command.jobs:
             refusal = self._switches.refusal(command.tenant, "" if job.endswith("*") else job)
             if refusal is None:
@@ -479,23 +479,23 @@ class Runs(Part):
         self._emit(Kind.RUN_ASSIGNED, run)
         return run
 
-    def deliver(self, command: DeliverRun) -> Done | Refused:
+    def deliver(self, command: DeliverRun) -> Done | Rejected:
         run = self.held_by(command)
-        if isinstance(run, Refused):
+        if isinstance(run, Rejected):
             return run
         self.table[run.run] = replace(run, undelivered=False)
         return Done(revision=self._context.revision)
 
     # ---- reports from the holder -------------------------------------------------------------------------------------
 
-    def checkpoint(self, command: CheckpointRun) -> Done | Refused:
+    def checkpoint(self, command: CheckpointRun) -> Done | Rejected:
         run = self.held_by(command)
-        if isinstance(run, Refused):
+        if isinstance(run, Rejected):
             return run
         if run.interrupt_cause:
             message = f"run {run.run} was asked to stop ({run.interrupt_cause}): only its end is accepted"
             facts = (("cause", run.interrupt_cause), ("run", run.run))
-            return Refused(reason=Reason.RUN_INTERRUPTED, message=message, facts=facts)
+            return Rejected(reason=Reason.RUN_INTERRUPTED, message=message, facts=facts)
         row = self._occurrence(run)
         refusal = self._occurrences.free_bytes_for(row.tenant, len(command.state) - len(row.checkpoint))
         if refusal is not None:
@@ -507,9 +507,9 @@ class Runs(Part):
         self._occurrences.put(replace(updated, checkpoint=command.state, deferrals_in_a_row=in_a_row))
         return Done(revision=self._emit(Kind.RUN_CHECKPOINTED, run))
 
-    def extend_share(self, command: ExtendShare, withdrawn: Cost = NOTHING) -> ShareExtended | Refused:
+    def extend_share(self, command: ExtendAllowance, withdrawn: Cost = NOTHING) -> AllowanceExtended | Rejected:
         run = self.held_by(command)
-        if isinstance(run, Refused):
+        if isinstance(run, Rejected):
             return run
         job, needed = (run.tenant, run.job), command.needed
         if (over := run_caps.exceeded_unit(run.share.cap, needed)) is not None:
@@ -520,12 +520,12 @@ class Runs(Part):
         self.table[run.run] = replace(run, share=share)
         if over is not None:
             text = run_caps.describe_refusal(over, share.cap, needed)
-            return ShareExtended(
+            return AllowanceExtended(
                 budgets=share.budgets, granted=share.granted, refused_by=run_caps.OPTIONS[over], explanation=text
             )
         if shortage is None:
-            return ShareExtended(budgets=share.budgets, granted=share.granted)
-        return ShareExtended(
+            return AllowanceExtended(budgets=share.budgets, granted=share.granted)
+        return AllowanceExtended(
             budgets=share.budgets,
             granted=share.granted,
             refused_by=shortage.budget.name,
@@ -534,7 +534,7 @@ class Runs(Part):
             held_by_others=not shortage.is_spent,
         )
 
-    def set_share(self, run: Run, share: Share, change: ShareChange) -> Run:
+    def set_share(self, run: Run, share: Allowance, change: AllowanceChange) -> Run:
         """Replace a run's allowance and its reservation, and return the new row."""
         self._spending.hold(run.share, -1)
         self._spending.hold(share, 1)
@@ -544,10 +544,10 @@ class Runs(Part):
     def announce_share(self, run: Run) -> None:
         self._emit(Kind.RUN_SHARE_CHANGED, run)
 
-    def complete(self, command: CompleteRun) -> Done | Refused:
+    def complete(self, command: CompleteRun) -> Done | Rejected:
         """Record a run's success. This is accepted even after an interrupt, because the work was done."""
         run = self.held_by(command)
-        if isinstance(run, Refused):
+        if isinstance(run, Rejected):
             return run
         self._end(run, "succeeded", acknowledged=True, spent=command.spent, in_doubt=command.in_doubt)
         if self._stop_for_doubts(run):
@@ -577,9 +577,9 @@ class Runs(Part):
         # A hold that was never tried does not count. The handler may have made that call with other arguments.
         return sum(effect is not None and not effect.placement.stands_for for effect in left)
 
-    def fail(self, command: FailRun) -> RunFailed | Refused:
+    def fail(self, command: FailRun) -> RunFailed | Rejected:
         run = self.held_by(command)
-        if isinstance(run, Refused):
+        if isinstance(run, Rejected):
             return run
         # The job may have been deleted since the timeout, and then no attempt can follow.
         may_repeat = _timed_out_before_start(run, command) and (run.tenant, run.job) in self._jobs.table
@@ -721,13 +721,13 @@ class Runs(Part):
             return run_caps.OVER_CAP
         return "attempts used up" if row.attempts_counted >= job.spec.retry.attempts_max else ""
 
-    def acknowledge(self, command: AcknowledgeInterrupt) -> Done | Refused:
+    def acknowledge(self, command: AcknowledgeInterrupt) -> Done | Rejected:
         run = self.held_by(command)
-        if isinstance(run, Refused):
+        if isinstance(run, Rejected):
             return run
         if not run.interrupt_cause:
             message = f"run {run.run} was not asked to stop: say how it ended"
-            return Refused(reason=Reason.RUN_STALE, message=message, facts=(("run", run.run),))
+            return Rejected(reason=Reason.RUN_STALE, message=message, facts=(("run", run.run),))
         detail = command.detail[:TIMELINE_TEXT_MAX]
         row = self._occurrences.with_timeline_entry(
             self._occurrence(run), "acknowledged", run=run.run, session=run.session, reason=detail
@@ -737,7 +737,7 @@ class Runs(Part):
         self._end_interrupted(run, acknowledged=True, spent=command.spent, in_doubt=command.in_doubt)
         return Done(revision=self._context.revision)
 
-    def held_by(self, command: HolderCommand) -> Run | Refused:
+    def held_by(self, command: HolderCommand) -> Run | Rejected:
         """Return the run that the command names, or a rejection if the caller does not hold it."""
         run = self.table.get(command.run)
         if run is None or run.tenant != command.tenant:
@@ -746,11 +746,11 @@ class Runs(Part):
             return run
         whose = "belongs to another session" if run.token == command.token else f"has token {run.token}"
         facts = (("run", run.run), ("token", str(run.token)), ("holder", run.session))
-        return Refused(reason=Reason.RUN_STALE, message=f"run {run.run} {whose}", facts=facts)
+        return Rejected(reason=Reason.RUN_STALE, message=f"run {run.run} {whose}", facts=facts)
 
     # ---- interrupts ----------------------------------------------------------------------------------------------
 
-    def interrupt_by_operator(self, command: InterruptRun) -> Done | Refused:
+    def interrupt_by_operator(self, command: InterruptRun) -> Done | Rejected:
         """Interrupt a run at an operator's request. A run that is already interrupted is left unchanged."""
         run = self.table.get(command.run)
         if run is None or run.tenant != command.tenant:
@@ -924,7 +924,7 @@ class Runs(Part):
         """Remove the run and charge its cost to its budgets. The caller must then update the occurrence."""
         self._remove(run)
         self._emit(Kind.RUN_ENDED, run, cause=cause, reason=reason)
-        if spent is not None or run.share != NO_SHARE:
+        if spent is not None or run.share != NO_ALLOWANCE:
             key = (run.tenant, run.job, run.due_ms, run.sequence)
             if acknowledged:
                 self._spending.charge_ended_run(
@@ -1151,6 +1151,6 @@ def _wait_after_disturbance(row: Occurrence, job: Job) -> int:
     return max(backoff_ms(job.spec.retry, row, step=row.disturbed_in_a_row - 1), DISTURBED_WAIT_MS)
 
 
-def run_not_found(run: str) -> Refused:
+def run_not_found(run: str) -> Rejected:
     message = f"there is no run {run}: it has ended, or never was"
-    return Refused(reason=Reason.RUN_NOT_FOUND, message=message, facts=(("run", run),))
+    return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=(("run", run),))

@@ -185,7 +185,7 @@ class Approval(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     notify: str = ""  # the webhook URL or job to notify
 
 
-class HookTargets(NamedTuple):
+class WebhookTargets(NamedTuple):
     """The notification targets of a job. Each is a webhook URL, the name of a job, or empty for none."""
 
     on_failure: str = ""
@@ -247,8 +247,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     protected: Annotated[bool, Since(3)] = False
 
     @property
-    def hooks(self) -> HookTargets:
-        return HookTargets(self.on_failure, self.on_missed, self.on_recovery)
+    def hooks(self) -> WebhookTargets:
+        return WebhookTargets(self.on_failure, self.on_missed, self.on_recovery)
 
     @property
     def is_expected(self) -> bool:

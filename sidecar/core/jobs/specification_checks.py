@@ -14,7 +14,7 @@ DESCRIPTION_BYTES_MAX = 1_024
 
 COST_MAX_MICROS = 2**53
 
-WEBHOOK_TARGETS: tuple[bounds.Check, ...] = tuple((name, 0, s.URL_BYTES_MAX) for name in s.HookTargets._fields)
+WEBHOOK_TARGETS: tuple[bounds.Check, ...] = tuple((name, 0, s.URL_BYTES_MAX) for name in s.WebhookTargets._fields)
 _SPECIFICATION_TEXTS: tuple[bounds.Check, ...] = (
     ("owner", 1, s.TEXT_BYTES_MAX),
     ("runbook_url", 1, s.URL_BYTES_MAX),

@@ -22,7 +22,7 @@ from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # How many definitions of a job, and how many characters of the operator's reason, a tombstone keeps.
@@ -97,7 +97,7 @@ class Tombstones(Part):
         wanted = _fingerprint(spec)
         return next((number for number, fingerprint in row.definitions if fingerprint == wanted), 0)
 
-    def reject_if_blocked(self, key: Key, spec: JobSpec) -> Refused | None:
+    def reject_if_blocked(self, key: Key, spec: JobSpec) -> Rejected | None:
         """Return a rejection if this definition may not create the job."""
         row = self.get(key)
         if row is None or not self.number_of(key, spec):
@@ -106,7 +106,7 @@ class Tombstones(Part):
             f"{row.actor} deleted job {row.name} ({row.reason}), so the same definition does not create it again; "
             "change the definition, or apply the job explicitly"
         )
-        return Refused(reason=Reason.JOB_DELETED, message=message, facts=(("job", row.name), ("actor", row.actor)))
+        return Rejected(reason=Reason.JOB_DELETED, message=message, facts=(("job", row.name), ("actor", row.actor)))
 
 
 def _fingerprint(spec: JobSpec) -> bytes:

@@ -12,17 +12,17 @@ from sidecar.core.kernel.ordering import Key
 
 
 @unique
-class Cause(IntEnum):
+class ApprovalCause(IntEnum):
     RUN = 1
     CHANGE = 2
     BUDGET = 3
 
 
-class Question(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """An open approval request. Its deadline is the occurrence's ``start_by_ms``."""
 
     approval: str  # The approval's id: "a" followed by the revision at which the approval was requested.
-    cause: Cause
+    cause: ApprovalCause
     text: str
     wall_ms: int
     otherwise: Decision
@@ -35,7 +35,7 @@ class Wait(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     need: Cost = NOTHING
     # True if the budget is spent. False if enough is left, but other runs have reserved it.
     spent: bool = False
-    question: Question | None = None
+    question: ApprovalRequest | None = None
 
     @property
     def concerns_fleet(self) -> bool:

@@ -62,7 +62,7 @@ NOTHING = Cost()
 UNCAPPED = Cost(SUM_MAX, SUM_MAX)
 
 
-class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The amount that a run may spend from its budgets. The amounts are totals, and ``granted`` includes ``spent``."""
 
     budgets: tuple[Key, ...] = ()
@@ -78,10 +78,10 @@ class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.granted - self.spent
 
 
-NO_SHARE = Share()
+NO_ALLOWANCE = Allowance()
 
 
-class ShareChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AllowanceChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The state of a run's allowance after its budgets have changed (coverage.py)."""
 
     version: int = 0

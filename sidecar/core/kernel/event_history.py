@@ -37,7 +37,7 @@ _EVICTED_PART = 32
 _REVISION = attrgetter("revision")
 
 
-class Older(msgspec.Struct, frozen=True, array_like=True):
+class OlderEvents(msgspec.Struct, frozen=True, array_like=True):
     """The description of the older events, which are the first ``count`` rows of ``EVENTS``."""
 
     count: int = 0
@@ -46,7 +46,7 @@ class Older(msgspec.Struct, frozen=True, array_like=True):
 
 
 EVENTS = Table(7, list[Event])
-OLDER = Value(16, Older, Older(), since=3)
+OLDER = Value(16, OlderEvents, OlderEvents(), since=3)
 
 
 class EventHistory:
@@ -78,7 +78,7 @@ class EventHistory:
         older = chain.from_iterable(self._older[tenant] for tenant in sorted(self._older))
         return {
             EVENTS: [*older, *self._recent[self._start :]],
-            OLDER: Older(self._older_count, self._since, tuple(sorted(self._evicted.items()))),
+            OLDER: OlderEvents(self._older_count, self._since, tuple(sorted(self._evicted.items()))),
         }
 
     def __len__(self) -> int:

@@ -106,7 +106,7 @@ class Done(_Result, frozen=True, tag=1):
     revision: int = 0
 
 
-class Refused(_Result, frozen=True, tag=2):
+class Rejected(_Result, frozen=True, tag=2):
     """The command was rejected. ``facts`` holds details for the caller, such as the current holder or the limit."""
 
     reason: Reason
@@ -261,7 +261,7 @@ class LimitQueued(_Result, frozen=True, tag=61):
     """The request is queued. A LIMIT_WAIT_ENDED event later reports the outcome."""
 
 
-class ShareExtended(_Result, frozen=True, tag=62):
+class AllowanceExtended(_Result, frozen=True, tag=62):
     """The run's current budget allowance. If it was not increased, ``refused_by`` names the exhausted budget."""
 
     budgets: tuple[tuple[str, str], ...]
@@ -296,7 +296,7 @@ class SwitchIsSet(_Result, frozen=True, tag=60):
 
 Result = (
     Done
-    | Refused
+    | Rejected
     | SessionOpened
     | SessionsRenewed
     | SessionAttached
@@ -316,6 +316,6 @@ Result = (
     | SwitchIsSet
     | TokenRevoked
     | LimitQueued
-    | ShareExtended
+    | AllowanceExtended
     | RunCorrected
 )

@@ -10,14 +10,14 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from sidecar.core.extensions.notifications.notifications import RECOVERED, Told
+from sidecar.core.extensions.notifications.notifications import RECOVERED, Notification
 from sidecar.core.extensions.notifications.receivers import Receiver, receiver_of
 from sidecar.duties.formats import alertmanager, discord, generic, pagerduty, slack, teams
 from sidecar.duties.formats.wording import TEST
 from sidecar.duties.formats.wording import Sender as Sender
 from sidecar.duties.webhooks import Message
 
-_BODIES: dict[Receiver, Callable[[Sequence[Told], Sender], object]] = {
+_BODIES: dict[Receiver, Callable[[Sequence[Notification], Sender], object]] = {
     Receiver.SLACK: slack.body,
     Receiver.DISCORD: discord.body,
     Receiver.TEAMS: teams.body,
@@ -26,7 +26,7 @@ _BODIES: dict[Receiver, Callable[[Sequence[Told], Sender], object]] = {
 }
 
 
-def render(rows: Sequence[Told], sender: Sender) -> Message:
+def render(rows: Sequence[Notification], sender: Sender) -> Message:
     """Return one message for notifications that have the same URL, oldest first.
 
     The generic format takes one notification, and PagerDuty those of one alert.
@@ -43,7 +43,7 @@ def render(rows: Sequence[Told], sender: Sender) -> Message:
 def render_test(url: str, tenant: str, job: str, reason: str, sender: Sender) -> list[Message]:
     """Return the messages of a test, which must be sent in order. They leave no alert open. ``job`` may be empty."""
     now_ms = sender.wall_ms
-    blank = Told(
+    blank = Notification(
         number=0,
         target=url,
         what=TEST,

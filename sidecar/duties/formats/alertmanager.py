@@ -7,7 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sidecar.core.extensions.notifications.notifications import BUDGET_EXHAUSTED, BUDGET_WARNING, NEEDS_APPROVAL, Told
+from sidecar.core.extensions.notifications.notifications import (
+    BUDGET_EXHAUSTED,
+    BUDGET_WARNING,
+    NEEDS_APPROVAL,
+    Notification,
+)
 from sidecar.duties.formats.escaping import escape_slack
 from sidecar.duties.formats.wording import NAME_MAX, TEST, Sender, cause_of, headline, iso, links, shorten
 
@@ -24,11 +29,11 @@ _NAME_AND_SEVERITY = {
 }
 
 
-def body(rows: Sequence[Told], sender: Sender) -> object:
+def body(rows: Sequence[Notification], sender: Sender) -> object:
     return [_alert(row, sender) for row in {row.alert: row for row in rows}.values()]
 
 
-def _alert(row: Told, sender: Sender) -> object:
+def _alert(row: Notification, sender: Sender) -> object:
     name, severity = _NAME_AND_SEVERITY.get(row.ends or row.what, _JOB)
     labels = {"alertname": name, "severity": severity, "tenure_cluster": sender.cluster, "tenant": row.tenant}
     labels |= {"job_name": row.job, "budget": row.budget, "unit": row.unit, "window": row.window}

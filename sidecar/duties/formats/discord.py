@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.duties.formats.escaping import escape_markdown
 from sidecar.duties.formats.wording import Sender, describe, join_fitting, links
 
@@ -14,7 +14,7 @@ LINKS_MAX = 1_200
 SUPPRESS_EMBEDS = 1 << 2
 
 
-def body(rows: Sequence[Told], sender: Sender) -> object:
+def body(rows: Sequence[Notification], sender: Sender) -> object:
     linked = (f" [{label}](<{url}>)" for label, url in links(rows, sender).items())
     footer = join_fitting(linked, LINKS_MAX)
     first, *rest = describe(rows, escape_markdown, CONTENT_MAX - len(footer))

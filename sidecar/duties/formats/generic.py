@@ -5,18 +5,18 @@ from __future__ import annotations
 import hashlib
 import json
 
-from sidecar.core.extensions.notifications.notifications import LATE, Told
+from sidecar.core.extensions.notifications.notifications import LATE, Notification
 from sidecar.duties.formats.escaping import escape_slack
 from sidecar.duties.formats.wording import TEST, headline, iso
 
 
-def message_id(row: Told) -> str:
+def message_id(row: Notification) -> str:
     """Return the notification's unique id, which is the same for every attempt."""
     named = "\0".join((row.tenant, row.job, row.what, row.target, str(row.wall_ms), str(row.due_ms), str(row.number)))
     return f"msg_{hashlib.blake2b(named.encode(), digest_size=15).hexdigest()}"
 
 
-def encode_payload(row: Told) -> bytes:
+def encode_payload(row: Notification) -> bytes:
     if row.budget:
         kind, facts = row.what.replace("_", "."), _budget_facts(row)
     else:
@@ -26,7 +26,7 @@ def encode_payload(row: Told) -> bytes:
     return json.dumps(message, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def _job_facts(row: Told) -> dict[str, object]:
+def _job_facts(row: Notification) -> dict[str, object]:
     facts: dict[str, object] = {
         "tenant": row.tenant,
         "job": row.job,
@@ -47,7 +47,7 @@ def _job_facts(row: Told) -> dict[str, object]:
     return facts
 
 
-def _budget_facts(row: Told) -> dict[str, object]:
+def _budget_facts(row: Notification) -> dict[str, object]:
     return {
         "tenant": row.tenant,
         "budget": row.budget,

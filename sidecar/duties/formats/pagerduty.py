@@ -6,7 +6,7 @@ import hashlib
 import json
 from collections.abc import Sequence
 
-from sidecar.core.extensions.notifications.notifications import BUDGET_WARNING, NEEDS_APPROVAL, Told
+from sidecar.core.extensions.notifications.notifications import BUDGET_WARNING, NEEDS_APPROVAL, Notification
 from sidecar.core.extensions.notifications.receivers import option_of
 from sidecar.duties.formats.escaping import break_links
 from sidecar.duties.formats.wording import TEST, Sender, describe, iso, links, name_of
@@ -15,7 +15,7 @@ SUMMARY_MAX = 1_024
 DETAILS_MAX = 30_000
 
 
-def body(rows: Sequence[Told], sender: Sender) -> object:
+def body(rows: Sequence[Notification], sender: Sender) -> object:
     last = rows[-1]
     identity = last.shared_ms or (*last.subject, last.alert[1])
     named = json.dumps((sender.cluster, last.tenant, identity, TEST in (last.what, last.ends)))
@@ -40,7 +40,7 @@ def body(rows: Sequence[Told], sender: Sender) -> object:
     return event | {"event_action": "trigger", "client": "Tenure", "payload": payload, "links": found}
 
 
-def severity(rows: Sequence[Told]) -> str:
+def severity(rows: Sequence[Notification]) -> str:
     if rows[-1].what == TEST:
         return "info"
     return "warning" if all(row.what in (BUDGET_WARNING, NEEDS_APPROVAL) for row in rows) else "error"

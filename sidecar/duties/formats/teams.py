@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.duties.formats.escaping import break_links
 from sidecar.duties.formats.wording import Sender, describe, links
 
@@ -12,7 +12,7 @@ from sidecar.duties.formats.wording import Sender, describe, links
 TEXT_MAX = 4_000
 
 
-def body(rows: Sequence[Told], sender: Sender) -> object:
+def body(rows: Sequence[Notification], sender: Sender) -> object:
     card = {
         "$schema": "http://adaptivecards.io/schemas/adaptive-card.json",
         "type": "AdaptiveCard",

@@ -11,7 +11,7 @@ from itertools import groupby
 from urllib.parse import quote
 
 from sidecar.core.extensions.notifications import notifications as kinds
-from sidecar.core.extensions.notifications.notifications import Subject, Told
+from sidecar.core.extensions.notifications.notifications import Notification, Subject
 
 TEST = "test"
 NAME_MAX, CAUSE_MAX = 150, 300
@@ -51,7 +51,7 @@ def shorten(text: str, most: int) -> str:
     return line if len(line) <= most else f"{line[: most - 1]}…"
 
 
-def cause_of(row: Told) -> str:
+def cause_of(row: Notification) -> str:
     if row.what == kinds.LATE:
         return f"no success by {_EPOCH + timedelta(milliseconds=row.due_ms):%Y-%m-%d %H:%M} UTC"
     if row.what == kinds.RECOVERED:
@@ -63,11 +63,11 @@ def cause_of(row: Told) -> str:
     return ": ".join(shorten(part, CAUSE_MAX // len(parts)) for part in parts)
 
 
-def name_of(row: Told) -> str:
+def name_of(row: Notification) -> str:
     return shorten("/".join(filter(None, (row.tenant, row.budget or row.job))), NAME_MAX)
 
 
-def headline(rows: Sequence[Told]) -> str:
+def headline(rows: Sequence[Notification]) -> str:
     """Return one line about the notifications of one job or budget: what happened, the cause and the owner."""
     last = rows[-1]
     if last.what == TEST:
@@ -83,11 +83,11 @@ def _time(wall_ms: int) -> str:
     return f" Time: {_EPOCH + timedelta(milliseconds=wall_ms):%H:%M} UTC."
 
 
-def _noun(row: Told) -> str:
+def _noun(row: Notification) -> str:
     return "budget" if row.budget else "job"
 
 
-def _story(rows: Sequence[Told]) -> str:
+def _story(rows: Sequence[Notification]) -> str:
     steps = []
     for what, same in groupby(rows, lambda row: row.what):
         times = sum(row.times - row.times_sent for row in same)
@@ -97,14 +97,14 @@ def _story(rows: Sequence[Told]) -> str:
     return ", then ".join(steps)
 
 
-def by_subject(rows: Sequence[Told]) -> list[list[Told]]:
-    subjects: dict[Subject, list[Told]] = {}
+def by_subject(rows: Sequence[Notification]) -> list[list[Notification]]:
+    subjects: dict[Subject, list[Notification]] = {}
     for row in rows:
         subjects.setdefault(row.subject, []).append(row)
     return list(subjects.values())
 
 
-def describe(rows: Sequence[Told], escape: Callable[[str], str], most: int) -> list[str]:
+def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: int) -> list[str]:
     """Return the escaped lines of a message. Together they take at most ``most`` UTF-16 code units.
 
     The first line is complete by itself. The others get equal parts of the remaining space, as far as they need it.
@@ -132,7 +132,7 @@ def _fit(line: str, escape: Callable[[str], str], most: int) -> str:
     return escaped
 
 
-def _summarize(subjects: Sequence[Sequence[Told]]) -> list[str]:
+def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
     """Return a line with counts, causes and owners, and a list of names for each outcome."""
     outcomes: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for each in subjects:
@@ -158,7 +158,7 @@ def _most_common(label: str, counts: Counter[str], most: int) -> str:
     return f" {label}: {', '.join(text for text, _ in counts.most_common(most)).rstrip('.')}{others}."
 
 
-def _approval_facts(row: Told) -> list[str]:
+def _approval_facts(row: Notification) -> list[str]:
     facts = json.loads(row.facts or b"{}")
     lines = [f"Warning: {warning}" for warning in facts.get("warnings", ())]
     if facts.get("changes"):
@@ -168,7 +168,7 @@ def _approval_facts(row: Told) -> list[str]:
     return lines
 
 
-def links(rows: Sequence[Told], sender: Sender) -> dict[str, str]:
+def links(rows: Sequence[Notification], sender: Sender) -> dict[str, str]:
     """Return the URLs of a message by label, most important first. They contain no characters that end a link."""
     last, page, found = rows[-1], sender.page_url.rstrip("/"), {}
     if page and last.link:

@@ -28,7 +28,7 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.extensions.access.tokens import Token
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.link_tokens import is_link_name
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access import authority, roles
@@ -332,7 +332,7 @@ class Admission:
             # The client may have opened the session before its role was lowered. This reason makes it open a new one.
             message = f"session {session} was opened by an operator, so an agent cannot resume it: open a new session"
             facts = (("session_id", session),)
-            raise error_from_rejection(Refused(reason=Reason.SESSION_NOT_FOUND, message=message, facts=facts))
+            raise error_from_rejection(Rejected(reason=Reason.SESSION_NOT_FOUND, message=message, facts=facts))
         caller.need(Role.OPERATOR, "to use a session that an operator opened")
 
     def recheck(self, peer: Peer) -> None:

@@ -19,7 +19,7 @@ from enum import Enum, unique
 
 import grpc
 
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer.outcomes import Failed, Failure, Outcome
 from sidecar.services.calls.rejection import ApiError as ApiError
 from sidecar.services.calls.rejection import Row
@@ -188,7 +188,7 @@ def problem(what: Problem, message: str, *, retry_delay_ms: int = 0, **facts: ob
     )
 
 
-def error_from_rejection(refusal: Refused) -> ApiError:
+def error_from_rejection(refusal: Rejected) -> ApiError:
     """Build the error for a command that the state machine rejected."""
     reason = refusal.reason
     return ApiError(reason.name, REASONS[reason], refusal.message, dict(refusal.facts), refusal.retry_delay_ms)
@@ -209,7 +209,7 @@ def reason_of(failure: Failure) -> str:
 
 def error_from_outcome(outcome: Outcome) -> ApiError:
     """Build the error for a proposal that was rejected or failed."""
-    if isinstance(outcome, Refused):
+    if isinstance(outcome, Rejected):
         return error_from_rejection(outcome)
     if isinstance(outcome, Failed):
         return error_from_failure(outcome)
@@ -226,7 +226,7 @@ def session_gone(session: str) -> ApiError:
     """Build the error for a session that does not exist or has ended."""
     message = f"session {session} does not live: it expired, was closed, or never was"
     return error_from_rejection(
-        Refused(reason=Reason.SESSION_NOT_FOUND, message=message, facts=(("session_id", session),))
+        Rejected(reason=Reason.SESSION_NOT_FOUND, message=message, facts=(("session_id", session),))
     )
 
 

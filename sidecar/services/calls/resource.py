@@ -14,7 +14,7 @@ from sidecar.core import commands
 from sidecar.core.commands import RequestKey
 from sidecar.core.jobs.jobs import Growth
 from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.results import Refused
+from sidecar.core.kernel.results import Rejected
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import object_of, with_audit_log
@@ -60,7 +60,7 @@ class Resource:
         by, retrying = self._author(command, caller), caller.anew or not caller.session
 
         def on_outcome(outcome: Outcome) -> None:
-            if isinstance(outcome, Refused):
+            if isinstance(outcome, Rejected):
                 outcome = find_original_result(self._machine, command) or outcome
             _answer_with(answer, build_response, outcome)
 
@@ -159,6 +159,6 @@ def respond_to_outcome(answer: Answer, build_response: BuildResponse) -> Callabl
 def _answer_with(answer: Answer, build_response: BuildResponse, outcome: Outcome) -> None:
     answer(
         error_from_outcome(outcome)
-        if isinstance(outcome, (Refused, Failed))
+        if isinstance(outcome, (Rejected, Failed))
         else build_or_error(build_response, outcome)
     )

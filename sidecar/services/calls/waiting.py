@@ -39,7 +39,7 @@ from sidecar.core.commands import (
     FailRun,
     RequestKey,
 )
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer import Failed, Failure, Outcome
 from sidecar.services.calls.caller import Answer
 from sidecar.services.calls.errors import ApiError
@@ -131,7 +131,7 @@ def recall_outcome(
 
 def is_from_ended_switch(machine: Machine, tenant: str, outcome: Outcome) -> bool:
     """Return whether the outcome is a rejection by a switch that has since ended."""
-    if not isinstance(outcome, Refused) or outcome.reason is not Reason.SWITCHED_OFF:
+    if not isinstance(outcome, Rejected) or outcome.reason is not Reason.SWITCHED_OFF:
         return False
     facts = dict(outcome.facts)
     row = machine.switch("" if facts["scope"] == "fleet" else tenant, facts["switch_id"])

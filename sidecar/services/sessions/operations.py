@@ -13,7 +13,7 @@ from sidecar.core import commands
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Role
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer import Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
@@ -178,5 +178,5 @@ def draining_error() -> ApiError:
 def _wrong_tenant(session: str) -> ApiError:
     message = f"session {session} belongs to another tenant"
     return error_from_rejection(
-        Refused(reason=Reason.SESSION_FOREIGN, message=message, facts=(("session_id", session),))
+        Rejected(reason=Reason.SESSION_FOREIGN, message=message, facts=(("session_id", session),))
     )

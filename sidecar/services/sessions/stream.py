@@ -43,7 +43,7 @@ from sidecar.core.commands import DeliverRun
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.kernel import results
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.results import Done, Reason, Refused, SessionsRenewed
+from sidecar.core.kernel.results import Done, Reason, Rejected, SessionsRenewed
 from sidecar.proposer import Failed, Failure, Outcome
 from sidecar.services.calls import disconnects
 from sidecar.services.calls import fields as check
@@ -404,7 +404,7 @@ class AgentStream:
                     # Acknowledge only after this event loop iteration has dispatched its events. The agent then learns
                     # of any lease or run that it lost before it sees the acknowledgement.
                     self._loop.call_soon(keepalives.confirm, number, arrived_s)
-            elif isinstance(outcome, Refused):
+            elif isinstance(outcome, Rejected):
                 self._end_session_lost("expired")
             elif isinstance(outcome, Failed) and outcome.failure is Failure.NO_LEADER:
                 keepalives.report_jeopardy("no leader")
@@ -555,7 +555,7 @@ class AgentStream:
     def _taken_over(self) -> ApiError:
         message = f"another stream has attached to session {self._session}"
         facts = (("session_id", self._session),)
-        return error_from_rejection(Refused(reason=Reason.SESSION_TAKEN_OVER, message=message, facts=facts))
+        return error_from_rejection(Rejected(reason=Reason.SESSION_TAKEN_OVER, message=message, facts=facts))
 
 
 _ENDING = ("release_lease", "transfer_lease")

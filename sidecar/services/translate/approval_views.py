@@ -5,9 +5,9 @@ from __future__ import annotations
 from tenure.v1 import approval_pb2, job_pb2
 
 from sidecar.core.extensions.approvals.approvals import describe_change
-from sidecar.core.extensions.approvals.facts import Facts, Requester, format_payload
+from sidecar.core.extensions.approvals.facts import ApprovalFacts, Requester, format_payload
 from sidecar.core.jobs.occurrence_rows import Occurrence
-from sidecar.core.jobs.waits import Cause
+from sidecar.core.jobs.waits import ApprovalCause
 from sidecar.core.machine import Machine
 from sidecar.services.translate.budget_specs import cost_message
 
@@ -31,7 +31,7 @@ def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2
         sequence=row.sequence,
         cause=approval_pb2.ApprovalCause.ValueType(question.cause),
         # Below feature level 3, the stored text presents the unverified actor as the author.
-        explanation=describe_change(job) if question.cause is Cause.CHANGE else question.text,
+        explanation=describe_change(job) if question.cause is ApprovalCause.CHANGE else question.text,
         asked_wall_ms=question.wall_ms,
         deadline_wall_ms=machine.stamp.wall_ms + row.start_by_ms - machine.stamp.cluster_ms,
         otherwise=job_pb2.Decision.ValueType(question.otherwise),
@@ -54,7 +54,7 @@ def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2
     )
 
 
-def _shorten_facts(facts: Facts) -> Facts:
+def _shorten_facts(facts: ApprovalFacts) -> ApprovalFacts:
     first_and_last = facts.changed_by[:1] + facts.changed_by[1:][-1:]
     return facts._replace(
         triggered_by=_shorten_reason(facts.triggered_by) if facts.triggered_by else None,

@@ -7,7 +7,7 @@ from shlex import quote
 from urllib.parse import urlsplit
 
 from sidecar.core.commands import JobDefinition
-from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.receivers import Receiver, check_options, has_unknown_options, receiver_of
 from sidecar.core.extensions.notifications.webhooks import is_job
 from sidecar.core.jobs.approval_policies import notify_of
@@ -82,7 +82,7 @@ def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[
     return [_describe_failure(row) for row in reversed(rows)]
 
 
-def _describe_failure(row: Told) -> str:
+def _describe_failure(row: Notification) -> str:
     """Describe one failed notification. The URL's path is omitted because it may contain a secret."""
     parts = urlsplit(row.target)
     target_name = f"job {row.target}" if is_job(row.target) else f"{parts.scheme}://{parts.netloc}"

@@ -89,7 +89,7 @@ def spec_of(message: job_pb2.JobSpec, at: str) -> JobSpec:
             message.pause_after_failures, f"{at}.pause_after_failures", 0, s.FAILURES_MAX
         ),
         remove_when_over=message.remove_when_over,
-        **{name: hooks.target(getattr(message, name), f"{at}.{name}") for name in s.HookTargets._fields},
+        **{name: hooks.target(getattr(message, name), f"{at}.{name}") for name in s.WebhookTargets._fields},
         expected_by=_expected_by(message, at),
         expected_within_ms=check.number(
             message.expected_within_ms, f"{at}.expected_within_ms", 0, s.EXPECTED_WITHIN_MAX_MS
@@ -437,7 +437,7 @@ def differences(wanted: JobSpec | Schedule | Retry, there: JobSpec | Schedule | 
 
 def _format_value(name: str, value: object) -> str:
     """Format a field's value for logs: on one line, and without control characters or secrets."""
-    if name in s.HookTargets._fields and isinstance(value, str):
+    if name in s.WebhookTargets._fields and isinstance(value, str):
         value = hide_url(value)
     if isinstance(value, s.Approval):
         value = replace(value, notify=hide_url(value.notify))

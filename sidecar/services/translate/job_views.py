@@ -9,7 +9,7 @@ from tenure.v1 import job_pb2, session_pb2, switch_pb2
 from sidecar.core.commands import JobDefinition, SwitchMode
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs.jobs import Job, JobRevision
-from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin, Step
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin, TimelineEntry
 from sidecar.core.jobs.runs import Run
 from sidecar.core.jobs.specification import JobSpec, Overlap
 from sidecar.core.kernel.results import AppliedJob, JobChange
@@ -316,7 +316,7 @@ class Views:
         return count
 
 
-def _step(row: Step) -> job_pb2.OccurrenceStep:
+def _step(row: TimelineEntry) -> job_pb2.OccurrenceStep:
     return job_pb2.OccurrenceStep(
         wall_ms=row.wall_ms,
         what=row.what,

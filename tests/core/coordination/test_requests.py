@@ -5,7 +5,7 @@ from __future__ import annotations
 from sidecar.core.commands import AcquireLease, Limits, OpenSession, ReleaseLease, RequestKey, Stamp
 from sidecar.core.coordination.requests import Requests, fingerprint_of
 from sidecar.core.kernel.part import EndedSession
-from sidecar.core.kernel.results import Done, LeaseGranted, Reason, Refused
+from sidecar.core.kernel.results import Done, LeaseGranted, Reason, Rejected
 from sidecar.core.machine import Machine
 from tests.core.derived import restored
 
@@ -38,7 +38,7 @@ def test_operations_are_acknowledged_in_a_step_that_the_client_made_up() -> None
     assert list(table.stream) == [("s", 9)]
     assert table.recall(RequestKey("t", "s", "", 10, acknowledged=3), b"f") is None
     refused = table.recall(RequestKey("t", "s", "", 10, acknowledged=2**60), b"f")
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejected)
     assert refused.reason is Reason.REQUEST_FORGOTTEN
     assert len(table) == 0
     table.end_session(EndedSession("s", 0, expired=False))

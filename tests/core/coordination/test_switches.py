@@ -39,7 +39,7 @@ class Life:
         return result
 
     def refused(self, command: c.Command, reason: Reason) -> dict[str, str]:
-        result = self.get(command, results.Refused)
+        result = self.get(command, results.Rejected)
         assert result.reason is reason, result
         return dict(result.facts)
 
@@ -272,7 +272,7 @@ def test_a_wait_that_ends_under_a_kill_ends_as_switched_off() -> None:
     life.now_ms = 3_000
     life.do(c.Tick())
     result, _ = life.machine.apply(c.Stamp(life.now_ms, 0), request)
-    assert isinstance(result, results.Refused) and result.reason is Reason.SWITCHED_OFF
+    assert isinstance(result, results.Rejected) and result.reason is Reason.SWITCHED_OFF
 
 
 def test_the_epoch_only_grows_and_a_kill_of_a_job_has_no_floor_here() -> None:

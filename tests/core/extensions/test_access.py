@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from sidecar.core import commands as c
 from sidecar.core.commands import SwitchMode
 from sidecar.core.extensions.access import audit
-from sidecar.core.extensions.access.audit import Change
+from sidecar.core.extensions.access.audit import AuditEntry
 from sidecar.core.extensions.access.tokens import ENDED_MAX, TOKENS_MAX
 from sidecar.core.kernel import results
 from sidecar.core.kernel.identity import Author, Role
@@ -60,7 +60,7 @@ class Life:
     def clear(self, switch: str, by: Role | None) -> results.Result:
         return self.do(c.ClearSwitch(tenant="t", switch=switch, actor="bob", reason="over"), by)
 
-    def changes(self) -> list[Change]:
+    def changes(self) -> list[AuditEntry]:
         check_derived(self.machine)
         return list(self.machine.audit_entries(0, 0))
 
@@ -79,7 +79,7 @@ def test_a_switch_is_ended_by_the_role_that_set_it_or_a_higher_one(setter: Role 
         if role >= (setter or OPERATOR):
             continue
         for refused in (life.clear(result.switch, role), life.set(role, SwitchMode.KILL, expires_after_ms=1_000)):
-            assert isinstance(refused, results.Refused) and refused.reason is Reason.SWITCH_PROTECTED
+            assert isinstance(refused, results.Rejected) and refused.reason is Reason.SWITCH_PROTECTED
             assert dict(refused.facts)["needs"] == (setter or OPERATOR).name.lower()
     # A job of the same name is stopped as well.
     assert isinstance(
@@ -98,12 +98,12 @@ def test_an_agent_ends_what_it_has_set_itself() -> None:
     assert isinstance(result, results.SwitchIsSet)
     clear = c.ClearSwitch(tenant="t", switch=result.switch, actor="ann", reason="over")
     refused = life.do(clear, AGENT, "other")
-    assert isinstance(refused, results.Refused) and dict(refused.facts)["needs"] == "operator"
+    assert isinstance(refused, results.Rejected) and dict(refused.facts)["needs"] == "operator"
     assert isinstance(life.do(clear, AGENT, "one"), results.Done)
     result = life.do(pause, ADMIN, "one")
     assert isinstance(result, results.SwitchIsSet)
     refused = life.do(replace(clear, switch=result.switch), OPERATOR, "one")  # who has less now has not set it
-    assert isinstance(refused, results.Refused) and dict(refused.facts)["needs"] == "admin"
+    assert isinstance(refused, results.Rejected) and dict(refused.facts)["needs"] == "admin"
 
 
 # ---- the record ------------------------------------------------------------------------------------------------------
@@ -132,7 +132,7 @@ def test_what_the_sidecar_asks_again_by_itself_is_recorded_once() -> None:
     life.do(c.ApplyJobs(jobs=(job,), actor="ann", reason="new"), OPERATOR)
     delete = c.DeleteJob(tenant="t", name="j", actor="ann", reason="old")
     behind = life.do(delete, OPERATOR)
-    assert isinstance(behind, results.Refused) and behind.reason is Reason.JOB_BEHIND
+    assert isinstance(behind, results.Rejected) and behind.reason is Reason.JOB_BEHIND
     life.settle()
     life.do(delete, OPERATOR)
     assert [row.call for row in life.changes()] == ["DeleteJob", "ApplyJobs"]
@@ -171,9 +171,9 @@ def test_all_tenants_together_have_a_bound_and_the_fullest_gives_way(monkeypatch
 # ---- tokens ----------------------------------------------------------------------------------------------------------
 
 
-def make(name: str, **fields: Any) -> c.MakeToken:
+def make(name: str, **fields: Any) -> c.CreateToken:
     given = {"tenant": "t", "digest": name.encode(), "role": Role.VIEWER, "expires_after_ms": 1_000, **fields}
-    return c.MakeToken(name=name, actor="ann", reason="dashboard", **given)
+    return c.CreateToken(name=name, actor="ann", reason="dashboard", **given)
 
 
 def test_a_token_is_valid_until_it_expires_or_is_revoked() -> None:
@@ -184,12 +184,12 @@ def test_a_token_is_valid_until_it_expires_or_is_revoked() -> None:
     assert life.machine.token(b"a", row.expires_wall_ms) is None
     for again in (make("a", digest=b"b"), make("b", digest=b"a")):
         refused = life.do(again)
-        assert isinstance(refused, results.Refused) and refused.reason is Reason.TOKEN_EXISTS
+        assert isinstance(refused, results.Rejected) and refused.reason is Reason.TOKEN_EXISTS
     revoke = c.RevokeToken(tenant="t", name="a", actor="ann", reason="lost")
     assert life.do(revoke, OPERATOR) == results.TokenRevoked(token_id=row.id)
     assert life.machine.token(b"a", TODAY_MS) is None
-    assert isinstance(life.do(revoke), results.Refused)
-    assert [row.call for row in life.changes()] == ["RevokeToken", "MakeToken"]
+    assert isinstance(life.do(revoke), results.Rejected)
+    assert [row.call for row in life.changes()] == ["RevokeToken", "CreateToken"]
 
 
 def test_expired_tokens_make_room() -> None:
@@ -197,7 +197,7 @@ def test_expired_tokens_make_room() -> None:
     for number in range(TOKENS_MAX):
         assert isinstance(life.do(make(f"t{number}", expires_after_ms=10_000)), results.Done)
     refused = life.do(make("one more"))
-    assert isinstance(refused, results.Refused) and refused.reason is Reason.TOKENS_FULL
+    assert isinstance(refused, results.Rejected) and refused.reason is Reason.TOKENS_FULL
     life.now_ms += 10_000
     assert isinstance(life.do(make("one more")), results.Done)
     assert [row.name for row in life.machine.tokens()] == ["one more"]
@@ -229,7 +229,7 @@ def test_a_cascade_passes_through_removed_tokens_and_stops_requests_in_flight() 
     assert token_names(life) == ["root", "sibling"]
     assert life.changes()[0].detail == "descendants revoked: 2"
     late = life.do(make("late", creator=b"d"))
-    assert isinstance(late, results.Refused) and late.reason is Reason.TOKEN_CREATOR_INVALID
+    assert isinstance(late, results.Rejected) and late.reason is Reason.TOKEN_CREATOR_INVALID
 
 
 def test_a_cascade_tells_the_holders_of_a_name_apart() -> None:

@@ -7,7 +7,7 @@ from sidecar.core import commands as c
 from sidecar.core.extensions.budgets.specification import WhenSpent, Window
 from sidecar.core.extensions.notifications.blocked_jobs import LONG_WAIT_MS
 from sidecar.core.extensions.notifications.webhooks import BY_HOOK
-from sidecar.core.jobs.specification import HookTargets, Overlap
+from sidecar.core.jobs.specification import Overlap, WebhookTargets
 from sidecar.core.kernel.costs import Cost
 from tests.core.cost_world import HOUR_MS, CostWorld, usd
 from tests.core.job_world import EPOCH_MS, WHO, World
@@ -68,7 +68,7 @@ def test_a_window_that_starts_soon_holds_only_a_run_that_never_fits(estimate, ex
 
 def test_a_missing_budget_holds_a_job_and_the_default_target_is_notified():
     world = World(budget="typo")
-    world.do(c.SetHooks(tenant="", hooks=HookTargets(on_missed=URL), **WHO))
+    world.do(c.SetWebhooks(tenant="", hooks=WebhookTargets(on_missed=URL), **WHO))
     world.trigger()
     (row,) = world.machine.notifications.values()
     assert (row.what, row.target, row.reason) == ("held", URL, "budget: there is no budget typo")
@@ -84,7 +84,7 @@ def test_a_success_is_no_recovery_while_the_budget_still_blocks_the_job():
     world = CostWorld(overlap=Overlap.ALLOW, concurrent_max=2, **HOOKS)
     world.budget("a", 10)
     holder = world.start()
-    world.do(c.ExtendShare(**holder, spent=usd(10), needed=Cost(), wanted=Cost()))
+    world.do(c.ExtendAllowance(**holder, spent=usd(10), needed=Cost(), wanted=Cost()))
     assert world.start() is None
     world.do(c.CompleteRun(**holder, spent=usd(10)))
     assert sent(world) == ["held budget"]

@@ -4,7 +4,7 @@ import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
-from sidecar.core.jobs.specification import HookTargets
+from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.core.kernel.costs import Cost, Unit
 from tests.core.cost_world import HOUR_MS, CostWorld, usd
 from tests.core.job_world import WHO
@@ -33,7 +33,7 @@ def test_each_window_gets_one_warning_one_exhaustion_and_a_recovery():
         before = len(sent(world))
         holder = world.start()
         for dollars, expected in ((79, 0), (80, 1), (99, 1), (100, 2), (101, 2)):
-            world.do(c.ExtendShare(**holder, spent=usd(dollars), needed=Cost(), wanted=Cost()))
+            world.do(c.ExtendAllowance(**holder, spent=usd(dollars), needed=Cost(), wanted=Cost()))
             assert len(sent(world)) == before + expected
         world.do(c.FailRun(**holder, error="no", retryable=False, spent=usd(101)))
         end_ms = (world.now_ms // HOUR_MS + 1) * HOUR_MS
@@ -110,7 +110,7 @@ def test_raising_lowering_and_removing_a_cap():
 def test_the_target_and_that_no_tenant_is_notified_of_a_fleet_budget(tenant, notify, defaults, expected):
     world = CostWorld(on_missed=JOB_URL)
     for scope, target in defaults.items():
-        world.do(c.SetHooks(tenant=scope, hooks=HookTargets(on_missed=target), **WHO))
+        world.do(c.SetWebhooks(tenant=scope, hooks=WebhookTargets(on_missed=target), **WHO))
     world.budget(tenant, 100, notify=notify)
     world.spend(usd(80))
     assert [(row.tenant, row.target) for row in rows(world)] == [(tenant, target) for target in expected]

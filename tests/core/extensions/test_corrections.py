@@ -77,7 +77,7 @@ def test_a_later_window_is_never_freed_or_charged(world):
 
 def test_a_window_frees_only_its_portion_of_a_run(world):
     holder = world.start()
-    world.do(c.ExtendShare(**holder, spent=usd(50)))
+    world.do(c.ExtendAllowance(**holder, spent=usd(50)))
     world.next_hour(holder)
     world.spend(usd(7), "b")
     world.do(c.CompleteRun(**holder, spent=usd(52)))
@@ -157,7 +157,7 @@ def test_a_free_job_runs_again_when_its_cost_is_corrected_to_nothing(world):
 
 def test_a_budget_that_came_later_frees_only_what_it_was_charged(world):
     holder = world.start()
-    world.do(c.ExtendShare(**holder, spent=usd(30), needed=Cost(), wanted=Cost()))
+    world.do(c.ExtendAllowance(**holder, spent=usd(30), needed=Cost(), wanted=Cost()))
     world.budget("", 1_000)
     world.do(c.CompleteRun(**holder, spent=usd(40)))
     world.spend(usd(7))
@@ -173,7 +173,7 @@ def test_an_agent_settles_only_its_own_lost_run_once(world):
     ended = world.start()
     world.do(c.CompleteRun(**ended, spent=usd(5), in_doubt=usd(4)))
     lost = world.start()
-    world.do(c.ExtendShare(**lost, spent=usd(3), needed=usd(9)))
+    world.do(c.ExtendAllowance(**lost, spent=usd(3), needed=usd(9)))
     world.lose(lost)
     assert settle_as_agent(world, ended, 0).reason is Reason.RUN_NOT_FOUND
     assert settle_as_agent(world, {**lost, "session": ended["session"]}, 0).reason is Reason.RUN_STALE
@@ -203,7 +203,7 @@ def test_runs_from_before_the_upgrade():
     world = CostWorld(level=2)
     world.budget("a", 100)
     ended, lost = world.spend(usd(5)), world.start()
-    world.do(c.ExtendShare(**lost, spent=usd(3), needed=usd(9)))
+    world.do(c.ExtendAllowance(**lost, spent=usd(3), needed=usd(9)))
     world.lose(lost)
     world.upgrade()
     assert "before the cluster's upgrade" in world.correct(ended, 1).message

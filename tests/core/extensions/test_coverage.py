@@ -13,7 +13,7 @@ from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenS
 from sidecar.core.jobs.specification import Decision, Overlap
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.results import Refused
+from sidecar.core.kernel.results import Rejected
 from sidecar.services.translate.budget_views import run_share
 from tests.core.job_world import WHO, World
 
@@ -49,7 +49,7 @@ class Running(World):
         """Report, and confirm the allowance if ``in_use`` is given."""
         version = 0 if in_use is None else version or self.run.change.version
         amounts = {"spent": tokens(spent), "needed": tokens(needed), "in_use": tokens(in_use or 0)}
-        return self.do(c.ExtendShare(**self.holder, **amounts, share_version=version))
+        return self.do(c.ExtendAllowance(**self.holder, **amounts, share_version=version))
 
     def use(self, name="lab", tenant="t"):
         """Return the tokens that are spent and reserved."""
@@ -197,7 +197,7 @@ def test_a_run_keeps_its_budget_if_the_job_is_deleted_or_names_a_missing_one(del
     holder = world.holder
     world.delete() if deleted else world.define(budget="typo")
     world.do(NARROW)
-    assert world.do(c.ExtendShare(**holder, needed=tokens(501), share_version=1)).refused_by == "lab"
+    assert world.do(c.ExtendAllowance(**holder, needed=tokens(501), share_version=1)).refused_by == "lab"
 
 
 def test_below_level_3_a_run_keeps_its_budgets_until_the_upgrade():
@@ -250,8 +250,10 @@ def test_reservations_cover_what_holders_may_spend_and_allowances_fit_under_the_
         amounts = {"spent": tokens(holder.spent), "needed": tokens(holder.spent + more)}
         for name in charged:
             charged[name] += holder.spent - row.share.spent.tokens
-        ask = c.ExtendShare(tenant="t", session=row.session, run=row.run, token=row.token, **amounts, **confirmation)
-        assert not isinstance(world.do(ask), Refused)
+        ask = c.ExtendAllowance(
+            tenant="t", session=row.session, run=row.run, token=row.token, **amounts, **confirmation
+        )
+        assert not isinstance(world.do(ask), Rejected)
 
     for what, subject, amount in steps:
         if what == "cap":

@@ -28,7 +28,7 @@ def test_an_overrun_blocks_only_its_tenant_until_it_is_corrected(own):
     run = world.spend(usd(5_000))
     assert (world.account("").spent, left(world)) == (usd(5_000), [0, 90, 90])
     holder = world.start("b")
-    assert world.do(c.ExtendShare(**holder, needed=usd(9))).granted == usd(9)
+    assert world.do(c.ExtendAllowance(**holder, needed=usd(9))).granted == usd(9)
     world.do(c.CompleteRun(**holder, spent=usd(9)))
     world.next_hour()
     assert world.start() is None
@@ -57,7 +57,7 @@ def test_a_waiting_tenant_resumes_when_a_reservation_is_released():
     world = fleet()
     world.spend(usd(5_000))
     holder = world.start("c")
-    world.do(c.ExtendShare(**holder, needed=usd(90)))
+    world.do(c.ExtendAllowance(**holder, needed=usd(90)))
     assert world.start("b") is None
     world.do(c.CompleteRun(**holder, spent=usd(1)))
     assert world.start("b", trigger=False)
@@ -77,7 +77,7 @@ def test_a_withdrawn_allowance_that_was_spent_is_no_overrun():
     holder = world.start()
     world.budget("a", 2)
     assert world.machine.run(holder["run"]).allowance == usd(0)
-    world.do(c.ExtendShare(**holder, spent=usd(1), needed=usd(0), wanted=usd(0)))
+    world.do(c.ExtendAllowance(**holder, spent=usd(1), needed=usd(0), wanted=usd(0)))
     assert (world.account("").spent, world.account("").overruns) == (usd(3), ())
 
 

@@ -112,7 +112,7 @@ def test_a_run_of_a_deleted_job_keeps_its_cap():
     world = started()
     holder = world.holder
     world.delete()
-    assert world.do(c.ExtendShare(**holder, needed=usd(101))).refused_by == "max_cost_micros"
+    assert world.do(c.ExtendAllowance(**holder, needed=usd(101))).refused_by == "max_cost_micros"
     assert not world.do(c.FailRun(**holder, error="no", retryable=True, not_now=True, spent=usd(5))).retrying
 
 

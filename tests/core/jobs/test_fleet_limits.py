@@ -75,7 +75,7 @@ def test_a_line_is_bounded_and_a_repeat_takes_once(monkeypatch):
     assert [type(take(machine, "a", each)) for each in (0, 1, 2, 1, 3)] == [
         results.Done,
         *[results.LimitQueued] * 3,
-        results.Refused,
+        results.Rejected,
     ]
     do(machine, c.LeaveLimit(tenant="a", request="2"))
     assert served(machine, "b") == [(5_000, "b"), (10_000, "a")]

@@ -9,11 +9,11 @@ import msgspec
 from sidecar.core.jobs import specification as s
 from sidecar.core.jobs.occurrence_rows import (
     TIMELINE_MAX,
-    Identity,
+    ClusterName,
     Occurrence,
     OccurrenceState,
     Origin,
-    Step,
+    TimelineEntry,
     append_to_timeline,
     backoff_ms,
     idempotency_key,
@@ -78,23 +78,23 @@ def test_jitter_is_within_its_span() -> None:
 
 def test_a_backfill_has_the_key_of_the_schedules_own_occurrence_and_a_trigger_one_of_its_own() -> None:
     rows = [run_of("j", origin=origin, sequence=9) for origin in Origin]
-    assert [idempotency_key(row, Identity()) for row in rows] == ["job/j/5", "job/j/5", "job/j/5/9", "job/j/5"]
-    first, second, triggered, backfilled = (idempotency_key(row, Identity("prod")) for row in rows)
+    assert [idempotency_key(row, ClusterName()) for row in rows] == ["job/j/5", "job/j/5", "job/j/5/9", "job/j/5"]
+    first, second, triggered, backfilled = (idempotency_key(row, ClusterName("prod")) for row in rows)
     assert first == second == backfilled != triggered
 
 
 def test_keys_are_unique_beyond_the_cluster_and_fit_into_headers_and_names_of_files() -> None:
-    named = Identity("prod/1f", since_ms=4)
+    named = ClusterName("prod/1f", since_ms=4)
     keys = [
         idempotency_key(run_of("Rechnung für März", tenant="a"), named),
         idempotency_key(run_of("Rechnung für März", tenant="b"), named),
-        idempotency_key(run_of("Rechnung für März", tenant="a"), Identity("staging/2e")),
+        idempotency_key(run_of("Rechnung für März", tenant="a"), ClusterName("staging/2e")),
         idempotency_key(run_of("月次" * 20), named),
         idempotency_key(run_of("x" * 128), named),
     ]
     assert len(set(keys)) == len(keys)
     assert all(re.fullmatch(r"[A-Za-z0-9-]{1,100}", key) for key in keys)
-    assert idempotency_key(run_of("j"), Identity("prod", since_ms=5)) == "job/j/5", "it had this key before"
+    assert idempotency_key(run_of("j"), ClusterName("prod", since_ms=5)) == "job/j/5", "it had this key before"
 
 
 def run_of(job: str, *, tenant: str = "t", origin: Origin = Origin.SCHEDULE, sequence: int = 0) -> Run:
@@ -105,15 +105,15 @@ def run_of(job: str, *, tenant: str = "t", origin: Origin = Origin.SCHEDULE, seq
 
 
 def test_a_long_story_keeps_its_beginning_and_its_end() -> None:
-    steps: tuple[Step, ...] = ()
+    steps: tuple[TimelineEntry, ...] = ()
     for number in range(200):
-        steps = append_to_timeline(steps, Step(what="assigned", wall_ms=0, cluster_ms=number))
+        steps = append_to_timeline(steps, TimelineEntry(what="assigned", wall_ms=0, cluster_ms=number))
     assert len(steps) == TIMELINE_MAX
     assert [step.cluster_ms for step in steps] == [*range(8), *range(200 - (TIMELINE_MAX - 8), 200)]
 
 
 def test_of_a_runs_checkpoints_the_last_is_told() -> None:
-    steps: tuple[Step, ...] = ()
+    steps: tuple[TimelineEntry, ...] = ()
     for what in ("assigned", "checkpointed", "checkpointed", "run_ended", "checkpointed"):
-        steps = append_to_timeline(steps, Step(what=what, wall_ms=0, cluster_ms=len(steps)))
+        steps = append_to_timeline(steps, TimelineEntry(what=what, wall_ms=0, cluster_ms=len(steps)))
     assert [step.what for step in steps] == ["assigned", "checkpointed", "run_ended", "checkpointed"]

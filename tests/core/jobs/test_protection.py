@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from sidecar.core import commands as c
-from sidecar.core.jobs.specification import HookTargets, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import Schedule, ScheduleKind, WebhookTargets
 from sidecar.core.kernel import results
 from sidecar.core.kernel.results import JobChange, Reason
 from tests.core.derived import check_derived
@@ -47,7 +47,7 @@ def test_only_an_operator_may(life, command):
     refusal = life.do(command, AGENT)
     assert refusal.reason is Reason.JOB_PROTECTED and "sk an operator" in refusal.message
     assert (life.machine.job("t", "j").spec, life.machine.job("t", "new")) == (PROTECTED, None)
-    assert not isinstance(life.do(command, OPERATOR), results.Refused)
+    assert not isinstance(life.do(command, OPERATOR), results.Rejected)
 
 
 @pytest.mark.parametrize("protected", [False, True])
@@ -89,9 +89,9 @@ def test_a_pause_outlasts_deleting_and_creating_the_job():
     ],
 )
 def test_an_agent_cannot_send_a_payload_through_a_notification(life, options, default, is_sent):
-    life.do(c.SetHooks(tenant="t", hooks=HookTargets(on_missed=default), **WHO))
+    life.do(c.SetWebhooks(tenant="t", hooks=WebhookTargets(on_missed=default), **WHO))
     life.apply("late", **options)
-    life.do(c.TellLate(tenant="t", name="late", met_ms=0, by_ms=1))
+    life.do(c.ReportLate(tenant="t", name="late", met_ms=0, by_ms=1))
     (row,) = life.machine.notifications.values()
     assert (row.next_ms >= 0, "is protected" in row.trouble) == (is_sent, not is_sent)
 

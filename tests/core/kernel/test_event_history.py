@@ -47,7 +47,7 @@ def test_noise_evicts_only_the_noisy_tenants_events_from_level_3_on(level: int, 
 
 def test_a_quota_bounds_the_older_events() -> None:
     log = Log(3)
-    log.apply(c.SetShares(tenant="a", most=(("events", 5),), actor="ann", reason="fair"))
+    log.apply(c.SetQuotas(tenant="a", most=(("events", 5),), actor="ann", reason="fair"))
     log.emit("a", 20)
     log.emit("b", EVENTS_MAX)
     assert len(log.read("a")) == 5

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from sidecar.core.extensions.notifications import notifications as kinds
-from sidecar.core.extensions.notifications.notifications import Told
+from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.duties.formats import Sender, render, render_test
 from tests.support.receivers import CHATS, ROUTING_KEY, PagerDuty, read_slack
 
@@ -20,7 +20,7 @@ MARKUP = (
 
 def told(receiver="generic", **fields):
     url = PAGER if receiver == "pagerduty" else f"https://chat.test/hook#format={receiver}"
-    row = Told(
+    row = Notification(
         number=1, target=url, what="failed", tenant="t", job="nightly_sync", owner="billing",
         runbook_url="https://wiki.test/sync", wall_ms=SENDER.wall_ms, since_ms=SENDER.wall_ms, due_ms=SENDER.wall_ms,
         error="the ledger answers 503",

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tenure.v1 import error_pb2
 
 from scripts.docs.tables import render_errors
-from sidecar.core.kernel.results import Reason, Refused
+from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls import errors
 from sidecar.services.calls.rejection import MESSAGE_BYTES_MAX, number_of
@@ -82,7 +82,7 @@ def test_what_the_cluster_cannot_do_yet_is_refused_for_good() -> None:
 def test_a_refusal_fits_into_the_trailing_metadata(
     reason: Reason, message: str, facts: list[tuple[str, str]], retry_delay_ms: int
 ) -> None:
-    refusal = Refused(reason=reason, message=message, facts=tuple(facts), retry_delay_ms=retry_delay_ms)
+    refusal = Rejected(reason=reason, message=message, facts=tuple(facts), retry_delay_ms=retry_delay_ms)
     error = errors.error_from_rejection(refusal)
     ((key, packed),) = error.trailing_metadata()
     assert key == "grpc-status-details-bin"

@@ -13,9 +13,9 @@ from sidecar.core import commands
 from sidecar.core.commands import RequestKey
 from sidecar.core.jobs.occurrence_rows import Origin
 from sidecar.core.jobs.runs import NO_ACKNOWLEDGEMENT, Run
-from sidecar.core.kernel.costs import ShareChange
+from sidecar.core.kernel.costs import AllowanceChange
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.services.jobs import RetryWhileBehind
 from sidecar.services.sessions import run_feed
 from sidecar.services.sessions.run_feed import RunFeed
@@ -99,7 +99,7 @@ class Feeding:
 def test_a_changed_allowance_is_queued_once_and_repeated_after_missed_events() -> None:
     one = Feeding(1)
     one.feed.list_attached_runs()
-    one.add(1, change=ShareChange(version=2))
+    one.add(1, change=AllowanceChange(version=2))
     one.room = False
     for _ in range(2):
         one.event(Kind.RUN_SHARE_CHANGED, 1)
@@ -223,7 +223,7 @@ class Behind:
 
     def submit(self, command: Any, done: Any, *, timeout_ms: int, key: RequestKey | None, by: None) -> int:
         self.asked.append((key, timeout_ms))
-        behind = Refused(reason=Reason.JOB_BEHIND, message="not settled yet", retry_delay_ms=1)
+        behind = Rejected(reason=Reason.JOB_BEHIND, message="not settled yet", retry_delay_ms=1)
         result = behind if len(self.asked) <= self.times else Done(revision=7)
         asyncio.get_running_loop().call_soon(done, result)
         return 1

@@ -25,7 +25,7 @@ from typing import Annotated, Any
 import msgspec
 
 from sidecar.core.coordination.commands import ClearSwitch, SetSwitch
-from sidecar.core.extensions.access.commands import NoteAct
+from sidecar.core.extensions.access.commands import AuditOperation
 from sidecar.core.jobs.commands import ApplyJobs
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.context import Context
@@ -41,7 +41,7 @@ from sidecar.core.kernel.results import (
     JobsApplied,
     PauseOverridden,
     Reason,
-    Refused,
+    Rejected,
     Result,
     RunCorrected,
     TokenRevoked,
@@ -78,7 +78,7 @@ class Section(IntEnum):
 Partition = tuple[str, Section]
 
 
-class Change(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     number: int  # rows are numbered in the order of the log
     wall_ms: int
     identity: str
@@ -99,7 +99,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return self.tenant, self.section if self.role <= Role.AGENT else Section.PEOPLE
 
 
-CHANGES = Table(15, list[Change], since=2)
+CHANGES = Table(15, list[AuditEntry], since=2)
 
 
 def capacity_of(section: Section) -> int:
@@ -141,7 +141,7 @@ class Audit(Part):
         return {CHANGES: list(self.table.values())}
 
     def handlers(self) -> Handlers:
-        return {NoteAct: lambda _: Done(revision=self._context.revision)}
+        return {AuditOperation: lambda _: Done(revision=self._context.revision)}
 
     def note(self, by: Author, command: Command, result: Result) -> None:
         objects: dict[str, list[str]] = {}
@@ -149,7 +149,7 @@ class Audit(Part):
             for job in result.jobs:
                 if job.change is not JobChange.UNCHANGED:
                     objects.setdefault(job.tenant, []).append(job.name)
-        elif not (isinstance(result, Refused) and result.reason.name in UNAUDITED_REASONS):
+        elif not (isinstance(result, Rejected) and result.reason.name in UNAUDITED_REASONS):
             defined = {} if self._legacy_partitions() else jobs_by_tenant(command)
             objects = defined or {getattr(command, "tenant", ""): [by.object]}
         for tenant, names in objects.items():
@@ -158,7 +158,7 @@ class Audit(Part):
     def used(self, partition: Partition) -> int:
         return self._used.get(partition, 0)
 
-    def since(self, wall_ms: int, before: int) -> Iterator[Change]:
+    def since(self, wall_ms: int, before: int) -> Iterator[AuditEntry]:
         """Yield the changes since ``wall_ms``, newest first. If ``before`` is not 0, start below that row number."""
         for number in reversed(self.table):
             row = self.table[number]
@@ -168,9 +168,9 @@ class Audit(Part):
                 yield row
 
     def _add(self, by: Author, command: Any, result: Result, tenant: str, objects: tuple[str, ...]) -> None:
-        refusal = result.reason.name if isinstance(result, Refused) else ""
+        refusal = result.reason.name if isinstance(result, Rejected) else ""
         objects = objects[:REJECTED_OBJECTS_MAX] if refusal else objects
-        row = Change(
+        row = AuditEntry(
             number=next(reversed(self.table), 0) + 1,
             wall_ms=self._context.stamp.wall_ms,
             identity=by.identity,
@@ -196,7 +196,7 @@ class Audit(Part):
         while self._used[partition] > limit and len(self._partitions[partition]) > 1:
             self._evict(partition)
 
-    def _count(self, row: Change) -> None:
+    def _count(self, row: AuditEntry) -> None:
         self._partitions.setdefault(row._partition, deque()).append(row.number)
         self._resize(row._partition, len(row.objects))
 
@@ -226,7 +226,7 @@ class Audit(Part):
 
 
 def _section_of(command: Command, result: Result) -> Section:
-    if isinstance(result, Refused):
+    if isinstance(result, Rejected):
         return Section.REJECTIONS
     if isinstance(result, JobDeleted):
         return Section.DELETIONS

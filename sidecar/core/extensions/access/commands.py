@@ -11,7 +11,7 @@ from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Since
 
 
-class MakeToken(Command, frozen=True, tag=70):
+class CreateToken(Command, frozen=True, tag=70):
     """Create an access token with a role in ``tenant``, or in all tenants if ``tenant`` is empty."""
 
     LEVEL = 2
@@ -43,7 +43,7 @@ class RevokeToken(Command, frozen=True, tag=71):
     token_id: Annotated[Name, Since(3)] = ""
 
 
-class NoteAct(Command, frozen=True, tag=72):
+class AuditOperation(Command, frozen=True, tag=72):
     """Write an audit log entry for a cluster operation that does not change the replicated state."""
 
     LEVEL = 2

@@ -24,12 +24,12 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.coordination.tenants import Tenants
-from sidecar.core.extensions.access.commands import MakeToken, RevokeToken
+from sidecar.core.extensions.access.commands import CreateToken, RevokeToken
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Refused, TokenRevoked
+from sidecar.core.kernel.results import Done, Reason, Rejected, TokenRevoked
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # The limit of tokens for all tenants. At level 2, it is the limit of all tokens together.
@@ -76,7 +76,7 @@ class Tokens(Part):
             self._add(row)
 
     def handlers(self) -> Handlers:
-        return {MakeToken: self.make, RevokeToken: self.revoke}
+        return {CreateToken: self.make, RevokeToken: self.revoke}
 
     def collect_state(self) -> Saved:
         return {TOKENS: list(self.table.values())}
@@ -101,16 +101,16 @@ class Tokens(Part):
             found.extend(children.pop(row.id, ()))
         return [row for row in found if wall_ms < row.expires_wall_ms]
 
-    def make(self, command: MakeToken) -> Done | Refused:
+    def make(self, command: CreateToken) -> Done | Rejected:
         now_ms = self._context.stamp.wall_ms
         self._remove([row for row in self.table.values() if row.expires_wall_ms <= now_ms])
         creator = self._by_digest.get(command.creator)
         if command.creator and creator is None:  # Otherwise a request in flight would escape a cascade.
             message = "cannot create an access token: the caller's own token has expired or been revoked"
-            return Refused(reason=Reason.TOKEN_CREATOR_INVALID, message=message)
+            return Rejected(reason=Reason.TOKEN_CREATOR_INVALID, message=message)
         if (command.tenant, command.name) in self.table or command.digest in self._by_digest:
             message = f"there is a token {command.name}: revoke it first, or choose another name"
-            return Refused(reason=Reason.TOKEN_EXISTS, message=message)
+            return Rejected(reason=Reason.TOKEN_EXISTS, message=message)
         if (refusal := self._check_capacity(command.tenant)) is not None:
             return refusal
         by, creator_id = self._context.by, "" if creator is None else creator.id
@@ -128,25 +128,25 @@ class Tokens(Part):
         self._add(row)
         return Done(revision=self._context.revision)
 
-    def _check_capacity(self, tenant: str) -> Refused | None:
+    def _check_capacity(self, tenant: str) -> Rejected | None:
         if self.tracks_creators and tenant:
             return self._usage.refusal(tenant)
         if len(self.table) - (self._usage.total if self.tracks_creators else 0) >= TOKENS_MAX:
             return reject_at_capacity(Reason.TOKENS_FULL, "no room for a token", "tokens_max", TOKENS_MAX)
         return None
 
-    def revoke(self, command: RevokeToken) -> Done | TokenRevoked | Refused:
+    def revoke(self, command: RevokeToken) -> Done | TokenRevoked | Rejected:
         row = self.table.get((command.tenant, command.name))
         rows = [row] if row is not None and command.token_id in ("", row.id) else []
         ids = [each.id for each in rows] or (self._find_ended(command) if command.cascade else [])
         if not ids:
             which = f"{command.name} with the id {command.token_id}" if command.token_id else command.name
             message = f"there is no token {which}: it never was, has expired, or was revoked"
-            return Refused(reason=Reason.TOKEN_NOT_FOUND, message=message)
+            return Rejected(reason=Reason.TOKEN_NOT_FOUND, message=message)
         if len(ids) > 1:
             listed = ", ".join(ids[:ENDED_MAX])
             message = f"{len(ids)} earlier access tokens had the name {command.name}; select one by its id: {listed}"
-            return Refused(reason=Reason.TOKEN_AMBIGUOUS, message=message)
+            return Rejected(reason=Reason.TOKEN_AMBIGUOUS, message=message)
         # Expired descendants go too, because a node whose clock is behind still accepts them.
         descendants = self.descendants(ids[0], 0) if command.cascade else []
         self._remove(rows + descendants)

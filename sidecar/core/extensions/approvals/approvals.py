@@ -1,8 +1,7 @@
 """Approvals: occurrences that wait for a person's decision.
 
 Rules
-  * The approval request (``Question``) is stored in the occurrence's row. It takes no worker slot, and it ends when the
-    occurrence ends.
+  * An ``ApprovalRequest`` is stored in the occurrence's row. It takes no worker slot, and ends with the occurrence.
   * The first decision counts. If there is none by the deadline, the policy's default decision applies.
   * A rejected occurrence is skipped. If nobody decided and the default decision rejects it, the occurrence is recorded
     as missed, so that webhooks and alerts report it.
@@ -39,11 +38,11 @@ from sidecar.core.jobs.jobs import Job, Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.specification import Approval, Decision, Mode, Required
-from sidecar.core.jobs.waits import Cause, Question, Wait
+from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Wait
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.kernel.results import Done, Reason, Rejected
 
 LINKS_MAX = 64  # The most approval links per approval request. Creating one more link removes the oldest.
 
@@ -52,7 +51,7 @@ class ApprovalCallbacks(Protocol):
     """The calls that ``Approvals`` makes to parts that are constructed after it. See wiring.py."""
 
     @abstractmethod
-    def on_approval_requested(self, job: Job, row: Occurrence, question: Question, target: str) -> None:
+    def on_approval_requested(self, job: Job, row: Occurrence, question: ApprovalRequest, target: str) -> None:
         """Queue a notification of the new approval request for the webhook ``target``."""
 
 
@@ -70,15 +69,15 @@ class Approvals(Part):
         key = self._occurrences.by_approval.get(approval)
         return None if key is None else self._occurrences.table[key]
 
-    def _find_open(self, command: DecideApproval | AddApprovalLink) -> Occurrence | Refused:
+    def _find_open(self, command: DecideApproval | AddApprovalLink) -> Occurrence | Rejected:
         name = command.approval
         row, facts = self.find(name), (("approval_id", name),)
         if row is None or row.tenant != command.tenant:
             message = f"there is no open approval {name}: it was decided, its time is over, or its job has changed"
-            return Refused(reason=Reason.APPROVAL_NOT_FOUND, message=message, facts=facts)
+            return Rejected(reason=Reason.APPROVAL_NOT_FOUND, message=message, facts=facts)
         if row.approval_request()[0].concerns_fleet and not command.for_fleet:
             message = f"approval {name} is about a budget of the fleet, so it needs an operator of all tenants"
-            return Refused(reason=Reason.APPROVAL_PROTECTED, message=message, facts=facts)
+            return Rejected(reason=Reason.APPROVAL_PROTECTED, message=message, facts=facts)
         return row
 
     # ---- requesting approvals ----------------------------------------------------------------------------------------
@@ -94,13 +93,15 @@ class Approvals(Part):
             else:
                 text, policy = describe_change(job), policy_for_change(policy, job.spec.approval)
                 policy = replace(policy, notify=job.trusted_notify or policy.notify)
-            self._ask(row, job, policy, Wait(), Cause.CHANGE, text)
+            self._ask(row, job, policy, Wait(), ApprovalCause.CHANGE, text)
             return True
         if policy.required is Required.ALWAYS:
-            self._ask(row, job, policy, Wait(), Cause.RUN, "each due time of this job needs an approval")
+            self._ask(row, job, policy, Wait(), ApprovalCause.RUN, "each due time of this job needs an approval")
             return True
         if self._has_unapproved_payload(row, job):
-            self._ask(row, job, policy, Wait(), Cause.RUN, "its payload differs from the job's approved payload")
+            self._ask(
+                row, job, policy, Wait(), ApprovalCause.RUN, "its payload differs from the job's approved payload"
+            )
             return True
         return False
 
@@ -113,13 +114,13 @@ class Approvals(Part):
     def ask_to_exceed(self, row: Occurrence, job: Job, wait: Wait, text: str) -> None:
         policy = replace(job.spec.approval or DEFAULT_POLICY, otherwise=Decision.REJECT)
         policy = replace(policy, within_ms=max(policy.within_ms, job.within_floor_ms))
-        self._ask(row, job, policy, wait, Cause.BUDGET, text)
+        self._ask(row, job, policy, wait, ApprovalCause.BUDGET, text)
 
-    def _ask(self, row: Occurrence, job: Job, policy: Approval, wait: Wait, cause: Cause, text: str) -> None:
+    def _ask(self, row: Occurrence, job: Job, policy: Approval, wait: Wait, cause: ApprovalCause, text: str) -> None:
         context = self._context
         name = f"a{context.revision + 1}"
         self._occurrences.emit(Kind.APPROVAL_ASKED, row, cause=cause.name.lower(), reason=name)
-        question = Question(
+        question = ApprovalRequest(
             approval=name, cause=cause, text=text, wall_ms=context.stamp.wall_ms, otherwise=policy.otherwise
         )
         row = self._occurrences.with_timeline_entry(row, "approval_asked", cause=name, reason=text)
@@ -139,19 +140,19 @@ class Approvals(Part):
         of_job = "" if wait.concerns_fleet else self._jobs.table[(row.tenant, row.job)].trusted_notify
         return self._budget_target(wait) or of_job
 
-    def trust_target(self, command: TrustApprovalTarget) -> Done | Refused:
+    def trust_target(self, command: TrustApprovalTarget) -> Done | Rejected:
         job = self._jobs.table.get((command.tenant, command.name))
         if job is None:
             return job_not_found(command.name)
         if notify_of(job.spec) != command.notify:
             message = f"that address is not the approval.notify of job {job.name}"
-            return Refused(reason=Reason.APPROVAL_TARGET_MISMATCH, message=message, facts=(("job", job.name),))
+            return Rejected(reason=Reason.APPROVAL_TARGET_MISMATCH, message=message, facts=(("job", job.name),))
         self._jobs.trust_notify(job)
         return Done(revision=self._context.revision)
 
-    def add_link(self, command: AddApprovalLink) -> Done | Refused:
+    def add_link(self, command: AddApprovalLink) -> Done | Rejected:
         row = self._find_open(command)
-        if isinstance(row, Refused):
+        if isinstance(row, Rejected):
             return row
         wait, question = row.approval_request()
         by = command.actor if self._context.by is None else self._context.by.identity
@@ -161,9 +162,9 @@ class Approvals(Part):
 
     # ---- decisions ---------------------------------------------------------------------------------------------------
 
-    def decide(self, command: DecideApproval) -> Done | Refused:
+    def decide(self, command: DecideApproval) -> Done | Rejected:
         row = self._find_open(command)
-        if isinstance(row, Refused):
+        if isinstance(row, Rejected):
             return row
         self._decide(row, command.decision, command.actor, command.reason)
         return Done(revision=self._context.revision)
@@ -179,7 +180,7 @@ class Approvals(Part):
             self._approve(row, self._jobs.table[(row.tenant, row.job)])
         elif actor:
             self._occurrences.end(row, OccurrenceState.SKIPPED, f"rejected: by {actor}")
-        elif row.approval_request()[1].cause is Cause.BUDGET and self._occurrences.is_accepted(row):
+        elif row.approval_request()[1].cause is ApprovalCause.BUDGET and self._occurrences.is_accepted(row):
             self._occurrences.end(row, OccurrenceState.UNKNOWN, "not_approved", held=True)
         else:
             self._occurrences.end(row, OccurrenceState.MISSED, "not_approved")
@@ -189,7 +190,7 @@ class Approvals(Part):
         if wait.budget is not None:
             row = replace(row, may_exceed=(*row.may_exceed, wait.budget), needed=wait.need)
         self._occurrences.resume(replace(row, approved_revision=job.revision))
-        if question.cause is Cause.CHANGE:
+        if question.cause is ApprovalCause.CHANGE:
             job = self._jobs.mark_approved(job)
             if job.spec.approval is None or job.spec.approval.required is not Required.ALWAYS:
                 for other in self._occurrences.unfinished((job.tenant, job.name)):

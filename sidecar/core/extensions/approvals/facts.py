@@ -47,7 +47,7 @@ class FieldChange(NamedTuple):
     after: str
 
 
-class Facts(NamedTuple):
+class ApprovalFacts(NamedTuple):
     triggered_by: Requester | None
     payload: bytes
     payload_differs: bool
@@ -61,7 +61,7 @@ class Facts(NamedTuple):
     estimate: Cost
 
 
-def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimate: Cost) -> Facts:
+def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimate: Cost) -> ApprovalFacts:
     payload = job.spec.payload if row.payload is None else row.payload
     warnings, changes, unapproved = [], [], []
     approved = next((each for each in revisions if each.revision == job.approved_revision), None)
@@ -81,7 +81,7 @@ def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimat
     triggered_by = None
     if row.origin in (Origin.TRIGGER, Origin.BACKFILL):
         triggered_by = Requester(row.triggered_by, row.steps[0].actor, row.steps[0].reason, row.created_wall_ms)
-    return Facts(
+    return ApprovalFacts(
         triggered_by=triggered_by,
         payload=payload,
         payload_differs=payload != job.spec.payload,

@@ -34,7 +34,7 @@ from sidecar.core.kernel.costs import NOTHING, SUM_MAX, Cost, Unit, format_amoun
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
 BUDGETS_MAX = 200  # per tenant
@@ -221,7 +221,7 @@ class Budgets(Part):
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
-    def set(self, command: SetBudget) -> Done | Refused:
+    def set(self, command: SetBudget) -> Done | Rejected:
         key, spec, context = (command.tenant, command.name), command.spec, self._context
         if spec is None:
             return self.check_removal(command) or self._remove(key)
@@ -247,7 +247,7 @@ class Budgets(Part):
         self.table[key] = replace(row, accounts=tuple(accounts))
         return self._reindex()
 
-    def refusal_of(self, commands: Iterable[SetBudget]) -> Refused | None:
+    def refusal_of(self, commands: Iterable[SetBudget]) -> Rejected | None:
         """Return a rejection if the budgets cannot all be set in this order. The check runs on a copy of the table."""
         kept, self.table = self.table, dict(self.table)
         try:
@@ -262,7 +262,7 @@ class Budgets(Part):
         finally:
             self.table = kept
 
-    def _check_spec(self, key: Key, spec: BudgetSpec) -> Refused | None:
+    def _check_spec(self, key: Key, spec: BudgetSpec) -> Rejected | None:
         tenant, name = key
         if key not in self.table and sum(each == tenant for each, _ in self.table) >= BUDGETS_MAX:
             return reject_at_capacity(Reason.BUDGETS_FULL, "no room for a budget", "budgets_max", BUDGETS_MAX)
@@ -271,10 +271,10 @@ class Budgets(Part):
             return _not_found(spec.parent)
         if key in self.with_parents(parents):
             message = f"{spec.parent} cannot be the parent of {name}, because it counts in {name} itself"
-            return Refused(reason=Reason.BUDGET_IN_USE, message=message, facts=(("budget", name),))
+            return Rejected(reason=Reason.BUDGET_IN_USE, message=message, facts=(("budget", name),))
         return None
 
-    def check_removal(self, command: SetBudget) -> Refused | None:
+    def check_removal(self, command: SetBudget) -> Rejected | None:
         key, name = (command.tenant, command.name), command.name
         if key not in self.table:
             return _not_found(name)
@@ -283,16 +283,16 @@ class Budgets(Part):
         for kind, tenant, user in users:
             if self.keys_for_name(tenant, name) == [key]:
                 message = f"{kind} {user} names budget {name}: change or remove the {kind} first"
-                return Refused(reason=Reason.BUDGET_IN_USE, message=message, facts=(("budget", name),))
+                return Rejected(reason=Reason.BUDGET_IN_USE, message=message, facts=(("budget", name),))
         return None
 
-    def _remove(self, key: Key) -> Done | Refused:
+    def _remove(self, key: Key) -> Done | Rejected:
         del self.table[key], self.spenders[key]
         for window in Window:
             self.portions.close(key, window)
         return self._reindex()
 
-    def raise_(self, command: RaiseBudget) -> Done | Refused:
+    def raise_(self, command: RaiseBudget) -> Done | Rejected:
         row = self.table.get((command.tenant, command.name))
         if row is None:
             return _not_found(command.name)
@@ -468,5 +468,5 @@ def _own_left(rows: Iterable[Budget], revision: int | None = None, of_run: Cost 
     return left
 
 
-def _not_found(name: str) -> Refused:
-    return Refused(reason=Reason.BUDGET_NOT_FOUND, message=f"there is no budget {name}", facts=(("budget", name),))
+def _not_found(name: str) -> Rejected:
+    return Rejected(reason=Reason.BUDGET_NOT_FOUND, message=f"there is no budget {name}", facts=(("budget", name),))

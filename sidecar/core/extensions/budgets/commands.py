@@ -73,7 +73,7 @@ class RaiseBudget(Command, frozen=True, tag=94):
         return costs_problem(self.by)
 
 
-class ExtendShare(Command, frozen=True, tag=95):
+class ExtendAllowance(Command, frozen=True, tag=95):
     """Report a run's spending and request a larger budget allowance.
 
     All amounts are totals for the run, not increments.

@@ -29,7 +29,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Refused, RunCorrected
+from sidecar.core.kernel.results import Done, Reason, Rejected, RunCorrected
 
 
 class Corrections(Part):
@@ -69,19 +69,19 @@ class Corrections(Part):
             self._costs.put(row)
             self._count_lost(key, NOTHING, row.lost_allowance)
 
-    def settle(self, command: SettleRun) -> Done | RunCorrected | Refused:
+    def settle(self, command: SettleRun) -> Done | RunCorrected | Rejected:
         if command.session or self._legacy_only_lost_runs():
             return self._settle_lost(command)
         row = self._costs.get(command.tenant, command.run) or self._find_in_history(command)
-        return row if isinstance(row, Refused) else self._correct(row, _amounts_of(command, row))
+        return row if isinstance(row, Rejected) else self._correct(row, _amounts_of(command, row))
 
-    def _settle_lost(self, command: SettleRun) -> Done | Refused:
+    def _settle_lost(self, command: SettleRun) -> Done | Rejected:
         row, facts = self._costs.get(command.tenant, command.run), (("run", command.run),)
         if row is None or not row.session:
             message = f"run {command.run} has no cost in doubt: it was not lost under a budget, or it is settled"
-            return Refused(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
+            return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
         if command.session not in ("", row.session):
-            return Refused(reason=Reason.RUN_STALE, message=f"run {row.run} belonged to another session", facts=facts)
+            return Rejected(reason=Reason.RUN_STALE, message=f"run {row.run} belonged to another session", facts=facts)
         total, certain = command.spent.at_least(row.reported), row.booked.certain
         in_doubt = command.in_doubt.at_least(row.reported - certain).at_most(total - certain)
         self._rebook(row, Correction(Booked(total, in_doubt), total))
@@ -89,7 +89,7 @@ class Corrections(Part):
         self._estimates.add_cost(row.occurrence[:2], total - row.reported, total)
         return Done(revision=self._context.revision)
 
-    def _find_in_history(self, command: SettleRun) -> RunCost | Refused:
+    def _find_in_history(self, command: SettleRun) -> RunCost | Rejected:
         """Return a new row for a run that had neither a cost nor a budget, or the reason why there can be none."""
         run, facts = command.run, (("run", command.run),)
         for key, row in self._occurrences.table.items():
@@ -97,18 +97,18 @@ class Corrections(Part):
                 continue
             if row.run == run and row.state is OccurrenceState.RUNNING:
                 message = f"run {run} is still running: settle it after it has ended, or interrupt it first"
-                return Refused(reason=Reason.RUN_ACTIVE, message=message, facts=facts)
+                return Rejected(reason=Reason.RUN_ACTIVE, message=message, facts=facts)
             steps = [step for step in row.steps if step.run == run]
             if steps and steps[-1].wall_ms < self._context.feature.wall_ms:
                 message = (
                     f"run {run} ended before the cluster's upgrade was finished, so it is not known which budget "
                     "windows hold its cost: raise the budget instead"
                 )
-                return Refused(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
+                return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
             if steps:
                 return RunCost(run, "", key, Charge(), self._context.revision, steps[-1].wall_ms, NOTHING)
         message = f"tenant {command.tenant} has no run {run} in its history: check the run id and the tenant"
-        return Refused(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
+        return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
 
     def _correct(self, row: RunCost, amounts: dict[Unit, int]) -> RunCorrected:
         before, key = row.booked, row.occurrence

@@ -27,16 +27,16 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sidecar.core.extensions.budgets.budgets import Budget, Budgets
-from sidecar.core.extensions.budgets.commands import ExtendShare
+from sidecar.core.extensions.budgets.commands import ExtendAllowance
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.runs import Run, Runs
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Cost, ShareChange, Unit
+from sidecar.core.kernel.costs import NOTHING, AllowanceChange, Cost, Unit
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Refused, ShareExtended
+from sidecar.core.kernel.results import AllowanceExtended, Rejected
 
 
 class Terms(NamedTuple):
@@ -58,7 +58,7 @@ class Coverage(Part):
         self._changed_jobs: dict[Key, None] = {}
 
     def handlers(self) -> Handlers:
-        return {ExtendShare: self.extend}
+        return {ExtendAllowance: self.extend}
 
     def on_job_changed(self, job: Key) -> None:
         self._changed_jobs[job] = None
@@ -107,7 +107,7 @@ class Coverage(Part):
             allowed = _choose(withdrawn, new.share.spent, old.allowance)
             is_reduced = allowed != old.allowance or bool(capped - was_capped)
             if is_moved or is_reduced or capped != was_capped:
-                change = ShareChange(old.change.version + 1, allowed, old.change.unconfirmed or is_reduced)
+                change = AllowanceChange(old.change.version + 1, allowed, old.change.unconfirmed or is_reduced)
                 self._runs.announce_share(self._runs.set_share(new, new.share, change))
 
     def _move(self, run: Run, before: dict[Key, Terms]) -> tuple[Run, bool]:
@@ -142,10 +142,10 @@ class Coverage(Part):
 
     # ---- requests of the holder ----------------------------------------------------------------------------------
 
-    def extend(self, command: ExtendShare) -> ShareExtended | Refused:
+    def extend(self, command: ExtendAllowance) -> AllowanceExtended | Rejected:
         """Handle a holder's report and request. After a change, judge the request by the withdrawn allowance."""
         run = self._runs.held_by(command)
-        if isinstance(run, Refused):
+        if isinstance(run, Rejected):
             return run
         if run.change.allowed is None:
             return self._runs.extend_share(command)
@@ -160,7 +160,7 @@ class Coverage(Part):
         result = self._runs.extend_share(command, withdrawn=run.share.granted - share.granted)
         run = self._runs.table[run.run]
         allowance, granted = run.share.granted, run.share.granted.at_least(at_risk)
-        change = ShareChange(version, None if allowance == granted else allowance)
+        change = AllowanceChange(version, None if allowance == granted else allowance)
         self._runs.set_share(run, replace(run.share, granted=granted), change)
         return result
 

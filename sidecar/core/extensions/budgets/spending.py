@@ -1,7 +1,7 @@
 """The reservations and spending of runs.
 
 Rules
-  * When a run starts, it receives an allowance (``Share``) equal to its estimated cost (estimates.py). The allowance
+  * When a run starts, it receives an ``Allowance`` equal to its estimated cost (estimates.py). The allowance
     is stored in the run's row.
   * A worker reports running totals, and a total never decreases, so nothing is counted twice. A reported cost is
     charged in full, even if it exceeds the allowance.
@@ -24,7 +24,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.extensions.budgets.budgets import Budgets, Shortage
-from sidecar.core.extensions.budgets.commands import ExtendShare
+from sidecar.core.extensions.budgets.commands import ExtendAllowance
 from sidecar.core.extensions.budgets.corrections import Corrections
 from sidecar.core.extensions.budgets.estimates import Estimates
 from sidecar.core.extensions.budgets.run_costs import Charge
@@ -32,7 +32,7 @@ from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Cost, Share
+from sidecar.core.kernel.costs import NOTHING, Allowance, Cost
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 
@@ -47,17 +47,19 @@ class Spending(Part):
         self._budgets, self._estimates = context.part(Budgets), context.part(Estimates)
         self._corrections, self._occurrences = context.part(Corrections), context.part(Occurrences)
 
-    def estimate(self, job: Job) -> Share:
+    def estimate(self, job: Job) -> Allowance:
         """Return the allowance that the job's next run would start with."""
         granted = self._estimates.next_run((job.tenant, job.name), job.spec)
-        return Share(self._budgets.covering(job.tenant, job.spec.budget), granted)
+        return Allowance(self._budgets.covering(job.tenant, job.spec.budget), granted)
 
-    def hold(self, share: Share, sign: int) -> None:
+    def hold(self, share: Allowance, sign: int) -> None:
         """Reserve (``sign`` 1) or release (``sign`` -1) the unspent part of a run's allowance."""
         if share.budgets:
             self._budgets.reserve(share.budgets, share.held, sign)
 
-    def extend(self, job: Key, before: Share, command: ExtendShare, withdrawn: Cost) -> tuple[Share, Shortage | None]:
+    def extend(
+        self, job: Key, before: Allowance, command: ExtendAllowance, withdrawn: Cost
+    ) -> tuple[Allowance, Shortage | None]:
         """Charge a run's spending and try to extend its allowance.
 
         Return the new allowance, and the shortage if a cap prevented the extension to ``needed``. ``withdrawn`` was
@@ -82,14 +84,14 @@ class Spending(Part):
             spare = spare.at_most((row.remaining(self._budgets.reserved(row.key)) - more) // SPARE_PART)
         return self._exchange(share, replace(share, granted=share.granted + more + spare)), None
 
-    def _exchange(self, old: Share, new: Share) -> Share:
+    def _exchange(self, old: Allowance, new: Allowance) -> Allowance:
         self.hold(old, -1)
         self.hold(new, 1)
         return new
 
     def _report(
-        self, job: Key, run: str, share: Share, spent: Cost, in_doubt: Cost, withdrawn: Cost = NOTHING
-    ) -> Share:
+        self, job: Key, run: str, share: Allowance, spent: Cost, in_doubt: Cost, withdrawn: Cost = NOTHING
+    ) -> Allowance:
         more = spent - share.spent
         doubt = (in_doubt - share.in_doubt).at_most(more)
         self._budgets.charge(share.budgets, job, run, more, reserved=share.held + withdrawn, in_doubt=doubt)
@@ -99,7 +101,7 @@ class Spending(Part):
     # ---- the end of a run ----------------------------------------------------------------------------------------
 
     def charge_ended_run(
-        self, key: OccurrenceKey, share: Share, run: str, spent: Cost | None, in_doubt: Cost, *, succeeded: bool
+        self, key: OccurrenceKey, share: Allowance, run: str, spent: Cost | None, in_doubt: Cost, *, succeeded: bool
     ) -> None:
         """Charge a run that its worker has ended. ``spent`` is the reported total, or None if there was no report."""
         job = key[:2]
@@ -116,11 +118,11 @@ class Spending(Part):
         if succeeded and (spent is not None or share.budgets) and not incomplete:
             self._estimates.add_success(job, run, None if spent is None else share.spent, share.in_doubt)
 
-    def charge_lost_run(self, key: OccurrenceKey, share: Share, run: str, session: str) -> None:
+    def charge_lost_run(self, key: OccurrenceKey, share: Allowance, run: str, session: str) -> None:
         self._charge_allowance(key, share, run, in_doubt=True, lost_by=session)
 
     def _charge_allowance(
-        self, key: OccurrenceKey, share: Share, run: str, *, in_doubt: bool, lost_by: str = ""
+        self, key: OccurrenceKey, share: Allowance, run: str, *, in_doubt: bool, lost_by: str = ""
     ) -> None:
         """Charge the part of an ended run's allowance that it has not reported."""
         charge, doubt = Charge(share.budgets, share.granted, share.spent), share.held if in_doubt else NOTHING

@@ -17,7 +17,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from sidecar.core.extensions.notifications.notifications import Alert, Told
+from sidecar.core.extensions.notifications.notifications import Alert, Notification
 from sidecar.core.extensions.notifications.receivers import Receiver, receiver_of
 
 SEPARATE_MAX = 3
@@ -29,16 +29,16 @@ CAUSE_MAX = 300
 class Alerts:
     """Each open alert is stored as its latest notification, with the ``number`` and ``created_ms`` of its first."""
 
-    def __init__(self, rows: Iterable[Told]) -> None:
-        self.table: dict[int, Told] = {}
+    def __init__(self, rows: Iterable[Notification]) -> None:
+        self.table: dict[int, Notification] = {}
         # Derived: the rows by (tenant, target) and by (tenant, job, budget), and the sizes of the shared alerts.
-        self.by_target: dict[tuple[str, str], dict[int, Told]] = {}
-        self._by_source: dict[tuple[str, str, str], dict[tuple[str, Alert], Told]] = {}
+        self.by_target: dict[tuple[str, str], dict[int, Notification]] = {}
+        self._by_source: dict[tuple[str, str, str], dict[tuple[str, Alert], Notification]] = {}
         self._members: Counter[tuple[str, str, int]] = Counter()
         for row in rows:
             self._put(row)
 
-    def open(self, row: Told) -> tuple[Told, list[Told]]:
+    def open(self, row: Notification) -> tuple[Notification, list[Notification]]:
         """Open or repeat an alert. Return the notification for it, and any alert that must be resolved instead."""
         others = self._by_source.get((row.tenant, row.job, row.budget), {})
         known = others.get((row.target, row.alert))
@@ -48,11 +48,13 @@ class Alerts:
         self._put(replace(stored, number=known.number, created_ms=known.created_ms) if known else stored)
         return row, evicted
 
-    def close(self, tenant: str, job: str, budget: str, has_ended: Callable[[Told], bool]) -> list[Told]:
+    def close(
+        self, tenant: str, job: str, budget: str, has_ended: Callable[[Notification], bool]
+    ) -> list[Notification]:
         """Close some alerts of a job or budget. Return those that must be resolved in their pagers."""
         return self._close(list(filter(has_ended, self._by_source.get((tenant, job, budget), {}).values())))
 
-    def _choose_shared(self, row: Told) -> int:
+    def _choose_shared(self, row: Notification) -> int:
         if row.budget or receiver_of(row.target) is not Receiver.PAGERDUTY:
             return 0
         newest = list(islice(reversed(self.by_target.get((row.tenant, row.target), {}).values()), SEPARATE_MAX))
@@ -62,13 +64,13 @@ class Alerts:
         shared_ms = max(each.shared_ms for each in newest)
         return shared_ms if shared_ms > max(start_ms, 0) else max(row.created_ms, 1)
 
-    def _put(self, row: Told) -> None:
+    def _put(self, row: Notification) -> None:
         if row.shared_ms and row.number not in self.table:
             self._members[row.tenant, row.target, row.shared_ms] += 1
         self.table[row.number] = self.by_target.setdefault((row.tenant, row.target), {})[row.number] = row
         self._by_source.setdefault((row.tenant, row.job, row.budget), {})[row.target, row.alert] = row
 
-    def _close(self, rows: list[Told]) -> list[Told]:
+    def _close(self, rows: list[Notification]) -> list[Notification]:
         resolved = []
         for row in rows:
             target, source = (row.tenant, row.target), (row.tenant, row.job, row.budget)

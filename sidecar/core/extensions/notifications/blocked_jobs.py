@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
-from sidecar.core.extensions.notifications.webhooks import Hooks
+from sidecar.core.extensions.notifications.webhooks import Notifier
 from sidecar.core.jobs.approval_policies import notify_of
 from sidecar.core.jobs.assignment import needed_limits
 from sidecar.core.jobs.jobs import Job, Jobs
@@ -44,7 +44,7 @@ SHORT_WAIT_MS = 60_000
 BUDGET, LIMIT, OVERLAP, PAUSED, SCHEDULE = "budget", "limit", "overlap", "paused", "schedule"
 
 
-class Watch(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+class WatchedJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """A job with an ``on_missed`` target that has unfinished occurrences, or is held."""
 
     tenant: str
@@ -54,17 +54,17 @@ class Watch(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False
     causes: tuple[str, ...] = ()  # the causes that the target was notified of
 
 
-WATCHES = Table(33, list[Watch], since=3)
+WATCHES = Table(33, list[WatchedJob], since=3)
 
 
-class HeldJobs(Part):
+class BlockedJobs(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
         self._switches, self._limits = context.part(Switches), context.part(SharedLimits)
-        self._runs, self._hooks = context.part(Runs), context.part(Hooks)
+        self._runs, self._hooks = context.part(Runs), context.part(Notifier)
         self._alarms = context.agenda.kind(Rank.LONG_WAIT, self._check_ms, self._check_wait)
-        self.table: dict[Key, Watch] = {}
+        self.table: dict[Key, WatchedJob] = {}
         for row in context.stored.rows(WATCHES):
             self._put(row)
 
@@ -123,7 +123,7 @@ class HeldJobs(Part):
         self._put(watch)
         return bool(watch.causes)
 
-    def _is_still_held(self, watch: Watch) -> bool:
+    def _is_still_held(self, watch: WatchedJob) -> bool:
         key = (watch.tenant, watch.job)
         if PAUSED in watch.causes and self._switches.of_scope(*key) is not None:
             return True
@@ -167,8 +167,8 @@ class HeldJobs(Part):
         target = job.spec.on_missed or (self._hooks.scopes and self._hooks.of(job).on_missed)
         return bool(target) and self._context.level >= 3
 
-    def _watch_of(self, job: Job) -> Watch:
-        return self.table.get((job.tenant, job.name)) or Watch(tenant=job.tenant, job=job.name)
+    def _watch_of(self, job: Job) -> WatchedJob:
+        return self.table.get((job.tenant, job.name)) or WatchedJob(tenant=job.tenant, job=job.name)
 
     def _hold(self, job: Job, cause: str, detail: str, row: Occurrence | None = None) -> None:
         watch = self._watch_of(job)
@@ -176,7 +176,7 @@ class HeldJobs(Part):
             self._put(replace(watch, causes=(*watch.causes, cause)))
             self._hooks.on_held(job, f"{cause}: {detail}" if detail else cause, row)
 
-    def _put(self, watch: Watch) -> None:
+    def _put(self, watch: WatchedJob) -> None:
         key = (watch.tenant, watch.job)
         if watch.check_ms or watch.causes:
             self.table[key] = watch

@@ -26,8 +26,13 @@ from msgspec.structs import replace
 
 from sidecar.core.extensions.budgets.budgets import Budget, Budgets, Shortage
 from sidecar.core.extensions.budgets.specification import Cap, Window
-from sidecar.core.extensions.notifications.notifications import BUDGET_EXHAUSTED, BUDGET_RECOVERED, BUDGET_WARNING, Told
-from sidecar.core.extensions.notifications.webhooks import Hooks, is_job
+from sidecar.core.extensions.notifications.notifications import (
+    BUDGET_EXHAUSTED,
+    BUDGET_RECOVERED,
+    BUDGET_WARNING,
+    Notification,
+)
+from sidecar.core.extensions.notifications.webhooks import Notifier, is_job
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import Unit, format_amount
@@ -60,7 +65,7 @@ ALERTS = Table(34, list[Alert], since=3)
 class BudgetAlerts(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._budgets, self._hooks = context.part(Jobs), context.part(Budgets), context.part(Hooks)
+        self._jobs, self._budgets, self._hooks = context.part(Jobs), context.part(Budgets), context.part(Notifier)
         self.table = {_key(row.budget, row.cap): row for row in context.stored.rows(ALERTS)}
 
     def collect_state(self) -> Saved:
@@ -141,7 +146,7 @@ class BudgetAlerts(Part):
         return tuple(dict.fromkeys(target for target in found if not is_job(target)))
 
     def _notify(self, alert: Alert, what: str, spent: int, reason: str) -> None:
-        notification = Told(
+        notification = Notification(
             number=0,
             target="",
             what=what,

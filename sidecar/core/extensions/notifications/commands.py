@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from sidecar.core.jobs.specification import HookTargets
+from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.core.jobs.specification_checks import WEBHOOK_TARGETS
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.field_bounds import Actor, Bound, JobName, Tenant, Why
 
 
-class SetHooks(Command, frozen=True, tag=81):
+class SetWebhooks(Command, frozen=True, tag=81):
     """Set the default notification targets for jobs that define none. Tenant "" sets the defaults of the fleet."""
 
     LEVEL = 2
     REQUIRED = ("actor", "reason")
 
     tenant: Tenant
-    hooks: HookTargets
+    hooks: WebhookTargets
     actor: Actor
     reason: Why
 
@@ -26,7 +26,7 @@ class SetHooks(Command, frozen=True, tag=81):
         return bounds.texts_problem(self.hooks, "hooks.", WEBHOOK_TARGETS)
 
 
-class TellLate(Command, frozen=True, tag=82):
+class ReportLate(Command, frozen=True, tag=82):
     """Report that a job should have succeeded by ``by_ms`` and has not. The leader proposes this.
 
     ``met_ms`` is the value of ``Job.met_ms`` that the leader saw. A success changes that value, so the report is
@@ -42,7 +42,7 @@ class TellLate(Command, frozen=True, tag=82):
     by_ms: Annotated[int, Bound(0, bounds.COUNT_MAX)]
 
 
-class HookTried(Command, frozen=True, tag=83):
+class RecordDelivery(Command, frozen=True, tag=83):
     """Record the outcome of the leader's attempt to deliver a notification. ``tries`` counts the earlier attempts."""
 
     LEVEL = 2
@@ -53,8 +53,8 @@ class HookTried(Command, frozen=True, tag=83):
     trouble: Why = ""  # the delivery error; empty on success
 
 
-class MessageTried(Command, frozen=True, tag=112):
-    """Record the outcome of one message, which can carry several notifications. It replaces ``HookTried``."""
+class RecordMessage(Command, frozen=True, tag=112):
+    """Record the outcome of one message, which can carry several notifications. It replaces ``RecordDelivery``."""
 
     LEVEL = 3
     REPEATABLE = IS_DUTY = True

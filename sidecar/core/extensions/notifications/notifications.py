@@ -28,7 +28,7 @@ class Subject(NamedTuple):
 Alert = tuple[Subject, str]
 
 
-class Told(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """A notification for one target. ``created_ms`` and ``next_ms`` are cluster times, the others are wall times.
 
     HELD means that Tenure keeps the job from running. ``reason`` has the cause, and RECOVERED ends it.

@@ -33,7 +33,7 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.tenants import NOTIFICATIONS_KIND, Tenants
 from sidecar.core.extensions.notifications.alerts import Alerts
-from sidecar.core.extensions.notifications.commands import HookTried, MessageTried, SetHooks, TellLate
+from sidecar.core.extensions.notifications.commands import RecordDelivery, RecordMessage, ReportLate, SetWebhooks
 from sidecar.core.extensions.notifications.notifications import (
     BUDGET_RECOVERED,
     FAILED,
@@ -42,13 +42,13 @@ from sidecar.core.extensions.notifications.notifications import (
     MISSED,
     NEEDS_APPROVAL,
     RECOVERED,
-    Told,
+    Notification,
 )
 from sidecar.core.extensions.notifications.receivers import PAGERS, Receiver, receiver_of
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
-from sidecar.core.jobs.specification import HookTargets
-from sidecar.core.jobs.waits import Question
+from sidecar.core.jobs.specification import WebhookTargets
+from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
@@ -71,17 +71,17 @@ _EVENT_OF_STATE = {
 }
 
 
-class Scope(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class DefaultTargets(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The default notification targets for a tenant's jobs. Tenant "" holds the defaults of the fleet."""
 
     tenant: str
-    hooks: HookTargets
+    hooks: WebhookTargets
     actor: str
     reason: str
     wall_ms: int
 
 
-class Trouble(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class Incident(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """A job that failed, was missed or was late, and has not succeeded since.
 
     Such a row exists only if the job has a notification target.
@@ -93,14 +93,14 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     late_ms: int = 0  # the success deadline (wall time) that the last "late" notification was about
 
 
-SCOPES = Table(20, list[Scope], since=2)
-TROUBLES = Table(21, list[Trouble], since=2)
-NOTIFICATIONS = Table(22, list[Told], since=2)
-OPEN_ALERTS = Table(35, list[Told], since=3)
+SCOPES = Table(20, list[DefaultTargets], since=2)
+TROUBLES = Table(21, list[Incident], since=2)
+NOTIFICATIONS = Table(22, list[Notification], since=2)
+OPEN_ALERTS = Table(35, list[Notification], since=3)
 LAST = Value(13, int, 0, since=2)
 
 
-class Hooks(Part):
+class Notifier(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs, self._tenants = context.part(Jobs), context.part(Tenants)
@@ -109,7 +109,7 @@ class Hooks(Part):
         self.notifications = {row.number: row for row in context.stored.rows(NOTIFICATIONS)}
         self._last = context.stored.value(LAST)
         # Derived: the same rows by tenant, oldest first.
-        self.outboxes: dict[str, dict[int, Told]] = {}
+        self.outboxes: dict[str, dict[int, Notification]] = {}
         # Derived: the numbers of each job's rows that take repeats, by target and kind.
         self._repeated: dict[Key, dict[tuple[str, str], int]] = {}
         for row in list(self.notifications.values()):
@@ -118,10 +118,10 @@ class Hooks(Part):
 
     def handlers(self) -> Handlers:
         return {
-            SetHooks: self.set,
-            TellLate: self.notify_late,
-            HookTried: self.record_attempt,
-            MessageTried: self.record_message,
+            SetWebhooks: self.set,
+            ReportLate: self.notify_late,
+            RecordDelivery: self.record_attempt,
+            RecordMessage: self.record_message,
         }
 
     def collect_state(self) -> Saved:
@@ -133,13 +133,13 @@ class Hooks(Part):
             LAST: self._last,
         }
 
-    def of(self, job: Job) -> HookTargets:
+    def of(self, job: Job) -> WebhookTargets:
         """Return a job's notification targets, falling back to the defaults of its tenant and then of the fleet."""
         found = job.spec.hooks
         for tenant in (job.tenant, ""):
             scope = self.scopes.get(tenant)
             if scope is not None:
-                found = HookTargets(*(own or wider for own, wider in zip(found, scope.hooks, strict=True)))
+                found = WebhookTargets(*(own or wider for own, wider in zip(found, scope.hooks, strict=True)))
         return found
 
     def notified_late_ms(self, job: Job) -> int | None:
@@ -157,10 +157,10 @@ class Hooks(Part):
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
-    def set(self, command: SetHooks) -> Done:
+    def set(self, command: SetWebhooks) -> Done:
         self.scopes.pop(command.tenant, None)
         if any(command.hooks):
-            self.scopes[command.tenant] = Scope(
+            self.scopes[command.tenant] = DefaultTargets(
                 tenant=command.tenant,
                 hooks=command.hooks,
                 actor=command.actor,
@@ -169,7 +169,7 @@ class Hooks(Part):
             )
         return self._done_result()
 
-    def notify_late(self, command: TellLate) -> Done:
+    def notify_late(self, command: ReportLate) -> Done:
         """Queue a "late" notification, once per missed deadline, unless the job has succeeded in the meantime."""
         key = (command.tenant, command.name)
         job, trouble = self._jobs.table.get(key), self.troubles.get(key)
@@ -180,7 +180,7 @@ class Hooks(Part):
                 self.troubles[key] = replace(self.troubles[key], late_ms=command.by_ms)
         return self._done_result()
 
-    def record_attempt(self, command: HookTried) -> Done:
+    def record_attempt(self, command: RecordDelivery) -> Done:
         row = self.notifications.get(command.number)
         if row is not None and row.tries == command.tries:
             if command.trouble:
@@ -189,7 +189,7 @@ class Hooks(Part):
                 self._remove(row)
         return self._done_result()
 
-    def record_message(self, command: MessageTried) -> Done:
+    def record_message(self, command: RecordMessage) -> Done:
         for number, tries, times in command.sent:
             row = self.notifications.get(number)
             if row is None or row.tries != tries:
@@ -206,7 +206,7 @@ class Hooks(Part):
                 self._put(replace(row, next_ms=-1, takes_repeats=False, trouble=row.trouble or OVERTAKEN))
         return self._done_result()
 
-    def _record_failure(self, row: Told, trouble: str, retry_after_ms: int = 0, *, gone: bool = False) -> None:
+    def _record_failure(self, row: Notification, trouble: str, retry_after_ms: int = 0, *, gone: bool = False) -> None:
         now_ms = self._context.now_ms
         next_ms = now_ms + max(retry_after_ms, min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20)))
         if gone or next_ms > row.created_ms + RETRY_FOR_MS or (row.next_ms < 0 and self._context.level >= 3):
@@ -235,7 +235,7 @@ class Hooks(Part):
     def end_approval_alerts(self, row: Occurrence) -> None:
         """Resolve the alerts about the approval requests of an occurrence that has ended."""
 
-        def has_ended(alert: Told) -> bool:
+        def has_ended(alert: Notification) -> bool:
             return bool(alert.approval) and (alert.due_ms, alert.sequence) == (row.due_ms, row.sequence)
 
         if self.alerts.table:
@@ -249,7 +249,7 @@ class Hooks(Part):
         if not any(hooks):
             return
         wall_ms = self._context.stamp.wall_ms
-        trouble = self.troubles.get(key) or Trouble(tenant=job.tenant, job=job.name, since_ms=wall_ms)
+        trouble = self.troubles.get(key) or Incident(tenant=job.tenant, job=job.name, since_ms=wall_ms)
         if what == RECOVERED:
             del self.troubles[key]
         else:
@@ -257,7 +257,7 @@ class Hooks(Part):
         target = {FAILED: hooks.on_failure, RECOVERED: hooks.on_recovery}.get(what, hooks.on_missed)
         self._queue(job, target, what, due_ms, trouble.since_ms, row, reason=reason)
 
-    def on_approval_requested(self, job: Job, row: Occurrence, question: Question, target: str) -> None:
+    def on_approval_requested(self, job: Job, row: Occurrence, question: ApprovalRequest, target: str) -> None:
         row = replace(row, reason=question.text)
         self._queue(job, target, NEEDS_APPROVAL, row.due_ms, question.wall_ms, row, question.approval)
 
@@ -274,7 +274,7 @@ class Hooks(Part):
     ) -> None:
         if not target or (is_job(target) and (target == job.name or (row is not None and _is_by_hook(row)))):
             return
-        notification = Told(
+        notification = Notification(
             number=0,
             target=target,
             what=what,
@@ -314,7 +314,7 @@ class Hooks(Part):
 
     # ---- chats and pagers ----------------------------------------------------------------------------------------
 
-    def add(self, row: Told) -> None:
+    def add(self, row: Notification) -> None:
         """Queue a notification under the next number, or count it in a pending one."""
         receiver = receiver_of(row.target) if self._context.level >= 3 else Receiver.GENERIC
         if row.is_ending and receiver in PAGERS and (self._end_alerts(row) or row.budget):
@@ -341,11 +341,11 @@ class Hooks(Part):
                 return
         self._append(row)
 
-    def _end_alerts(self, ending: Told) -> bool:
+    def _end_alerts(self, ending: Notification) -> bool:
         """Resolve the alerts that a notification ends. Return whether one of them was at its own target."""
         ended: list[str] = []
 
-        def has_ended(alert: Told) -> bool:
+        def has_ended(alert: Notification) -> bool:
             if alert.subject == ending.subject:
                 ended.append(alert.target)
             return alert.subject == ending.subject
@@ -353,7 +353,7 @@ class Hooks(Part):
         self._resolve(self.alerts.close(ending.tenant, ending.job, ending.budget, has_ended))
         return ending.target in ended
 
-    def _resolve(self, alerts: list[Told]) -> None:
+    def _resolve(self, alerts: list[Notification]) -> None:
         for alert in alerts:
             what = BUDGET_RECOVERED if alert.budget else RECOVERED
             self._append(
@@ -367,27 +367,27 @@ class Hooks(Part):
 
     # ---- eviction and cleanup ------------------------------------------------------------------------------------
 
-    def _append(self, row: Told) -> None:
+    def _append(self, row: Notification) -> None:
         self._evict_if_full(row.tenant)
         self._last += 1
         now_ms = self._context.now_ms
         self._put(replace(row, number=self._last, created_ms=now_ms, next_ms=-1 if row.next_ms < 0 else now_ms))
 
-    def _put(self, row: Told) -> None:
+    def _put(self, row: Notification) -> None:
         self.notifications[row.number] = self.outboxes.setdefault(row.tenant, {})[row.number] = row
         if row.takes_repeats:
             self._repeated.setdefault((row.tenant, row.job), {})[row.target, row.what] = row.number
         else:
             self._unlist(row)
 
-    def _unlist(self, row: Told) -> None:
+    def _unlist(self, row: Notification) -> None:
         numbers = self._repeated.get((row.tenant, row.job), {})
         if numbers.get((row.target, row.what)) == row.number:
             del numbers[row.target, row.what]
             if not numbers:
                 del self._repeated[row.tenant, row.job]
 
-    def _remove(self, row: Told) -> None:
+    def _remove(self, row: Notification) -> None:
         self._unlist(row)
         del self.notifications[row.number], self.outboxes[row.tenant][row.number]
         if not self.outboxes[row.tenant]:
@@ -418,7 +418,7 @@ def is_job(target: str) -> bool:
     return "://" not in target
 
 
-def _is_pending_resolve(row: Told) -> bool:
+def _is_pending_resolve(row: Notification) -> bool:
     return bool(row.ends) and row.next_ms >= 0 and receiver_of(row.target) is Receiver.PAGERDUTY
 
 

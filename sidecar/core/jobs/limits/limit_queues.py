@@ -30,7 +30,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.ordering import Key, Sorted
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, LimitQueued, Reason, Refused
+from sidecar.core.kernel.results import Done, LimitQueued, Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
 WAITING_MAX = 10_000  # per tenant
@@ -38,13 +38,13 @@ GRANTED = "granted"
 QueueEntry = tuple[int, int, Key]  # sort key in a queue: negated priority, arrival, (tenant, request id)
 
 
-class Taker(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LimitWaiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     wants: TakeFromLimit
     priority: int
     until_ms: int
 
 
-TAKERS = Table(27, list[Taker], since=2)
+TAKERS = Table(27, list[LimitWaiter], since=2)
 WAKES = Table(28, list[tuple[str, int]], since=2)
 
 
@@ -58,7 +58,7 @@ class LimitQueues(Part):
         super().__init__(context)
         self._limits, self._requests = context.part(SharedLimits), context.part(Requests)
         self._runs, self._jobs = context.part(Runs), context.part(Jobs)
-        self._table: dict[Key, Taker] = {}  # in order of arrival
+        self._table: dict[Key, LimitWaiter] = {}  # in order of arrival
         # For each limit name, the cluster time at which to check again whether a queued request can be granted.
         self._wakes_ms: dict[str, int] = {}
         # Derived from the table: the queues, by limit name and then by tenant.
@@ -80,7 +80,7 @@ class LimitQueues(Part):
     def collect_state(self) -> Saved:
         return {TAKERS: list(self._table.values()), WAKES: sorted(self._wakes_ms.items())}
 
-    def take(self, command: TakeFromLimit) -> Done | LimitQueued | Refused:
+    def take(self, command: TakeFromLimit) -> Done | LimitQueued | Rejected:
         key, now_ms = (command.tenant, command.request), self._context.now_ms
         if key in self._table:
             return LimitQueued()
@@ -91,7 +91,7 @@ class LimitQueues(Part):
             return _limit_reached(
                 command, f"limit {command.name} has no room for this in the next {wait_ms} ms", wait_ms
             )
-        self._add(Taker(command, self._priority(command), now_ms + command.wait_max_ms))
+        self._add(LimitWaiter(command, self._priority(command), now_ms + command.wait_max_ms))
         self._serve(command.name, key)
         if key not in self._table:
             return Done(revision=self._context.revision)
@@ -167,7 +167,7 @@ class LimitQueues(Part):
         else:
             self._requests.forget(asked)
 
-    def _add(self, row: Taker) -> None:
+    def _add(self, row: LimitWaiter) -> None:
         tenant, _ = key = (row.wants.tenant, row.wants.request)
         self._table[key], self._entries[key] = row, (-row.priority, next(self._arrivals), key)
         self._queues.setdefault(row.wants.name, {}).setdefault(tenant, Sorted()).add(self._entries[key])
@@ -187,6 +187,6 @@ class LimitQueues(Part):
             del self._queues[name], self._wakes_ms[name]
 
 
-def _limit_reached(command: TakeFromLimit, message: str, delay_ms: int) -> Refused:
+def _limit_reached(command: TakeFromLimit, message: str, delay_ms: int) -> Rejected:
     facts = (("limit", command.name),)
-    return Refused(reason=Reason.LIMIT_REACHED, message=message, facts=facts, retry_delay_ms=delay_ms)
+    return Rejected(reason=Reason.LIMIT_REACHED, message=message, facts=facts, retry_delay_ms=delay_ms)

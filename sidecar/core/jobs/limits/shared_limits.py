@@ -39,7 +39,7 @@ from sidecar.core.kernel.identity import Role, describe_author
 from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Refused
+from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
 MINUTE_MS, STEP_MS = 60_000, 5_000
@@ -128,7 +128,7 @@ class SharedLimits(Part):
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
-    def set(self, command: SetSharedLimit) -> Done | Refused:
+    def set(self, command: SetSharedLimit) -> Done | Rejected:
         """Create or change a limit. Remove it if it has no maximums, no trusted tenants and no hold."""
         key = (command.tenant, command.name)
         if (refusal := self.refusal_of([command])) is not None:
@@ -150,7 +150,7 @@ class SharedLimits(Part):
         )
         return Done(revision=self._context.revision)
 
-    def refusal_of(self, commands: Sequence[SetSharedLimit]) -> Refused | None:
+    def refusal_of(self, commands: Sequence[SetSharedLimit]) -> Rejected | None:
         """Return a rejection if setting all of these limits would exceed a tenant's number of limits."""
         counted = (key for key, row in self.table.items() if row.is_configured or self._legacy_counts_holds())
         tenants = [tenant for tenant, _ in dict.fromkeys([*counted, *((c.tenant, c.name) for c in commands)])]
@@ -159,7 +159,7 @@ class SharedLimits(Part):
     def _legacy_counts_holds(self) -> bool:
         return self._context.level < 3
 
-    def hold(self, command: HoldSharedLimit) -> Done | Refused:
+    def hold(self, command: HoldSharedLimit) -> Done | Rejected:
         """Block a limit for some time (a hold), or lift the block.
 
         An operator's hold affects only the named limit. An agent's hold may also block the fleet limit of the same
@@ -175,7 +175,7 @@ class SharedLimits(Part):
                 self.table[key] = replace(row, operator_hold=placed)
         return refusal or Done(revision=self._context.revision)
 
-    def hold_for(self, key: Key, for_ms: int, by: str, reason: str, identity: str = "") -> Refused | None:
+    def hold_for(self, key: Key, for_ms: int, by: str, reason: str, identity: str = "") -> Rejected | None:
         """Block a tenant's limit for ``for_ms`` on behalf of an agent.
 
         If the fleet's limit of the same name trusts the tenant, block that limit too. All tenants can read a fleet
@@ -188,9 +188,9 @@ class SharedLimits(Part):
             return self._hold(("", name), for_ms, by, "too many requests", by if self._context.level >= 3 else "")
         return refusal
 
-    def _hold(self, key: Key, for_ms: int, by: str, reason: str, identity: str) -> Refused | None:
+    def _hold(self, key: Key, for_ms: int, by: str, reason: str, identity: str) -> Rejected | None:
         row = self._row(key)
-        if isinstance(row, Refused):
+        if isinstance(row, Rejected):
             return row
         until_ms = self._context.now_ms + for_ms if for_ms else 0
         if not for_ms or until_ms > row.held_until_ms:
@@ -198,7 +198,7 @@ class SharedLimits(Part):
             self._put(replace(row, returned=0, operator_hold=row.operator_hold if for_ms else None))
         return None
 
-    def _row(self, key: Key) -> SharedLimit | Refused:
+    def _row(self, key: Key) -> SharedLimit | Rejected:
         row = self.table.get(key)
         if row is None and sum(tenant == key[0] for tenant, _ in self.table) >= SHARED_LIMITS_MAX:
             return _full()
@@ -345,7 +345,7 @@ def used_in_minute(used: Used, now_ms: int) -> int:
     return sum(amount for step, amount in used if step > now_ms // STEP_MS - WINDOW_STEPS)
 
 
-def _full() -> Refused:
+def _full() -> Rejected:
     return reject_at_capacity(Reason.SHARED_LIMITS_FULL, "no room for a limit", "shared_limits_max", SHARED_LIMITS_MAX)
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from sidecar.core.commands import AddApprovalLink, ApplyJobs, ClearSwitch, Command, DecideApproval, InterruptRun
 from sidecar.core.extensions.access.audit import detail_of, jobs_by_tenant
 from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.results import Refused
+from sidecar.core.kernel.results import Rejected
 from sidecar.core.machine import Machine
 from sidecar.proposer.outcomes import Failed, Outcome
 from sidecar.services.calls.errors import shorten
@@ -29,7 +29,7 @@ def with_audit_log(by: Author | None, command: Command, done: Callable[[Outcome]
         return done
 
     def log_outcome(outcome: Outcome) -> None:
-        reason = outcome.reason if isinstance(outcome, Refused) else None
+        reason = outcome.reason if isinstance(outcome, Rejected) else None
         result = reason.name if reason else "done"
         if isinstance(outcome, Failed):
             result = outcome.failure.name if outcome.definite else "not known"

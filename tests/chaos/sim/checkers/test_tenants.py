@@ -7,13 +7,13 @@ import pytest
 from chaos.sim.checkers.tenants import TenantChecker
 from chaos.sim.profiles import Shape
 from chaos.sim.world.world import World
-from sidecar.core.commands import OpenSession, Request, RequestKey, SetShares
+from sidecar.core.commands import OpenSession, Request, RequestKey, SetQuotas
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Done
 
 
 def set_quota(sessions: int, name: str) -> Request:
-    command = SetShares(tenant="t", most=(("sessions", sessions),), actor="ann", reason="test")
+    command = SetQuotas(tenant="t", most=(("sessions", sessions),), actor="ann", reason="test")
     return Request(command=command, key=RequestKey(tenant="t", origin="", name=name) if name else None)
 
 
