@@ -25,13 +25,13 @@ from sidecar.core.kernel.commands import *
 from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.field_bounds import Actor, Tenant, Why
 from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 
 
 class ApplyFile(Command, frozen=True, tag=111):
     """Apply the limits, budgets and jobs of a file atomically. ``tenant``, ``actor`` and ``reason`` are audited."""
 
-    LEVEL = 2
+    LEVEL = Feature.ATOMIC_FILES
     GROWS = True
     REQUIRED = ("actor",)
 
@@ -68,7 +68,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # The caller's deadline in cluster time, or 0 for none. After the deadline, the command is not applied.
     not_after_ms: int = 0
     # The author, if the change goes into the audit log. It is ignored when a retry is compared with the original.
-    by: Annotated[Author | None, Since(2)] = None
+    by: Annotated[Author | None, Since(Feature.ACCESS_CONTROL)] = None
 
     def problem(self, level: int) -> str | None:
         """Return the reason why the request is out of bounds at a feature level, or None if it is valid."""

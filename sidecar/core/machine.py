@@ -91,7 +91,7 @@ from sidecar.core.jobs.runs import Runs
 from sidecar.core.jobs.tombstones import Tombstones
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.core.kernel.levels import FeatureLevel
+from sidecar.core.kernel.levels import Feature, FeatureLevel
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import (
     UNCACHED_REASONS,
@@ -349,7 +349,7 @@ class Machine(Reads):
         self._leases.last_token = max(self.last_token, last_token)
         self._switches.kill_epoch = next_safe_value(self.kill_epoch, wall_ms)
         self._runs.forget_outcomes(RESTORED)
-        legacy = self._context.level < 3
+        legacy = not self._context.has(Feature.SAFE_RESTORE)
         sessions = list(self._sessions.table.values())
         if not legacy:
             # An overdue session frees its leases at once. End it last, when no waiter is left to get them.
@@ -408,7 +408,7 @@ class Machine(Reads):
                 reason=command.reason,
                 wall_ms=context.stamp.wall_ms,
             )
-        if before < 3 <= context.level:
+        if before < Feature.ACCEPTED_WORK <= context.level:
             self._occurrences.accept_queued_work()
         return self._done_result()
 
@@ -439,7 +439,7 @@ class Machine(Reads):
         revision = self._wiring.remove_job(job, command.actor, command.reason, keep_tombstone=blocked)
         # Results are cached in the replicated state, and releases that support only level 1 or 2 cannot decode
         # JobDeleted.
-        if self._context.level < 3:
+        if not self._context.has(Feature.TOMBSTONES):
             return Done(revision=revision)
         age_ms = max(0, self._context.stamp.wall_ms - job.created_wall_ms)
         return JobDeleted(

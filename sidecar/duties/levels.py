@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol
 from sidecar.consensus.ports import Clock
 from sidecar.consensus.versions import VoterVersion
 from sidecar.core.commands import IdentifyCluster, NameCluster, SetLevel
-from sidecar.core.kernel.levels import RELEASES
+from sidecar.core.kernel.levels import RELEASES, Feature
 from sidecar.proposer import Failed, Outcome, Proposer
 
 log = logging.getLogger("tenure.levels")
@@ -102,7 +102,7 @@ class Levels:
         self._schedule(self._clock.monotonic_s() + POLL_S)
         if not self._node.is_leader():
             return
-        if self._machine.level >= 2 and not self._machine.is_named and self._cluster:
+        if self._machine.level >= Feature.UNIQUE_KEYS and not self._machine.is_named and self._cluster:
             self._proposer.submit(
                 NameCluster(cluster=self._cluster), lambda outcome: None, timeout_ms=PROPOSE_TIMEOUT_MS
             )

@@ -34,6 +34,7 @@ from sidecar.consensus.ports import Clock
 from sidecar.core.commands import Due, Missed, SettleDue, Settlement, SetTzdata
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Rejected
 from sidecar.duties.timer import round_to_beat
 from sidecar.proposer import Failed, Outcome, Proposer
@@ -335,7 +336,7 @@ def _build_settlement(job: Job, wall_ms: int, capacity: int, level: int) -> Sett
         next_due_ms=planned.next_due_ms,
         due=tuple(Due(each.due_ms, each.catch_up) for each in planned.due),
         missed=tuple(Missed(each.first_due_ms, each.last_due_ms, each.count, each.reason) for each in planned.missed),
-        failed=computed is None and level >= 3,
+        failed=computed is None and level >= Feature.ALERTS,
     )
 
 

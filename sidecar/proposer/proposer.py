@@ -47,7 +47,7 @@ from sidecar.core.commands import (
 from sidecar.core.coordination.tenants import LEVEL_2_KINDS, REQUESTS
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.levels import LEVEL, NewerLevel, as_of_level, required_level
+from sidecar.core.kernel.levels import LEVEL, Feature, NewerLevel, as_of_level, required_level
 from sidecar.core.kernel.results import Reason, Rejected, Result, SessionsRenewed
 from sidecar.core.kernel.snapshot import array_start, as_bytes, never_yield
 from sidecar.core.machine import Captured as MachineCaptured
@@ -475,7 +475,7 @@ class Proposer:
     ) -> Pending:
         now_s = self._clock.monotonic_s()
         not_after_ms = LONG_AGO_MS if recall else self.cluster_now_ms() + timeout_ms
-        if by is not None and self.machine.level < 2:
+        if by is not None and self.machine.level < Feature.ACCESS_CONTROL:
             by = None
         request = Request(command=command, key=key, not_after_ms=not_after_ms, by=by)
         tenant = _tenant_of(command)

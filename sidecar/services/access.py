@@ -10,6 +10,7 @@ from sidecar.core import commands
 from sidecar.core.extensions.access.tokens import Token
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import Feature
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access import roles
 from sidecar.services.calls.caller import Access, Answer, Caller, allows_empty_tenant
@@ -86,7 +87,7 @@ class AccessControl(Resource):
             ),
             actor=caller.actor_of(request.actor),
             reason=check.reason(request.reason),
-            creator=caller.peer.token if self._machine.level >= 3 else b"",
+            creator=caller.peer.token if self._machine.level >= Feature.TOKEN_CREATORS else b"",
         )
 
         def build_response(_: results.Done) -> Message:

@@ -8,6 +8,7 @@ from tenure.v1 import budget_pb2, job_pb2, lease_pb2
 from sidecar.core import commands
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.costs import AMOUNT_MAX, Cost
+from sidecar.core.kernel.levels import Feature
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, problem
@@ -100,7 +101,7 @@ def _with_exact_totals(
     if command.session or command.spent or not stated:
         text = "exact needs usd_micros or tokens, and cannot be combined with spent or session_id"
         raise problem(Problem.FIELD_INVALID, text, field="exact")
-    return replace(command, **stated) if level >= 3 else replace(command, spent=Cost(**stated))
+    return replace(command, **stated) if level >= Feature.COST_LEDGER else replace(command, spent=Cost(**stated))
 
 
 def _settle_response(result: results.Done | results.RunCorrected) -> budget_pb2.SettleRunResponse:

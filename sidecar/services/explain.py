@@ -18,6 +18,7 @@ from sidecar.core.jobs.runs import Run, Worker
 from sidecar.core.jobs.specification import Decision, JobSpec, ScheduleKind
 from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.identity import describe_author
+from sidecar.core.kernel.levels import Feature
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
 from sidecar.services.calls.access.secret_text import mark_stored, secret
@@ -34,7 +35,6 @@ WORKERS_SHOWN_MAX = 3
 # The number of a job's occurrences to scan when searching for the occurrence that blocks another.
 BEFORE_SCAN_MAX = 200
 # From this feature level on, triggered occurrences and one-shot jobs stay queued while their job is paused.
-ACCEPTED_WORK_LEVEL = 3
 # The explanations for a missed starting deadline. Each key is the detail part of the occurrence's stored reason (see
 # translate/reasons.py).
 DEADLINE_CAUSES = {
@@ -114,7 +114,7 @@ class Explainer:
         switch = self._machine.effective_switch(job.tenant, job.name)
         if switch is None:
             return ""
-        one_shot = job.spec.schedule.kind is ScheduleKind.ONCE and self._machine.level >= ACCEPTED_WORK_LEVEL
+        one_shot = job.spec.schedule.kind is ScheduleKind.ONCE and self._machine.level >= Feature.ACCEPTED_WORK
         fate = "stay queued" if one_shot and switch.mode is not SwitchMode.KILL else "be skipped"
         return f"; it will {fate} unless this switch ends first: {switch_text(switch)}"
 

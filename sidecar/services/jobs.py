@@ -17,6 +17,7 @@ from sidecar.core.jobs.jobs import BY_CODE, Growth, Job
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import AppliedJob, JobChange, Reason, Rejected
 from sidecar.proposer import Outcome
 from sidecar.scheduling import schedules, zones
@@ -60,7 +61,7 @@ class Jobs(Resource):
             earlier = growth_in(request)
             self.dry_run(command, caller, answer, lambda: self.preview_apply(command, caller, earlier), earlier)
             return None
-        if request.from_code and self._machine.level >= 2:
+        if request.from_code and self._machine.level >= Feature.CODE_DEFINITIONS:
             return self._define(command.jobs, request, caller, answer)
         return self._change_with_retry(command, request, caller, answer, build_response)
 
@@ -71,7 +72,7 @@ class Jobs(Resource):
         jobs = _definitions(request, caller)
         # Feature level 1 does not support ``remove_when_over`` and ``source``. Drop these fields instead of rejecting
         # the request, because a client may set them without the user asking for them.
-        if self._machine.level < 2:
+        if self._machine.level < Feature.JOB_POLICIES:
             jobs = tuple(replace(each, spec=replace(each.spec, remove_when_over=False), source="") for each in jobs)
         reason = check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX)
         command = commands.ApplyJobs(
@@ -110,7 +111,7 @@ class Jobs(Resource):
             session=caller.session_of(request.session_id),
             spec=replace(wanted.spec, free=False) if drops_free else wanted.spec,
             replaces=wanted.expected_revision < 0,
-            identity=caller.peer.access.identity if self._machine.level >= 3 else "",
+            identity=caller.peer.access.identity if self._machine.level >= Feature.AUTHORS else "",
         )
 
         def build_response(result: results.JobsApplied) -> Message:
@@ -170,7 +171,7 @@ class Jobs(Resource):
         return response
 
     def delete_job(self, request: job_pb2.DeleteJobRequest, caller: Caller, answer: Answer) -> Running | None:
-        may_block = caller.peer.access.role >= Role.OPERATOR and self._machine.level >= 3
+        may_block = caller.peer.access.role >= Role.OPERATOR and self._machine.level >= Feature.TOMBSTONES
         command = commands.DeleteJob(
             tenant=caller.tenant,
             name=check.job_name(request.name),

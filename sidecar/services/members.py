@@ -13,6 +13,7 @@ from sidecar.config.values import ADDRESS_ALLOWED, ID_ALLOWED, is_id, split_addr
 from sidecar.consensus.changes import find_objection, is_done
 from sidecar.consensus.messages import Action, Change, Roster, Verdict
 from sidecar.core import commands
+from sidecar.core.kernel.levels import Feature
 from sidecar.proposer import Failed, Failure
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import write_audit_line
@@ -25,7 +26,6 @@ from sidecar.services.calls.resource import Resource
 if TYPE_CHECKING:
     from sidecar.runtime import Runtime
 
-LEVEL = 2  # the feature level that membership changes need: release 0.1.0 cannot read them from the log
 ADDRESS_BYTES_MAX = 260
 RETRY_PAUSE_S = 0.05
 ANSWER_S = 0.25  # reserved from the caller's timeout for sending the response
@@ -76,8 +76,8 @@ class Members(Resource):
 
     def _check(self, roster: Roster, change: Change) -> None:
         runtime = self._runtime
-        if self._machine.level < LEVEL:
-            why = runtime.levels.why_not_enabled(LEVEL)
+        if self._machine.level < Feature.MEMBERSHIP:
+            why = runtime.levels.why_not_enabled(Feature.MEMBERSHIP)
             raise error_from_failure(Failed(failure=Failure.NOT_ENABLED, definite=True, message=why))
         reason = find_objection(roster, change)
         if not reason and change.action is Action.REMOVE and change.node == runtime.settings.node_id:

@@ -13,6 +13,7 @@ from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState
 from sidecar.core.jobs.specification import PAYLOAD_BYTES_MAX
 from sidecar.core.kernel import field_bounds, results
+from sidecar.core.kernel.levels import Feature
 from sidecar.scheduling import schedules
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import write_audit_line
@@ -56,8 +57,8 @@ class Occurrences(Resource):
             reason=check.reason(request.reason),
             payload=payload,
             despite_pause=bool(request.despite_pause),
-            traceparent=traces.check_traceparent(request.traceparent) if self._machine.level >= 2 else "",
-            for_fleet=for_fleet and self._machine.level >= 3,
+            traceparent=traces.check_traceparent(request.traceparent) if self._machine.level >= Feature.TRACING else "",
+            for_fleet=for_fleet and self._machine.level >= Feature.OPERATOR_RIGHTS,
         )
 
         def build_response(result: results.OccurrenceCreated) -> Message:
@@ -71,7 +72,8 @@ class Occurrences(Resource):
                 raise error_from_rejection(refusal)
             self._change(command, request, left, answer, build_response)
 
-        if command.despite_pause and self._machine.level < 3:  # from level 3 on, the state machine checks this
+        # From level 3 on, the state machine checks this.
+        if command.despite_pause and self._machine.level < Feature.OPERATOR_RIGHTS:
             self._read_then(caller, answer, check_and_propose)
         else:
             self._change(command, request, caller, answer, build_response)

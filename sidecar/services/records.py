@@ -15,6 +15,7 @@ from sidecar.core.commands import BeginRecord, FailRecord, RequestKey
 from sidecar.core.coordination.records import Record, RecordState
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import BeginOutcome, Reason, RecordBegun, Rejected
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
@@ -63,7 +64,7 @@ class Records(Resource):
             fingerprint=check.payload(request.fingerprint, "fingerprint", field_bounds.FINGERPRINT_BYTES_MAX),
             owner_loss=commands.OwnerLoss(policy or commands.OwnerLoss.RETRY),
             retention_ms=retention_ms,
-            keep_long=not request.HasField("retention_ms") and self._machine.level >= 2,
+            keep_long=not request.HasField("retention_ms") and self._machine.level >= Feature.LONG_RETENTION,
             fence_lease=fence_lease,
             fence_token=fence_token,
             name=check.text(request.name, "name", field_bounds.INFO_FIELD_BYTES_MAX),
@@ -108,9 +109,9 @@ class Records(Resource):
             attempt=check.attempt(request.attempt),
             retryable=request.retryable,
             error=check.text(request.error, "error", field_bounds.ERROR_BYTES_MAX),
-            took_effect=request.took_effect and self._machine.level >= 2,
-            in_doubt=request.in_doubt and self._machine.level >= 3,
-            rejected=request.rejected and self._machine.level >= 4,
+            took_effect=request.took_effect and self._machine.level >= Feature.LARGE_RESULTS,
+            in_doubt=request.in_doubt and self._machine.level >= Feature.EFFECTS,
+            rejected=request.rejected and self._machine.level >= Feature.RECORDED_PATHS,
         )
         self._change(command, request, caller, answer, revision_response(dedup_pb2.FailRecordResponse))
 

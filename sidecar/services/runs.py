@@ -24,6 +24,7 @@ from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Done, Reason, Rejected, RunClaimed
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
@@ -65,8 +66,8 @@ class Runs(Resource):
             session=caller.session_of(request.session_id),
             jobs=check.job_patterns(request.jobs),
             slots=check.number(request.slots, "slots", 0, field_bounds.SLOTS_MAX),
-            plain_keys=request.plain_keys and self._machine.level >= 2,
-            follows_paths=request.follows_paths and self._machine.level >= 4,
+            plain_keys=request.plain_keys and self._machine.level >= Feature.UNIQUE_KEYS,
+            follows_paths=request.follows_paths and self._machine.level >= Feature.RECORDED_PATHS,
         )
         self._change(command, request, caller, answer, revision_response(job_pb2.ServeJobsResponse))
 
@@ -113,7 +114,7 @@ class Runs(Resource):
             run=_run_id(request.run_id),
             token=check.token(request.token),
             result=check.payload(request.result, "result", field_bounds.OUTCOME.high_at(self._machine.level)),
-            not_kept=not_kept if self._machine.level >= 2 else "",
+            not_kept=not_kept if self._machine.level >= Feature.LARGE_RESULTS else "",
             spent=self._cost(request, "spent"),
             in_doubt=doubt_of(request, self._machine.level),
         )
@@ -130,12 +131,12 @@ class Runs(Resource):
             retry_after_ms=check.number(request.retry_after_ms, "retry_after_ms", 0, field_bounds.RETRY_AFTER_MAX_MS),
             # Drop the fields that the cluster's feature level does not support. Otherwise the cluster would reject the
             # whole report.
-            worker_stopped=request.worker_stopped and self._machine.level >= 2,
+            worker_stopped=request.worker_stopped and self._machine.level >= Feature.LOST_WORKERS,
             not_now=request.not_now and self._may_defer(request),
             spent=self._cost(request, "spent"),
             in_doubt=doubt_of(request, self._machine.level),
             needed=self._cost(request, "needed") or NOTHING,
-            nothing_done=request.nothing_done and self._machine.level >= 3,
+            nothing_done=request.nothing_done and self._machine.level >= Feature.STOPPED_RUNS,
             delay_source=self._delay_source(request),
         )
 
@@ -148,7 +149,11 @@ class Runs(Resource):
 
     def _delay_source(self, request: job_pb2.FailRunRequest) -> commands.DelaySource:
         source = check.number(request.delay_source, "delay_source", 0, max(commands.DelaySource))
-        return commands.DelaySource(source) if self._machine.level >= 3 else commands.DelaySource.UNKNOWN
+        return (
+            commands.DelaySource(source)
+            if self._machine.level >= Feature.DEFERRAL_BACKOFF
+            else commands.DelaySource.UNKNOWN
+        )
 
     def _may_defer(self, request: job_pb2.FailRunRequest) -> bool:
         """Return whether the run can be reported as deferred instead of failed.
@@ -156,8 +161,8 @@ class Runs(Resource):
         At feature level 2, the state machine restarts every deferred run, which could run an at-most-once job twice. A
         run of such a job is therefore reported as failed, unless its holder states that it did no work.
         """
-        if self._machine.level != 2:
-            return self._machine.level > 2
+        if not Feature.DEFERRALS <= self._machine.level < Feature.STOPPED_RUNS:
+            return self._machine.level >= Feature.STOPPED_RUNS
         run = self._machine.run(request.run_id)
         job = None if run is None else self._machine.job(run.tenant, run.job)
         return job is None or job.spec.delivery is not Delivery.AT_MOST_ONCE or request.nothing_done
@@ -178,7 +183,11 @@ class Runs(Resource):
 
     def _cost(self, request: Message, field: str) -> Cost | None:
         """Return the reported cost, or None if the holder reported none or the feature level does not track costs."""
-        return cost_of(getattr(request, field), field) if request.HasField(field) and self._machine.level >= 2 else None
+        return (
+            cost_of(getattr(request, field), field)
+            if request.HasField(field) and self._machine.level >= Feature.BUDGETS
+            else None
+        )
 
     def _end(
         self,
@@ -401,9 +410,9 @@ class ClaimCall:
                 token=granted.token,
                 error=NOT_DELIVERED,
                 retryable=True,
-                worker_stopped=self._proposer.machine.level >= 2,
-                nothing_done=self._proposer.machine.level >= 3,
-                spent=NOTHING if self._proposer.machine.level >= 2 else None,
+                worker_stopped=self._proposer.machine.level >= Feature.LOST_WORKERS,
+                nothing_done=self._proposer.machine.level >= Feature.STOPPED_RUNS,
+                spent=NOTHING if self._proposer.machine.level >= Feature.BUDGETS else None,
             ),
         )
         self._answer(problem(Problem.WAIT_CANCELLED, "the claim was cancelled"))

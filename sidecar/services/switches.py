@@ -11,6 +11,7 @@ from sidecar.core import commands
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
@@ -142,7 +143,7 @@ class Switches(Resource):
         Below that level, the state does not record which role set a switch. If agents were allowed here, they could
         clear an operator's switch.
         """
-        if self._machine.level < 2:
+        if self._machine.level < Feature.ACCESS_CONTROL:
             caller.need(Role.OPERATOR, "until the cluster's upgrade is finished")
 
     def _switch_message(self, tenant: str, switch: str) -> switch_pb2.Switch:

@@ -37,9 +37,9 @@ CURRENT_PACKAGE = "sidecar"
 SHARED = "sidecar.consensus.ports"
 # The structs whose names have changed since a release, with their current names.
 RENAMED = {
-    "SetShares": "SetQuotas", "ExtendShare": "ExtendAllowance", "ShareExtended": "AllowanceExtended", "NoteAct": "AuditOperation",
-    "HookTried": "RecordDelivery", "MessageTried": "RecordMessage", "TellLate": "ReportLate",
-    "SetHooks": "SetWebhooks", "Refused": "Rejected", "MakeToken": "CreateToken",
+    "SetShares": "SetQuotas", "ExtendShare": "ExtendAllowance", "ShareExtended": "AllowanceExtended",
+    "NoteAct": "AuditOperation", "HookTried": "RecordDelivery", "MessageTried": "RecordMessage",
+    "TellLate": "ReportLate", "SetHooks": "SetWebhooks", "Refused": "Rejected", "MakeToken": "CreateToken",
     "SetNodesAway": "SetUnreachableNodes", "Told": "Notification", "Shares": "Quotas", "Share": "Allowance",
     "Scope": "DefaultTargets", "Change": "AuditEntry", "Step": "TimelineEntry", "Question": "ApprovalRequest",
 }  # fmt: skip

@@ -25,7 +25,7 @@ from sidecar.core.kernel.field_bounds import (
     Tenant,
     Why,
 )
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 
 
 class OpenSession(Command, frozen=True, tag=10):
@@ -50,7 +50,7 @@ class OpenSession(Command, frozen=True, tag=10):
     # with a higher number, and still counts as the same request.
     generation: Annotated[int, Bound(0, bounds.COUNT_MAX)] = 1
     # True if the caller has at least the operator role. Agents cannot use such a session.
-    of_operator: Annotated[bool, Since(3)] = False
+    of_operator: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
 
     def normalized(self) -> Self:
         return replace(self, suffix="", connection="", node="", generation=1, of_operator=False)
@@ -106,7 +106,7 @@ class DetachSession(Command, frozen=True, tag=13):
     connection: Name
     # True if the agent may not have noticed that the stream ended. Such an agent relies on its leases until its TTL has
     # passed, so the session's deadline is not shortened. The session receives no more work.
-    agent_unaware: Annotated[bool, Since(2)] = False
+    agent_unaware: Annotated[bool, Since(Feature.LOST_WORKERS)] = False
 
 
 class CloseSession(Command, frozen=True, tag=14):
@@ -121,7 +121,7 @@ class SetUnreachableNodes(Command, frozen=True, tag=15):
     because an agent on a partitioned node still relies on its leases.
     """
 
-    LEVEL = 2
+    LEVEL = Feature.LOST_WORKERS
     REPEATABLE = IS_DUTY = True
 
     nodes: tuple[str, ...]
@@ -239,11 +239,11 @@ class BeginRecord(Command, frozen=True, tag=30):
     fence_token: int = 0
     # True if the caller chose no retention. The record is then kept longer if the table has plenty of capacity. This
     # field is ignored when a retry is compared with the original request.
-    keep_long: Annotated[bool, Since(2)] = False
+    keep_long: Annotated[bool, Since(Feature.LONG_RETENTION)] = False
     # A readable name for the work. Operators see it if a run of a job began the record (see progress.py).
-    name: Annotated[str, Since(3), Bound(0, bounds.INFO_FIELD_BYTES_MAX)] = ""
-    detail: Annotated[str, Since(3), Bound(0, bounds.NAME_BYTES_MAX)] = ""
-    placement: Annotated[Placement, Since(4)] = NO_PLACEMENT
+    name: Annotated[str, Since(Feature.EFFECTS), Bound(0, bounds.INFO_FIELD_BYTES_MAX)] = ""
+    detail: Annotated[str, Since(Feature.EFFECTS), Bound(0, bounds.NAME_BYTES_MAX)] = ""
+    placement: Annotated[Placement, Since(Feature.RECORDED_PATHS)] = NO_PLACEMENT
 
     def normalized(self) -> Self:
         return replace(self, keep_long=False)
@@ -268,11 +268,11 @@ class FailRecord(Command, frozen=True, tag=32):
     retryable: bool
     error: Error = ""
     # True if the work was done but its result cannot be stored. ``error`` explains why.
-    took_effect: Annotated[bool, Since(2)] = False
+    took_effect: Annotated[bool, Since(Feature.LARGE_RESULTS)] = False
     # True if the caller does not know whether the effect happened.
-    in_doubt: Annotated[bool, Since(3)] = False
+    in_doubt: Annotated[bool, Since(Feature.EFFECTS)] = False
     # True if no attempt at the effect can have happened. It counts only if the record becomes retryable.
-    rejected: Annotated[bool, Since(4)] = False
+    rejected: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
 
 
 class Resolution(IntEnum):
@@ -293,7 +293,7 @@ class ResolveRecord(Command, frozen=True, tag=33):
     error: Error = ""
     actor: Actor = ""
     reason: Why = ""
-    new_path: Annotated[bool, Since(4)] = False
+    new_path: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
 
 
 class SwitchMode(IntEnum):
@@ -317,7 +317,7 @@ class SetSwitch(Command, frozen=True, tag=60):
     # 0 keeps the switch active until it is cleared.
     expires_after_ms: Annotated[int, Bound(0, bounds.SWITCH_EXPIRY_MAX_MS)] = 0
     # The id of an active switch. If set, the command only replaces that switch's reason.
-    reason_for: Annotated[Name, Since(2)] = ""
+    reason_for: Annotated[Name, Since(Feature.SWITCH_REASONS)] = ""
 
     def problem(self) -> str | None:
         if self.job and not self.tenant:
@@ -340,7 +340,7 @@ class ClearSwitch(Command, frozen=True, tag=61):
 class SetQuotas(Command, frozen=True, tag=80):
     """Set a tenant's quotas. Tenant "" sets the default quotas for tenants that have none of their own."""
 
-    LEVEL = 2
+    LEVEL = Feature.QUOTAS
     REQUIRED = ("actor", "reason")
 
     tenant: Tenant

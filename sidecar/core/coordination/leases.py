@@ -17,9 +17,6 @@ Rules
   * A fencing token is stale if no current holder has it. A token that is larger than any ever granted
     is reported as unknown.
   * While the fleet or the tenant is killed, nothing is granted. The queues are kept, and resume when the kill ends.
-
-Older feature levels
-  * At level 1, acquiring a held lease again does not replace its metadata (``_reacquire_replaces_metadata``).
 """
 
 from __future__ import annotations
@@ -41,6 +38,7 @@ from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.commands import RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import SortedKeys
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
 from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, LeaseTransferred, Reason, Rejected, Result
@@ -207,7 +205,7 @@ class Leases(Part):
         holder = _known_holder(lease, token)
         key = (lease.tenant, lease.name)
         if not self._killed_by(lease, holder):
-            if command.metadata and self._reacquire_replaces_metadata():
+            if command.metadata and self._context.has(Feature.LEASE_METADATA):
                 self._rewrite(key, lease, holder, replace(holder, metadata=command.metadata))
             return self._granted_result(session, token, already_held=True)
         self._take_from(key, holder)
@@ -675,11 +673,6 @@ class Leases(Part):
             ),
             retry_delay_ms=max(1, min(remaining_ms, HELD_RETRY_DELAY_MAX_MS)),
         )
-
-    # ---- older feature levels ------------------------------------------------------------------------------------
-
-    def _reacquire_replaces_metadata(self) -> bool:
-        return self._context.level >= 2
 
 
 def _free_slots(lease: Lease) -> int:

@@ -25,12 +25,6 @@ Rules
     gets the result of that effect. If the operator resolves it for a retry and accepts the new path, it is *cleared*.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
     still complete.
-
-Older feature levels
-  * At level 1, the default retention is always a day.
-  * Below level 3, and with clients of release 0.2.0, an effect in doubt is reported as a final failure with a special
-    error text. ``_is_legacy_doubt`` recognizes that text.
-  * Below level 4, an effect does not record the revision at which it ended.
 """
 
 from __future__ import annotations
@@ -61,7 +55,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.deadlines import Deadlines
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.field_bounds import ERROR_BYTES_MAX, RETENTION_LONG_MS
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import SortedKeys
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
 from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, RecordCompleted, Rejected, Result
@@ -107,13 +101,13 @@ class Effect(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     # When the effect's outcome became unknown. The record's ``ended_ms`` cannot be used for this, because it is
     # overwritten when the outcome is resolved.
     stopped_ms: int = 0
-    placement: Annotated[Placement, Since(4)] = NO_PLACEMENT
+    placement: Annotated[Placement, Since(Feature.RECORDED_PATHS)] = NO_PLACEMENT
     # The revision at which the last attempt stopped running. Clients compare it with that of the checkpoint.
-    ended_revision: Annotated[int, Since(4)] = 0
+    ended_revision: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
     # True if the effect is retryable, and its owner has stated that no attempt can have happened.
-    rejected: Annotated[bool, Since(4)] = False
+    rejected: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
     # True if an operator has accepted the new path on which the effect was held.
-    cleared: Annotated[bool, Since(4)] = False
+    cleared: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -132,7 +126,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     error: str = ""
     fence_lease: str = ""
     fence_token: int = 0
-    effect: Annotated[Effect | None, Since(3)] = None
+    effect: Annotated[Effect | None, Since(Feature.EFFECTS)] = None
 
 
 RecordKey = tuple[str, str]  # tenant, idempotency key
@@ -481,7 +475,11 @@ class Records(Part):
         expires_ms = 0 if state is RecordState.UNKNOWN else now_ms + record.retention_ms
         if state is RecordState.UNKNOWN and record.effect is not None:
             record = replace(record, effect=replace(record.effect, stopped_ms=record.ended_ms or now_ms))
-        if record.state is RecordState.IN_PROGRESS and record.effect is not None and self._context.level >= 4:
+        if (
+            record.state is RecordState.IN_PROGRESS
+            and record.effect is not None
+            and self._context.has(Feature.RECORDED_PATHS)
+        ):
             record = replace(record, effect=replace(record.effect, ended_revision=self._context.revision + 1))
         return replace(record, state=state, ended_ms=now_ms, expires_ms=expires_ms, result=result, error=error)
 

@@ -10,9 +10,6 @@ Rules
   * When a wait ends, the waiter's cached result is replaced by the grant or the rejection. The result of a cancelled
     request is dropped. A retry of a waiting request takes over its queue position, with a new waiter name and deadline.
   * A retried ``BeginRecord`` reads the outcome from the record again, so that a payload is stored only once.
-
-Older feature levels
-  * Below level 3, a full cache has no reserve.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.tenants import fits_reserve
 from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
-from sidecar.core.kernel.levels import omit_added_defaults
+from sidecar.core.kernel.levels import Feature, omit_added_defaults
 from sidecar.core.kernel.part import EndedSession, Part
 from sidecar.core.kernel.results import Reason, Rejected, Result
 from sidecar.core.kernel.snapshot import Items, Saved, Table
@@ -125,16 +122,14 @@ class Requests(Part):
             return reject_at_capacity(Reason.REQUESTS_FULL, "unacknowledged operations", "stream_requests_max", limit)
         while len(self.unary) + len(self.stream) >= limits.requests_max:
             if not self._drop_oldest(limits.request_retention_min_ms):
-                if self._has_reserve and fits_reserve(limits.requests_max, len(self) + 1, self.used[key.tenant] + 1):
+                if self._context.has(Feature.TENANT_ISOLATION) and fits_reserve(
+                    limits.requests_max, len(self) + 1, self.used[key.tenant] + 1
+                ):
                     return None
                 return reject_at_capacity(
                     Reason.REQUESTS_FULL, "no room for a request", "requests_max", limits.requests_max
                 )
         return None
-
-    @property
-    def _has_reserve(self) -> bool:
-        return self._context.level >= 3
 
     def remember(self, key: RequestKey, fingerprint: bytes, result: Result) -> None:
         answer = CachedResult(fingerprint, self._context.now_ms, result)

@@ -10,9 +10,6 @@ Rules
     while its stream carries the session, because a keepalive that was in flight when the stream broke proves nothing.
   * An attach is rejected if a later stream of the same client has already attached.
   * A session receives no work while the leader has no contact with the node that it is connected to.
-
-Older feature levels
-  * At level 1, every detach shortens the deadline, and the leader does not report unreachable nodes.
 """
 
 from __future__ import annotations
@@ -29,7 +26,7 @@ from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import SortedKeys
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Reason, Rejected, SessionAttached, SessionOpened, SessionsRenewed
@@ -51,11 +48,12 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     node: str = ""
     # The number that the client gave to the session's latest stream, or 0 if the session never had a stream.
     generation: int = 0
-    of_operator: Annotated[bool, Since(3)] = False  # an operator opened the session, so agents cannot use it
+    # An operator opened the session, so agents cannot use it.
+    of_operator: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
 
 
 SESSIONS = Table(0, list[Session])
-NODES_AWAY = Value[tuple[str, ...]](9, tuple[str, ...], (), since=2)
+NODES_AWAY = Value[tuple[str, ...]](9, tuple[str, ...], (), since=Feature.LOST_WORKERS)
 
 
 class SessionCallbacks(Protocol):

@@ -5,9 +5,6 @@ Rules
   * Results are kept while the occurrence can continue. After that, only names and durations remain, until the
     occurrence leaves the history or new steps need the space.
   * Steps have their own size limit, so they never take space from records. At the limit, new results are rejected.
-
-Older feature levels
-  * Below level 4, every step has position 0.
 """
 
 from __future__ import annotations
@@ -20,7 +17,7 @@ from msgspec.structs import replace
 from sidecar.core.coordination.records import ProgressKey
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Sorted
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Rejected
@@ -42,10 +39,10 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     result: bytes | None
     not_stored: str = ""
     # The number of steps that the occurrence had when this one was first saved.
-    position: Annotated[int, Since(4)] = 0
+    position: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
 
 
-STEPS = Table(29, list[StoredStep], since=3)
+STEPS = Table(29, list[StoredStep], since=Feature.EFFECTS)
 
 
 class Steps(Part):
@@ -73,7 +70,7 @@ class Steps(Part):
         before = self.of(step.occurrence).get(step.key)
         if before is not None and before.result is not None:
             return None
-        if self._context.level >= 4:
+        if self._context.has(Feature.RECORDED_PATHS):
             step = replace(step, position=len(self.of(step.occurrence)) if before is None else before.position)
         tenant, growth = step.occurrence[0], _size(step) - (0 if before is None else _size(before))
         while largest_user := self._bytes.tenant_to_evict(tenant, growth):

@@ -19,10 +19,6 @@ Rules
   * To override pauses with a trigger, a caller needs the right to end each of them.
   * Switches that agents set do not count against an operator's capacity, so agents cannot prevent a kill.
   * The latest ended switches are kept. The tenant that has the most loses its oldest one first.
-
-Older feature levels
-  * Below level 3, all switches of a tenant count against its capacity.
-  * Below level 3, the oldest ended switch of all tenants is forgotten first.
 """
 
 from __future__ import annotations
@@ -43,7 +39,7 @@ from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Author, Role, describe_author
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Reason, Rejected, SwitchIsSet
 from sidecar.core.kernel.snapshot import Saved, Table, Value
@@ -83,15 +79,15 @@ class Switch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     end_actor: str = ""
     end_reason: str = ""
     # The authenticated identity and role of the caller that set the switch. ``actor``, by contrast, is unverified.
-    identity: Annotated[str, Since(2)] = ""
-    role: Annotated[Role, Since(2)] = Role.NOBODY
+    identity: Annotated[str, Since(Feature.ACCESS_CONTROL)] = ""
+    role: Annotated[Role, Since(Feature.ACCESS_CONTROL)] = Role.NOBODY
     # The number of waiting occurrences that a kill ended when it was set.
-    cancelled: Annotated[int, Since(3)] = 0
-    end_identity: Annotated[str, Since(3)] = ""  # authenticated, unlike ``end_actor``
+    cancelled: Annotated[int, Since(Feature.ACCEPTED_WORK)] = 0
+    end_identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``end_actor``
 
     def describe_setter(self, level: int) -> str:
         """Name the switch's author in a rejection. Below level 3, rejections name only the actor."""
-        return describe_author(self.identity, self.actor) if self.identity and level >= 3 else self.actor
+        return describe_author(self.identity, self.actor) if self.identity and level >= Feature.AUTHORS else self.actor
 
     def may_be_ended_by(self, identity: str, role: Role) -> bool:
         """Return whether a caller may clear or replace this switch."""
@@ -416,14 +412,11 @@ class Switches(Part):
     def _check_capacity(self, command: SetSwitch, by: Author | None) -> Rejected | None:
         """Return a rejection if the tenant has no capacity for another switch. A fleet switch is always allowed."""
         refusal = self._usage.refusal(command.tenant) if command.tenant else None
-        if refusal is None or by is None or by.role < Role.OPERATOR or self._legacy_shared_capacity():
+        if refusal is None or by is None or by.role < Role.OPERATOR or not self._context.has(Feature.TENANT_ISOLATION):
             return refusal
         active = self._active.get(command.tenant, {}).values()
         of_agents = sum(self.table[switch].role is Role.AGENT for switch in active)
         return None if self._usage.fits(command.tenant, 1 - of_agents) else refusal
-
-    def _legacy_shared_capacity(self) -> bool:
-        return self._context.level < 3
 
     def _raise_epoch(self, command: SetSwitch) -> None:
         self.kill_epoch += 1
@@ -477,12 +470,8 @@ class Switches(Part):
         context.emit(Kind.SWITCH_CLEARED, row.tenant, row.switch, cause=cause, actor=actor, reason=reason)
         return ended
 
-    @property
-    def _evicts_from_largest(self) -> bool:
-        return self._context.level >= 3
-
     def _ended_to_forget(self) -> str:
-        if not self._evicts_from_largest:
+        if not self._context.has(Feature.TENANT_ISOLATION):
             return next(iter(self._ended))
         ((largest, _),) = Counter(self.table[switch].tenant for switch in self._ended).most_common(1)
         return next(switch for switch in self._ended if self.table[switch].tenant == largest)

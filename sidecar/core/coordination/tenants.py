@@ -9,9 +9,6 @@ Rules
     others, and many small tenants fit into the reserve.
   * A new quota applies from the next request on. The tenant keeps what it already has.
   * Tenants take turns starting runs (``turn``). Priorities apply only within a tenant.
-
-Older feature levels
-  * Level 1 has no quotas, reserve or turns, so only the cluster's limits apply (``Tenants.fairness_enabled``).
 """
 
 from __future__ import annotations
@@ -23,6 +20,7 @@ import msgspec
 from sidecar.core.coordination.commands import SetQuotas
 from sidecar.core.kernel.commands import Limits
 from sidecar.core.kernel.context import FULL_RETRY_DELAY_MS, Context
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table, Value
@@ -85,13 +83,13 @@ class Quotas(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     wall_ms: int = 0
 
 
-SHARES = Table(14, list[Quotas], since=2)
+SHARES = Table(14, list[Quotas], since=Feature.QUOTAS)
 # A tenant that has started no run for this long may use the reserved part of the start rate (start_rate.py).
 QUIET_MS = 500
 
 Turn = tuple[str, int]  # a tenant, and the cluster time at which its last run started
 # Ordered by last start, oldest first.
-TURNS = Value[list[Turn]](10, list[Turn], [], since=2)
+TURNS = Value[list[Turn]](10, list[Turn], [], since=Feature.QUOTAS)
 
 
 class Usage:
@@ -214,7 +212,7 @@ class Tenants(Part):
     @property
     def fairness_enabled(self) -> bool:
         """True if small tenants have a capacity reserve and tenants take turns starting runs (feature level 2 on)."""
-        return self._context.level >= 2
+        return self._context.has(Feature.QUOTAS)
 
     def set_shares(self, command: SetQuotas) -> Done:
         """Set a tenant's quotas. An empty list returns the tenant to the default quotas."""

@@ -30,7 +30,7 @@ from sidecar.core.kernel.field_bounds import (
     Tenant,
     Why,
 )
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 
 
 class JobDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -40,7 +40,7 @@ class JobDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # -1 applies unconditionally, 0 requires that the job does not exist, and n requires that it is at revision n.
     expected_revision: int = -1
     # The file that defines the job.
-    source: Annotated[str, Since(2)] = ""
+    source: Annotated[str, Since(Feature.CODE_DEFINITIONS)] = ""
 
 
 class ApplyJobs(Command, frozen=True, tag=40):
@@ -81,7 +81,7 @@ class DeleteJob(Command, frozen=True, tag=41):
     reason: Why
     # If True, running or restarted agents cannot create the job again from a definition that the cluster has already
     # seen (see tombstones.py).
-    blocks_definitions: Annotated[bool, Since(3)] = False
+    blocks_definitions: Annotated[bool, Since(Feature.TOMBSTONES)] = False
 
 
 class RollbackJob(Command, frozen=True, tag=42):
@@ -100,7 +100,7 @@ class RollbackJob(Command, frozen=True, tag=42):
 class DefineJob(Command, frozen=True, tag=47):
     """Register a job definition from an agent's code. Among all live sessions, the newest definition wins."""
 
-    LEVEL = 2
+    LEVEL = Feature.CODE_DEFINITIONS
     GROWS = True
     REQUIRED = ("tenant", "name")
 
@@ -111,7 +111,7 @@ class DefineJob(Command, frozen=True, tag=47):
     # True to also overwrite changes that were made to the job outside of the code.
     replaces: bool = False
     # The authenticated identity of the caller, which approvers see.
-    identity: Annotated[Why, Since(3)] = ""
+    identity: Annotated[Why, Since(Feature.AUTHORS)] = ""
 
     def problem(self) -> str | None:
         return job_name_problem(self.name) or specification_problem(self.spec)
@@ -151,7 +151,7 @@ class Settlement(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     next_due_ms: int
     due: tuple[Due, ...] = ()
     missed: tuple[Missed, ...] = ()
-    failed: Annotated[bool, Since(3)] = False  # True if the leader cannot compute the schedule
+    failed: Annotated[bool, Since(Feature.ALERTS)] = False  # True if the leader cannot compute the schedule
 
     def problem(self) -> str | None:
         start_ms, end_ms, next_ms = self.settled_ms, self.through_ms, self.next_due_ms
@@ -223,11 +223,11 @@ class TriggerJob(Command, frozen=True, tag=45):
     # None uses the job's payload. A trigger with its own payload is always queued, regardless of the overlap policy.
     payload: bytes | None = None
     # True to run one attempt even though the job is paused.
-    despite_pause: Annotated[bool, Since(2)] = False
+    despite_pause: Annotated[bool, Since(Feature.JOB_POLICIES)] = False
     # The caller's W3C trace context.
-    traceparent: Annotated[str, Since(2), Bound(0, bounds.TRACEPARENT_BYTES)] = ""
+    traceparent: Annotated[str, Since(Feature.TRACING), Bound(0, bounds.TRACEPARENT_BYTES)] = ""
     # True if the caller's role applies to all tenants, which ``despite_pause`` needs during a pause of the fleet.
-    for_fleet: Annotated[bool, Since(3)] = False
+    for_fleet: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
 
     def normalized(self) -> Self:
         return replace(self, for_fleet=False)
@@ -268,7 +268,7 @@ class NameCluster(Command, frozen=True, tag=48):
     The leader proposes this once.
     """
 
-    LEVEL = 2
+    LEVEL = Feature.UNIQUE_KEYS
     REPEATABLE = IS_DUTY = True
     REQUIRED = ("cluster",)
 
@@ -279,7 +279,7 @@ class NameCluster(Command, frozen=True, tag=48):
 class IdentifyCluster(Command, frozen=True, tag=4):
     """Give the cluster its identity, unless it has one. See restored.py."""
 
-    LEVEL = 3
+    LEVEL = Feature.SAFE_RESTORE
     REPEATABLE = IS_DUTY = True
     REQUIRED = ("identity",)
 
@@ -313,7 +313,7 @@ class RetryOccurrence(Command, frozen=True, tag=49):
     If ``attempt`` is not None, it must be the number of the occurrence's last attempt.
     """
 
-    LEVEL = 3
+    LEVEL = Feature.ACCEPTED_WORK
     REQUIRED = ("actor", "reason")
 
     tenant: Tenant
@@ -345,8 +345,8 @@ class ServeJobs(Command, frozen=True, tag=50):
     session: SessionId
     jobs: tuple[str, ...]
     slots: Annotated[int, Bound(0, bounds.SLOTS_MAX)]
-    plain_keys: Annotated[bool, Since(2)] = False
-    follows_paths: Annotated[bool, Since(4)] = False
+    plain_keys: Annotated[bool, Since(Feature.UNIQUE_KEYS)] = False
+    follows_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
 
     def problem(self) -> str | None:
         return _served_problem(self.jobs, 0)  # an empty list is how a worker stops taking runs
@@ -366,7 +366,7 @@ class ClaimRun(Command, frozen=True, tag=51):
 class DeliverRun(Command, frozen=True, tag=58):
     """Record that a run is about to be sent to its worker. The worker cannot have started it before this entry."""
 
-    LEVEL = 2
+    LEVEL = Feature.LOST_WORKERS
     REPEATABLE = True
 
     tenant: Tenant
@@ -386,7 +386,7 @@ class CheckpointRun(Command, frozen=True, tag=52):
 class SaveStep(Command, frozen=True, tag=59):
     """Store the result of a step, so that later attempts of the same occurrence can reuse it."""
 
-    LEVEL = 3
+    LEVEL = Feature.EFFECTS
     REQUIRED = ("key",)
 
     tenant: Tenant
@@ -409,10 +409,11 @@ class CompleteRun(Command, frozen=True, tag=53):
     token: int
     result: Outcome = b""
     # If the run succeeded but its result could not be stored, the reason why.
-    not_kept: Annotated[str, Since(2), Bound(0, bounds.NOT_KEPT_BYTES_MAX)] = ""
+    not_kept: Annotated[str, Since(Feature.LARGE_RESULTS), Bound(0, bounds.NOT_KEPT_BYTES_MAX)] = ""
     # The total cost of the run, or None if the worker reported none.
-    spent: Annotated[Cost | None, Since(2)] = None
-    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    spent: Annotated[Cost | None, Since(Feature.BUDGETS)] = None
+    # The part of ``spent`` that may not have been billed.
+    in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
 
     def problem(self) -> str | None:
         return costs_problem(self.spent, self.in_doubt)
@@ -436,16 +437,17 @@ class FailRun(Command, frozen=True, tag=54):
     retryable: bool
     retry_after_ms: Annotated[int, Bound(0, bounds.RETRY_AFTER_MAX_MS)] = 0
     # The attempt ended because its worker was stopped, not because the work failed.
-    worker_stopped: Annotated[bool, Since(2)] = False
+    worker_stopped: Annotated[bool, Since(Feature.LOST_WORKERS)] = False
     # True for a deferral: the run did not fail, but an external service asked the run to try again later.
-    not_now: Annotated[bool, Since(2)] = False
-    spent: Annotated[Cost | None, Since(2)] = None
+    not_now: Annotated[bool, Since(Feature.DEFERRALS)] = False
+    spent: Annotated[Cost | None, Since(Feature.BUDGETS)] = None
     # If a budget stopped the run, the amount that the next attempt needs from its budgets. ``not_now`` is then True.
-    needed: Annotated[Cost, Since(2)] = NOTHING
+    needed: Annotated[Cost, Since(Feature.BUDGETS)] = NOTHING
     # True if the worker states that the attempt had no effect. Even an at-most-once occurrence may then start again.
-    nothing_done: Annotated[bool, Since(3)] = False
-    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
-    delay_source: Annotated[DelaySource, Since(3)] = DelaySource.UNKNOWN
+    nothing_done: Annotated[bool, Since(Feature.STOPPED_RUNS)] = False
+    # The part of ``spent`` that may not have been billed.
+    in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
+    delay_source: Annotated[DelaySource, Since(Feature.DEFERRAL_BACKOFF)] = DelaySource.UNKNOWN
 
     def problem(self) -> str | None:
         return costs_problem(self.spent, self.needed, self.in_doubt)
@@ -457,8 +459,9 @@ class AcknowledgeInterrupt(Command, frozen=True, tag=55):
     run: Name
     token: int
     detail: Detail = ""
-    spent: Annotated[Cost | None, Since(2)] = None
-    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    spent: Annotated[Cost | None, Since(Feature.BUDGETS)] = None
+    # The part of ``spent`` that may not have been billed.
+    in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
 
     def problem(self) -> str | None:
         return costs_problem(self.spent, self.in_doubt)

@@ -8,9 +8,6 @@ Rules
   * A handler that chooses a delay of at least ``POLL_MIN_MS`` is polling, and gets that delay every time.
   * A backoff or a guessed delay is shortened so that the occurrence can still start before its deadline.
   * A budget stop does not count as a consecutive deferral.
-
-Older feature levels
-  * Below level 3, a requested delay never grows, nothing restarts the job's backoff, and no delay is shortened.
 """
 
 from __future__ import annotations
@@ -18,6 +15,7 @@ from __future__ import annotations
 from sidecar.core.jobs.commands import DelaySource, FailRun
 from sidecar.core.jobs.occurrence_rows import Occurrence, backoff_ms
 from sidecar.core.jobs.specification import Retry
+from sidecar.core.kernel.levels import Feature
 
 DELAY_MIN_MS, POLL_MIN_MS, BACKOFF_MAX_MS = 1_000, 5_000, 60_000
 DOUBLINGS_MAX = 32
@@ -25,7 +23,7 @@ DOUBLINGS_MAX = 32
 
 def backs_off(command: FailRun, level: int) -> bool:
     """Return whether a deferral counts toward the backoff of consecutive deferrals."""
-    return level >= 3 and not command.needed
+    return level >= Feature.DEFERRAL_BACKOFF and not command.needed
 
 
 def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, level: int) -> int:

@@ -16,9 +16,6 @@ Rules
   * A job that was not created by code stays unchanged until the code changes.
   * A definition stays pending while its job has past due times that the leader has not processed, or while there is no
     capacity for the definition.
-
-Older feature levels
-  * Below level 3, edited fields are not recorded, and a delete blocks nothing.
 """
 
 from __future__ import annotations
@@ -38,7 +35,7 @@ from sidecar.core.jobs.specification import JobSpec, Retry
 from sidecar.core.jobs.specification_checks import specification_problem
 from sidecar.core.jobs.tombstones import Tombstones
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
 from sidecar.core.kernel.results import AppliedJob, JobChange, JobsApplied, Rejected
@@ -58,7 +55,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     counts: bool = False
     # The fields, such as "retry.attempts_max", that were edited outside of the code after the cluster first saw this
     # definition. Sorted.
-    edited: Annotated[tuple[str, ...], Since(3)] = ()
+    edited: Annotated[tuple[str, ...], Since(Feature.TOMBSTONES)] = ()
 
 
 class SessionDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -70,11 +67,11 @@ class SessionDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=Tr
     number: int
     agent: str
     replaces: bool = False
-    identity: Annotated[str, Since(3)] = ""
+    identity: Annotated[str, Since(Feature.AUTHORS)] = ""
 
 
-DEFINITIONS = Table(17, list[Definition], since=2)
-DEFINERS = Table(18, list[SessionDefinition], since=2)
+DEFINITIONS = Table(17, list[Definition], since=Feature.CODE_DEFINITIONS)
+DEFINERS = Table(18, list[SessionDefinition], since=Feature.CODE_DEFINITIONS)
 
 
 class Definitions(Part):
@@ -189,7 +186,7 @@ class Definitions(Part):
     def on_edited(self, job: Job, spec: JobSpec) -> None:
         """Mark the fields that an apply or a rollback changes as edited, so no known definition overwrites them."""
         key = (job.tenant, job.name)
-        if key in self._known and not self._legacy_forgets_edits():
+        if key in self._known and self._context.has(Feature.TOMBSTONES):
             changed = _changed_fields(job.spec, spec)
             self._set_edited(key, lambda row: (*row.edited, *changed))
 
@@ -276,11 +273,6 @@ class Definitions(Part):
         for row in unused[: max(0, len(unused) - REMEMBERED_MAX)]:
             del known[row.number]
             self._bytes.add(row.tenant, -size_of(row.spec))
-
-    # ---- older feature levels ------------------------------------------------------------------------------------
-
-    def _legacy_forgets_edits(self) -> bool:
-        return self._context.level < 3
 
 
 def _rank(row: SessionDefinition) -> tuple[int, bool, str]:

@@ -29,11 +29,6 @@ Rules
   * ``approval.notify`` is trusted if an operator has introduced the target, or has confirmed it (approvals.py). An
     operator's edit or rollback that merely carries an agent's target along does not make it trusted. The trusted
     target outlasts an agent's change of it, unless a person approves that change.
-
-Older feature levels
-  * Below level 3, neither identities, the last approved revision nor trusted targets are recorded.
-  * At level 1, a one-shot time that has passed is never due, jobs are not deleted automatically, ``last_success_ms`` is
-    not recorded, and snapshots store the current specification twice.
 """
 
 from __future__ import annotations
@@ -55,7 +50,7 @@ from sidecar.core.jobs.specification import Approval, JobSpec, Mode, Required, S
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, round_robin
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import AppliedJob, Done, JobChange, JobRolledBack, JobsApplied, Reason, Rejected
@@ -99,22 +94,22 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     missed: int = 0
     cancelled: int = 0
     unknown: int = 0
-    last_success_ms: Annotated[int, Since(2)] = 0
+    last_success_ms: Annotated[int, Since(Feature.JOB_POLICIES)] = 0
     # Failures since the last success or automatic pause. Counted only if the job has ``pause_after_failures``.
-    failed_in_row: Annotated[int, Since(2)] = 0
+    failed_in_row: Annotated[int, Since(Feature.JOB_POLICIES)] = 0
     # The file from which the job was last applied.
-    source: Annotated[str, Since(2)] = ""
+    source: Annotated[str, Since(Feature.CODE_DEFINITIONS)] = ""
     # Used if the job must succeed by a deadline. Due times up to this wall time have met that deadline or are exempt
     # from it, so they are never reported as late.
-    met_ms: Annotated[int, Since(2)] = 0
+    met_ms: Annotated[int, Since(Feature.WEBHOOKS)] = 0
     # While a change to the job awaits approval, the approval policy that the job had before the change. Otherwise None.
-    unapproved: Annotated[Approval | None, Since(2)] = None
+    unapproved: Annotated[Approval | None, Since(Feature.APPROVALS)] = None
     # While a change awaits approval, the revision before the first such change. 0 if it was made below level 3.
-    approved_revision: Annotated[int, Since(3)] = 0
+    approved_revision: Annotated[int, Since(Feature.STRICT_APPROVALS)] = 0
     # The ``approval.notify`` target that an operator has chosen. No other target of the job gets approval links.
-    trusted_notify: Annotated[str, Since(3)] = ""
+    trusted_notify: Annotated[str, Since(Feature.STRICT_APPROVALS)] = ""
     # If an agent has shortened ``approval.within``, the earlier value. Requests to exceed a budget still use it.
-    within_floor_ms: Annotated[int, Since(3)] = 0
+    within_floor_ms: Annotated[int, Since(Feature.STRICT_APPROVALS)] = 0
 
     @property
     def is_over(self) -> bool:
@@ -137,9 +132,9 @@ class JobRevision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     reason: str = ""
     rolled_back_to: int = 0
     # The authenticated author. ``actor`` is only the name that the caller has stated.
-    identity: Annotated[str, Since(3)] = ""
+    identity: Annotated[str, Since(Feature.AUTHORS)] = ""
     # True if an operator has chosen this revision's ``approval.notify``.
-    notify_trusted: Annotated[bool, Since(3)] = False
+    notify_trusted: Annotated[bool, Since(Feature.STRICT_APPROVALS)] = False
 
 
 # Snapshots store this placeholder instead of the specification of a job's current revision. The job's own row holds the
@@ -232,7 +227,7 @@ class Jobs(Part):
     def collect_state(self) -> Saved:
         return {
             JOBS: list(self.table.values()),
-            REVISIONS: RevisionRows(self.revisions, repeat_spec=self._legacy_format()),
+            REVISIONS: RevisionRows(self.revisions, repeat_spec=not self._context.has(Feature.JOB_POLICIES)),
             TZDATA: self.tzdata,
         }
 
@@ -341,7 +336,7 @@ class Jobs(Part):
             if command.reason != BY_CODE:
                 self._callbacks.on_edited(job, spec)
             marked = _mark_unapproved(job)
-            if marked.unapproved is not None and job.unapproved is None and not self._legacy_anonymous():
+            if marked.unapproved is not None and job.unapproved is None and self._context.has(Feature.AUTHORS):
                 marked = replace(marked, approved_revision=job.revision)
             updated, change = self._change(marked, spec, command.actor), JobChange.CHANGED
         updated = self._track_policy(updated, job, from_code=command.reason == BY_CODE)
@@ -350,7 +345,7 @@ class Jobs(Part):
 
     def _track_policy(self, job: Job, before: Job | None, *, from_code: bool = False) -> Job:
         """Record which parts of a new revision's approval policy an operator has chosen, and store the job."""
-        if self._legacy_anonymous():
+        if not self._context.has(Feature.AUTHORS):
             return job
         by, notify = self._context.by, notify_of(job.spec)
         by_operator = by is not None and by.role >= Role.OPERATOR and not from_code
@@ -410,7 +405,7 @@ class Jobs(Part):
         """
         wall_ms, at_ms = self._context.stamp.wall_ms, spec.schedule.at_ms
         just_passed = 0 < at_ms <= wall_ms <= at_ms + spec.catch_up_window_ms
-        if just_passed and not self._legacy_drops_late_one_shots() and not self._was_due_at(job, at_ms):
+        if just_passed and self._context.has(Feature.JOB_POLICIES) and not self._was_due_at(job, at_ms):
             return at_ms - 1
         return max(0 if job is None else job.settled_ms, wall_ms)
 
@@ -600,7 +595,7 @@ class Jobs(Part):
         if job is not None:
             total: int = getattr(job, outcome)
             job = replace(job, **{outcome: max(0, total + count)})
-            if outcome == "succeeded" and count > 0 and not self._legacy_format():
+            if outcome == "succeeded" and count > 0 and self._context.has(Feature.JOB_POLICIES):
                 job = replace(job, last_success_ms=self._context.stamp.wall_ms)
             self.table[key] = job
 
@@ -631,7 +626,7 @@ class Jobs(Part):
             actor=actor,
             reason=reason,
             rolled_back_to=rolled_back_to,
-            identity="" if self._legacy_anonymous() else identity or (by.identity if by else ""),
+            identity="" if not self._context.has(Feature.AUTHORS) else identity or (by.identity if by else ""),
             notify_trusted=bool(job.trusted_notify) and job.trusted_notify == notify_of(job.spec),
         )
         kept = (*self.revisions.get(key, ()), revision)
@@ -690,20 +685,6 @@ class Jobs(Part):
                 if used.refusal_of(rows) is None:
                     return True
         return False
-
-    # ---- older feature levels -------------------------------------------------------------------------------------
-
-    def _legacy_anonymous(self) -> bool:
-        """Return whether the state must be readable at level 2, which records no authors of revisions."""
-        return self._context.level < 3
-
-    def _legacy_format(self) -> bool:
-        """Return whether the state must be readable at level 1: no ``last_success_ms`` and no ``SAME_AS_JOB``."""
-        return self._context.level < 2
-
-    def _legacy_drops_late_one_shots(self) -> bool:
-        """Return whether the rule of level 1 applies: a one-shot job whose time has just passed never runs."""
-        return self._context.level < 2
 
 
 def job_not_found(name: str) -> Rejected:

@@ -2,10 +2,6 @@
 
 Rules
   * Idempotency keys are used outside the cluster, so they include a hash of the cluster's name and the tenant.
-
-Older feature levels
-  * A cluster gets its name at level 2 or later. Occurrences that were due up to that time keep
-    the key format of release 0.1.0, in every attempt and backfill.
 """
 
 from __future__ import annotations
@@ -20,7 +16,7 @@ from sidecar.core.coordination.records import ProgressKey
 from sidecar.core.jobs.specification import JobSpec, Retry
 from sidecar.core.jobs.waits import ApprovalRequest, Wait
 from sidecar.core.kernel.costs import NOTHING, Cost
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 
 TIMELINE_MAX, TIMELINE_HEAD_KEPT = 64, 8
@@ -85,7 +81,7 @@ class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, 
     cause: str = ""
     actor: str = ""
     reason: str = ""
-    identity: Annotated[str, Since(3)] = ""  # authenticated, unlike ``actor``
+    identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``actor``
 
 
 class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -126,67 +122,67 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     shadow: bool = False
     steps: tuple[TimelineEntry, ...] = ()
     # The number of attempts that ended because their worker was stopped or lost.
-    disturbed: Annotated[int, Since(2)] = 0
+    disturbed: Annotated[int, Since(Feature.LOST_WORKERS)] = 0
     # True while the occurrence briefly waits for the job's previous run to report its end. If no report arrives, the
     # two overlap, and the overlap policy skips this occurrence.
-    awaits_report: Annotated[bool, Since(2)] = False
+    awaits_report: Annotated[bool, Since(Feature.OVERLAP_WAITS)] = False
     # True if the occurrence was triggered manually while the job was paused.
-    despite_pause: Annotated[bool, Since(2)] = False
+    despite_pause: Annotated[bool, Since(Feature.JOB_POLICIES)] = False
     # The number of attempts that ended with a deferral.
-    postponed: Annotated[int, Since(2)] = 0
+    postponed: Annotated[int, Since(Feature.DEFERRALS)] = 0
     # The W3C trace context of the caller that triggered the occurrence.
-    traceparent: Annotated[str, Since(2)] = ""
+    traceparent: Annotated[str, Since(Feature.TRACING)] = ""
     # True if an attempt has built the keys of its effects as "<idempotency key>/<suffix>", as 0.1.0 clients do. All
     # later attempts must use the same format.
-    slash_keys: Annotated[bool, Since(2)] = False
+    slash_keys: Annotated[bool, Since(Feature.UNIQUE_KEYS)] = False
     # The total cost that the finished attempts have reported.
-    cost: Annotated[Cost, Since(2)] = NOTHING
-    approved_revision: Annotated[int, Since(2)] = 0
+    cost: Annotated[Cost, Since(Feature.BUDGETS)] = NOTHING
+    approved_revision: Annotated[int, Since(Feature.APPROVALS)] = 0
     # ``wait`` is set while the occurrence waits for an approval or a budget (gates.py). ``waited`` records that there
     # was such a wait, and stays true until the next attempt starts.
-    wait: Annotated[Wait | None, Since(2)] = None
-    waited: Annotated[bool, Since(2)] = False
+    wait: Annotated[Wait | None, Since(Feature.BUDGETS)] = None
+    waited: Annotated[bool, Since(Feature.BUDGETS)] = False
     # ``needed`` is the smallest amount that the next attempt needs from its budgets. ``may_exceed`` lists the budgets
     # that an approver has allowed that attempt to exceed.
-    needed: Annotated[Cost, Since(2)] = NOTHING
-    may_exceed: Annotated[tuple[Key, ...], Since(2)] = ()
+    needed: Annotated[Cost, Since(Feature.BUDGETS)] = NOTHING
+    may_exceed: Annotated[tuple[Key, ...], Since(Feature.BUDGETS)] = ()
     # The number of attempts that ended with an effect in doubt.
-    doubted: Annotated[int, Since(3)] = 0
+    doubted: Annotated[int, Since(Feature.EFFECTS)] = 0
     # If the occurrence was cancelled while the outcome of one of its effects was unknown, the reason for the
     # cancellation. The occurrence ends as cancelled once all such effects are resolved.
-    cancelled_for: Annotated[str, Since(3)] = ""
+    cancelled_for: Annotated[str, Since(Feature.EFFECTS)] = ""
     # True while the occurrence waits for a client newer than 0.1.0. Its previous attempts used a key format that 0.1.0
     # clients cannot produce (see "plain keys" in runs.py).
-    needs_plain_keys: Annotated[bool, Since(3)] = False
+    needs_plain_keys: Annotated[bool, Since(Feature.STABLE_KEYS)] = False
     # The value of ``disturbed`` when the occurrence last reached a new step or effect. The difference between the two
     # is the number of workers that the occurrence has lost without making progress.
-    disturbed_before_progress: Annotated[int, Since(3)] = 0
+    disturbed_before_progress: Annotated[int, Since(Feature.EFFECTS)] = 0
     # True while a pending occurrence waits for a pause or a drain to end. It has no starting deadline meanwhile.
-    parked: Annotated[bool, Since(3)] = False
+    parked: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
     # True if the occurrence has ended and still has the payload and the checkpoint that a retry needs.
-    resumable: Annotated[bool, Since(3)] = False
+    resumable: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
     # How often a command has retried the ended occurrence (retries.py). Each such retry grants ``attempts_max`` new
     # attempts, so ``attempts_before_retry`` stores how many attempts were used before the latest retry.
-    retries: Annotated[int, Since(3)] = 0
-    attempts_before_retry: Annotated[int, Since(3)] = 0
+    retries: Annotated[int, Since(Feature.ACCEPTED_WORK)] = 0
+    attempts_before_retry: Annotated[int, Since(Feature.ACCEPTED_WORK)] = 0
     # True if an operator has stated that the occurrence did nothing between a backup and its restore.
-    nothing_since_backup: Annotated[bool, Since(3)] = False
+    nothing_since_backup: Annotated[bool, Since(Feature.SAFE_RESTORE)] = False
     # True if the job was a one-shot job when the occurrence was created. Such an occurrence is queued instead of
     # skipped, even if the job later gets a recurring schedule ("Accepted work" in occurrences.py).
-    one_shot: Annotated[bool, Since(3)] = False
+    one_shot: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
     # The amount that lost attempts may have spent without reporting it. It counts against the job's cap (run_caps.py).
-    lost_allowance: Annotated[Cost, Since(3)] = NOTHING
+    lost_allowance: Annotated[Cost, Since(Feature.RUN_CAPS)] = NOTHING
     # The number of deferrals since the occurrence last made progress (deferrals.py).
-    deferrals_in_a_row: Annotated[int, Since(3)] = 0
+    deferrals_in_a_row: Annotated[int, Since(Feature.DEFERRAL_BACKOFF)] = 0
     # The authenticated author of a trigger or a backfill, and whether that author is an operator.
-    triggered_by: Annotated[str, Since(3)] = ""
-    by_operator: Annotated[bool, Since(3)] = False
+    triggered_by: Annotated[str, Since(Feature.AUTHORS)] = ""
+    by_operator: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
     # True if the worker of a finished attempt has reported a cost. Unlike ``cost``, it ignores corrections.
-    reports_costs: Annotated[bool, Since(3)] = False
+    reports_costs: Annotated[bool, Since(Feature.COST_LEDGER)] = False
     # The revision at which ``checkpoint`` got its content.
-    checkpoint_revision: Annotated[int, Since(4)] = 0
+    checkpoint_revision: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
     # True while the occurrence waits for a client that follows its recorded path ("Older clients" in runs.py).
-    needs_paths: Annotated[bool, Since(4)] = False
+    needs_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
 
     @property
     def needs_newer_client(self) -> bool:

@@ -11,9 +11,6 @@ Rules
     Their rows stay, but an occurrence without its payload and checkpoint can no longer be retried.
   * The outcome of a run can always be stored.
   * The steps and effects of an occurrence are kept until it has succeeded or left the history.
-
-Older feature levels
-  * At level 1, ``history_count`` covers all outcomes together, eviction ignores tenants, and results are not dropped.
 """
 
 from __future__ import annotations
@@ -42,6 +39,7 @@ from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.deadlines import Deadlines
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Reason, Rejected
@@ -479,7 +477,7 @@ class OccurrenceTable(Part, ABC):
 
     def _legacy_history(self) -> bool:
         """Return whether history is trimmed and evicted by the rules of level 1."""
-        return self._context.level < 2
+        return not self._context.has(Feature.HISTORY_BY_OUTCOME)
 
     def _legacy_trim(self, index: JobIndex, history_count: int) -> None:
         """Keep at most ``history_count`` history rows of the job, whatever their outcomes."""

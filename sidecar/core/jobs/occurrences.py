@@ -37,13 +37,6 @@ Accepted work
   * The occurrence of a one-shot job stays accepted work if the job's schedule changes. It is created even if the table
     is full, unless the job already has an unfinished one-shot occurrence.
   * An occurrence that ends without success keeps its payload and checkpoint, so that it can be retried (retries.py).
-
-Older feature levels
-  * Below level 3, there is no accepted work. Only a trigger with a payload gets the longest starting deadline. After
-    the upgrade to level 3, the rules for accepted work also apply to occurrences that were already queued.
-  * Below level 3, the services check the right to override a pause, and no audit row records the override.
-  * At level 1 there are no deferrals, a trigger with a payload follows the overlap policy and the job's starting
-    deadline, and an overlapping occurrence is skipped immediately.
 """
 
 from __future__ import annotations
@@ -93,6 +86,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers
 from sidecar.core.kernel.results import Backfilled, Done, OccurrenceCreated, PauseOverridden, Rejected
@@ -113,7 +107,7 @@ NOT_NOW_SPREAD_MAX_MS = 60_000
 # How many of a job's latest occurrences ``is_overtaken`` searches.
 OVERTAKING_SEARCH_MAX = 100
 
-IDENTITY = Value(11, ClusterName, ClusterName(), since=2)
+IDENTITY = Value(11, ClusterName, ClusterName(), since=Feature.UNIQUE_KEYS)
 
 
 class OccurrenceCallbacks(Protocol):
@@ -217,7 +211,7 @@ class Occurrences(OccurrenceTable):
         by, refusal = self._context.by, None
         if command.payload is not None:
             refusal = protection.check_action(job.name, job.spec, "trigger it with a payload", by)
-        overrides = command.despite_pause and not self._legacy_unchecked_override()
+        overrides = command.despite_pause and self._context.has(Feature.OPERATOR_RIGHTS)
         if overrides and by is not None:
             refusal = refusal or self._switches.check_override(job.tenant, job.name, by, for_fleet=command.for_fleet)
         refusal = refusal or self._reserve(command.tenant, 1, len(command.payload or b""))
@@ -309,7 +303,7 @@ class Occurrences(OccurrenceTable):
             self._miss(job, due_ms, due_ms, 1, NO_ROOM)
             return
         row = self._new_row(job, due_ms, sequence, origin, payload, actor, reason)
-        if not scheduled and (by := self._context.by) is not None and self._context.level >= 3:
+        if not scheduled and (by := self._context.by) is not None and self._context.has(Feature.AUTHORS):
             row = replace(row, triggered_by=by.identity, by_operator=by.role >= Role.OPERATOR)
         if traceparent:
             row = replace(row, traceparent=traceparent)
@@ -389,13 +383,15 @@ class Occurrences(OccurrenceTable):
 
         No later occurrence replaces such work.
         """
-        if self._legacy_drops_accepted():
+        if not self._context.has(Feature.ACCEPTED_WORK):
             return False
         return row.origin in (Origin.TRIGGER, Origin.BACKFILL) or row.retries > 0 or row.one_shot
 
     def _is_one_shot(self, job: Job, due_ms: int) -> bool:
         schedule = job.spec.schedule
-        return schedule.kind is ScheduleKind.ONCE and schedule.at_ms == due_ms and not self._legacy_drops_accepted()
+        return (
+            schedule.kind is ScheduleKind.ONCE and schedule.at_ms == due_ms and self._context.has(Feature.ACCEPTED_WORK)
+        )
 
     def _may_exceed_capacity(self, job: Job, due_ms: int) -> bool:
         """Return whether an occurrence for this due time may be created although the table is full.
@@ -417,7 +413,7 @@ class Occurrences(OccurrenceTable):
         return switch is not None and not (row.despite_pause and switch.mode is SwitchMode.PAUSE)
 
     def _is_payload_trigger(self, origin: Origin, payload: bytes | None) -> bool:
-        return origin is Origin.TRIGGER and payload is not None and not self._legacy_overlap()
+        return origin is Origin.TRIGGER and payload is not None and self._context.has(Feature.OVERLAP_WAITS)
 
     def _why_overlap_skips(self, job: Job, row: Occurrence) -> str:
         """Return the reason why the overlap policy skips the new occurrence, or "" if the occurrence may be queued."""
@@ -437,7 +433,11 @@ class Occurrences(OccurrenceTable):
 
         It waits if it overlaps with only one run, because that run may have ended and its report may be in flight.
         """
-        if self._legacy_overlap() or job.spec.overlap is not Overlap.SKIP or origin is not Origin.SCHEDULE:
+        if (
+            not self._context.has(Feature.OVERLAP_WAITS)
+            or job.spec.overlap is not Overlap.SKIP
+            or origin is not Origin.SCHEDULE
+        ):
             return False
         index = self.by_job[(job.tenant, job.name)]
         return len(index.unfinished) == index.running == 1
@@ -457,7 +457,12 @@ class Occurrences(OccurrenceTable):
         """Return whether this occurrence blocks a later scheduled occurrence that is already due."""
         job = self._jobs.table.get((row.tenant, row.job))
         recurring = not (row.sequence or self.is_accepted(row))
-        if self._legacy_overlap() or not recurring or job is None or job.spec.overlap is not Overlap.SKIP:
+        if (
+            not self._context.has(Feature.OVERLAP_WAITS)
+            or not recurring
+            or job is None
+            or job.spec.overlap is not Overlap.SKIP
+        ):
             return False
         later = self.by_job[(row.tenant, row.job)].order
         return any(
@@ -601,7 +606,7 @@ class Occurrences(OccurrenceTable):
         job = self._jobs.table.get(key)
         age_ms = ORPHAN_AGE_MS if job is None else history_age_ms(job.spec)
         unknown = state is OccurrenceState.UNKNOWN
-        resumable = not (unknown or state is OccurrenceState.SUCCEEDED or self._legacy_drops_accepted())
+        resumable = not (unknown or state is OccurrenceState.SUCCEEDED or not self._context.has(Feature.ACCEPTED_WORK))
         ended = replace(
             row,
             state=state,
@@ -774,7 +779,7 @@ class Occurrences(OccurrenceTable):
                 self.end(row, OccurrenceState.CANCELLED, switch.why)
                 cancelled += 1
         self._switches.count_suppressed(switch.switch, skipped)
-        if kill and not self._legacy_drops_accepted():
+        if kill and self._context.has(Feature.ACCEPTED_WORK):
             self._switches.count_cancelled(switch.switch, skipped + cancelled)
         self.changed[key] = None
 
@@ -846,20 +851,6 @@ class Occurrences(OccurrenceTable):
             for row in self.unfinished(key):
                 if self.is_accepted(row) and row.question is None:
                     self.put(replace(row, start_by_ms=start_by_ms, awaits_report=False))
-
-    def _legacy_drops_accepted(self) -> bool:
-        """Return whether the rule below level 3 applies: there is no accepted work.
-
-        Triggers, backfills and one-shot jobs are then treated like recurring occurrences, and cannot be retried.
-        """
-        return self._context.level < 3
-
-    def _legacy_unchecked_override(self) -> bool:
-        return self._context.level < 3
-
-    def _legacy_overlap(self) -> bool:
-        """Return whether the overlap policy applies as at level 1: immediately, and also to triggers with a payload."""
-        return self._context.level < 2
 
 
 def _switch_at(ended: Iterable[Switch], job: Job, due_ms: int) -> Switch | None:

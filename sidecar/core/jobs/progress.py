@@ -15,10 +15,6 @@ Rules
   * An interrupted run can still store a step, because the result has already been paid for.
   * After a restore, an effect may have happened although the backup does not record it as done. Such an effect is put
     in doubt when a run begins it (restored.py).
-
-Older feature levels
-  * Below level 3 there are no steps, and records are not linked to occurrences.
-  * Below level 4, effects have no placement.
 """
 
 from __future__ import annotations
@@ -35,6 +31,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs import Run, Runs
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import BeginOutcome, Done, RecordBegun, Rejected
 
@@ -54,7 +51,7 @@ class Progress(Part):
     def begin_record(self, command: BeginRecord) -> RecordBegun | Rejected:
         before = self._records.find(command.tenant, command.key)
         begun = self._records.begin(command)
-        if isinstance(begun, Rejected) or self._legacy_has_no_effects():
+        if isinstance(begun, Rejected) or not self._context.has(Feature.EFFECTS):
             return begun
         run = self._runs.owner_of_key(command.session, command.key)
         if run is None:
@@ -115,9 +112,3 @@ class Progress(Part):
         if is_new and refusal is None:
             self._runs.note_progress(run)
         return refusal or Done(revision=self._context.revision)
-
-    # ---- older feature levels -------------------------------------------------------------------------------------
-
-    def _legacy_has_no_effects(self) -> bool:
-        """Return whether the rule below level 3 applies: records are not linked to occurrences."""
-        return self._context.level < 3

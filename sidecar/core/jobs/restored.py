@@ -17,12 +17,6 @@ Rules
     the backup.
   * All sessions end. If there are jobs, the fleet is paused until an operator resumes it. If the fleet was killed, the
     kill stays active instead, and no longer expires.
-
-Older feature levels
-  * Below level 3, a cluster has no identity.
-  * Below level 3, the lease of a session that is overdue at the restore can go to a waiter whose session ends next.
-  * Below level 3, a restore skips queued triggers, backfills and one-shots. Unrecorded effects are not in doubt.
-  * Below level 3, a restore does not pause a fleet that is drained or killed. The drain or kill expires as planned.
 """
 
 from __future__ import annotations
@@ -32,6 +26,7 @@ import msgspec
 from sidecar.core.jobs.commands import IdentifyCluster
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done
 from sidecar.core.kernel.snapshot import Saved, Value
@@ -53,10 +48,10 @@ class Restored(msgspec.Struct, frozen=True, array_like=True):
     first_token: int = 0
 
 
-MARK = Value(12, Restored, Restored(), since=2)
+MARK = Value(12, Restored, Restored(), since=Feature.BACKUPS)
 # The wall time and the cluster time of the last restore, or zeros if this cluster was not restored.
-RESTORED_AT = Value[tuple[int, int]](14, tuple[int, int], (0, 0), since=3)
-CLUSTER_IDENTITY = Value(15, str, "", since=3)
+RESTORED_AT = Value[tuple[int, int]](14, tuple[int, int], (0, 0), since=Feature.SAFE_RESTORE)
+CLUSTER_IDENTITY = Value(15, str, "", since=Feature.SAFE_RESTORE)
 
 
 class Restoration(Part):

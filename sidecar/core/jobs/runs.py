@@ -48,14 +48,6 @@ Older clients
     then held.
   * Likewise, an occurrence with a recorded path (progress.py) goes only to a session that has declared that it follows
     paths. This also applies to sessions that poll.
-
-Older feature levels
-  * Below level 4, a checkpoint has no revision, and a success does not count the effects that are not done.
-  * Below level 3, a deferred at-most-once run starts again unless a budget stopped it midway. An occurrence switches to
-    slash keys whenever it is assigned to an old client. The timeline records a stopped worker's attempt as "failed".
-  * At level 1, disturbed attempts count against ``attempts_max``, runs are not marked as delivered, a timeout is
-    retried even if the next occurrence is due, and an unacknowledged interrupt never holds the occurrence. There are no
-    deferrals, approvals or budgets.
 """
 
 from __future__ import annotations
@@ -116,7 +108,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, AllowanceChange, Cost
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.field_bounds import OUTCOME, RETRY_AFTER_MAX_MS
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
 from sidecar.core.kernel.results import AllowanceExtended, Done, Reason, Rejected, RunClaimed, RunFailed
@@ -154,8 +146,8 @@ class Worker(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     jobs: tuple[str, ...]
     slots: int
     assigned: int = 0
-    plain_keys: Annotated[bool, Since(2)] = False
-    follows_paths: Annotated[bool, Since(4)] = False
+    plain_keys: Annotated[bool, Since(Feature.UNIQUE_KEYS)] = False
+    follows_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -184,14 +176,14 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     interrupt_switch: str = ""
     interrupted_ms: int = 0
     # True until an at-most-once run is sent to its holder. Before that, the work cannot have started.
-    undelivered: Annotated[bool, Since(2)] = False
+    undelivered: Annotated[bool, Since(Feature.LOST_WORKERS)] = False
     # The names of the shared limits that the run counts against.
-    limits: Annotated[tuple[str, ...], Since(2)] = ()
-    share: Annotated[Allowance, Since(2)] = NO_ALLOWANCE
+    limits: Annotated[tuple[str, ...], Since(Feature.SHARED_LIMITS)] = ()
+    share: Annotated[Allowance, Since(Feature.BUDGETS)] = NO_ALLOWANCE
     # True if the run skipped an effect because it was in doubt, and the doubt has since been resolved. Another attempt
     # must then follow.
-    skipped_effect: Annotated[bool, Since(3)] = False
-    change: Annotated[AllowanceChange, Since(3)] = AllowanceChange()
+    skipped_effect: Annotated[bool, Since(Feature.EFFECTS)] = False
+    change: Annotated[AllowanceChange, Since(Feature.LIVE_BUDGETS)] = AllowanceChange()
 
     @property
     def allowance(self) -> Cost:
@@ -352,18 +344,18 @@ class Runs(Part):
         self._occurrences.put(replace(row, start_by_ms=self._context.now_ms + job.spec.starting_deadline_ms))
 
     def _began_with_plain_keys(self, row: Occurrence) -> bool:
-        if self._legacy_may_change_key_format() or "/" in self._occurrences.key_of(row):
+        if not self._context.has(Feature.STABLE_KEYS) or "/" in self._occurrences.key_of(row):
             return False
         begun = [each for each in self._occurrences.sharing_progress(progress_key(row)) if each.attempt]
         return bool(begun) and not any(each.slash_keys for each in begun)
 
     def _uses_slash_keys(self, row: Occurrence, session: Session, *, claimed: bool) -> bool:
         """Return whether the new attempt must build its effect keys as "<idempotency key>/<suffix>", like 0.1.0."""
-        if row.slash_keys or self._legacy_ignores_key_format() or not self._slash_workers:
+        if row.slash_keys or not self._context.has(Feature.UNIQUE_KEYS) or not self._slash_workers:
             return row.slash_keys
         if not claimed and session.session in self._slash_workers:
             return True
-        if self._legacy_may_change_key_format() or self._began_with_plain_keys(row):
+        if not self._context.has(Feature.STABLE_KEYS) or self._began_with_plain_keys(row):
             return False
         groups = self._assignment.groups.serving(row.tenant, row.job)
         return any(member in self._slash_workers for group in groups for member in group.members)
@@ -461,7 +453,9 @@ class Runs(Part):
             deadline_ms=context.now_ms + job.spec.timeout_ms,
             timeout_ms=job.spec.timeout_ms,
             claimed=claimed,
-            undelivered=not claimed and job.spec.delivery is Delivery.AT_MOST_ONCE and not self._legacy_holder_loss(),
+            undelivered=not claimed
+            and job.spec.delivery is Delivery.AT_MOST_ONCE
+            and self._context.has(Feature.LOST_WORKERS),
             limits=needed_limits(job),
             share=share,
         )
@@ -502,7 +496,9 @@ class Runs(Part):
             return refusal
         updated = self._occurrences.with_timeline_entry(row, "checkpointed", run=run.run, session=run.session)
         in_a_row = row.deferrals_in_a_row if command.state == row.checkpoint else 0
-        if self._context.level >= 4 and (command.state != row.checkpoint or not row.checkpoint_revision):
+        if self._context.has(Feature.RECORDED_PATHS) and (
+            command.state != row.checkpoint or not row.checkpoint_revision
+        ):
             updated = replace(updated, checkpoint_revision=self._context.revision + 1)
         self._occurrences.put(replace(updated, checkpoint=command.state, deferrals_in_a_row=in_a_row))
         return Done(revision=self._emit(Kind.RUN_CHECKPOINTED, run))
@@ -572,7 +568,7 @@ class Runs(Part):
         return Done(revision=revision)
 
     def _count_not_done(self, run: Run) -> int:
-        effects = self._records.effects(progress_key(run)) if self._context.level >= 4 else ()
+        effects = self._records.effects(progress_key(run)) if self._context.has(Feature.RECORDED_PATHS) else ()
         left = (each.effect for each in effects if each.state in (RecordState.RETRYABLE, RecordState.FAILED))
         # A hold that was never tried does not count. The handler may have made that call with other arguments.
         return sum(effect is not None and not effect.placement.stands_for for effect in left)
@@ -592,7 +588,7 @@ class Runs(Part):
         if over_cap := command.not_now and run.share.cap_reached:
             command = replace(command, not_now=False, worker_stopped=False)
         begun_once = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
-        if begun_once and (command.not_now or command.worker_stopped) and not self._legacy_at_most_once():
+        if begun_once and (command.not_now or command.worker_stopped) and self._context.has(Feature.STOPPED_RUNS):
             self._end_at_most_once(run, job, command)
             return self._failure_result(run)
         if command.not_now and not row.despite_pause and not self._legacy_fails_deferral(command, begun_once):
@@ -612,7 +608,7 @@ class Runs(Part):
         else:
             wait_ms = _wait_after_disturbance(row, job) if command.worker_stopped else backoff_ms(job.spec.retry, row)
             wait_ms = max(wait_ms, min(command.retry_after_ms, RETRY_AFTER_MAX_MS))
-            cause = "stopped" if command.worker_stopped and self._context.level >= 3 else "failed"
+            cause = "stopped" if command.worker_stopped and self._context.has(Feature.STOPPED_RUNS) else "failed"
             self._retry(row, run, cause, wait_ms, error=command.error)
         return self._failure_result(run)
 
@@ -823,7 +819,7 @@ class Runs(Part):
     def _lose(self, run: Run) -> None:
         self._end(run, "lost", acknowledged=False)
         row, job = self._occurrence(run), self._jobs.table[(run.tenant, run.job)]
-        if not self._legacy_holder_loss():
+        if self._context.has(Feature.LOST_WORKERS):
             row = _count_disturbed(row)
         policy = job.spec.on_holder_loss
         if run.undelivered and row.disturbed_in_a_row < DISTURBED_MAX:
@@ -902,7 +898,7 @@ class Runs(Part):
             held=not acknowledged
             and job is not None
             and _holds_unknown_outcome(job)
-            and not self._legacy_holder_loss(),
+            and self._context.has(Feature.LOST_WORKERS),
         )
 
     def _retry(self, row: Occurrence, run: Run, cause: str, wait_ms: int, *, error: str = "") -> None:
@@ -1075,34 +1071,12 @@ class Runs(Part):
             run=run.run,
         )
 
-    # ---- older feature levels -------------------------------------------------------------------------------------
-
-    def _legacy_holder_loss(self) -> bool:
-        """Return whether lost holders are handled as at level 1.
-
-        A lost attempt then counts against ``attempts_max``, delivery is not recorded, and an unacknowledged interrupt
-        does not hold the occurrence.
-        """
-        return self._context.level < 2
-
-    def _legacy_ignores_key_format(self) -> bool:
-        """Return whether the cluster's feature level is too low for occurrences to record ``slash_keys``."""
-        return self._context.level < 2
-
-    def _legacy_may_change_key_format(self) -> bool:
-        """Return whether the rule below level 3 applies: a retry may switch to the key format of 0.1.0 clients."""
-        return self._context.level < 3
-
-    def _legacy_at_most_once(self) -> bool:
-        """Return whether an at-most-once run that stops midway is retried or failed, instead of ending as UNKNOWN."""
-        return self._context.level < 3
-
     def _legacy_fails_deferral(self, command: FailRun, begun_once: bool) -> bool:
         """Return whether a deferral counts as a failure under the rules of an older feature level.
 
         Below level 3, that is the case if a budget stopped an at-most-once run midway.
         """
-        return self._legacy_at_most_once() and begun_once and bool(command.needed)
+        return not self._context.has(Feature.STOPPED_RUNS) and begun_once and bool(command.needed)
 
 
 AnyKey = TypeVar("AnyKey")

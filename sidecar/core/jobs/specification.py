@@ -5,9 +5,6 @@ differs between machines. The leader computes due times (scheduling/), and the l
 
 Like commands, these structs are written to the log and to snapshots. An enum value is never reused, and a field is
 never moved or removed. A new field goes last and has a default.
-
-Older feature levels
-  * At level 1, ``history_count`` limits a job's finished occurrences in total, not per outcome.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 
 TEXT_BYTES_MAX = 256  # for the owner, the time zone and the cron expression
 URL_BYTES_MAX = 1_024
@@ -90,9 +87,9 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     end_ms: int = 0
     # Dates and windows in which nothing is due, in the schedule's zone: "2026-12-25", "12-25" for each year, or
     # "2026-12-24 18:00/2026-12-27 06:00".
-    exclude: Annotated[tuple[str, ...], Since(2)] = ()
+    exclude: Annotated[tuple[str, ...], Since(Feature.JOB_POLICIES)] = ()
     # For ONCE, a delay relative to when the job is applied. Applying converts it to at_ms and resets it to -1.
-    after_ms: Annotated[int, Since(2)] = -1
+    after_ms: Annotated[int, Since(Feature.JOB_POLICIES)] = -1
 
 
 @unique
@@ -223,28 +220,28 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     history_age_ms: int = 30 * 86_400_000
     description: str = ""
     # Pause the job after this many consecutive failed occurrences. 0 never pauses it.
-    pause_after_failures: Annotated[int, Since(2)] = 0
+    pause_after_failures: Annotated[int, Since(Feature.JOB_POLICIES)] = 0
     # Delete the job once it will never be due again and its history has expired.
-    remove_when_over: Annotated[bool, Since(2)] = False
+    remove_when_over: Annotated[bool, Since(Feature.JOB_POLICIES)] = False
     # The deadline for an occurrence to succeed: either a time of day in the schedule's zone ("06:00"), or a duration
     # after the due time.
-    expected_by: Annotated[str, Since(2)] = ""
-    expected_within_ms: Annotated[int, Since(2)] = 0
+    expected_by: Annotated[str, Since(Feature.WEBHOOKS)] = ""
+    expected_within_ms: Annotated[int, Since(Feature.WEBHOOKS)] = 0
     # Names of shared limits that a run needs, see shared_limits.py.
-    limits: Annotated[tuple[str, ...], Since(2)] = ()
-    on_failure: Annotated[str, Since(2)] = ""
-    on_missed: Annotated[str, Since(2)] = ""
-    on_recovery: Annotated[str, Since(2)] = ""
-    budget: Annotated[str, Since(2)] = ""
-    estimated_tokens: Annotated[int, Since(2)] = 0
-    approval: Annotated[Approval | None, Since(2)] = None
+    limits: Annotated[tuple[str, ...], Since(Feature.SHARED_LIMITS)] = ()
+    on_failure: Annotated[str, Since(Feature.WEBHOOKS)] = ""
+    on_missed: Annotated[str, Since(Feature.WEBHOOKS)] = ""
+    on_recovery: Annotated[str, Since(Feature.WEBHOOKS)] = ""
+    budget: Annotated[str, Since(Feature.BUDGETS)] = ""
+    estimated_tokens: Annotated[int, Since(Feature.BUDGETS)] = 0
+    approval: Annotated[Approval | None, Since(Feature.APPROVALS)] = None
     # The job's runs reserve nothing, and start under an exhausted budget (estimates.py).
-    free: Annotated[bool, Since(3)] = False
+    free: Annotated[bool, Since(Feature.COST_LEDGER)] = False
     # The most that one occurrence may cost, or 0 for no cap (run_caps.py).
-    max_cost_micros: Annotated[int, Since(3)] = 0
-    max_tokens: Annotated[int, Since(3)] = 0
+    max_cost_micros: Annotated[int, Since(Feature.RUN_CAPS)] = 0
+    max_tokens: Annotated[int, Since(Feature.RUN_CAPS)] = 0
     # Only an operator can change, delete or stop the job (protection.py).
-    protected: Annotated[bool, Since(3)] = False
+    protected: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
 
     @property
     def hooks(self) -> WebhookTargets:

@@ -20,6 +20,7 @@ from sidecar.core.coordination.requests import fingerprint_of
 from sidecar.core.jobs.commands import DefineJob, DeleteJob
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Reason, Rejected
@@ -37,7 +38,7 @@ class Tombstone(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     reason: str
 
 
-TOMBSTONES = Table(30, list[Tombstone], since=3)
+TOMBSTONES = Table(30, list[Tombstone], since=Feature.TOMBSTONES)
 
 
 class Tombstones(Part):

@@ -19,7 +19,7 @@ import msgspec
 
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.field_bounds import Actor, Bound, Info, Why
-from sidecar.core.kernel.levels import LEVEL, Becomes, Since
+from sidecar.core.kernel.levels import LEVEL, Becomes, Feature, Since
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -55,10 +55,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # The most occurrences of all jobs, including finished ones. At this limit, new ones are recorded as missed.
     occurrences_max: int = 500_000
     # The most runs that the whole fleet may start in any one second. A node can apply about 2,000.
-    starts_per_second_max: Annotated[int, Becomes(3, 2_000)] = 200
+    starts_per_second_max: Annotated[int, Becomes(Feature.FASTER_STARTS, 2_000)] = 200
     switches_max: int = 10_000
     # The total size of the results, keys and names of all stored steps.
-    step_bytes_max: Annotated[int, Since(3)] = 64 * 1024 * 1024
+    step_bytes_max: Annotated[int, Since(Feature.EFFECTS)] = 64 * 1024 * 1024
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):

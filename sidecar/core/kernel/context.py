@@ -14,6 +14,7 @@ from sidecar.core.kernel.commands import Limits, Stamp
 from sidecar.core.kernel.event_history import EventHistory
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.identity import Author
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.core.kernel.snapshot import FEATURE, Saved, Stored, Value
 
@@ -72,10 +73,14 @@ class Context:
         """The cluster's feature level, which selects the rules that apply."""
         return self.feature.level
 
+    def has(self, feature: Feature) -> bool:
+        """Return whether the cluster's level includes a feature. Without it, an older rule applies (legacy/)."""
+        return self.feature.level >= feature
+
     @property
     def caller_identity(self) -> str:
-        """The authenticated identity to store beside the current command's actor. Empty below level 3."""
-        return self.by.identity if self.by is not None and self.level >= 3 else ""
+        """The authenticated identity to store beside the current command's actor."""
+        return self.by.identity if self.by is not None and self.has(Feature.AUTHORS) else ""
 
     def move_to(self, stamp: Stamp) -> None:
         """Advance the time to ``stamp``. Cluster time never moves back, even for an older stamp."""
@@ -128,7 +133,7 @@ class Context:
 
     @property
     def _keeps_older_events(self) -> bool:
-        return self.feature.level >= 3
+        return self.has(Feature.TENANT_ISOLATION)
 
 
 def reject_at_capacity(reason: Reason, what: str, limit_name: str, limit: int) -> Rejected:

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import msgspec
 
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 
 AMOUNT_MAX = 10**15
@@ -68,10 +68,11 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     budgets: tuple[Key, ...] = ()
     granted: Cost = NOTHING
     spent: Cost = NOTHING
-    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    # The part of ``spent`` that may not have been billed.
+    in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
     # The most that the job's own cap lets the run spend, and whether it denied the last extension (run_caps.py).
-    cap: Annotated[Cost, Since(3)] = UNCAPPED
-    cap_reached: Annotated[bool, Since(3)] = False
+    cap: Annotated[Cost, Since(Feature.RUN_CAPS)] = UNCAPPED
+    cap_reached: Annotated[bool, Since(Feature.RUN_CAPS)] = False
 
     @property
     def held(self) -> Cost:

@@ -9,9 +9,6 @@ Rules
     most events are evicted.
   * The last evicted revision of each tenant is stored. ``first_revision_of`` therefore tells exactly from where a
     tenant's history is complete.
-
-Older feature levels
-  * Below level 3, only the recent events are retained (``keeps_older``).
 """
 
 from __future__ import annotations
@@ -26,6 +23,7 @@ from operator import attrgetter
 import msgspec
 
 from sidecar.core.kernel.events import Event
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.snapshot import Saved, Stored, Table, Value
 
 # Events are deleted from the recent list only once this many have accumulated, because deleting from the front of a
@@ -46,7 +44,7 @@ class OlderEvents(msgspec.Struct, frozen=True, array_like=True):
 
 
 EVENTS = Table(7, list[Event])
-OLDER = Value(16, OlderEvents, OlderEvents(), since=3)
+OLDER = Value(16, OlderEvents, OlderEvents(), since=Feature.TENANT_ISOLATION)
 
 
 class EventHistory:

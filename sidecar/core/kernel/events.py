@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 
 
 @unique
@@ -69,4 +69,4 @@ class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sequence: int = 0  # the occurrence's sequence number; for JOB_APPLIED, the job's revision
     run: str = ""
     count: int = 0
-    identity: Annotated[str, Since(3)] = ""  # authenticated, unlike ``actor``
+    identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``actor``

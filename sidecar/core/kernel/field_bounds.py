@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
+from sidecar.core.kernel.levels import Feature
+
 TTL_MIN_MS, TTL_MAX_MS, TTL_DEFAULT_MS = 500, 3_600_000, 15_000
 DISCONNECT_GRACE_DEFAULT_MS = 1_000
 LOCK_DELAY_MAX_MS = 3_600_000
@@ -86,8 +88,9 @@ Fingerprint = Annotated[bytes, Bound(0, FINGERPRINT_BYTES_MAX)]
 # The size limit of a result or checkpoint. It is enough for a conversation that fills a model's context window, and
 # still fits into one log entry.
 KEPT_BYTES_MAX = 900_000
-RESULT = Bound(0, 65_536, later=((2, KEPT_BYTES_MAX),))  # the result of a record
-CHECKPOINT = OUTCOME = Bound(0, 16_384, later=((2, KEPT_BYTES_MAX),))  # the checkpoint and result of a run
+RESULT = Bound(0, 65_536, later=((Feature.LARGE_RESULTS, KEPT_BYTES_MAX),))  # the result of a record
+# The checkpoint and result of a run.
+CHECKPOINT = OUTCOME = Bound(0, 16_384, later=((Feature.LARGE_RESULTS, KEPT_BYTES_MAX),))
 Payload = Annotated[bytes, RESULT]
 Checkpoint = Annotated[bytes, CHECKPOINT]
 Outcome = Annotated[bytes, OUTCOME]

@@ -5,7 +5,7 @@ Rules
     rules at the same log entry.
   * Commands, fields and tables declare the level that introduced them; the default is 1. While the cluster is below
     that level, the proposer rejects commands that need it (``required_level``), and the core applies the older rule
-    (``context.level``).
+    (``context.has``).
   * An *added field* is a field that was introduced after level 1, and is annotated with ``Since``. Added fields at the
     end of a struct are not encoded while they hold their defaults (``omit_added_defaults``). Likewise, new tables at
     the end of a snapshot are not encoded while they are empty. A value that uses no new feature therefore has the same
@@ -17,6 +17,7 @@ Rules
 from __future__ import annotations
 
 from collections.abc import Container
+from enum import IntEnum
 from functools import cache
 from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 
@@ -27,11 +28,30 @@ RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0"}
 LEVEL = max(RELEASES)
 
 
+class Feature(IntEnum):
+    """The features of each level. The value of a name is the level that introduced it.
+
+    legacy/level_N.py explains each name that level N lacks, and gives the rule that applies without it.
+    """
+
+    # Release 0.2.0
+    ACCESS_CONTROL = APPROVALS = ATOMIC_FILES = BACKUPS = BUDGETS = CODE_DEFINITIONS = 2
+    DEFERRALS = HISTORY_BY_OUTCOME = JOB_POLICIES = LARGE_RESULTS = LEASE_METADATA = LONG_RETENTION = 2
+    LOST_WORKERS = MEMBERSHIP = OVERLAP_WAITS = QUOTAS = SHARED_LIMITS = STORED_LEVEL = 2
+    SWITCH_REASONS = TRACING = UNIQUE_KEYS = WEBHOOKS = 2
+    # Release 0.3.0
+    ACCEPTED_WORK = ALERTS = AUTHORS = COST_LEDGER = DEFERRAL_BACKOFF = EFFECTS = 3
+    FASTER_STARTS = LIVE_BUDGETS = OPERATOR_RIGHTS = RUN_CAPS = SAFE_RESTORE = STABLE_KEYS = 3
+    STOPPED_RUNS = STRICT_APPROVALS = TENANT_ISOLATION = TOKEN_CREATORS = TOMBSTONES = 3
+    # Release 0.4.0
+    RECORDED_PATHS = 4
+
+
 T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Since(NamedTuple):
-    """Annotation for a field that was added to a released struct: ``retries: Annotated[int, Since(2)] = 0``."""
+    """Annotation for a field added to a released struct: ``Annotated[int, Since(Feature.QUOTAS)] = 0``."""
 
     level: int
 
@@ -39,8 +59,8 @@ class Since(NamedTuple):
 class Becomes(NamedTuple):
     """Annotation for a field whose default has changed.
 
-    ``Annotated[int, Becomes(3, 9)] = 7`` means that the default is 7 below feature level 3, and 9 from level 3 on. The
-    struct keeps the old default, because it fills the field in old log entries that lack it.
+    ``Annotated[int, Becomes(Feature.QUOTAS, 9)] = 7`` means that the default is 9 with that feature, and 7 without it.
+    The struct keeps the old default, because it fills the field in old log entries that lack it.
     """
 
     level: int

@@ -21,7 +21,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from sidecar.core.kernel.levels import LEVEL, FeatureLevel, NewerLevel, has_added_fields, omit_added_defaults
+from sidecar.core.kernel.levels import LEVEL, Feature, FeatureLevel, NewerLevel, has_added_fields, omit_added_defaults
 
 FORMAT = 2
 # Tables are encoded in chunks of this many rows, so that the encoding thread can yield to other threads in between.
@@ -54,7 +54,7 @@ class Value(Generic[T]):
 # The current state of a part: the rows of each of its tables, and the content of each of its values.
 Saved = Mapping[Table[Any] | Value[Any], Any]
 
-FEATURE = Value(8, FeatureLevel, FeatureLevel(), since=2)
+FEATURE = Value(8, FeatureLevel, FeatureLevel(), since=Feature.STORED_LEVEL)
 
 
 class Items(Generic[Key, Row]):
@@ -186,7 +186,7 @@ class Stored:
 
 
 def _format_at(level: int) -> int:
-    return FORMAT if level > 1 else 1
+    return FORMAT if level >= Feature.STORED_LEVEL else 1
 
 
 def _omit_unused(values: list[tuple[Any, Any]], tables: list[tuple[Any, Any]]) -> None:

@@ -13,6 +13,7 @@ from sidecar.core import commands
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer import Outcome
 from sidecar.services.calls import fields as check
@@ -150,7 +151,7 @@ def build_open_command(
         connection=connection,
         node=node,
         generation=generation,
-        of_operator=level >= 3 and caller.peer.access.role >= Role.OPERATOR,
+        of_operator=level >= Feature.OPERATOR_RIGHTS and caller.peer.access.role >= Role.OPERATOR,
     )
 
 

@@ -43,6 +43,7 @@ from sidecar.core.commands import DeliverRun
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.kernel import results
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Done, Reason, Rejected, SessionsRenewed
 from sidecar.proposer import Failed, Failure, Outcome
 from sidecar.services.calls import disconnects
@@ -572,7 +573,7 @@ def build_detach_command(
     unaware = not agent_knows or silent_s > SILENCE_MAX_S
     if unaware and row.disconnect_grace_ms >= row.ttl_ms:
         unaware = False  # the grace period cannot shorten this session, so a plain detach is safe
-    if unaware and level < 2:
+    if unaware and level < Feature.LOST_WORKERS:
         return None
     return commands.DetachSession(session=row.session, connection=row.connection, agent_unaware=unaware)
 

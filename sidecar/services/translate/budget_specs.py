@@ -10,6 +10,7 @@ from sidecar.core.extensions.budgets import windows
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.jobs import specification as s
 from sidecar.core.kernel.costs import AMOUNT_MAX, NOTHING, Cost, Unit
+from sidecar.core.kernel.levels import Feature
 from sidecar.scheduling import zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem
@@ -40,7 +41,7 @@ def doubt_of(request: Any, level: int) -> Cost:
         check.number(in_doubt.usd_micros, "in_doubt.usd_micros", 0, max(0, spent.usd_micros)),
         check.number(in_doubt.tokens, "in_doubt.tokens", 0, max(0, spent.tokens)),
     )
-    return amount if level >= 3 else NOTHING
+    return amount if level >= Feature.COST_LEDGER else NOTHING
 
 
 def cost_message(cost: Cost) -> job_pb2.Cost | None:

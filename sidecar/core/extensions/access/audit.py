@@ -9,9 +9,6 @@ Rules
   * Among agents' deletions of the last 30 days, that of the job with the shortest life is evicted first. So creating
     and deleting many jobs does not hide the deletion of an established one.
   * Applying a job without changing it writes no row.
-
-Older feature levels
-  * Below level 3, all calls by a tenant's agents share one partition, and a rejected ApplyJobs has no tenant.
 """
 
 from __future__ import annotations
@@ -31,7 +28,7 @@ from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import format_change
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Sorted
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import (
@@ -90,16 +87,17 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     note: str  # the actor's name as the caller gave it, unverified
     reason: str
     refusal: str = ""  # the reason code of a rejection; empty if the change was applied
-    detail: Annotated[str, Since(3)] = ""  # the old and the new value, or the pauses that a trigger overrode
-    section: Annotated[Section, Since(3)] = Section.AGENTS  # used only for rows of agents
-    job_age_ms: Annotated[int, Since(3)] = 0  # for a deletion, how long the job had existed
+    # The old and the new value, or the pauses that a trigger overrode.
+    detail: Annotated[str, Since(Feature.AUTHORS)] = ""
+    section: Annotated[Section, Since(Feature.TENANT_ISOLATION)] = Section.AGENTS  # used only for rows of agents
+    job_age_ms: Annotated[int, Since(Feature.TENANT_ISOLATION)] = 0  # for a deletion, how long the job had existed
 
     @property
     def _partition(self) -> Partition:
         return self.tenant, self.section if self.role <= Role.AGENT else Section.PEOPLE
 
 
-CHANGES = Table(15, list[AuditEntry], since=2)
+CHANGES = Table(15, list[AuditEntry], since=Feature.ACCESS_CONTROL)
 
 
 def capacity_of(section: Section) -> int:
@@ -150,7 +148,7 @@ class Audit(Part):
                 if job.change is not JobChange.UNCHANGED:
                     objects.setdefault(job.tenant, []).append(job.name)
         elif not (isinstance(result, Rejected) and result.reason.name in UNAUDITED_REASONS):
-            defined = {} if self._legacy_partitions() else jobs_by_tenant(command)
+            defined = {} if not self._context.has(Feature.TENANT_ISOLATION) else jobs_by_tenant(command)
             objects = defined or {getattr(command, "tenant", ""): [by.object]}
         for tenant, names in objects.items():
             self._add(by, command, result, tenant, tuple(names))
@@ -183,7 +181,7 @@ class Audit(Part):
             reason=command.reason,
             refusal=refusal,
             detail=detail_of(result),
-            section=Section.AGENTS if self._legacy_partitions() else _section_of(command, result),
+            section=Section.AGENTS if not self._context.has(Feature.TENANT_ISOLATION) else _section_of(command, result),
             job_age_ms=result.age_ms if isinstance(result, JobDeleted) else 0,
         )
         while self._total + len(objects) > ALL_PARTITIONS_MAX:
@@ -220,9 +218,6 @@ class Audit(Part):
             self._by_size.remove((-before, *partition))
         if now:
             self._by_size.add((-now, *partition))
-
-    def _legacy_partitions(self) -> bool:
-        return self._context.level < 3
 
 
 def _section_of(command: Command, result: Result) -> Section:

@@ -8,13 +8,13 @@ from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.field_bounds import Actor, Bound, Fingerprint, Name, Tenant, Why
 from sidecar.core.kernel.identity import Role
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 
 
 class CreateToken(Command, frozen=True, tag=70):
     """Create an access token with a role in ``tenant``, or in all tenants if ``tenant`` is empty."""
 
-    LEVEL = 2
+    LEVEL = Feature.ACCESS_CONTROL
     GROWS = True
     REQUIRED = ("name", "digest", "actor", "reason")
 
@@ -26,28 +26,28 @@ class CreateToken(Command, frozen=True, tag=70):
     actor: Actor
     reason: Why
     # The hash of the access token that the caller presented, if any.
-    creator: Annotated[Fingerprint, Since(3)] = b""
+    creator: Annotated[Fingerprint, Since(Feature.TOKEN_CREATORS)] = b""
 
 
 class RevokeToken(Command, frozen=True, tag=71):
     """Revoke an access token. ``cascade`` includes its descendants. ``token_id`` selects among namesakes."""
 
-    LEVEL = 2
+    LEVEL = Feature.ACCESS_CONTROL
     REQUIRED = ("name", "actor", "reason")
 
     tenant: Tenant
     name: Name
     actor: Actor
     reason: Why
-    cascade: Annotated[bool, Since(3)] = False
-    token_id: Annotated[Name, Since(3)] = ""
+    cascade: Annotated[bool, Since(Feature.TOKEN_CREATORS)] = False
+    token_id: Annotated[Name, Since(Feature.TOKEN_CREATORS)] = ""
 
 
 class AuditOperation(Command, frozen=True, tag=72):
     """Write an audit log entry for a cluster operation that does not change the replicated state."""
 
-    LEVEL = 2
+    LEVEL = Feature.ACCESS_CONTROL
 
     actor: Actor = ""
     reason: Why = ""
-    tenant: Annotated[Tenant, Since(3)] = ""
+    tenant: Annotated[Tenant, Since(Feature.ALERTS)] = ""

@@ -9,9 +9,6 @@ Rules
   * The children of a removed token pass to its parent, and remember the removed token (``Token.ended``). A cascade can
     therefore also start from a token that has expired or been revoked.
   * A tenant's tokens count against its quota (tenants.py). Tokens for all tenants have a separate limit.
-
-Older feature levels
-  * Level 2 records no creators, and has one limit for all tokens (``Tokens.tracks_creators``).
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.extensions.access.commands import CreateToken, RevokeToken
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.identity import Role
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected, TokenRevoked
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -52,10 +49,10 @@ class Token(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     made_by: str
     made_wall_ms: int
     expires_wall_ms: int
-    creator: Annotated[str, Since(3)] = ""  # the id of the token that created this one
-    parent: Annotated[str, Since(3)] = ""  # the id of the nearest ancestor that still has a row
+    creator: Annotated[str, Since(Feature.TOKEN_CREATORS)] = ""  # the id of the token that created this one
+    parent: Annotated[str, Since(Feature.TOKEN_CREATORS)] = ""  # the id of the nearest ancestor that still has a row
     # The removed ancestors between ``parent`` and this token, oldest first.
-    ended: Annotated[tuple[Ancestor, ...], Since(3)] = ()
+    ended: Annotated[tuple[Ancestor, ...], Since(Feature.TOKEN_CREATORS)] = ()
 
     @property
     def id(self) -> str:
@@ -63,7 +60,7 @@ class Token(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return sha256(self.digest + str(self.made_wall_ms).encode()).hexdigest()[:16]
 
 
-TOKENS = Table(16, list[Token], since=2)
+TOKENS = Table(16, list[Token], since=Feature.ACCESS_CONTROL)
 
 
 class Tokens(Part):
@@ -84,7 +81,7 @@ class Tokens(Part):
     @property
     def tracks_creators(self) -> bool:
         """True if tokens record their creators and count against tenant quotas (feature level 3 on)."""
-        return self._context.level >= 3
+        return self._context.has(Feature.TOKEN_CREATORS)
 
     def valid(self, digest: bytes, wall_ms: int) -> Token | None:
         row = self._by_digest.get(digest)

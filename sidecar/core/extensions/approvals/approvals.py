@@ -19,9 +19,6 @@ Rules
     job's trusted ``approval.notify`` (jobs.py). Any other target is notified without them.
   * The trusted target is notified even if an agent has since replaced or removed it.
   * The state stores only the hash of each approval link.
-
-Older feature levels
-  * Below level 3, the old policy alone judges a change, payloads need no approval, and no target is trusted.
 """
 
 from __future__ import annotations
@@ -41,6 +38,7 @@ from sidecar.core.jobs.specification import Approval, Decision, Mode, Required
 from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Wait
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected
 
@@ -88,7 +86,7 @@ class Approvals(Part):
         if policy is None or job.spec.mode is Mode.SHADOW or row.approved_revision == job.revision:
             return False
         if job.unapproved is not None:
-            if self._legacy_rules():
+            if not self._context.has(Feature.STRICT_APPROVALS):
                 text = f"{job.changed_by} has changed the job, and nobody has approved revision {job.revision} yet"
             else:
                 text, policy = describe_change(job), policy_for_change(policy, job.spec.approval)
@@ -107,7 +105,11 @@ class Approvals(Part):
 
     def _has_unapproved_payload(self, row: Occurrence, job: Job) -> bool:
         policy = job.spec.approval
-        if self._legacy_rules() or policy is None or policy.required is not Required.AFTER_CHANGE:
+        if (
+            not self._context.has(Feature.STRICT_APPROVALS)
+            or policy is None
+            or policy.required is not Required.AFTER_CHANGE
+        ):
             return False
         return row.payload not in (None, job.spec.payload) and not row.by_operator
 
@@ -198,9 +200,6 @@ class Approvals(Part):
                         resumed = self._occurrences.resume(other)
                         if self._has_unapproved_payload(resumed, job):
                             self.review(resumed, job)
-
-    def _legacy_rules(self) -> bool:
-        return self._context.level < 3
 
 
 def describe_change(job: Job) -> str:

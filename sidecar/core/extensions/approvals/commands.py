@@ -5,10 +5,11 @@ from __future__ import annotations
 from sidecar.core.jobs.specification import Decision
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.field_bounds import Actor, Fingerprint, JobName, Name, Tenant, Why
+from sidecar.core.kernel.levels import Feature
 
 
 class DecideApproval(Command, frozen=True, tag=97):
-    LEVEL = 2
+    LEVEL = Feature.APPROVALS
     REQUIRED = ("actor",)
 
     tenant: Tenant
@@ -21,7 +22,7 @@ class DecideApproval(Command, frozen=True, tag=97):
 
 
 class AddApprovalLink(Command, frozen=True, tag=98):
-    LEVEL = 2
+    LEVEL = Feature.APPROVALS
     REQUIRED = ("actor",)
 
     tenant: Tenant
@@ -36,7 +37,7 @@ class AddApprovalLink(Command, frozen=True, tag=98):
 class TrustApprovalTarget(Command, frozen=True, tag=107):
     """Let a job's ``approval.notify`` receive approval links, if it equals ``notify``."""
 
-    LEVEL = 3
+    LEVEL = Feature.STRICT_APPROVALS
     REQUIRED = ("tenant", "name", "notify", "actor")
 
     tenant: Tenant

@@ -10,9 +10,6 @@ Rules
     stored, so none can outlive its run. A reservation counts in every window during which the run is active.
   * A budget cannot be removed while a job or another budget refers to it.
   * In a fleet budget, a tenant's overrun of its own cap does not count against other tenants (overruns.py).
-
-Older feature levels
-  * Below level 3, neither overruns nor the portions of runs (portions.py) are recorded.
 """
 
 from __future__ import annotations
@@ -31,7 +28,7 @@ from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Windo
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.costs import NOTHING, SUM_MAX, Cost, Unit, format_amount
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected
@@ -55,8 +52,8 @@ class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     in_doubt: Cost = NOTHING  # the part of ``spent`` that was provisionally charged for lost runs
     # The start time of the previous window, and the spending to count again if the clock steps back into that window.
     previous: tuple[int, Cost] | None = None
-    overruns: Annotated[Overruns, Since(3)] = ()  # parts of ``spent``
-    previous_overruns: Annotated[Overruns, Since(3)] = ()  # parts of ``previous``
+    overruns: Annotated[Overruns, Since(Feature.COST_LEDGER)] = ()  # parts of ``spent``
+    previous_overruns: Annotated[Overruns, Since(Feature.COST_LEDGER)] = ()  # parts of ``previous``
 
     def seen_by(self, tenant: str) -> Account:
         own = overruns.of_tenant(self.overruns, tenant)
@@ -178,8 +175,8 @@ class Shortage(NamedTuple):
         return f"{text}, new window{day} at {hour:02}:{minute:02} {row.spec.zone}"
 
 
-BUDGETS = Table(23, list[Budget], since=2)
-SPENDERS = Table(24, list[Spender], since=2)
+BUDGETS = Table(23, list[Budget], since=Feature.BUDGETS)
+SPENDERS = Table(24, list[Spender], since=Feature.BUDGETS)
 
 
 class Budgets(Part):
@@ -366,7 +363,7 @@ class Budgets(Part):
         self, keys: Iterable[Key], job: Key, run: str, amount: Cost, *, reserved: Cost, in_doubt: Cost = NOTHING
     ) -> None:
         """Charge a run's cost to the current windows. ``reserved`` is the amount that the run had reserved for it."""
-        rows, tenant, legacy = self.rows(keys) if amount else [], job[0], self._legacy_totals_only()
+        rows, tenant, legacy = self.rows(keys) if amount else [], job[0], not self._context.has(Feature.COST_LEDGER)
         overrun = NOTHING if legacy or amount.fits(reserved) else overruns.overrun_in(amount, reserved, _own_left(rows))
         for row in rows:
             accounts = [replace(a, spent=a.spent + amount, in_doubt=a.in_doubt + in_doubt) for a in row.accounts]
@@ -385,7 +382,7 @@ class Budgets(Part):
         began after ``revision`` never contained the run, and do not change.
         """
         rows, tenant = self.rows(changes), job[0]
-        left = {} if self._legacy_totals_only() else _own_left(rows, revision, before)
+        left = {} if not self._context.has(Feature.COST_LEDGER) else _own_left(rows, revision, before)
         added = overruns.overrun_in(after - before, NOTHING, left)
         for row in rows:
             accounts, more, less = list(row.accounts), NOTHING, NOTHING
@@ -402,9 +399,6 @@ class Budgets(Part):
                 if account.window is row.spec.caps[0].window:
                     more, less = new.spent, old.spent
             self._book(row, accounts, job, more, less)
-
-    def _legacy_totals_only(self) -> bool:
-        return self._context.level < 3
 
     def _book(self, row: Budget, accounts: Iterable[Account], job: Key, more: Cost, less: Cost) -> None:
         self.table[row.key] = replace(row, accounts=tuple(accounts))

@@ -15,13 +15,13 @@ from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.costs import NOTHING, Cost, costs_problem
 from sidecar.core.kernel.field_bounds import Actor, Bound, Name, SessionId, Tenant, Why
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 
 
 class SetBudget(Command, frozen=True, tag=93):
     """Create or change a budget, or remove it if ``spec`` is None."""
 
-    LEVEL = 2
+    LEVEL = Feature.BUDGETS
     GROWS = True
     REQUIRED = ("name", "actor")
 
@@ -59,7 +59,7 @@ class SetBudget(Command, frozen=True, tag=93):
 
 
 class RaiseBudget(Command, frozen=True, tag=94):
-    LEVEL = 2
+    LEVEL = Feature.BUDGETS
     REQUIRED = ("name", "actor", "reason")
 
     tenant: Tenant
@@ -79,7 +79,7 @@ class ExtendAllowance(Command, frozen=True, tag=95):
     All amounts are totals for the run, not increments.
     """
 
-    LEVEL = 2
+    LEVEL = Feature.BUDGETS
 
     tenant: Tenant
     session: SessionId
@@ -88,10 +88,11 @@ class ExtendAllowance(Command, frozen=True, tag=95):
     spent: Cost = NOTHING
     needed: Cost = NOTHING
     wanted: Cost = NOTHING
-    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    # The part of ``spent`` that may not have been billed.
+    in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
     # The version of the allowance that the holder obeys, and its spending plus its open reservations (coverage.py).
-    share_version: Annotated[int, Bound(0, bounds.COUNT_MAX), Since(3)] = 0
-    in_use: Annotated[Cost, Since(3)] = NOTHING
+    share_version: Annotated[int, Bound(0, bounds.COUNT_MAX), Since(Feature.LIVE_BUDGETS)] = 0
+    in_use: Annotated[Cost, Since(Feature.LIVE_BUDGETS)] = NOTHING
 
     def problem(self) -> str | None:
         return costs_problem(self.spent, self.needed, self.wanted, self.in_use, self.in_doubt)
@@ -100,7 +101,7 @@ class ExtendAllowance(Command, frozen=True, tag=95):
 class SettleRun(Command, frozen=True, tag=96):
     """Report the actual cost of an ended run. ``session`` is empty if an operator reports it."""
 
-    LEVEL = 2
+    LEVEL = Feature.BUDGETS
 
     tenant: Tenant
     run: Name
@@ -108,10 +109,11 @@ class SettleRun(Command, frozen=True, tag=96):
     session: SessionId = ""
     actor: Actor = ""
     reason: Why = ""
-    in_doubt: Annotated[Cost, Since(3)] = NOTHING  # the part of ``spent`` that may not have been billed
+    # The part of ``spent`` that may not have been billed.
+    in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
     # An operator's exact totals, which replace ``spent`` if either is set. None leaves that unit unchanged.
-    usd_micros: Annotated[int | None, Since(3)] = None
-    tokens: Annotated[int | None, Since(3)] = None
+    usd_micros: Annotated[int | None, Since(Feature.COST_LEDGER)] = None
+    tokens: Annotated[int | None, Since(Feature.COST_LEDGER)] = None
 
     def problem(self) -> str | None:
         if self.session and (self.usd_micros, self.tokens) != (None, None):

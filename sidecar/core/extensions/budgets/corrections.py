@@ -8,9 +8,6 @@ Rules
     reported.
   * A correction changes only the budget windows that were charged (portions.py). It also changes the costs of the
     occurrence and the job, the job's estimate, and what is left of the occurrence's own cap (run_caps.py).
-
-Older feature levels
-  * Below level 3, only a lost run can be settled, and only once. An operator is bound like the run's session.
 """
 
 from __future__ import annotations
@@ -28,6 +25,7 @@ from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, Occurre
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected, RunCorrected
 
@@ -53,7 +51,7 @@ class Corrections(Part):
         self._count_in_occurrence(key, NOTHING, charge.reported)
         self._estimates.add_cost(key[:2], charge.reported, charge.reported)
         row = RunCost(run, lost_by, key, charge, self._context.revision, self._context.stamp.wall_ms)
-        if self._legacy_only_lost_runs():
+        if not self._context.has(Feature.COST_LEDGER):
             if lost_by and charge.budgets:
                 self._costs.put(row)
             return
@@ -70,7 +68,7 @@ class Corrections(Part):
             self._count_lost(key, NOTHING, row.lost_allowance)
 
     def settle(self, command: SettleRun) -> Done | RunCorrected | Rejected:
-        if command.session or self._legacy_only_lost_runs():
+        if command.session or not self._context.has(Feature.COST_LEDGER):
             return self._settle_lost(command)
         row = self._costs.get(command.tenant, command.run) or self._find_in_history(command)
         return row if isinstance(row, Rejected) else self._correct(row, _amounts_of(command, row))
@@ -127,7 +125,11 @@ class Corrections(Part):
             budget: [(row.held_by(budget, window), new.held_by(budget, window)) for window in Window]
             for budget in row.charge.budgets
         }
-        job = row.occurrence[:2] if self._has_job(row) or self._legacy_only_lost_runs() else (row.occurrence[0], "")
+        job = (
+            row.occurrence[:2]
+            if self._has_job(row) or not self._context.has(Feature.COST_LEDGER)
+            else (row.occurrence[0], "")
+        )
         self._budgets.correct(changes, job, row.revision, row.booked.spent, correction.booked.spent)
         self._costs.put(new)
         self._count_lost(row.occurrence, row.lost_allowance, new.lost_allowance)
@@ -165,9 +167,6 @@ class Corrections(Part):
                 self._occurrences.put(each)
             if each.wait is not None and each.wait.budget is not None:
                 self._occurrences.resume(each)
-
-    def _legacy_only_lost_runs(self) -> bool:
-        return self._context.level < 3
 
 
 def _amounts_of(command: SettleRun, row: RunCost) -> dict[Unit, int]:

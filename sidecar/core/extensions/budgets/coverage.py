@@ -13,10 +13,6 @@ Rules
   * A withdrawn amount stays reserved, and is charged if the run is lost, because the holder may not have received the
     change. In a newly capped unit, the job's estimate is reserved. The reservation is replaced only when the holder
     confirms the current version, and states the amount that it has in use.
-
-Older feature levels
-  * Below level 3, a run keeps the budgets and the allowance that it started with. When the cluster reaches level 3, the
-    active runs get the budgets of their jobs.
 """
 
 from __future__ import annotations
@@ -34,6 +30,7 @@ from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.runs import Run, Runs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, AllowanceChange, Cost, Unit
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import AllowanceExtended, Rejected
@@ -65,7 +62,7 @@ class Coverage(Part):
 
     def next_ms(self) -> int | None:
         """Return a cluster time no later than the end of the next raise, or None if no run can be affected by one."""
-        if not self._has_raise or not self._runs.table or self._legacy_fixed_budgets():
+        if not self._has_raise or not self._runs.table or not self._context.has(Feature.LIVE_BUDGETS):
             return None
         return self._context.now_ms + self._budgets.until_wall_ms - self._context.stamp.wall_ms
 
@@ -73,7 +70,7 @@ class Coverage(Part):
 
     def update(self) -> None:
         """Adjust the active runs to the changes since the last call. Each run is visited at most once."""
-        upgraded = self._level < 3 <= self._context.level
+        upgraded = self._level < Feature.LIVE_BUDGETS <= self._context.level
         if not (self._budgets.renewed or self._changed_jobs or upgraded):
             return
         before, jobs = self._terms, self._changed_jobs
@@ -81,7 +78,7 @@ class Coverage(Part):
         if self._budgets.renewed:
             self._terms = self._read_terms()
             self._has_raise = any(row.raised.by for row in self._budgets.table.values())
-        if self._legacy_fixed_budgets():
+        if not self._context.has(Feature.LIVE_BUDGETS):
             return
         if upgraded or (self._terms is not before and self._terms != before):
             self._adjust(list(self._runs.table.values()), before)
@@ -163,10 +160,6 @@ class Coverage(Part):
         change = AllowanceChange(version, None if allowance == granted else allowance)
         self._runs.set_share(run, replace(run.share, granted=granted), change)
         return result
-
-    def _legacy_fixed_budgets(self) -> bool:
-        """Return whether a run keeps the budgets that it started with, as it does below level 3."""
-        return self._context.level < 3
 
 
 def _flags(units: Iterable[Unit]) -> Cost:

@@ -13,9 +13,6 @@ Rules
     after all, the next one starts only if its budgets have something left in that unit.
   * A run that reserved nothing may turn out to have a cost, but report it in only one unit. The guess then applies to
     the other unit (``fallback``), unless the job is free.
-
-Older feature levels
-  * Below level 3, the guess applies to every job.
 """
 
 from __future__ import annotations
@@ -32,7 +29,7 @@ from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -49,14 +46,14 @@ class JobCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     recent: tuple[Cost, ...] = ()
     unreported: int = 0
     # The cost of the last run, if the job was declared free.
-    despite_free: Annotated[Cost, Since(3)] = NOTHING
+    despite_free: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
     # The ids of the runs behind the last entries of ``recent``. Entries from level 2 have none.
-    recent_runs: Annotated[tuple[str, ...], Since(3)] = ()
+    recent_runs: Annotated[tuple[str, ...], Since(Feature.COST_LEDGER)] = ()
     # The sum of the amounts by which corrections have lowered ``total``.
-    refunded: Annotated[Cost, Since(3)] = NOTHING
+    refunded: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
 
 
-JOB_COSTS = Table(25, list[JobCost], since=2)
+JOB_COSTS = Table(25, list[JobCost], since=Feature.BUDGETS)
 
 
 class Estimates(Part):
@@ -75,7 +72,7 @@ class Estimates(Part):
         """Return the estimated cost of the job's next run, which that run reserves when it starts."""
         budgets, known = self._budgets.rows(self._budgets.covering(job[0], spec.budget)), self.history(job)
         stated = Cost(spec.estimated_cost_micros, spec.estimated_tokens)
-        may_guess = spec.budget or known.total or self._legacy_always_guesses()
+        may_guess = spec.budget or known.total or not self._context.has(Feature.COST_LEDGER)
 
         def of(unit: Unit) -> int:
             caps = _caps(budgets, unit)
@@ -90,7 +87,7 @@ class Estimates(Part):
 
     def least_to_start(self, job: Key, spec: JobSpec) -> Cost:
         """Return the amount that the job's budgets must have left even for a run that reserves nothing."""
-        if self._legacy_always_guesses():
+        if not self._context.has(Feature.COST_LEDGER):
             return NOTHING
         budgets = self._budgets.rows(self._budgets.covering(job[0], spec.budget))
         least = Cost(*(int(bool(_caps(budgets, unit))) for unit in Unit))
@@ -101,7 +98,7 @@ class Estimates(Part):
 
     def fallback(self, keys: Iterable[Key], granted: Cost) -> Cost:
         """Return the amounts to assume for the units that the budgets limit and the allowance ``granted`` lacks."""
-        if self._legacy_always_guesses():
+        if not self._context.has(Feature.COST_LEDGER):
             return NOTHING
         budgets = self._budgets.rows(keys)
 
@@ -135,7 +132,7 @@ class Estimates(Part):
             self._add_recent(replace(known, unreported=0), run, spent)
 
     def _add_recent(self, known: JobCost, run: str, spent: Cost) -> None:
-        runs = (*known.recent_runs, run)[-RECENT_MAX:] if self._context.level >= 3 else ()
+        runs = (*known.recent_runs, run)[-RECENT_MAX:] if self._context.has(Feature.COST_LEDGER) else ()
         self.costs[known.job] = replace(known, recent=(*known.recent, spent)[-RECENT_MAX:], recent_runs=runs)
 
     def correct_total(self, job: Key, before: Cost, after: Cost, *, is_last: bool) -> None:
@@ -165,9 +162,6 @@ class Estimates(Part):
 
     def job_gone(self, job: Key) -> None:
         self.costs.pop(job, None)
-
-    def _legacy_always_guesses(self) -> bool:
-        return self._context.level < 3
 
 
 def _caps(budgets: Sequence[Budget], unit: Unit) -> list[int]:

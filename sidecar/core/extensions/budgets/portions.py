@@ -16,6 +16,7 @@ import msgspec
 
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.kernel.costs import NOTHING, Cost
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.snapshot import Table
 
@@ -35,7 +36,7 @@ class Portion(msgspec.Struct, frozen=True, array_like=True, gc=False):
     booked: Booked
 
 
-PORTIONS = Table(32, list[tuple[str, Portion]], since=3)
+PORTIONS = Table(32, list[tuple[str, Portion]], since=Feature.COST_LEDGER)
 
 
 class Portions:

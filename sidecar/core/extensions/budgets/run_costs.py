@@ -7,9 +7,6 @@ Rules
     window. So the cheap runs of a busy job cannot evict an expensive one.
   * When there are too many retired rows in total, the tenant with the most loses its cheapest ones.
   * The latest runs with a cost in doubt are kept in a separate table, whatever happens to their occurrences.
-
-Older feature levels
-  * Below level 3, only lost runs have a row, and only until they are settled.
 """
 
 from __future__ import annotations
@@ -30,7 +27,7 @@ from sidecar.core.jobs.occurrence_rows import TIMELINE_MAX, OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -61,12 +58,12 @@ class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: int  # the revision at which the run ended
     wall_ms: int
     # The part of ``charge.total`` that was in doubt. None in rows from level 2, where it is the unreported part.
-    doubt: Annotated[Cost | None, Since(3)] = None
+    doubt: Annotated[Cost | None, Since(Feature.COST_LEDGER)] = None
     # The windows that were charged less than the whole cost.
-    portions: Annotated[tuple[Portion, ...], Since(3)] = ()
-    correction: Annotated[Correction | None, Since(3)] = None
-    retired: Annotated[bool, Since(3)] = False
-    lost: Annotated[bool, Since(3)] = False
+    portions: Annotated[tuple[Portion, ...], Since(Feature.COST_LEDGER)] = ()
+    correction: Annotated[Correction | None, Since(Feature.COST_LEDGER)] = None
+    retired: Annotated[bool, Since(Feature.COST_LEDGER)] = False
+    lost: Annotated[bool, Since(Feature.COST_LEDGER)] = False
 
     @property
     def original(self) -> Booked:
@@ -97,8 +94,8 @@ class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return portion if self.correction is None else corrected_portion(portion, original, self.correction.booked)
 
 
-UNSETTLED = Table(26, list[RunCost], since=2)
-RUN_COSTS = Table(31, list[RunCost], since=3)
+UNSETTLED = Table(26, list[RunCost], since=Feature.BUDGETS)
+RUN_COSTS = Table(31, list[RunCost], since=Feature.COST_LEDGER)
 
 
 class RunCosts(Part):
@@ -147,7 +144,7 @@ class RunCosts(Part):
             self._retire(self._remove(run))
 
     def _keep(self, row: RunCost) -> None:
-        if self._context.level < 3:
+        if not self._context.has(Feature.COST_LEDGER):
             return
         occurrence = self._occurrences.table.get(row.occurrence)
         if occurrence is None:

@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 
 
 @unique
@@ -46,4 +46,4 @@ class BudgetSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     owner: str = ""
     runbook_url: str = ""
     # The webhook URL or job that is asked to approve overspending.
-    notify: Annotated[str, Since(3)] = ""
+    notify: Annotated[str, Since(Feature.STRICT_APPROVALS)] = ""

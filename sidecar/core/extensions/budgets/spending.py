@@ -13,10 +13,6 @@ Rules
     doubt.
   * A run that succeeds without reporting a cost is free if an earlier attempt of its occurrence reported one. Its
     handler does report costs, so it has only reused stored results. Such a run does not change the job's estimate.
-
-Older feature levels
-  * Below level 3, only the unreported part of a lost run is in doubt (``_legacy_doubts``). No occurrence is marked
-    as ``reports_costs``, so every run without a report is charged.
 """
 
 from __future__ import annotations
@@ -33,6 +29,7 @@ from sidecar.core.jobs.occurrence_rows import OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Allowance, Cost
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 
@@ -109,7 +106,7 @@ class Spending(Part):
             self._corrections.record(run, key, Charge(share.budgets))
             return
         if spent is None:
-            self._charge_allowance(key, share, run, in_doubt=not self._legacy_doubts())
+            self._charge_allowance(key, share, run, in_doubt=self._context.has(Feature.COST_LEDGER))
         else:
             share = self._report(job, run, share, spent, in_doubt)
             self._corrections.record(run, key, Charge(share.budgets, share.spent, share.spent), in_doubt=share.in_doubt)
@@ -131,9 +128,6 @@ class Spending(Part):
 
     def forget_undelivered_run(self, run: str) -> None:
         self._budgets.portions.take(run)
-
-    def _legacy_doubts(self) -> bool:
-        return self._context.level < 3
 
     def job_gone(self, job: Key) -> None:
         self._estimates.job_gone(job)

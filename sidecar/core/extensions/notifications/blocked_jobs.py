@@ -10,9 +10,6 @@ Rules
     needs review has its own notification (hooks.py).
   * The job's ``on_missed`` target is notified once for each cause, until an occurrence succeeds or fails.
   * A success is no recovery while the job is still paused for its failures, or still waits for an exhausted budget.
-
-Older feature levels
-  * Below level 3, no job is held.
 """
 
 from __future__ import annotations
@@ -33,6 +30,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs import Runs
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -54,7 +52,7 @@ class WatchedJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     causes: tuple[str, ...] = ()  # the causes that the target was notified of
 
 
-WATCHES = Table(33, list[WatchedJob], since=3)
+WATCHES = Table(33, list[WatchedJob], since=Feature.ALERTS)
 
 
 class BlockedJobs(Part):
@@ -165,7 +163,7 @@ class BlockedJobs(Part):
 
     def _is_watched(self, job: Job) -> bool:
         target = job.spec.on_missed or (self._hooks.scopes and self._hooks.of(job).on_missed)
-        return bool(target) and self._context.level >= 3
+        return bool(target) and self._context.has(Feature.ALERTS)
 
     def _watch_of(self, job: Job) -> WatchedJob:
         return self.table.get((job.tenant, job.name)) or WatchedJob(tenant=job.tenant, job=job.name)

@@ -12,9 +12,6 @@ Rules
     never notifies a tenant's target, because its amounts include those of other tenants.
   * A target job is not notified of a budget that only this job has spent from. Its runs could otherwise cause their own
     triggers in every window.
-
-Older feature levels
-  * Below level 3, budgets cause no notifications.
 """
 
 from __future__ import annotations
@@ -36,6 +33,7 @@ from sidecar.core.extensions.notifications.webhooks import Notifier, is_job
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import Unit, format_amount
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -59,7 +57,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 AlertKey = tuple[Key, Unit, Window]
 
-ALERTS = Table(34, list[Alert], since=3)
+ALERTS = Table(34, list[Alert], since=Feature.ALERTS)
 
 
 class BudgetAlerts(Part):
@@ -79,7 +77,7 @@ class BudgetAlerts(Part):
 
     def update(self) -> None:
         """Judge the budgets that have changed in this apply. Call this before ``Gates.reopen`` forgets them."""
-        if self._context.level < 3:
+        if not self._context.has(Feature.ALERTS):
             return
         budgets = self._budgets
         if budgets.renewed:
@@ -92,7 +90,7 @@ class BudgetAlerts(Part):
                 self._judge(budget, cap)
 
     def on_blocked(self, shortage: Shortage) -> None:
-        if self._context.level >= 3 and shortage.can_ever_fit:
+        if self._context.has(Feature.ALERTS) and shortage.can_ever_fit:
             budget = self._budgets.table[shortage.budget.key].seen_by("")
             # A tenant may be blocked by its own overrun, which leaves the budget open to others.
             if shortage.need > budget.remaining_under(shortage.cap):

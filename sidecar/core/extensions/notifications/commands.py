@@ -9,12 +9,13 @@ from sidecar.core.jobs.specification_checks import WEBHOOK_TARGETS
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.field_bounds import Actor, Bound, JobName, Tenant, Why
+from sidecar.core.kernel.levels import Feature
 
 
 class SetWebhooks(Command, frozen=True, tag=81):
     """Set the default notification targets for jobs that define none. Tenant "" sets the defaults of the fleet."""
 
-    LEVEL = 2
+    LEVEL = Feature.WEBHOOKS
     REQUIRED = ("actor", "reason")
 
     tenant: Tenant
@@ -33,7 +34,7 @@ class ReportLate(Command, frozen=True, tag=82):
     ignored if the job has succeeded in the meantime. Both fields are wall times.
     """
 
-    LEVEL = 2
+    LEVEL = Feature.WEBHOOKS
     REPEATABLE = IS_DUTY = True
 
     tenant: Tenant
@@ -45,7 +46,7 @@ class ReportLate(Command, frozen=True, tag=82):
 class RecordDelivery(Command, frozen=True, tag=83):
     """Record the outcome of the leader's attempt to deliver a notification. ``tries`` counts the earlier attempts."""
 
-    LEVEL = 2
+    LEVEL = Feature.WEBHOOKS
     REPEATABLE = IS_DUTY = True
 
     number: Annotated[int, Bound(0, bounds.COUNT_MAX)]
@@ -56,7 +57,7 @@ class RecordDelivery(Command, frozen=True, tag=83):
 class RecordMessage(Command, frozen=True, tag=112):
     """Record the outcome of one message, which can carry several notifications. It replaces ``RecordDelivery``."""
 
-    LEVEL = 3
+    LEVEL = Feature.ALERTS
     REPEATABLE = IS_DUTY = True
 
     sent: tuple[tuple[int, int, int], ...]  # the ``number``, ``tries`` and ``times`` of each notification

@@ -6,7 +6,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 
 FAILED, MISSED, LATE, RECOVERED = "failed", "missed", "late", "recovered"
 NEEDS_APPROVAL = "needs_approval"
@@ -60,19 +60,21 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     approval: str = ""
     link: str = ""  # always empty in the state; the leader fills in the approval link when it sends the notification
     # Like ``link``, this is filled in only for sending: a JSON object with the facts for the approver.
-    facts: Annotated[bytes, Since(3)] = b""
-    budget: Annotated[str, Since(3)] = ""
-    unit: Annotated[str, Since(3)] = ""  # "usd_micros" or "tokens"
-    window: Annotated[str, Since(3)] = ""  # "hour", "day" or "month"
-    spent: Annotated[int, Since(3)] = 0
-    cap: Annotated[int, Since(3)] = 0  # includes a temporary raise
+    facts: Annotated[bytes, Since(Feature.ALERTS)] = b""
+    budget: Annotated[str, Since(Feature.ALERTS)] = ""
+    unit: Annotated[str, Since(Feature.ALERTS)] = ""  # "usd_micros" or "tokens"
+    window: Annotated[str, Since(Feature.ALERTS)] = ""  # "hour", "day" or "month"
+    spent: Annotated[int, Since(Feature.ALERTS)] = 0
+    cap: Annotated[int, Since(Feature.ALERTS)] = 0  # includes a temporary raise
     # The number of events that the notification stands for, and how many of them have been delivered.
-    times: Annotated[int, Since(3)] = 1
-    times_sent: Annotated[int, Since(3)] = 0
-    takes_repeats: Annotated[bool, Since(3)] = False
-    quiet_ms: Annotated[int, Since(3)] = 0  # The receiver has asked for no message before this cluster time.
-    shared_ms: Annotated[int, Since(3)] = 0  # identifies an alert that several jobs share, by when it was opened
-    ends: Annotated[str, Since(3)] = ""  # for the end of an alert, the ``what`` that opened it
+    times: Annotated[int, Since(Feature.ALERTS)] = 1
+    times_sent: Annotated[int, Since(Feature.ALERTS)] = 0
+    takes_repeats: Annotated[bool, Since(Feature.ALERTS)] = False
+    # The receiver has asked for no message before this cluster time..
+    quiet_ms: Annotated[int, Since(Feature.ALERTS)] = 0
+    # Identifies an alert that several jobs share, by when it was opened.
+    shared_ms: Annotated[int, Since(Feature.ALERTS)] = 0
+    ends: Annotated[str, Since(Feature.ALERTS)] = ""  # for the end of an alert, the ``what`` that opened it
 
     @property
     def is_ending(self) -> bool:

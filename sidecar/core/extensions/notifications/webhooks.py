@@ -17,10 +17,6 @@ Rules
     end of an alert in PagerDuty goes later, because nothing else resolves that alert.
   * A run that a notification started never triggers another job, and a job never notifies itself. Notifications
     therefore cannot form a loop.
-
-Older feature levels
-  * Below level 3, all tenants share one outbox. When it is full, the tenant with the most loses its oldest one.
-  * Below level 3, chats and pagers are targets like any other: there are no alerts, and repeats are not counted.
 """
 
 from __future__ import annotations
@@ -50,6 +46,7 @@ from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done
@@ -93,11 +90,11 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     late_ms: int = 0  # the success deadline (wall time) that the last "late" notification was about
 
 
-SCOPES = Table(20, list[DefaultTargets], since=2)
-TROUBLES = Table(21, list[Incident], since=2)
-NOTIFICATIONS = Table(22, list[Notification], since=2)
-OPEN_ALERTS = Table(35, list[Notification], since=3)
-LAST = Value(13, int, 0, since=2)
+SCOPES = Table(20, list[DefaultTargets], since=Feature.WEBHOOKS)
+TROUBLES = Table(21, list[Incident], since=Feature.WEBHOOKS)
+NOTIFICATIONS = Table(22, list[Notification], since=Feature.WEBHOOKS)
+OPEN_ALERTS = Table(35, list[Notification], since=Feature.ALERTS)
+LAST = Value(13, int, 0, since=Feature.WEBHOOKS)
 
 
 class Notifier(Part):
@@ -146,13 +143,9 @@ class Notifier(Part):
         trouble = self.troubles.get((job.tenant, job.name))
         return (trouble.late_ms if trouble is not None else 0) if any(self.of(job)) else None
 
-    @property
-    def _has_tenant_quotas(self) -> bool:
-        return self._context.level >= 3
-
     def quota(self, tenant: str) -> int:
         """Return the most notifications that a tenant can have. The newest one is always kept."""
-        share = self._tenants.share(tenant, NOTIFICATIONS_KIND) if self._has_tenant_quotas else None
+        share = self._tenants.share(tenant, NOTIFICATIONS_KIND) if self._context.has(Feature.TENANT_ISOLATION) else None
         return NOTIFICATIONS_MAX if share is None else max(1, min(share, NOTIFICATIONS_MAX))
 
     # ---- commands ------------------------------------------------------------------------------------------------
@@ -209,7 +202,7 @@ class Notifier(Part):
     def _record_failure(self, row: Notification, trouble: str, retry_after_ms: int = 0, *, gone: bool = False) -> None:
         now_ms = self._context.now_ms
         next_ms = now_ms + max(retry_after_ms, min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20)))
-        if gone or next_ms > row.created_ms + RETRY_FOR_MS or (row.next_ms < 0 and self._context.level >= 3):
+        if gone or next_ms > row.created_ms + RETRY_FOR_MS or (row.next_ms < 0 and self._context.has(Feature.ALERTS)):
             row, next_ms = replace(row, takes_repeats=False), -1
         quiet_ms = now_ms + retry_after_ms if retry_after_ms else 0
         self._put(replace(row, tries=row.tries + 1, trouble=trouble, next_ms=next_ms, quiet_ms=quiet_ms))
@@ -316,7 +309,7 @@ class Notifier(Part):
 
     def add(self, row: Notification) -> None:
         """Queue a notification under the next number, or count it in a pending one."""
-        receiver = receiver_of(row.target) if self._context.level >= 3 else Receiver.GENERIC
+        receiver = receiver_of(row.target) if self._context.has(Feature.ALERTS) else Receiver.GENERIC
         if row.is_ending and receiver in PAGERS and (self._end_alerts(row) or row.budget):
             return
         if receiver in PAGERS and not row.is_ending:
@@ -394,7 +387,7 @@ class Notifier(Part):
             del self.outboxes[row.tenant]
 
     def _evict_if_full(self, tenant: str) -> None:
-        if self._has_tenant_quotas:
+        if self._context.has(Feature.TENANT_ISOLATION):
             # One for one, so that a lowered quota deletes no backlog.
             if len(self.outboxes.get(tenant, ())) >= self.quota(tenant):
                 rows = self.outboxes[tenant].values()

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.field_bounds import Actor, Bound, Name, Tenant, Why
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 
 
 class SetSharedLimit(Command, frozen=True, tag=90):
     """Create or change a shared limit (see shared_limits.py). Setting all maximums to 0 removes the limit."""
 
-    LEVEL = 2
+    LEVEL = Feature.SHARED_LIMITS
     GROWS = True
     REQUIRED = ("name", "actor")
 
@@ -42,7 +42,7 @@ class SetSharedLimit(Command, frozen=True, tag=90):
 class TakeFromLimit(Command, frozen=True, tag=92):
     """Take requests and model tokens from a shared limit, queueing for up to ``wait_max_ms`` (see limit_queues.py)."""
 
-    LEVEL = 2
+    LEVEL = Feature.SHARED_LIMITS
     REQUIRED = ("tenant", "name", "request")
 
     tenant: Tenant
@@ -64,7 +64,7 @@ class TakeFromLimit(Command, frozen=True, tag=92):
 class LeaveLimit(Command, frozen=True, tag=110):
     """Remove a request from the queue of a shared limit, if it is still waiting."""
 
-    LEVEL = 2
+    LEVEL = Feature.SHARED_LIMITS
     REPEATABLE = True
 
     tenant: Tenant
@@ -74,7 +74,7 @@ class LeaveLimit(Command, frozen=True, tag=110):
 class HoldSharedLimit(Command, frozen=True, tag=91):
     """Block all runs and requests that need a shared limit for ``for_ms``. A value of 0 lifts the hold."""
 
-    LEVEL = 2
+    LEVEL = Feature.SHARED_LIMITS
     GROWS = True
     REQUIRED = ("name", "held_by")
 
@@ -87,7 +87,7 @@ class HoldSharedLimit(Command, frozen=True, tag=91):
     actor: Actor = ""
     reason: Why = ""
     # The caller's authenticated identity. A request without an actor has no audited author to take it from.
-    identity: Annotated[Why, Since(3)] = ""
+    identity: Annotated[Why, Since(Feature.AUTHORS)] = ""
 
     def normalized(self) -> Self:
         return replace(self, held_by="", identity="")

@@ -28,6 +28,7 @@ from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.commands import RequestKey
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key, Sorted
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, LimitQueued, Reason, Rejected
@@ -44,8 +45,8 @@ class LimitWaiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     until_ms: int
 
 
-TAKERS = Table(27, list[LimitWaiter], since=2)
-WAKES = Table(28, list[tuple[str, int]], since=2)
+TAKERS = Table(27, list[LimitWaiter], since=Feature.SHARED_LIMITS)
+WAKES = Table(28, list[tuple[str, int]], since=Feature.SHARED_LIMITS)
 
 
 def waiter_of(tenant: str, request: str) -> str:

@@ -18,9 +18,6 @@ Rules
   * A limit with no maximums and no trusted tenants is stored only during a hold and the following ramp-up.
   * ``Assignment`` picks the next waiting run. Tenants take turns, and priority applies within a tenant.
   * Limits that exist only for a hold do not count against the number of limits that an operator can set.
-
-Older feature levels
-  * Below level 3, they do count. A hold records neither an identity nor that an operator has set it.
 """
 
 from __future__ import annotations
@@ -36,7 +33,7 @@ from sidecar.core.jobs.limits.commands import HoldSharedLimit, SetSharedLimit, T
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.identity import Role, describe_author
-from sidecar.core.kernel.levels import Since
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected
@@ -86,15 +83,16 @@ class SharedLimit(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # whose HTTP 429 responses block the limit for all tenants.
     taken_by: tuple[tuple[str, Used], ...] = ()
     trusted: tuple[str, ...] = ()
-    held_identity: Annotated[str, Since(3)] = ""  # authenticated, unlike ``held_by``
-    operator_hold: Annotated[OperatorHold | None, Since(3)] = None  # the one that ends last; it may have ended
+    held_identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``held_by``
+    # The one that ends last; it may have ended.
+    operator_hold: Annotated[OperatorHold | None, Since(Feature.OPERATOR_RIGHTS)] = None
 
     @property
     def is_configured(self) -> bool:
         return bool(self.runs_max or self.starts_max or self.requests_max or self.tokens_max or self.trusted)
 
 
-SHARED_LIMITS = Table(19, list[SharedLimit], since=2)
+SHARED_LIMITS = Table(19, list[SharedLimit], since=Feature.SHARED_LIMITS)
 
 
 class SharedLimitCallbacks(Protocol):
@@ -152,12 +150,13 @@ class SharedLimits(Part):
 
     def refusal_of(self, commands: Sequence[SetSharedLimit]) -> Rejected | None:
         """Return a rejection if setting all of these limits would exceed a tenant's number of limits."""
-        counted = (key for key, row in self.table.items() if row.is_configured or self._legacy_counts_holds())
+        counted = (
+            key
+            for key, row in self.table.items()
+            if row.is_configured or not self._context.has(Feature.TENANT_ISOLATION)
+        )
         tenants = [tenant for tenant, _ in dict.fromkeys([*counted, *((c.tenant, c.name) for c in commands)])]
         return _full() if any(tenants.count(each.tenant) > SHARED_LIMITS_MAX for each in commands) else None
-
-    def _legacy_counts_holds(self) -> bool:
-        return self._context.level < 3
 
     def hold(self, command: HoldSharedLimit) -> Done | Rejected:
         """Block a limit for some time (a hold), or lift the block.
@@ -185,7 +184,9 @@ class SharedLimits(Part):
         refusal, fleet = self._hold(key, for_ms, by, reason, identity), self.table.get(("", name))
         if fleet is not None and (tenant in fleet.trusted or EVERY_TENANT in fleet.trusted):
             by = f"tenant {tenant}"
-            return self._hold(("", name), for_ms, by, "too many requests", by if self._context.level >= 3 else "")
+            return self._hold(
+                ("", name), for_ms, by, "too many requests", by if self._context.has(Feature.AUTHORS) else ""
+            )
         return refusal
 
     def _hold(self, key: Key, for_ms: int, by: str, reason: str, identity: str) -> Rejected | None:
@@ -303,7 +304,7 @@ class SharedLimits(Part):
         """Describe why a limit blocks runs."""
         running = self.running((row.tenant, row.name))
         if row.held_until_ms > self._context.now_ms:
-            by = describe_author(row.held_identity, row.held_by) if self._context.level >= 3 else row.held_by
+            by = describe_author(row.held_identity, row.held_by) if self._context.has(Feature.AUTHORS) else row.held_by
             return f"held by {by}: {row.held_reason}" if row.held_reason else f"held by {by}"
         if row.runs_max and running >= row.runs_max:
             return f"{running} of {row.runs_max} at once"

@@ -4,9 +4,6 @@ Rules
   * At most ``starts_per_second_max`` runs start in any sliding second, and at most a tenth of that in each 100 ms step.
   * If several tenants have jobs, a tenth of the rate is reserved for tenants that have not started a run recently. They
     can use it immediately, so a tenant that saturates the rate does not delay them.
-
-Older feature levels
-  * At level 1 there is no reserve.
 """
 
 from __future__ import annotations
