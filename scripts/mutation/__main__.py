@@ -29,7 +29,7 @@ PRODUCT = ("sidecar", "clients/python/src")
 TARGETS = {
     "sidecar/consensus/*.py": ("tests/consensus/test_{stem}",),
     "sidecar/core/coordination/leases.py": ("tests/core/test_golden", "tests/core/test_{stem}"),
-    "sidecar/core/jobs/runs.py": ("tests/core/test_golden", "tests/core/test_{stem}"),
+    "sidecar/core/jobs/runs/table.py": ("tests/core/test_golden", "tests/core/test_{stem}"),
     "sidecar/core/coordination/sessions.py": ("tests/core/test_golden", "tests/core/test_{stem}"),
     "clients/python/src/tenure/_connection/session.py": ("tests/client/connection/",),
 }

@@ -84,10 +84,10 @@ from sidecar.core.jobs.limits.limit_queues import LimitQueues
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.progress import Progress
 from sidecar.core.jobs.restored import RESTORED, Restoration, Restored, next_safe_value
 from sidecar.core.jobs.retries import Retries
-from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.runs.progress import Progress
+from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.tombstones import Tombstones
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Event, Kind

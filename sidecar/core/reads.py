@@ -38,7 +38,7 @@ from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, progr
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
-from sidecar.core.jobs.runs import Run, Runs, Worker
+from sidecar.core.jobs.runs.table import Run, Runs, Worker
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.event_history import EventHistory

@@ -30,7 +30,7 @@ from sidecar.core.jobs.limits.limit_queues import LimitQueues
 from sidecar.core.jobs.limits.shared_limits import SharedLimitCallbacks
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState
 from sidecar.core.jobs.occurrences import OccurrenceCallbacks, Occurrences
-from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.context import Context

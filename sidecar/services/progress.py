@@ -12,7 +12,7 @@ from sidecar.core import commands
 from sidecar.core.coordination.records import Record, RecordState
 from sidecar.core.coordination.steps import StoredStep
 from sidecar.core.jobs.occurrence_rows import Occurrence
-from sidecar.core.jobs.runs import run_not_found
+from sidecar.core.jobs.runs.table import run_not_found
 from sidecar.core.kernel import field_bounds
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller

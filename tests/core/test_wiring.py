@@ -21,7 +21,7 @@ from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.limits.limit_queues import LimitQueues
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
 from sidecar.core.machine import PARTS, Machine
 from sidecar.core.wiring import Wiring

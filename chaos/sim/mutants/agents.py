@@ -11,7 +11,7 @@ from tenure.clock import Validity
 from tenure.lease import Lease
 
 from chaos.sim.mutants.registry import Patches, register_mutant
-from sidecar.core.jobs import runs
+from sidecar.core.jobs.runs import table as runs
 
 # ---- agents ----------------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from sidecar.core.jobs.limits import shared_limits
 from sidecar.core.jobs.limits.limit_queues import LimitQueues
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.costs import NOTHING
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.snapshot import Stored

@@ -18,7 +18,7 @@ from sidecar.core.jobs.limits.start_rate import STARTED, StartRate
 from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.retries import Retries
-from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.results import Rejected
 from sidecar.core.kernel.snapshot import Stored
 from sidecar.duties.scheduler import Scheduler

@@ -29,7 +29,7 @@ import sidecar.core
 from chaos.sim import releases
 from sidecar.consensus.messages import Change
 from sidecar.core.jobs.occurrence_rows import Occurrence, legacy_idempotency_key
-from sidecar.core.jobs.runs import Run
+from sidecar.core.jobs.runs.table import Run
 from sidecar.core.kernel.levels import LEVEL, RELEASES, omit_added_defaults
 from sidecar.proposer import Proposer, outcomes
 

@@ -8,7 +8,7 @@ import msgspec
 
 from sidecar.core import commands as c
 from sidecar.core.jobs import specification as s
-from sidecar.core.jobs.assignment import Groups
+from sidecar.core.jobs.runs.assignment import Groups
 from sidecar.core.kernel import results
 from sidecar.core.machine import Machine
 from tests.core.derived import check_derived, restored

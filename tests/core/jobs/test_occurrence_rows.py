@@ -21,7 +21,7 @@ from sidecar.core.jobs.occurrence_rows import (
     jitter,
     spread,
 )
-from sidecar.core.jobs.runs import Run
+from sidecar.core.jobs.runs.table import Run
 from tests.core.job_specs import SPEC
 
 

@@ -27,7 +27,7 @@ from sidecar.core.extensions.budgets.commands import ExtendAllowance
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.jobs.jobs import Jobs
-from sidecar.core.jobs.runs import Run, Runs
+from sidecar.core.jobs.runs.table import Run, Runs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, AllowanceChange, Cost, Unit
 from sidecar.core.kernel.levels import Feature

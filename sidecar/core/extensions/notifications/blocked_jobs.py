@@ -22,12 +22,12 @@ from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.extensions.notifications.webhooks import Notifier
 from sidecar.core.jobs.approval_policies import notify_of
-from sidecar.core.jobs.assignment import needed_limits
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrence_rows import KEY_FORMAT, Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.runs.assignment import needed_limits
+from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature

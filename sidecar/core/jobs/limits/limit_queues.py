@@ -23,7 +23,7 @@ from sidecar.core.coordination.requests import Requests
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.limits.commands import LeaveLimit, TakeFromLimit
 from sidecar.core.jobs.limits.shared_limits import STEP_MS, SharedLimits
-from sidecar.core.jobs.runs import Runs
+from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.commands import RequestKey
 from sidecar.core.kernel.context import Context

@@ -29,7 +29,7 @@ from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.restored import Restoration
-from sidecar.core.jobs.runs import Run, Runs
+from sidecar.core.jobs.runs.table import Run, Runs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part

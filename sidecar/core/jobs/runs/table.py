@@ -69,7 +69,6 @@ from sidecar.core.extensions.budgets.commands import ExtendAllowance
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.gates import Gates
 from sidecar.core.jobs import deferrals
-from sidecar.core.jobs.assignment import Assignment, Free, needed_limits
 from sidecar.core.jobs.commands import (
     AcknowledgeInterrupt,
     CheckpointRun,
@@ -102,6 +101,7 @@ from sidecar.core.jobs.occurrence_rows import (
     progress_key,
 )
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs.assignment import Assignment, Free, needed_limits
 from sidecar.core.jobs.specification import Delivery, HolderLoss, Mode
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
