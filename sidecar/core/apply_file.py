@@ -34,7 +34,7 @@ class Files(Part):
             else:
                 call, done = "SetLimit", limits.set(each)
             if (by := self._context.by) is not None:
-                self._context.part(Audit).note(replace(by, call=call, object=each.name), each, done)
+                self._context.part(Audit).on_authored(replace(by, call=call, object=each.name), each, done)
         return result
 
     def _jobs(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Rejected:

@@ -20,6 +20,7 @@ from sidecar.core.jobs.commands import *
 from sidecar.core.jobs.commands import ApplyJobs, RollbackJob
 from sidecar.core.jobs.limits.commands import *
 from sidecar.core.jobs.limits.commands import SetSharedLimit
+from sidecar.core.jobs.runs.commands import *
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import *
 from sidecar.core.kernel.commands import Command, RequestKey
@@ -52,11 +53,18 @@ class ApplyFile(Command, frozen=True, tag=111):
         return next(filter(None, (each.out_of_bounds(self.LEVEL) or each.problem() for each in parts if each)), None)
 
 
+def _tagged(base: type[Command]) -> list[type[Command]]:
+    """Return the subclasses of ``base`` that have a tag, which are the ones that can be in the log."""
+    return [
+        found for kind in base.__subclasses__() for found in ([kind] if kind.__struct_config__.tag else _tagged(kind))
+    ]
+
+
 # The decoder of the log needs the union of all command classes.
 if TYPE_CHECKING:
     AnyCommand = Command
 else:
-    AnyCommand = Union[*Command.__subclasses__()]
+    AnyCommand = Union[*_tagged(Command)]
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, array_like=True):

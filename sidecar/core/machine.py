@@ -4,29 +4,28 @@ Rules of this package
   * ``apply(stamp, request)`` maps the state and a request to a result and events. It uses no clock, I/O, randomness or
     logging. Every node applies the same requests in the same order and gets the same state, bit for bit. No decision
     depends on ``hash()``, set order, floats or a node's own configuration.
-  * User input never raises an exception. A rejection is a result (``Rejected``) and changes nothing but the time. A
-    broken invariant is an assertion, which stops the node before the damage can spread.
+  * User input never raises an exception. A rejection is a result (``Rejected``) and changes nothing but the time.
+    A broken invariant is an assertion, which stops the node before the damage can spread.
   * Rows are frozen, and are replaced rather than modified. ``capture`` therefore copies only references, and another
     thread can encode the copy while the machine continues.
   * The state consists only of the tables and values that the parts declare. ``restore`` rebuilds the indexes and the
     agenda from them.
-  * A rule that changes after a release gets a feature level (levels.py). Below that level the old rule applies. Each
-    file describes the current level first, and any differences under "Older feature levels". Methods named
-    ``_legacy_*`` serve only those levels. At the current level, they return false or are not called.
+  * A rule that changes after a release gets a feature level (levels.py). In today's cluster, every
+    ``context.has(Feature.NAME)`` is true. legacy/ has the old rules.
 
 The steps of an apply
-  1. Time advances to the stamp, and never moves back. Budgets start their new windows.
+  1. Time advances to the stamp, and never moves back. The parts' ``before_request`` hooks run.
   2. Every deadline at or before the stamp fires, ordered by time, then by ``agenda.Rank``, then by key. Each part then
      removes its expired rows. So a renewal that reaches the log after its deadline is rejected, whether or not a tick
      came before it.
   3. A request with a known key gets its cached result. Any other request runs once, and its result is cached.
-  4. Active runs are adjusted to changed budgets and jobs (coverage.py). That also happens after step 1.
+  4. The parts' ``after_request`` hooks run.
   5. Occurrences that may start are assigned to workers. Afterwards, each such occurrence that still waits either has no
      matching worker with a free slot, or is held back by the start rate or a shared limit.
 
-When a session ends, every part is notified in the order of ``PARTS``. The session leaves its lease queues and releases
-its leases, each of which goes to the next waiter immediately. It then loses its record attempts, its runs and its
-registration as a worker.
+When a session ends, every part is notified in the order of ``wiring.PARTS``. The session leaves its lease queues and
+releases its leases, each of which goes to the next waiter immediately. It then loses its record attempts, its runs and
+its registration as a worker.
 """
 
 from __future__ import annotations
@@ -37,7 +36,6 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.apply_file import Files
 from sidecar.core.commands import (
     AcquireLease,
     AttachSession,
@@ -57,38 +55,10 @@ from sidecar.core.commands import (
     SwitchMode,
     Tick,
 )
-from sidecar.core.coordination.leases import Leases
-from sidecar.core.coordination.records import Records
-from sidecar.core.coordination.requests import Requests, fingerprint_of
-from sidecar.core.coordination.sessions import Sessions
-from sidecar.core.coordination.steps import Steps
-from sidecar.core.coordination.switches import Switches
-from sidecar.core.coordination.tenants import Tenants
-from sidecar.core.extensions.access.audit import Audit
-from sidecar.core.extensions.access.tokens import Tokens
-from sidecar.core.extensions.approvals.approvals import Approvals
-from sidecar.core.extensions.budgets.budgets import Budgets
-from sidecar.core.extensions.budgets.corrections import Corrections
-from sidecar.core.extensions.budgets.coverage import Coverage
-from sidecar.core.extensions.budgets.estimates import Estimates
-from sidecar.core.extensions.budgets.run_costs import RunCosts
-from sidecar.core.extensions.budgets.spending import Spending
-from sidecar.core.extensions.gates import Gates
-from sidecar.core.extensions.notifications.blocked_jobs import BlockedJobs
-from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
-from sidecar.core.extensions.notifications.webhooks import Notifier
-from sidecar.core.jobs.definitions import Definitions
-from sidecar.core.jobs.holds import Holds
-from sidecar.core.jobs.jobs import Jobs
-from sidecar.core.jobs.limits.limit_queues import LimitQueues
-from sidecar.core.jobs.limits.shared_limits import SharedLimits
-from sidecar.core.jobs.limits.start_rate import StartRate
-from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.restored import RESTORED, Restoration, Restored, next_safe_value
-from sidecar.core.jobs.retries import Retries
-from sidecar.core.jobs.runs.progress import Progress
-from sidecar.core.jobs.runs.table import Runs
-from sidecar.core.jobs.tombstones import Tombstones
+from sidecar.core.coordination.requests import fingerprint_of
+from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.restored import RESTORED, Restored, next_safe_value
+from sidecar.core.jobs.runs.ends import RunEnds
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.levels import Feature, FeatureLevel
@@ -107,48 +77,12 @@ from sidecar.core.kernel.results import (
     SessionAttached,
 )
 from sidecar.core.kernel.snapshot import Captured, Saved, SnapshotError, Stored
+from sidecar.core.legacy.level_2 import accept_queued_work
 from sidecar.core.reads import Reads
-from sidecar.core.wiring import CLUSTER_ACTOR, PartFactory, Wiring, with_callbacks
+from sidecar.core.wiring import CLUSTER_ACTOR, PARTS, Wiring
 
 __all__ = ["Captured", "Machine", "SnapshotError"]
 
-# All parts of the state machine, in order of construction. A part may use the parts before it in this list. Calls to
-# parts after it go through wiring.py.
-PARTS: tuple[PartFactory, ...] = (
-    Tenants,
-    with_callbacks(Sessions),
-    Requests,
-    with_callbacks(Switches),
-    Leases,
-    Records,
-    Steps,
-    StartRate,
-    with_callbacks(SharedLimits),
-    with_callbacks(Jobs),
-    with_callbacks(Occurrences),
-    Holds,
-    Restoration,
-    Retries,
-    Budgets,
-    Estimates,
-    RunCosts,
-    Corrections,
-    Spending,
-    with_callbacks(Approvals),
-    with_callbacks(Gates),
-    Runs,
-    Coverage,
-    Progress,
-    Tokens,
-    Audit,
-    Tombstones,
-    Definitions,
-    Notifier,
-    BlockedJobs,
-    BudgetAlerts,
-    LimitQueues,
-    Files,
-)
 
 # The time of a tick that is needed only to remove expired rows is rounded up to a multiple of this interval. One tick
 # then removes many rows.
@@ -167,11 +101,12 @@ class Machine(Reads):
         parts = wiring.parts
         context.stored = Stored()  # Every part has loaded its rows, so release the snapshot's memory.
         self._bind(context)
-        self._wiring, self._parts, self._coverage = wiring, parts, context.part(Coverage)
-        self._held_jobs, self._budget_alerts = context.part(BlockedJobs), context.part(BudgetAlerts)
+        self._wiring, self._parts, self._ends = wiring, parts, context.part(RunEnds)
         # The result of ``next_deadline_ms`` is cached until the next apply, because the leader polls it often.
         self._deadline_is_known = False
-        self._expiring_parts = [part for part in parts if type(part).remove_expired is not Part.remove_expired]
+        self._expiring_parts, self._timed_parts = _having("remove_expired", parts), _having("next_deadline_ms", parts)
+        self._before_request, self._after_request = _having("before_request", parts), _having("after_request", parts)
+        self._auditors = _having("on_authored", parts)
         self._handlers: dict[type[Any], Callable[[Any], Result]] = {
             Tick: lambda command: self._done_result(),
             SetLimits: self._set_limits,
@@ -190,7 +125,7 @@ class Machine(Reads):
         if not self._start_rate.allowance() or self._shared_limits.table:
             # Snapshots do not store which occurrences are held back by the start rate or a shared limit. ``assign``
             # recomputes that. It starts no run here, because the last apply already started every run that could start.
-            self._runs.assign()
+            self._starts.assign()
 
     # ---- snapshots ---------------------------------------------------------------------------------------------------
 
@@ -236,8 +171,8 @@ class Machine(Reads):
         before, self._deadline_is_known = context.stamp, False
         if stamp is not before:
             context.move_to(stamp)
-        self.budgets.follow_clock()
-        self._coverage.update()
+        for part in self._before_request:
+            part.before_request()
         if self._restoration.mark.actor:
             self._start_restored_cluster(max(before.wall_ms, stamp.wall_ms))
         context.agenda.fire_due(context.now_ms)
@@ -248,13 +183,9 @@ class Machine(Reads):
         # The request may have set a deadline that is already due, such as the end of a grace period of 0.
         context.agenda.fire_due(context.now_ms)
         self._pause_failing()
-        self._definitions.apply_pending()
-        self._coverage.update()
-        if self.budgets.changed or self.budgets.renewed:
-            self._budget_alerts.update()
-            for _ in self._gates.reopen():
-                self._runs.assign()
-        self._runs.assign()
+        for part in self._after_request:
+            part.after_request()
+        self._starts.assign()
         # Check again, because ``assign`` fails an occurrence if its idempotency record has failed. That failure may
         # bring the job to ``pause_after_failures``.
         self._pause_failing()
@@ -304,7 +235,8 @@ class Machine(Reads):
         else:
             result = self._handlers[type(command)](command)
         if by is not None:
-            self._audit.note(by, command, result)
+            for part in self._auditors:
+                part.on_authored(by, command, result)
             self._context.by = None
         return result
 
@@ -348,7 +280,7 @@ class Machine(Reads):
         last_token = mark.first_token - 1 if mark.first_token else next_safe_value(self.last_token, wall_ms)
         self._leases.last_token = max(self.last_token, last_token)
         self._switches.kill_epoch = next_safe_value(self.kill_epoch, wall_ms)
-        self._runs.forget_outcomes(RESTORED)
+        self._ends.forget_outcomes(RESTORED)
         legacy = not self._context.has(Feature.SAFE_RESTORE)
         sessions = list(self._sessions.table.values())
         if not legacy:
@@ -375,18 +307,11 @@ class Machine(Reads):
         return self._deadline_ms
 
     def _first_deadline_ms(self) -> int | None:
-        known = (
-            self._context.agenda.next_ms(),
-            self._gates.next_ms(),
-            self._coverage.next_ms(),
-            self._budget_alerts.next_ms(),
-        )
+        known = (self._context.agenda.next_ms(), *(part.next_deadline_ms() for part in self._timed_parts))
         deadlines = [at_ms for at_ms in known if at_ms is not None]
         for part in self._expiring_parts:
             if (at_ms := part.next_expiry_ms()) is not None:
                 deadlines.append(-(-at_ms // _RETENTION_TICK_MS) * _RETENTION_TICK_MS)
-        if self._runs.held_back:
-            deadlines.append(self._start_rate.next_ms())
         return min(deadlines, default=None)
 
     # ---- commands that involve several parts -------------------------------------------------------------------------
@@ -409,12 +334,12 @@ class Machine(Reads):
                 wall_ms=context.stamp.wall_ms,
             )
         if before < Feature.ACCEPTED_WORK <= context.level:
-            self._occurrences.accept_queued_work()
+            accept_queued_work(context)
         return self._done_result()
 
     def _attach(self, command: AttachSession) -> SessionAttached | Rejected:
         result = self._sessions.attach(command)
-        self._runs.on_attached(command.session)
+        self._workers.on_attached(command.session)
         return result
 
     def _detach(self, command: DetachSession) -> Done:
@@ -437,8 +362,7 @@ class Machine(Reads):
         cancelled, interrupted = self.count_unfinished(job.tenant, job.name)
         blocked = command.blocks_definitions and self._definitions.block(command)
         revision = self._wiring.remove_job(job, command.actor, command.reason, keep_tombstone=blocked)
-        # Results are cached in the replicated state, and releases that support only level 1 or 2 cannot decode
-        # JobDeleted.
+        # Results are cached in the replicated state, and older releases cannot decode JobDeleted.
         if not self._context.has(Feature.TOMBSTONES):
             return Done(revision=revision)
         age_ms = max(0, self._context.stamp.wall_ms - job.created_wall_ms)
@@ -471,7 +395,8 @@ class Machine(Reads):
             # it.
             if not isinstance(self._set_switch(pause), Rejected):
                 self._jobs.put(replace(self._jobs.table[(tenant, name)], failed_in_row=0))
-                self._held_jobs.on_paused(job, reason)
+                for listener in self._context.parts(JobListener):
+                    listener.on_job_paused(job, reason)
 
     def _set_switch(self, command: SetSwitch) -> Result:
         """Set a switch and apply it to the occurrences and runs in its scope.
@@ -493,7 +418,7 @@ class Machine(Reads):
         for each in self._occurrences.jobs_with_unfinished(*key):
             self._occurrences.on_switch_set(each)
             if kill:
-                self._runs.kill(each, row)
+                self._ends.kill(each, row)
         return result
 
     def _clear_switch(self, command: ClearSwitch) -> Done | Rejected:
@@ -503,6 +428,11 @@ class Machine(Reads):
         revision = self._context.revision
         self._wiring.on_switch_ended(ended)
         return Done(revision=revision)
+
+
+def _having(hook: str, parts: list[Part]) -> list[Part]:
+    """Return the parts that override a hook of ``Part``. Every apply calls the hooks, so the others are left out."""
+    return [part for part in parts if getattr(type(part), hook) is not getattr(Part, hook)]
 
 
 def _identity(key: RequestKey) -> RequestKey:

@@ -27,7 +27,6 @@ from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.extensions.budgets.estimates import Estimates
 from sidecar.core.extensions.budgets.run_costs import RunCosts
 from sidecar.core.extensions.budgets.spending import Spending
-from sidecar.core.extensions.gates import Gates
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.webhooks import DefaultTargets, Notifier
 from sidecar.core.jobs.definitions import Definitions
@@ -38,7 +37,10 @@ from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, progr
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
-from sidecar.core.jobs.runs.table import Run, Runs, Worker
+from sidecar.core.jobs.runs.rows import Run, Worker
+from sidecar.core.jobs.runs.starts import RunStarts
+from sidecar.core.jobs.runs.table import Runs
+from sidecar.core.jobs.runs.workers import Workers
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.event_history import EventHistory
@@ -65,12 +67,12 @@ class Reads:
         self._tokens, self._audit = context.part(Tokens), context.part(Audit)
         self._definitions, self._restoration = context.part(Definitions), context.part(Restoration)
         self._shared_limits = context.part(SharedLimits)
-        self._approvals, self._gates = context.part(Approvals), context.part(Gates)
+        self._approvals, self._starts = context.part(Approvals), context.part(RunStarts)
         # Code outside the core may read these two parts, but must not change them.
         self.budgets, self.spending = context.part(Budgets), context.part(Spending)
         self.estimates, self.run_costs = context.part(Estimates), context.part(RunCosts)
         self._hooks, self._steps = context.part(Notifier), context.part(Steps)
-        self._retries = context.part(Retries)
+        self._retries, self._workers = context.part(Retries), context.part(Workers)
 
     # ---- the state as a whole ------------------------------------------------------------------------------------
 
@@ -207,7 +209,7 @@ class Reads:
 
     def worker_counts(self) -> dict[str, tuple[int, int, int]]:
         """Return (connected workers, free slots, runs) for each tenant."""
-        return self._runs.worker_counts()
+        return self._workers.counts()
 
     def job_revisions(self, tenant: str, name: str) -> list[JobRevision]:
         """Return the job's stored revisions, newest first."""
@@ -226,7 +228,7 @@ class Reads:
         job, index = self._jobs.table.get((tenant, name)), self._occurrences.by_job.get((tenant, name))
         running = self._runs.count_of_job(tenant, name)
         waiting = 0 if index is None else len(index.unfinished) - index.running
-        return (waiting, running, *((0, 0) if job is None else self._runs.capacity(job)))
+        return (waiting, running, *((0, 0) if job is None else self._workers.capacity(job)))
 
     @property
     def tzdata(self) -> str:
@@ -344,7 +346,7 @@ class Reads:
             return ""
         if row.ready_ms > self._context.now_ms and row.wait is None:
             return "time"
-        return self._runs.waits_for(row) or ("start rate" if self._runs.held_back else "free slot")
+        return self._starts.waits_for(row) or ("start rate" if self._starts.held_back else "free slot")
 
     def approval(self, approval: str) -> Occurrence | None:
         """Return the occurrence that is waiting for the approval with this id."""
@@ -393,11 +395,11 @@ class Reads:
 
     def worker(self, session: str) -> Worker | None:
         """Return the jobs and slots that a session serves, or None if the session is not a worker."""
-        return self._runs.workers.get(session)
+        return self._workers.table.get(session)
 
     def workers_stopping(self) -> bool:
         """Return whether a worker that accepts no new runs is still executing a run."""
-        return self._runs.workers_stopping()
+        return self._workers.any_stopping()
 
     @property
     def usage(self) -> Mapping[str, Usage]:
@@ -472,7 +474,7 @@ class Reads:
             "connected_sessions": self._sessions.connected,
             "pending": self._occurrences.pending,
             "runs": len(self._runs.table),
-            "workers": len(self._runs.workers),
+            "workers": len(self._workers.table),
             "requests": len(self._requests),
             "events": len(self._context.history),
         }

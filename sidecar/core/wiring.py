@@ -1,8 +1,8 @@
-"""The calls from parts of the state machine to parts that are constructed after them.
+"""The list of all parts of the state machine, and the calls from a part to the parts that are constructed after it.
 
-A part may import only the parts before it in ``machine.PARTS``. A part that must also call a later part declares those
-calls as a protocol, such as ``OccurrenceCallbacks``, and requires an implementation in its constructor. ``Wiring``
-implements all of these protocols, so this file lists every dependency cycle of the core.
+A part may import only the parts before it in ``PARTS``. A part that must also call a later part declares those calls as
+a protocol, such as ``OccurrenceCallbacks``, and requires an implementation in its constructor. ``Wiring`` implements
+all of these protocols. Extensions need no entry there, because they implement the interfaces of jobs/interfaces.py.
 
 No callback has a default. A missing callback or a missing part raises an error when the machine is constructed, so a
 check such as an approval cannot be skipped by accident.
@@ -12,30 +12,49 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from sidecar.core.apply_file import Files
 from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, SessionCallbacks, Sessions
-from sidecar.core.coordination.switches import Switch, SwitchCallbacks
-from sidecar.core.extensions.approvals.approvals import ApprovalCallbacks, Approvals
-from sidecar.core.extensions.budgets.budgets import Shortage
+from sidecar.core.coordination.steps import Steps
+from sidecar.core.coordination.switches import Switch, SwitchCallbacks, Switches
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.extensions.access.audit import Audit
+from sidecar.core.extensions.access.tokens import Tokens
+from sidecar.core.extensions.approvals.approvals import Approvals
+from sidecar.core.extensions.budgets.budgets import Budgets
+from sidecar.core.extensions.budgets.corrections import Corrections
 from sidecar.core.extensions.budgets.coverage import Coverage
+from sidecar.core.extensions.budgets.estimates import Estimates
 from sidecar.core.extensions.budgets.run_costs import RunCosts
 from sidecar.core.extensions.budgets.spending import Spending
-from sidecar.core.extensions.gates import GateCallbacks
+from sidecar.core.extensions.gates import Gates
 from sidecar.core.extensions.notifications.blocked_jobs import BlockedJobs
 from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
 from sidecar.core.extensions.notifications.webhooks import Notifier
 from sidecar.core.jobs.definitions import Definitions
+from sidecar.core.jobs.holds import Holds
+from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.jobs import Job, JobCallbacks, Jobs
 from sidecar.core.jobs.limits.limit_queues import LimitQueues
-from sidecar.core.jobs.limits.shared_limits import SharedLimitCallbacks
-from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState
+from sidecar.core.jobs.limits.shared_limits import SharedLimitCallbacks, SharedLimits
+from sidecar.core.jobs.limits.start_rate import StartRate
+from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrences import OccurrenceCallbacks, Occurrences
+from sidecar.core.jobs.restored import Restoration
+from sidecar.core.jobs.retries import Retries
+from sidecar.core.jobs.runs.ends import RunEnds
+from sidecar.core.jobs.runs.progress import Progress
+from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.runs.table import Runs
+from sidecar.core.jobs.runs.workers import Workers
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.jobs.waits import ApprovalRequest
+from sidecar.core.jobs.tombstones import Tombstones
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.part import EndedSession, Part
+from sidecar.core.legacy.level_1 import Level1Occurrences, Level1RunStarts
+from sidecar.core.legacy.level_2 import Level2Records
 
 # The actor that is recorded for changes that the cluster makes on its own.
 CLUSTER_ACTOR = "tenure"
@@ -48,15 +67,23 @@ def with_callbacks(kind: Callable[[Context, Wiring], Part]) -> PartFactory:
     return lambda context: kind(context, context.part(Wiring))
 
 
-class Wiring(
-    SessionCallbacks,
-    SwitchCallbacks,
-    SharedLimitCallbacks,
-    JobCallbacks,
-    OccurrenceCallbacks,
-    ApprovalCallbacks,
-    GateCallbacks,
-):
+# All parts, in order of construction, which is also the order in which their hooks and listeners are called. A class
+# from legacy/ stands for the part that it extends.
+PARTS: tuple[PartFactory, ...] = (
+    # coordination
+    Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Leases, Level2Records, Steps,
+    # jobs
+    StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), with_callbacks(Level1Occurrences), Holds,
+    Restoration, Retries, Runs, RunEnds, Workers, Level1RunStarts, Progress, Tombstones, Definitions, LimitQueues,
+    # budgets
+    Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
+    # notifications, approvals and access
+    Notifier, BlockedJobs, BudgetAlerts, Approvals, Gates, Tokens, Audit,
+    Files,
+)  # fmt: skip
+
+
+class Wiring(SessionCallbacks, SwitchCallbacks, SharedLimitCallbacks, JobCallbacks, OccurrenceCallbacks):
     """Creates the parts and routes their callbacks. A part must not use a callback in its constructor."""
 
     def __init__(self, context: Context, factories: Iterable[PartFactory]) -> None:
@@ -69,12 +96,10 @@ class Wiring(
             self.parts.append(part)
         self._sessions, self._leases = context.part(Sessions), context.part(Leases)
         self._jobs, self._definitions = context.part(Jobs), context.part(Definitions)
-        self._occurrences, self._runs = context.part(Occurrences), context.part(Runs)
-        self._approvals, self._spending = context.part(Approvals), context.part(Spending)
-        self._run_costs = context.part(RunCosts)
-        self._hooks, self._limit_queues = context.part(Notifier), context.part(LimitQueues)
-        self._coverage = context.part(Coverage)
-        self._held_jobs, self._budget_alerts = context.part(BlockedJobs), context.part(BudgetAlerts)
+        self._occurrences, self._limit_queues = context.part(Occurrences), context.part(LimitQueues)
+        self._starts, self._ends = context.part(RunStarts), context.part(RunEnds)
+        self._listeners = context.parts(JobListener)
+        start_checks(context)  # fail now if it is missing
 
     # ---- sessions, switches and shared limits --------------------------------------------------------------------
 
@@ -106,7 +131,8 @@ class Wiring(
 
     def on_job_changed(self, job: Job) -> None:
         self._occurrences.on_job_changed(job)
-        self._coverage.on_job_changed((job.tenant, job.name))
+        for listener in self._listeners:
+            listener.on_job_changed(job)
 
     def on_edited(self, job: Job, spec: JobSpec) -> None:
         self._definitions.on_edited(job, spec)
@@ -123,47 +149,17 @@ class Wiring(
         self._jobs.delete(self._jobs.table[key])
         self._occurrences.job_gone(key)
         self._definitions.job_gone(key, keep_tombstone=keep_tombstone)
-        self._held_jobs.job_gone(key)
-        self._hooks.job_gone(key)
-        self._spending.job_gone(key)
+        for listener in self._listeners:
+            listener.on_job_removed(key)
         return revision
 
-    # ---- occurrences and approvals -------------------------------------------------------------------------------
-
-    def request_approval_if_needed(self, row: Occurrence, job: Job) -> None:
-        self._approvals.review(row, job)
-
-    def on_approval_requested(self, job: Job, row: Occurrence, question: ApprovalRequest, target: str) -> None:
-        self._hooks.on_approval_requested(job, row, question, target)
-
-    def on_approval_timeout(self, row: Occurrence) -> None:
-        self._approvals.on_timeout(row)
-
-    def on_budget_blocked(self, job: Job, row: Occurrence, shortage: Shortage | None) -> None:
-        if shortage is not None:
-            self._budget_alerts.on_blocked(shortage)
-        self._held_jobs.on_budget_blocked(job, row, shortage)
-
-    def on_schedule_failed(self, job: Job) -> None:
-        self._held_jobs.on_schedule_failed(job)
-
-    def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
-        self._held_jobs.on_queued(job, row)
-
-    def on_occurrence_ended(self, row: Occurrence) -> None:
-        self._hooks.end_approval_alerts(row)
-        is_held = self._held_jobs.on_ended(row)
-        if not (is_held and row.state is OccurrenceState.SUCCEEDED):
-            self._hooks.on_occurrence_ended(row)
-
-    def on_occurrence_removed(self, key: OccurrenceKey) -> None:
-        self._run_costs.on_occurrence_removed(key)
+    # ---- occurrences ---------------------------------------------------------------------------------------------
 
     def interrupt_run(self, run: str, cause: str) -> None:
-        self._runs.interrupt(run, cause)
+        self._ends.interrupt(run, cause)
 
     def run_ends_by(self, run: str, by_ms: int) -> int:
-        return self._runs.ends_by(run, by_ms)
+        return self._ends.ends_by(run, by_ms)
 
     def waits_for(self, row: Occurrence) -> str:
-        return self._runs.waits_for(row)
+        return self._starts.waits_for(row)

@@ -44,12 +44,13 @@ from sidecar.core.commands import (
     Stamp,
     Tick,
 )
-from sidecar.core.coordination.tenants import LEVEL_2_KINDS, REQUESTS
+from sidecar.core.coordination.tenants import REQUESTS
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import LEVEL, Feature, NewerLevel, as_of_level, required_level
 from sidecar.core.kernel.results import Reason, Rejected, Result, SessionsRenewed
 from sidecar.core.kernel.snapshot import array_start, as_bytes, never_yield
+from sidecar.core.legacy.level_2 import LEVEL_2_KINDS
 from sidecar.core.machine import Captured as MachineCaptured
 from sidecar.core.machine import Machine
 from sidecar.proposer.batches import (
@@ -1012,7 +1013,7 @@ class Proposer:
 def level_of(command: Command) -> int:
     """Return the feature level required by the command and by the fields that it uses."""
     if isinstance(command, SetQuotas) and any(kind not in LEVEL_2_KINDS for kind, _ in command.most):
-        return 3
+        return Feature.TENANT_ISOLATION
     return max(command.LEVEL, required_level(command))
 
 

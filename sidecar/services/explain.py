@@ -14,7 +14,7 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, IN_DOUBT, KEY_FORMAT, Occurrence, OccurrenceState
-from sidecar.core.jobs.runs.table import Run, Worker
+from sidecar.core.jobs.runs.rows import Run, Worker
 from sidecar.core.jobs.specification import Decision, JobSpec, ScheduleKind
 from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.identity import describe_author

@@ -90,13 +90,13 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
         "pending": (occurrences.pending, occurrences._history),
         "expiries": sorted(occurrences.expiries._armed),
         "expiries of tenants": sorted(key for each in occurrences._expiries_of.values() for key in each._armed),
-        "runs of sessions": dict(sorted(runs._of_session.items())),
-        "runs of jobs": dict(sorted(runs._of_job.items())),
-        "runs of tenants": dict(sorted(runs._of_tenant.items())),
-        "busy": dict(sorted(runs._busy.items())),
+        "runs of sessions": dict(sorted(runs.by_session.items())),
+        "runs of jobs": dict(sorted(runs._by_job.items())),
+        "runs of tenants": dict(sorted(runs.by_tenant.items())),
+        "busy": dict(sorted(machine._workers._busy.items())),
         "groups": {
             key: sorted(group.members)
-            for key, group in sorted(runs._assignment.groups.table.items())
+            for key, group in sorted(machine._workers.assignment.groups.table.items())
             if group.members  # others are kept for sessions that poll
         },
         "set aside": (occurrences.by_approval, occurrences.budget_waiters),
@@ -107,5 +107,5 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
         "retired runs": machine.run_costs._retired_count,
         "reserved": machine.budgets._reserved,
         "budgets to look at": (machine.budgets.changed, machine.budgets.renewed),
-        "held back": runs.held_back,
+        "held back": machine._starts.held_back,
     }

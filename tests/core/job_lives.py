@@ -12,7 +12,7 @@ from sidecar.core import commands as c
 from sidecar.core.jobs import specification as s
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
-from sidecar.core.jobs.runs.table import Run
+from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.machine import Machine
 from tests.core.model_jobs import ALL, Judge, Step
 

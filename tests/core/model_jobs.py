@@ -18,7 +18,7 @@ from sidecar.core import commands as c
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
-from sidecar.core.jobs.runs.table import Run
+from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel import results
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine

@@ -18,7 +18,7 @@ from sidecar.core.kernel.snapshot import Table
 from sidecar.core.machine import Machine
 
 ROOT = Path(__file__).resolve().parents[2]
-EXAMPLE = (ROOT / "CONTRIBUTING.md").read_text().partition("### Example: a new resource")[2]
+EXAMPLE = (ROOT / "CONTRIBUTING.md").read_text().partition("### Example: a new extension")[2]
 COMMANDS, PART, DIFF = re.findall(r"```(?:python|diff)\n(.*?)```", EXAMPLE, re.DOTALL)[:3]
 
 # Runs inside the changed copy. Its argument is the digest of an empty machine in the unchanged source.
@@ -27,7 +27,7 @@ import sys
 
 import msgspec
 
-from sidecar.core import levels
+from sidecar.core.kernel import levels
 from sidecar.core.commands import Request, SetLevel, SetStock, Stamp, TakeStock
 from sidecar.core.machine import Machine
 from sidecar.core.kernel.results import Done, Reason
@@ -62,8 +62,10 @@ def replace_once(path: Path, old: str, new: str) -> None:
 
 
 def follow_example(root: Path) -> None:
-    replace_once(root / "sidecar/core/commands.py", "\nCommand = (", f"\n{COMMANDS}\n\nCommand = (")
-    (root / "sidecar/core/stocks.py").write_text(PART)
+    directory = root / "sidecar/core/extensions/stocks"
+    directory.mkdir()
+    (directory / "commands.py").write_text(COMMANDS)
+    (directory / "stocks.py").write_text(PART)
     for hunk in re.split(r"^--- ", DIFF, flags=re.MULTILINE)[1:]:
         path, *lines = hunk.splitlines()
         old, new = ("".join(f"\n{line[1:]}" for line in lines if line[0] != other) for other in "+-")
@@ -76,10 +78,10 @@ def test_the_numbers_of_the_example_are_free() -> None:
         assert found, pattern
         return found
 
-    assert not numbers(r"tag=(\d+)") & {kind.__struct_config__.tag for kind in get_args(commands.Command)}
-    assert not numbers(r"^\+ +[A-Z_]+ = (\d+)") & set(Reason)
+    assert not numbers(r"tag=(\d+)") & {kind.__struct_config__.tag for kind in get_args(commands.AnyCommand)}
+    assert not numbers(r"^\+ +[A-Z]+_[A-Z_]+ = (\d+)") & set(Reason)
     assert numbers(r"Table\((\d+)") == {sum(isinstance(each, Table) for each in Machine().collect_state())}
-    assert numbers(r"(?:LEVEL = |since=)(\d+)") == {levels.LEVEL + 1}
+    assert numbers(r"STOCKS = (\d+)") == {levels.LEVEL + 1}
 
 
 @pytest.mark.process

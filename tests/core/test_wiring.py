@@ -23,13 +23,13 @@ from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
-from sidecar.core.machine import PARTS, Machine
-from sidecar.core.wiring import Wiring
+from sidecar.core.machine import Machine
+from sidecar.core.wiring import PARTS, Wiring
 
 CALLBACKS = sorted(name for protocol in Wiring.__bases__ for name in vars(protocol) if not name.startswith("_"))
 
 
-@pytest.mark.parametrize("kind", [Sessions, Switches, SharedLimits, Jobs, Occurrences, Approvals])
+@pytest.mark.parametrize("kind", [Sessions, Switches, SharedLimits, Jobs, Occurrences])
 def test_a_part_cannot_be_constructed_without_its_callbacks(kind: Any) -> None:
     with pytest.raises(TypeError, match="callbacks"):
         kind(Context())
@@ -48,9 +48,9 @@ def test_a_machine_that_lacks_a_called_part_cannot_be_constructed(
     missing: type, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     parts = Wiring(Context(), PARTS).parts
-    others = [factory for factory, part in zip(PARTS, parts, strict=True) if type(part) is not missing]
+    others = [factory for factory, part in zip(PARTS, parts, strict=True) if not isinstance(part, missing)]
     monkeypatch.setattr(machine, "PARTS", others)
-    with pytest.raises(KeyError, match=missing.__name__):
+    with pytest.raises(KeyError, match="StartChecks" if missing is Gates else missing.__name__):
         Machine()
 
 

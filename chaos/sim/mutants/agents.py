@@ -11,7 +11,7 @@ from tenure.clock import Validity
 from tenure.lease import Lease
 
 from chaos.sim.mutants.registry import Patches, register_mutant
-from sidecar.core.jobs.runs import table as runs
+from sidecar.core.jobs.runs import ends
 
 # ---- agents ----------------------------------------------------------------------------------------------------------
 
@@ -19,13 +19,13 @@ from sidecar.core.jobs.runs import table as runs
 @register_mutant("jobs-agents", breaks="attempts")
 def count_deployments() -> Patches:
     """Count an attempt against the job's limit although it ended only because its worker was stopped."""
-    yield runs, "_count_disturbed", lambda row: row
+    yield ends, "_count_disturbed", lambda row: row
 
 
 @register_mutant("jobs-agents", breaks="attempts")
 def count_not_now_as_a_failure() -> Patches:
     """Count a deferred attempt against the job's limit on attempts."""
-    yield runs, "_count_deferral", lambda row: row
+    yield ends, "_count_deferral", lambda row: row
 
 
 # ---- the client ------------------------------------------------------------------------------------------------------

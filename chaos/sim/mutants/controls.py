@@ -18,7 +18,8 @@ from sidecar.core.jobs.limits import shared_limits
 from sidecar.core.jobs.limits.limit_queues import LimitQueues
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.runs.table import Runs
+from sidecar.core.jobs.runs.ends import RunEnds
+from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.kernel.costs import NOTHING
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.snapshot import Stored
@@ -30,7 +31,7 @@ from sidecar.services.sessions.run_feed import RunFeed
 @register_mutant("jobs-kill", breaks="not-interrupted")
 def kill_without_interrupting() -> Patches:
     """Leave active runs uninterrupted when a kill switch is set."""
-    yield Runs, "kill", lambda self, key, switch: None
+    yield RunEnds, "kill", lambda self, key, switch: None
 
 
 @register_mutant("jobs-kill", breaks="pending-while-off")
@@ -108,12 +109,14 @@ def serve_requests_by_arrival_alone() -> Patches:
 @register_mutant("jobs-budgets", breaks="reservation")
 def leak_the_share_of_a_lost_run() -> Patches:
     """Keep the budget reservation of a lost run after the run has ended."""
-    lost = Spending.charge_lost_run
-    yield (
-        Spending,
-        "charge_lost_run",
-        lambda self, key, share, *run: self.hold(share, 1) or lost(self, key, share, *run),
-    )
+    ended = Spending.on_run_ended
+
+    def keep_reserved(self: Spending, run: Run, end: RunEnd) -> None:
+        ended(self, run, end)
+        if not end.acknowledged and not run.undelivered:
+            self.hold(run.share, 1)
+
+    yield Spending, "on_run_ended", keep_reserved
 
 
 @register_mutant("jobs-budgets", breaks="reservation")
@@ -125,7 +128,8 @@ def reserve_a_share_twice() -> Patches:
 @register_mutant("jobs-budgets", breaks="spent")
 def forget_what_a_lost_run_spent() -> Patches:
     """Release the allowance of a lost run without charging it to the budget."""
-    yield Spending, "charge_lost_run", lambda self, *run: None
+    ended = Spending.on_run_ended
+    yield Spending, "on_run_ended", lambda self, run, end: ended(self, replace(run, undelivered=True), end)
 
 
 @register_mutant("jobs-windows", breaks="spent")

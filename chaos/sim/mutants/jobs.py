@@ -11,16 +11,18 @@ from msgspec.structs import replace
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.coordination.records import Records
 from sidecar.core.extensions.gates import Gates
-from sidecar.core.jobs import occurrences
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.limits.start_rate import STARTED, StartRate
 from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.retries import Retries
-from sidecar.core.jobs.runs.table import Runs
+from sidecar.core.jobs.runs.ends import RunEnds
+from sidecar.core.jobs.runs.progress import Progress
+from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.kernel.results import Rejected
 from sidecar.core.kernel.snapshot import Stored
+from sidecar.core.legacy.level_1 import Level1Occurrences, Level1RunStarts
 from sidecar.duties.scheduler import Scheduler
 
 # ---- jobs: due times -------------------------------------------------------------------------------------------------
@@ -74,7 +76,7 @@ def stamp_a_wrong_time() -> Patches:
 @register_mutant("jobs", breaks="effect-never effect-partial")
 def key_an_occurrence_without_its_due_time() -> Patches:
     """Give all occurrences of a job the same idempotency key, so that later occurrences skip their work."""
-    yield occurrences, "idempotency_key", lambda row, identity: f"job/{row.job}"
+    yield Level1Occurrences, "key_of", lambda self, row: f"job/{row.job}"
 
 
 # ---- jobs: runs ------------------------------------------------------------------------------------------------------
@@ -89,28 +91,28 @@ def assign_an_occurrence_twice() -> Patches:
 @register_mutant("jobs", "jobs-clock", "jobs-kill", breaks="two-runs effect-twice")
 def lose_a_run_before_its_session() -> Patches:
     """Mark a session's other runs as lost whenever one of its runs saves a checkpoint."""
-    checkpoint = Runs.checkpoint
+    checkpoint = Progress.checkpoint
 
-    def lose_others(self: Runs, command: Any) -> Any:
+    def lose_others(self: Progress, command: Any) -> Any:
         result = checkpoint(self, command)
-        for run in self.of_session(command.session):
+        for run in self._runs.of_session(command.session):
             if run.run != command.run and not run.interrupt_cause:
-                self._lose(run)
+                self._context.part(RunEnds)._lose(run)
         return result
 
-    yield Runs, "checkpoint", lose_others
+    yield Progress, "checkpoint", lose_others
 
 
 @register_mutant("jobs", "jobs-kill", breaks="run-of-the-dead")
 def keep_the_runs_of_the_dead() -> Patches:
     """Keep a session's runs active after the session has ended."""
-    yield Runs, "end_session", lambda self, ended: self.workers.pop(ended.session, None) and None
+    yield RunEnds, "end_session", lambda self, ended: None
 
 
 @register_mutant("jobs", "jobs-clock", breaks="attempts effect-twice")
 def try_again_what_is_delivered_once() -> Patches:
     """Start another attempt after an agent is lost, even if the job allows at most one."""
-    yield Runs, "_why_no_attempt", lambda self, row, job, begun=True: ""
+    yield RunEnds, "_why_no_attempt", lambda self, row, job, begun=True: ""
 
 
 @register_mutant("jobs", "jobs-clock", breaks="checkpoint")
@@ -194,20 +196,20 @@ def drop_steps_at_a_retry() -> Patches:
 @register_mutant("jobs-effects", breaks="key-changed")
 def give_any_client_a_later_attempt() -> Patches:
     """Give a retry to a 0.1.0 client, although an earlier attempt used the newer format of idempotency keys."""
-    yield Runs, "_began_with_plain_keys", lambda self, row: False
+    yield Level1RunStarts, "_began_with_plain_keys", lambda self, row: False
 
 
 @register_mutant("jobs-effects", breaks="path-ignored")
 def give_any_client_a_recorded_path() -> Patches:
     """Give an occurrence with a decorated effect to a client that does not follow its recorded path."""
-    yield Runs, "_would_ignore_path", lambda self, row, session: False
+    yield RunStarts, "_needs_newer_client", lambda self, row, session, claimed: None
 
 
 @register_mutant("jobs-effects", "jobs-agents", breaks="attempts")
 def restart_a_deferred_run_that_is_at_most_once() -> Patches:
     """Assume that a deferred run never had an effect, so that an at-most-once run starts again."""
-    fail = Runs.fail
-    yield Runs, "fail", lambda self, command: fail(self, replace(command, nothing_done=command.not_now))
+    fail = RunEnds.fail
+    yield RunEnds, "fail", lambda self, command: fail(self, replace(command, nothing_done=command.not_now))
 
 
 # ---- jobs: accepted work ---------------------------------------------------------------------------------------------

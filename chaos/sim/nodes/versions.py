@@ -28,9 +28,10 @@ import msgspec
 import sidecar.core
 from chaos.sim import releases
 from sidecar.consensus.messages import Change
-from sidecar.core.jobs.occurrence_rows import Occurrence, legacy_idempotency_key
-from sidecar.core.jobs.runs.table import Run
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.levels import LEVEL, RELEASES, omit_added_defaults
+from sidecar.core.legacy.level_1 import legacy_idempotency_key
 from sidecar.proposer import Proposer, outcomes
 
 CURRENT_PACKAGE = "sidecar"

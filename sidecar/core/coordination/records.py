@@ -232,10 +232,7 @@ class Records(Part):
         return RecordBegun(outcome=BeginOutcome.NEW, attempt=record.attempt, owner=record.owner, revision=revision)
 
     def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
-        """Mark a record as an effect of an occurrence.
-
-        ``begun`` is the result of ``begin`` for that record. Return it, updated if the record turns out to be in doubt.
-        """
+        """Mark a record as an effect of an occurrence. ``begun`` is the result of ``begin``, and is returned."""
         record = self.table[(tenant, key)]
         if record.effect is not None and begun.outcome is not BeginOutcome.NEW:
             if record.state not in _AWAITING_OUTCOME:
@@ -243,11 +240,7 @@ class Records(Part):
             effect = replace(record.effect, run=effect.run)
         elif record.effect is not None and record.effect.cleared and not effect.placement.stands_for:
             effect = replace(effect, cleared=True)
-        record = replace(record, effect=effect)
-        if record.state is RecordState.FAILED and _is_legacy_doubt(record.error):
-            record = self._with_outcome(record, RecordState.UNKNOWN, error=record.error)
-            begun = self._begin_result(record)
-        self._put(record)
+        self._put(replace(record, effect=effect))
         return begun
 
     def put_in_doubt(self, tenant: str, key: str, error: str) -> RecordBegun:
@@ -289,8 +282,7 @@ class Records(Part):
             ended = self._with_outcome(record, RecordState.COMPLETED, error=command.error or NOT_KEPT)
             self._put(ended)
             return Done(revision=self._emit(Kind.RECORD_COMPLETED, ended, cause="result not kept"))
-        legacy_doubt = record.effect is not None and not command.retryable and _is_legacy_doubt(command.error)
-        if command.in_doubt or legacy_doubt:
+        if command.in_doubt:
             ended = self._with_outcome(record, RecordState.UNKNOWN, error=command.error)
             self._put(ended)
             return Done(revision=self._emit(Kind.RECORD_FAILED, ended, cause="in doubt"))
@@ -594,14 +586,3 @@ def _not_running(record: Record) -> Rejected:
         message=f"attempt {record.attempt} is over: the record is {record.state.name}",
         facts=(("attempt", str(record.attempt)), ("state", record.state.name)),
     )
-
-
-# ---- older feature levels ----------------------------------------------------------------------------------------
-
-
-def _is_legacy_doubt(error: str) -> bool:
-    """Return whether an error text is the old way to report an effect in doubt.
-
-    Clusters at level 2 and clients of release 0.2.0 report such an effect as a final failure with a special text.
-    """
-    return error.startswith("interrupted (")

@@ -86,7 +86,7 @@ class Switch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     end_identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``end_actor``
 
     def describe_setter(self, level: int) -> str:
-        """Name the switch's author in a rejection. Below level 3, rejections name only the actor."""
+        """Name the switch's author in a rejection."""
         return describe_author(self.identity, self.actor) if self.identity and level >= Feature.AUTHORS else self.actor
 
     def may_be_ended_by(self, identity: str, role: Role) -> bool:

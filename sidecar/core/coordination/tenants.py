@@ -57,15 +57,10 @@ REQUESTS = "requests"
 WATCHES, OBSERVERS = "watches", "observers"
 # The quota on a tenant's retained events. Exceeding it evicts events, and rejects nothing (event_history.py).
 EVENTS = "events"
-# The quota on a tenant's pending notifications. A new one beyond it evicts the tenant's oldest (hooks.py).
+# The quota on a tenant's pending notifications. A new one beyond it evicts the tenant's oldest (webhooks.py).
 NOTIFICATIONS_KIND = "notifications"
 # Every kind for which a tenant can have a quota.
 QUOTA_KINDS = (*KINDS, REQUESTS, WATCHES, OBSERVERS, EVENTS, NOTIFICATIONS_KIND)
-# The kinds that feature level 2 knows. A quota of any other kind needs level 3.
-LEVEL_2_KINDS = frozenset((
-    "sessions", "leases", "holders", "waiters", "records", "record_bytes", "step_bytes", "jobs", "job_bytes",
-    "occurrences", "switches", REQUESTS,
-))  # fmt: skip
 
 
 def fits_reserve(limit: int, total: int, used: int) -> bool:
@@ -211,7 +206,7 @@ class Tenants(Part):
 
     @property
     def fairness_enabled(self) -> bool:
-        """True if small tenants have a capacity reserve and tenants take turns starting runs (feature level 2 on)."""
+        """True if small tenants have a capacity reserve and tenants take turns starting runs."""
         return self._context.has(Feature.QUOTAS)
 
     def set_shares(self, command: SetQuotas) -> Done:

@@ -14,10 +14,6 @@ Rules
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from collections.abc import Iterator
-from typing import Protocol
-
 from msgspec.structs import replace
 
 from sidecar.core.extensions.approvals.approvals import Approvals
@@ -26,9 +22,13 @@ from sidecar.core.extensions.budgets.budgets import Budgets, Shortage
 from sidecar.core.extensions.budgets.estimates import Estimates
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.extensions.budgets.spending import Spending
+from sidecar.core.extensions.notifications.blocked_jobs import BlockedJobs
+from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
+from sidecar.core.jobs.interfaces import StartChecks
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import OVER_CAP, Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NO_ALLOWANCE, UNCAPPED, Allowance, Cost
@@ -38,34 +38,35 @@ from sidecar.core.kernel.part import Part
 OVER_BUDGET = "over_budget"
 
 
-class GateCallbacks(Protocol):
-    """The calls that ``Gates`` makes to parts that are constructed after it. See wiring.py."""
-
-    @abstractmethod
-    def on_budget_blocked(self, job: Job, row: Occurrence, shortage: Shortage | None) -> None:
-        """Notify people that an exhausted budget, or a missing one (None), blocks the occurrence."""
-
-
-class Gates(Part):
-    def __init__(self, context: Context, callbacks: GateCallbacks) -> None:
+class Gates(Part, StartChecks):
+    def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._callbacks = callbacks
         self._occurrences, self._approvals = context.part(Occurrences), context.part(Approvals)
         self._budgets, self._spending = context.part(Budgets), context.part(Spending)
-        self._estimates = context.part(Estimates)
+        self._estimates, self._starts = context.part(Estimates), context.part(RunStarts)
+        self._blocked_jobs, self._budget_alerts = context.part(BlockedJobs), context.part(BudgetAlerts)
+
+    def review(self, row: Occurrence, job: Job) -> None:
+        self._approvals.review(row, job)
+
+    def on_review_timeout(self, row: Occurrence) -> None:
+        self._approvals.on_timeout(row)
+
+    def is_over_cap(self, row: Occurrence, job: Job) -> bool:
+        return run_caps.exhausted_unit(job.spec, row) is not None
 
     def admit(self, row: Occurrence, job: Job) -> Allowance | None:
         """Return the budget allowance for the run, or None if the occurrence must wait or has ended."""
         if (unit := run_caps.exhausted_unit(job.spec, row)) is not None:
             error = run_caps.describe_exhaustion(unit, job.spec, row)
-            self._occurrences.end(row, OccurrenceState.FAILED, run_caps.OVER_CAP, error=error)
+            self._occurrences.end(row, OccurrenceState.FAILED, OVER_CAP, error=error)
             return None
         if self._approvals.review(row, job):
             return None
         name = job.spec.budget
         if name and not self._budgets.keys_for_name(job.tenant, name):
             self._occurrences.set_aside(row, Wait(budget=(job.tenant, name)), self._start_by_ms(row, job))
-            self._callbacks.on_budget_blocked(job, row, None)
+            self._blocked_jobs.on_budget_blocked(job, row, None)
             return None
         cap = run_caps.remaining(job.spec, row)
         share = self._spending.estimate(job) if self._budgets.table else NO_ALLOWANCE
@@ -82,7 +83,8 @@ class Gates(Part):
     def _stop(self, row: Occurrence, job: Job, shortage: Shortage, wait: Wait) -> None:
         policy = shortage.budget.spec.when_spent if wait.spent else WhenSpent.WAIT
         if wait.spent:
-            self._callbacks.on_budget_blocked(job, row, shortage)
+            self._budget_alerts.on_blocked(shortage)
+            self._blocked_jobs.on_budget_blocked(job, row, shortage)
         if policy is WhenSpent.SKIP and not self._occurrences.is_accepted(row):
             self._budgets.count_skipped(shortage.budget.key)
             self._occurrences.end(row, OccurrenceState.SKIPPED, f"{OVER_BUDGET}: {shortage.text}")
@@ -115,25 +117,27 @@ class Gates(Part):
 
     # ---- resuming occurrences that wait for a budget -----------------------------------------------------------------
 
-    def next_ms(self) -> int | None:
+    def next_deadline_ms(self) -> int | None:
         """Return the cluster time of the next budget window, or None if no occurrence waits for a budget."""
         waited_for = self._occurrences.budget_waiters and self._budgets.table
         return self._cluster_ms(self._budgets.until_wall_ms) if waited_for else None
 
-    def reopen(self) -> Iterator[None]:
-        """Resume the occurrences whose budget has changed. The caller assigns runs at each yield and at the end.
+    def after_request(self) -> None:
+        """Resume the occurrences whose budget has changed.
 
         When a new budget window starts or the budget is redefined, all waiting occurrences resume together and start in
         the usual order. When a run ends, they resume one at a time, because the freed amount may be enough for only one
         of thousands.
         """
         budgets = self._budgets
+        if not (budgets.changed or budgets.renewed):
+            return
         changed, renewed, budgets.changed, budgets.renewed = budgets.changed, budgets.renewed, {}, False
         for key in sorted(self._occurrences.budget_waiters if renewed else changed):
             if renewed:
                 self._reopen_all(key)
             elif key in self._occurrences.budget_waiters and key in budgets.table:
-                yield from self._reopen_fitting(key)
+                self._reopen_fitting(key)
 
     def _reopen_all(self, key: Key) -> None:
         budget = self._budgets.table.get(key)
@@ -146,7 +150,7 @@ class Gates(Part):
             if wait.question is None or not asks:
                 self._occurrences.resume(self._occurrences.table[position[2]])
 
-    def _reopen_fitting(self, key: Key) -> Iterator[None]:
+    def _reopen_fitting(self, key: Key) -> None:
         budget = self._budgets.table[key]
         left: dict[str, tuple[Cost, Cost]] = {}  # by tenant: what is unspent, and what is not reserved either
         for position, wait in sorted(self._occurrences.budget_waiters[key].items()):
@@ -159,5 +163,5 @@ class Gates(Part):
             # ``admit`` must decide again.
             if wait.need.fits(free) or wait.spent == wait.need.fits(unspent):
                 self._occurrences.resume(self._occurrences.table[position[2]])
-                yield
+                self._starts.assign()
                 left.clear()

@@ -12,8 +12,8 @@ Rules
 
 from __future__ import annotations
 
-from sidecar.core.jobs.commands import DelaySource, FailRun
 from sidecar.core.jobs.occurrence_rows import Occurrence, backoff_ms
+from sidecar.core.jobs.runs.commands import DelaySource, FailRun
 from sidecar.core.jobs.specification import Retry
 from sidecar.core.kernel.levels import Feature
 

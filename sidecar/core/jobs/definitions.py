@@ -202,7 +202,7 @@ class Definitions(Part):
         """Leave a tombstone for a job that is about to be deleted. Return False if no code has defined the job."""
         key = (command.tenant, command.name)
         specs = {number: row.spec for number, row in self._known.get(key, {}).items()}
-        # Feature level 1 stored no definitions. For a job that code defined back then, block its current specification.
+        # A job that code defined before CODE_DEFINITIONS has no stored definition, so block its current specification.
         if not specs and self._is_from_code(key):
             specs = {self._next_number(key): self._jobs.table[key].spec}
         return self._tombstones.add(command, specs)
@@ -218,8 +218,8 @@ class Definitions(Part):
             self._update_pending(key)
             self._trim(key)
 
-    def apply_pending(self) -> None:
-        """Retry the pending definitions. This runs after each request, because a request may unblock them."""
+    def after_request(self) -> None:
+        """Retry the pending definitions. Any request may unblock them."""
         for key in sorted(self._waiting) if self._waiting else ():
             # An earlier iteration of this loop deleted this job to free capacity for another job.
             if key not in self._waiting:

@@ -104,7 +104,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     met_ms: Annotated[int, Since(Feature.WEBHOOKS)] = 0
     # While a change to the job awaits approval, the approval policy that the job had before the change. Otherwise None.
     unapproved: Annotated[Approval | None, Since(Feature.APPROVALS)] = None
-    # While a change awaits approval, the revision before the first such change. 0 if it was made below level 3.
+    # While a change awaits approval, the revision before the first such change. 0 if it was made before AUTHORS.
     approved_revision: Annotated[int, Since(Feature.STRICT_APPROVALS)] = 0
     # The ``approval.notify`` target that an operator has chosen. No other target of the job gets approval links.
     trusted_notify: Annotated[str, Since(Feature.STRICT_APPROVALS)] = ""

@@ -27,6 +27,7 @@ NOT_DONE = "effects_not_done"
 KEY_NAME_MAX = 40
 _LETTERS_OR_DASHES = bytes(code if chr(code).isalnum() else ord("-") for code in range(256))
 NOT_NOW = "not_now"
+OVER_CAP = "over_cap"
 # Values of ``Occurrence.reason`` for held occurrences.
 IN_DOUBT = "effect_in_doubt"
 IN_DOUBT_CANCELLED = f"{IN_DOUBT}: cancelled"
@@ -132,8 +133,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     postponed: Annotated[int, Since(Feature.DEFERRALS)] = 0
     # The W3C trace context of the caller that triggered the occurrence.
     traceparent: Annotated[str, Since(Feature.TRACING)] = ""
-    # True if an attempt has built the keys of its effects as "<idempotency key>/<suffix>", as 0.1.0 clients do. All
-    # later attempts must use the same format.
+    # True if the attempts use the effect keys of older clients (legacy/level_1.py).
     slash_keys: Annotated[bool, Since(Feature.UNIQUE_KEYS)] = False
     # The total cost that the finished attempts have reported.
     cost: Annotated[Cost, Since(Feature.BUDGETS)] = NOTHING
@@ -151,8 +151,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     # If the occurrence was cancelled while the outcome of one of its effects was unknown, the reason for the
     # cancellation. The occurrence ends as cancelled once all such effects are resolved.
     cancelled_for: Annotated[str, Since(Feature.EFFECTS)] = ""
-    # True while the occurrence waits for a client newer than 0.1.0. Its previous attempts used a key format that 0.1.0
-    # clients cannot produce (see "plain keys" in runs.py).
+    # True while the occurrence waits for a client that forms today's effect keys (legacy/level_1.py).
     needs_plain_keys: Annotated[bool, Since(Feature.STABLE_KEYS)] = False
     # The value of ``disturbed`` when the occurrence last reached a new step or effect. The difference between the two
     # is the number of workers that the occurrence has lost without making progress.
@@ -181,7 +180,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     reports_costs: Annotated[bool, Since(Feature.COST_LEDGER)] = False
     # The revision at which ``checkpoint`` got its content.
     checkpoint_revision: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
-    # True while the occurrence waits for a client that follows its recorded path ("Older clients" in runs.py).
+    # True while the occurrence waits for a client that follows its recorded path (runs/starts.py).
     needs_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
 
     @property
@@ -264,8 +263,6 @@ def idempotency_key(row: OccurrenceRef, identity: ClusterName) -> str:
     A backfill has the same key as the scheduled occurrence of its due time. Each trigger has its own key.
     """
     own = row.sequence if row.origin is Origin.TRIGGER else 0
-    if not identity.cluster or row.due_ms <= identity.since_ms:
-        return legacy_idempotency_key(row)
     named = "\0".join((identity.cluster, row.tenant, row.job, str(row.due_ms), str(own)))
     name = row.job[:KEY_NAME_MAX].encode("ascii", "replace").translate(_LETTERS_OR_DASHES).decode().strip("-") or "job"
     return f"{name}-{row.due_ms}-{blake2b(named.encode(), digest_size=12).hexdigest()}"
@@ -277,12 +274,6 @@ def progress_key(row: OccurrenceRef) -> ProgressKey:
     A backfill has the same key as the scheduled occurrence of its due time.
     """
     return (row.tenant, row.job, row.due_ms, row.sequence if row.origin is Origin.TRIGGER else 0)
-
-
-def legacy_idempotency_key(row: OccurrenceRef) -> str:
-    """Return the idempotency key in the format of release 0.1.0. Records stored under such a key are still honored."""
-    own = f"/{row.sequence}" if row.origin is Origin.TRIGGER else ""
-    return f"job/{row.job}/{row.due_ms}{own}"
 
 
 # ---- deterministic jitter ------------------------------------------------------------------------------------------

@@ -381,9 +381,6 @@ class OccurrenceTable(Part, ABC):
         job, index = self._jobs.table.get(key), self.by_job.get(key)
         if job is None or index is None:
             return
-        if self._legacy_history():
-            self._legacy_trim(index, job.spec.history_count)
-            return
         for positions in index.counted.values():
             while len(positions) > job.spec.history_count:
                 self._remove(self.table[(*key, *positions[0][1:])])
@@ -407,8 +404,6 @@ class OccurrenceTable(Part, ABC):
 
         Rows are taken first from the tenant that uses the most space, in the order in which they would expire.
         """
-        if self._legacy_history():
-            return self._legacy_evict()
         self._drop_results(tenant, 0)
         for _ in range(EVICTIONS_MAX + count):
             largest_user = self._rows.tenant_to_evict(tenant, count) or self._bytes.tenant_to_evict(tenant, 0)
@@ -430,8 +425,6 @@ class OccurrenceTable(Part, ABC):
 
     def _reserve(self, tenant: str, count: int, size: int) -> Rejected | None:
         """Free capacity for the rows and payloads of a trigger or a backfill. Return a rejection if they do not fit."""
-        if self._legacy_history():
-            return self._legacy_reserve(tenant, count, size)
         refusal = self.free_bytes_for(tenant, size)
         return refusal or (None if self._evict_for(tenant, count) else self._rows.refusal(tenant, count))
 
@@ -445,7 +438,7 @@ class OccurrenceTable(Part, ABC):
             history[owner] = history.get(owner, 0) + len(index.history)
         for _ in range(EVICTIONS_MAX + count):
             largest_user = rows.tenant_to_evict(tenant, count)
-            candidates = (largest_user, tenant, *(history if self._legacy_history() else ()))
+            candidates = (largest_user, tenant, *(() if self._context.has(Feature.HISTORY_BY_OUTCOME) else history))
             owner = next((each for each in candidates if history.get(each)), "")
             if not largest_user or not owner:
                 break
@@ -462,7 +455,7 @@ class OccurrenceTable(Part, ABC):
 
     def _drop_results(self, tenant: str, growth: int) -> None:
         """Drop large results, oldest first, until ``growth`` bytes fit. Start with the tenant that uses the most."""
-        while not self._legacy_history() and (largest_user := self._bytes.tenant_to_evict(tenant, growth)):
+        while largest_user := self._bytes.tenant_to_evict(tenant, growth):
             large = self._large.get(largest_user) or self._large.get(tenant)
             if not large:
                 return
@@ -472,44 +465,6 @@ class OccurrenceTable(Part, ABC):
                 self.trim_history((row.tenant, row.job))
                 continue
             self.put(replace(row, result=b"", reason=row.reason or f"{NOT_KEPT}: it has made room for later ones"))
-
-    # ---- older feature levels -------------------------------------------------------------------------------------
-
-    def _legacy_history(self) -> bool:
-        """Return whether history is trimmed and evicted by the rules of level 1."""
-        return not self._context.has(Feature.HISTORY_BY_OUTCOME)
-
-    def _legacy_trim(self, index: JobIndex, history_count: int) -> None:
-        """Keep at most ``history_count`` history rows of the job, whatever their outcomes."""
-        while len(index.history) > history_count:
-            self._drop_oldest(index.key)
-
-    def _legacy_evict(self) -> bool:
-        """Evict history rows of any tenant until one new row fits, and return whether it does."""
-        limits = self._context.limits
-        surplus = len(self.table) + 1 - limits.occurrences_max
-        if surplus > min(self._history, EVICTIONS_MAX):
-            return False
-        for _ in range(EVICTIONS_MAX):
-            oldest = self.expiries.first()
-            if len(self.table) < limits.occurrences_max and self._bytes.total <= limits.job_bytes_max:
-                return True
-            if oldest is None:
-                return False
-            self._drop_oldest(oldest)
-        return False
-
-    def _legacy_reserve(self, tenant: str, count: int, size: int) -> Rejected | None:
-        """Free capacity for a trigger or a backfill. Evict rows only if the whole request is accepted."""
-        surplus = len(self.table) + count - self._context.limits.occurrences_max
-        if surplus > min(self._history, EVICTIONS_MAX + count):
-            return self._rows.refusal(tenant, count)
-        refusal = self.free_bytes_for(tenant, size)
-        for _ in range(0 if refusal is not None else surplus):
-            oldest = self.expiries.first()
-            assert oldest is not None, "there is history, and nothing of it expires"
-            self._drop_oldest(oldest)
-        return refusal
 
 
 def lane_of(row: Occurrence) -> Lane:

@@ -52,7 +52,8 @@ from sidecar.core.coordination.records import RecordState
 from sidecar.core.coordination.switches import WORDS as SWITCHED
 from sidecar.core.coordination.switches import Switch, Switches, switched_off
 from sidecar.core.jobs import deferrals, protection
-from sidecar.core.jobs.commands import BackfillJob, FailRun, NameCluster, SettleDue, TriggerJob
+from sidecar.core.jobs.commands import BackfillJob, NameCluster, SettleDue, TriggerJob
+from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.jobs import Job, job_not_found, revision_mismatch
 from sidecar.core.jobs.occurrence_rows import (
     IN_DOUBT,
@@ -80,6 +81,7 @@ from sidecar.core.jobs.occurrence_table import (
     OccurrenceTable,
     history_age_ms,
 )
+from sidecar.core.jobs.runs.commands import FailRun
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.context import Context
@@ -114,30 +116,6 @@ class OccurrenceCallbacks(Protocol):
     """The calls that ``Occurrences`` makes to parts that are constructed after it. See wiring.py."""
 
     @abstractmethod
-    def request_approval_if_needed(self, row: Occurrence, job: Job) -> None:
-        """Set the occurrence aside and request an approval, if the job requires one."""
-
-    @abstractmethod
-    def on_approval_timeout(self, row: Occurrence) -> None:
-        """Apply the default decision to an approval request that nobody answered in time."""
-
-    @abstractmethod
-    def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
-        """Start to measure how long the job waits for a run."""
-
-    @abstractmethod
-    def on_schedule_failed(self, job: Job) -> None:
-        """Notify people that the job's due times cannot be computed."""
-
-    @abstractmethod
-    def on_occurrence_ended(self, row: Occurrence) -> None:
-        """Queue the webhook notifications for an occurrence that has reached its outcome."""
-
-    @abstractmethod
-    def on_occurrence_removed(self, key: OccurrenceKey) -> None:
-        """Release what was kept for an occurrence that has left the history."""
-
-    @abstractmethod
     def interrupt_run(self, run: str, cause: str) -> None:
         """Ask the run with this id to stop."""
 
@@ -158,7 +136,7 @@ class Occurrences(OccurrenceTable):
 
     def __init__(self, context: Context, callbacks: OccurrenceCallbacks) -> None:
         super().__init__(context)
-        self._callbacks = callbacks
+        self._callbacks, self._listeners = callbacks, context.parts(JobListener)
         self._switches = context.part(Switches)
         self.identity = context.stored.value(IDENTITY)
         # The jobs that have reached ``pause_after_failures``, each with its last error. At the end of each apply,
@@ -188,7 +166,8 @@ class Occurrences(OccurrenceTable):
             if job is None:
                 continue
             if settlement.failed:
-                self._callbacks.on_schedule_failed(job)
+                for listener in self._listeners:
+                    listener.on_schedule_failed(job)
             for missed in settlement.missed:
                 self._miss(job, missed.first_due_ms, missed.last_due_ms, missed.count, missed.reason)
             ended = self._switches.ended_since(settlement.settled_ms)
@@ -331,12 +310,13 @@ class Occurrences(OccurrenceTable):
             self._cancel_others(job)
         self.queue(row)
         if not row.awaits_report:
-            self._callbacks.request_approval_if_needed(row, job)
+            start_checks(self._context).review(row, job)
 
     def queue(self, row: Occurrence) -> None:
         """Store an occurrence that is new, or that had ended and is to run again."""
         self.put(row)
-        self._callbacks.on_occurrence_queued(self._jobs.table[(row.tenant, row.job)], row)
+        for listener in self._listeners:
+            listener.on_occurrence_queued(self._jobs.table[(row.tenant, row.job)], row)
 
     def _new_row(
         self, job: Job, due_ms: int, sequence: int, origin: Origin, payload: bytes | None, actor: str, reason: str
@@ -366,13 +346,11 @@ class Occurrences(OccurrenceTable):
             start_by_ms=start_by_ms,
             priority=spec.priority,
             payload=payload,
-            one_shot=not sequence and self._is_one_shot(job, due_ms),
+            one_shot=not sequence and self.is_one_shot(job, due_ms),
             first_due_ms=due_ms,
             canary=is_canary(spec, job.tenant, job.name, due_ms),
             shadow=spec.mode is Mode.SHADOW,
             steps=(self.new_timeline_entry("created", 0, cause=origin.name.lower(), actor=actor, reason=reason),),
-            slash_keys=origin is Origin.BACKFILL
-            and any(row.slash_keys for row in self.at(job.tenant, job.name, due_ms)),
         )
         if row.one_shot:  # copy the payload, because the job may get a new time and payload while this occurrence waits
             row = replace(row, payload=spec.payload)
@@ -387,7 +365,7 @@ class Occurrences(OccurrenceTable):
             return False
         return row.origin in (Origin.TRIGGER, Origin.BACKFILL) or row.retries > 0 or row.one_shot
 
-    def _is_one_shot(self, job: Job, due_ms: int) -> bool:
+    def is_one_shot(self, job: Job, due_ms: int) -> bool:
         schedule = job.spec.schedule
         return (
             schedule.kind is ScheduleKind.ONCE and schedule.at_ms == due_ms and self._context.has(Feature.ACCEPTED_WORK)
@@ -399,7 +377,7 @@ class Occurrences(OccurrenceTable):
         Only the occurrence of a one-shot job may exceed the capacity. A job can have only one such unfinished
         occurrence, so the table stays bounded.
         """
-        if not self._is_one_shot(job, due_ms):
+        if not self.is_one_shot(job, due_ms):
             return False
         return not any(row.one_shot for row in self.unfinished((job.tenant, job.name)))
 
@@ -513,7 +491,8 @@ class Occurrences(OccurrenceTable):
         self.put(row)
         self._jobs.count((job.tenant, job.name), "missed", count)
         self.emit(Kind.OCCURRENCE_MISSED, row, reason=reason, count=count)
-        self._callbacks.on_occurrence_ended(row)
+        for listener in self._listeners:
+            listener.on_occurrence_ended(row)
         self.trim_history((job.tenant, job.name))
 
     def _hold_missed_one_shot(self, job: Job, due_ms: int, reason: str) -> bool:
@@ -565,7 +544,8 @@ class Occurrences(OccurrenceTable):
         row = replace(row, result=result, error=error, held=held, steps=append_to_timeline(row.steps, step))
         ended = self.put_ended(row, state, reason)
         self._count_failures(ended)
-        self._callbacks.on_occurrence_ended(ended)
+        for listener in self._listeners:
+            listener.on_occurrence_ended(ended)
         revision = self.emit(
             Kind.OCCURRENCE_ENDED, ended, cause=cause, reason=reason, session=session, run=run, attempt=row.attempt
         )
@@ -699,7 +679,7 @@ class Occurrences(OccurrenceTable):
     def _on_start_deadline(self, key: OccurrenceKey) -> None:
         """Handle an occurrence whose ``start_by_ms`` has passed. The outcome depends on what it was waiting for."""
         if self.table[key].question is not None:
-            self._callbacks.on_approval_timeout(self.table[key])
+            start_checks(self._context).on_review_timeout(self.table[key])
             return
         if self.table[key].needs_newer_client:
             self.end(self.table[key], OccurrenceState.UNKNOWN, KEY_FORMAT, held=True)
@@ -724,7 +704,7 @@ class Occurrences(OccurrenceTable):
                 self.put(replace(row, canary=canary))
             # The approval or budget check was made for the job's previous revision, so discard it and check again.
             if row.waited or row.needed:
-                self._callbacks.request_approval_if_needed(
+                start_checks(self._context).review(
                     self.resume(replace(row, canary=canary, may_exceed=(), needed=NOTHING)), job
                 )
         self.changed[key] = None
@@ -752,7 +732,8 @@ class Occurrences(OccurrenceTable):
                 self.end(row, OccurrenceState.CANCELLED, "job_deleted")
 
     def _on_removed(self, key: OccurrenceKey) -> None:
-        self._callbacks.on_occurrence_removed(key)
+        for listener in self._listeners:
+            listener.on_occurrence_removed(key)
 
     def job_gone(self, key: Key) -> None:
         """Reschedule the expiry of a deleted job's history. Each row now expires at its own ``expires_ms``."""
@@ -836,21 +817,6 @@ class Occurrences(OccurrenceTable):
             session=facts.get("session", ""),
             run=facts.get("run", ""),
         )
-
-    # ---- older feature levels -------------------------------------------------------------------------------------
-
-    def accept_queued_work(self) -> None:
-        """Apply the rules for accepted work to the occurrences from before the upgrade to level 3."""
-        for job in self._jobs.table.values():
-            row = self.table.get((job.tenant, job.name, job.spec.schedule.at_ms, 0))
-            may_run = row is not None and (row.state in UNFINISHED or row.state is OccurrenceState.UNKNOWN)
-            if row is not None and may_run and self._is_one_shot(job, row.due_ms):
-                self.put(replace(row, one_shot=True))
-        start_by_ms = self._context.now_ms + STARTING_DEADLINE_MAX_MS
-        for key in self.jobs_with_unfinished("", ""):
-            for row in self.unfinished(key):
-                if self.is_accepted(row) and row.question is None:
-                    self.put(replace(row, start_by_ms=start_by_ms, awaits_report=False))
 
 
 def _switch_at(ended: Iterable[Switch], job: Job, due_ms: int) -> Switch | None:

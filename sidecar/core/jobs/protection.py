@@ -9,7 +9,7 @@ Rules
   * A definition from code never changes a protected job and never protects one, whichever role its session has
     (definitions.py).
   * A notification carries text of the job that it reports on. So only a protected job or a default webhook can notify a
-    protected job (hooks.py).
+    protected job (webhooks.py).
   * Only an operator sets ``free``, because a free job starts under a budget that is exhausted.
 """
 

@@ -27,6 +27,7 @@ from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Delivery
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Role
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected
 
@@ -106,16 +107,20 @@ class Retries(Part):
         if row.state in UNFINISHED or row.state is OccurrenceState.SUCCEEDED:
             succeeded = row.state is OccurrenceState.SUCCEEDED
             return _not_retryable(row, "state", f"the occurrence has {'succeeded' if succeeded else 'not ended'}")
-        if self._context.level < RetryOccurrence.LEVEL:
-            return _not_retryable(row, "feature_level", "a retry needs feature level 3: finish the cluster's upgrade")
+        if not self._context.has(Feature.ACCEPTED_WORK):
+            return _not_retryable(
+                row,
+                "feature_level",
+                f"a retry needs feature level {Feature.ACCEPTED_WORK}: finish the cluster's upgrade",
+            )
         if (row.tenant, row.job) not in self._jobs.table:
             return job_not_found(row.job)
         if row.count > 1:
             return _not_retryable(row, "range", f"this entry stands for {row.count} missed due times: backfill them")
         if not _has_inputs(row):
             message = (
-                "the occurrence's payload and checkpoint are gone: it ended before feature level 3, or they were "
-                "evicted at the limit job_bytes_max"
+                "the occurrence's payload and checkpoint are gone: it ended before feature level "
+                f"{Feature.ACCEPTED_WORK}, or they were evicted at the limit job_bytes_max"
             )
             return _not_retryable(row, "records_gone", message)
         for other in self._occurrences.sharing_progress(progress_key(row)):

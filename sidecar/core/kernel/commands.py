@@ -142,7 +142,7 @@ class SetLevel(Command, frozen=True, tag=3):
     """Raise the cluster's feature level from this log entry on. A level that is not higher changes nothing.
 
     The leader proposes this once every voter has reported that it supports the level, or when an operator requests it.
-    The command itself belongs to level 1, so every release can read it.
+    The command itself belongs to the first level, so every release can read it.
     """
 
     REPEATABLE = IS_DUTY = True

@@ -45,7 +45,7 @@ class Context:
         self.by: Author | None = None
         # The ids of the nodes to which this process has seen a session connect. This is not replicated state.
         self.nodes_served: dict[str, None] = {}
-        self._parts: dict[type[Any], Any] = {}
+        self._parts: dict[type[Any], list[Any]] = {}
 
     def collect_state(self) -> Saved:
         return {
@@ -59,11 +59,16 @@ class Context:
     # ---- the parts of the machine --------------------------------------------------------------------------------
 
     def add(self, part: object) -> None:
-        self._parts[type(part)] = part
+        for kind in type(part).__mro__:
+            self._parts.setdefault(kind, []).append(part)
+
+    def parts(self, kind: type[P]) -> list[P]:
+        """Return the parts that are instances of a class. Parts that are constructed later are added to the list."""
+        return self._parts.setdefault(kind, [])
 
     def part(self, kind: type[P]) -> P:
         """Return the part of the given class. Raise ``KeyError`` if it has not been constructed."""
-        found: P = self._parts[kind]
+        found: P = self._parts[kind][0]
         return found
 
     # ---- time ----------------------------------------------------------------------------------------------------
@@ -75,7 +80,7 @@ class Context:
 
     def has(self, feature: Feature) -> bool:
         """Return whether the cluster's level includes a feature. Without it, an older rule applies (legacy/)."""
-        return self.feature.level >= feature
+        return self.level >= feature
 
     @property
     def caller_identity(self) -> str:

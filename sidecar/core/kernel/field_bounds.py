@@ -62,7 +62,7 @@ TRACEPARENT_BYTES = 55
 class Bound(NamedTuple):
     """The allowed range of a field: the value of a number, or the size in bytes of a UTF-8 string or a payload.
 
-    ``later`` holds (feature level, upper bound) pairs. ``Bound(0, 10, later=((2, 99),))`` allows 99 from level 2 on.
+    ``later`` holds (feature level, upper bound) pairs. Each raises the upper bound from that level on.
     """
 
     low: int

@@ -1,7 +1,7 @@
 """The interface between the state machine and its parts.
 
 A part is one kind of replicated resource. It declares its rows, its commands, its deadlines, and what happens when a
-session ends. ``machine.PARTS`` lists all parts in order. CONTRIBUTING shows how to add one.
+session ends. ``wiring.PARTS`` lists all parts in order. CONTRIBUTING shows how to add one.
 """
 
 from __future__ import annotations
@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Result
 from sidecar.core.kernel.snapshot import Saved
 
@@ -26,7 +28,7 @@ class EndedSession(NamedTuple):
 class Part:
     """Base class of the parts of the state machine. The constructor loads the part's state from ``context.stored``.
 
-    A part can get any part that precedes it in ``machine.PARTS``, for example with ``context.part(Sessions)``. It calls
+    A part can get any part that precedes it in ``wiring.PARTS``, for example with ``context.part(Sessions)``. It calls
     the parts that follow it through wiring.py. It registers its deadlines with ``context.agenda.kind``.
     """
 
@@ -48,4 +50,17 @@ class Part:
 
     def next_expiry_ms(self) -> int | None:
         """Return the cluster time at which ``remove_expired`` next has work, or None if it needs no tick of its own."""
+        return None
+
+    def before_request(self) -> None:
+        """Follow the time, which has just advanced. No deadline has fired yet."""
+
+    def after_request(self) -> None:
+        """React to the changes of this apply, before runs are assigned."""
+
+    def on_authored(self, by: Author, command: Command, result: Result) -> None:
+        """Observe a command that names its author, whether it was applied or rejected."""
+
+    def next_deadline_ms(self) -> int | None:
+        """Return the cluster time at which the part needs an apply, apart from its deadlines in the agenda."""
         return None

@@ -210,7 +210,7 @@ class JobRolledBack(_Result, frozen=True, tag=41):
 
 
 class JobDeleted(_Result, frozen=True, tag=44):
-    """The result of deleting a job, with the numbers of occurrences and runs that were ended. Used from level 3 on."""
+    """The result of deleting a job, with the numbers of occurrences and runs that were ended."""
 
     cancelled: int
     interrupted: int
@@ -228,7 +228,7 @@ class OccurrenceCreated(_Result, frozen=True, tag=42):
 
 
 class PauseOverridden(OccurrenceCreated, frozen=True, tag=45):
-    """The occurrence of a trigger that overrode the pauses with the ids ``switches``. Used from level 3 on."""
+    """The occurrence of a trigger that overrode the pauses with the ids ``switches``."""
 
     switches: tuple[str, ...]
 
@@ -273,7 +273,7 @@ class AllowanceExtended(_Result, frozen=True, tag=62):
 
 
 class RunCorrected(_Result, frozen=True, tag=64):
-    """An operator has corrected the total cost of a run. Used from level 3 on."""
+    """An operator has corrected the total cost of a run."""
 
     job: str
     before: Cost
@@ -282,7 +282,7 @@ class RunCorrected(_Result, frozen=True, tag=64):
 
 
 class TokenRevoked(_Result, frozen=True, tag=105):
-    """The access token ``token_id`` is revoked, with the (tenant, name) ``descendants``. Used from level 3 on."""
+    """The access token ``token_id`` is revoked, with the (tenant, name) ``descendants``."""
 
     token_id: str
     descendants: tuple[tuple[str, str], ...] = ()

@@ -6,10 +6,6 @@ snapshot, and is never reused. Derived indexes are not written.
 Rows are written in the table's own order, which is part of the state. The log determines that order, so it is equal on
 all nodes. Nodes that applied the same entries therefore produce the same bytes and digest, even if some of them were
 restored from a snapshot.
-
-Older feature levels
-  * At level 1, snapshots are written as format 1, so that release 0.1.0 can read them (``_format_at``).
-  * Trailing tables and values that were added after level 1 are omitted while they are unused (``_omit_unused``).
 """
 
 from __future__ import annotations
@@ -104,7 +100,7 @@ class Captured:
         values, tables = list(self._values), list(self._tables)
         _omit_unused(values, tables)
         yield array_start(2 + len(tables))
-        yield _ENCODER.encode(_format_at(self._level))
+        yield _ENCODER.encode(FORMAT if self._level >= Feature.STORED_LEVEL else 1)
         yield from as_bytes([_ENCODER.encode([omit_added_defaults(value) for _, value in values])])
         for table, rows in tables:
             yield array_start(-(-len(rows) // _PART_ROWS))
@@ -182,15 +178,8 @@ class Stored:
         return [row for part in parts for row in decoder.decode(part)]
 
 
-# ---- older feature levels ----------------------------------------------------------------------------------------
-
-
-def _format_at(level: int) -> int:
-    return FORMAT if level >= Feature.STORED_LEVEL else 1
-
-
 def _omit_unused(values: list[tuple[Any, Any]], tables: list[tuple[Any, Any]]) -> None:
-    """Drop unused values and tables from the end of the snapshot, if they were added after level 1.
+    """Drop unused values and tables from the end of the snapshot, if they were added after the first release.
 
     A state that uses no new feature then has the same bytes as in older releases.
     """

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from tenure.v1 import session_pb2
 
-from sidecar.core.jobs.runs.table import Run
+from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.services.translate.budget_views import run_share
 from sidecar.services.translate.reasons import why

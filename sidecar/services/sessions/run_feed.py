@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from tenure.v1 import job_pb2, session_pb2
 
 from sidecar.core.commands import DeliverRun
-from sidecar.core.jobs.runs.table import Run
+from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.services.sessions.pushes import build_run_interrupted, build_share_changed
 from sidecar.services.translate.job_views import Views

@@ -13,7 +13,7 @@ from sidecar.core.extensions.budgets.run_caps import OPTIONS
 from sidecar.core.extensions.budgets.run_costs import RunCost
 from sidecar.core.extensions.budgets.specification import Cap
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.runs.table import Run
+from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel.costs import NOTHING, UNCAPPED, Cost, Unit, format_amount
 from sidecar.core.kernel.ordering import Key

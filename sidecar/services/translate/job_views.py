@@ -10,7 +10,7 @@ from sidecar.core.commands import JobDefinition, SwitchMode
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs.jobs import Job, JobRevision
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin, TimelineEntry
-from sidecar.core.jobs.runs.table import Run
+from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.specification import JobSpec, Overlap
 from sidecar.core.kernel.results import AppliedJob, JobChange
 from sidecar.scheduling import zones

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from sidecar.core.coordination.switches import WORDS as SWITCHED
-from sidecar.core.jobs.runs.table import NO_ACKNOWLEDGEMENT
+from sidecar.core.jobs.runs.ends import NO_ACKNOWLEDGEMENT
 
 OVERLAPPED = ("overlap", "overlap_buffer_full")
 

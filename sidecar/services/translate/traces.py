@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from hashlib import blake2b
 
-from sidecar.core.jobs.occurrence_rows import OccurrenceRef, legacy_idempotency_key
+from sidecar.core.jobs.occurrence_rows import OccurrenceRef
+from sidecar.core.legacy.level_1 import legacy_idempotency_key
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem
 

@@ -95,7 +95,7 @@ def test_the_cost_of_a_start_does_not_grow_with_the_tenants_that_wait() -> None:
         asked.append(tenant)
         return turn(tenant)
 
-    machine._runs._assignment._turn = counted
+    machine._workers.assignment._turn = counted
     settlements = tuple(
         c.Settlement(
             tenant=tenant,

@@ -21,7 +21,8 @@ from sidecar.core.jobs.occurrence_rows import (
     jitter,
     spread,
 )
-from sidecar.core.jobs.runs.table import Run
+from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.machine import Machine
 from tests.core.job_specs import SPEC
 
 
@@ -78,7 +79,7 @@ def test_jitter_is_within_its_span() -> None:
 
 def test_a_backfill_has_the_key_of_the_schedules_own_occurrence_and_a_trigger_one_of_its_own() -> None:
     rows = [run_of("j", origin=origin, sequence=9) for origin in Origin]
-    assert [idempotency_key(row, ClusterName()) for row in rows] == ["job/j/5", "job/j/5", "job/j/5/9", "job/j/5"]
+    assert [key_of(row, ClusterName()) for row in rows] == ["job/j/5", "job/j/5", "job/j/5/9", "job/j/5"]
     first, second, triggered, backfilled = (idempotency_key(row, ClusterName("prod")) for row in rows)
     assert first == second == backfilled != triggered
 
@@ -94,7 +95,13 @@ def test_keys_are_unique_beyond_the_cluster_and_fit_into_headers_and_names_of_fi
     ]
     assert len(set(keys)) == len(keys)
     assert all(re.fullmatch(r"[A-Za-z0-9-]{1,100}", key) for key in keys)
-    assert idempotency_key(run_of("j"), ClusterName("prod", since_ms=5)) == "job/j/5", "it had this key before"
+    assert key_of(run_of("j"), ClusterName("prod", since_ms=5)) == "job/j/5", "it had this key before"
+
+
+def key_of(row: Run, name: ClusterName) -> str:
+    occurrences = Machine()._occurrences
+    occurrences.identity = name
+    return occurrences.key_of(row)
 
 
 def run_of(job: str, *, tenant: str = "t", origin: Origin = Origin.SCHEDULE, sequence: int = 0) -> Run:

@@ -141,7 +141,7 @@ class Audit(Part):
     def handlers(self) -> Handlers:
         return {AuditOperation: lambda _: Done(revision=self._context.revision)}
 
-    def note(self, by: Author, command: Command, result: Result) -> None:
+    def on_authored(self, by: Author, command: Command, result: Result) -> None:
         objects: dict[str, list[str]] = {}
         if isinstance(result, JobsApplied):
             for job in result.jobs:

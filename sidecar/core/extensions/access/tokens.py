@@ -29,7 +29,7 @@ from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected, TokenRevoked
 from sidecar.core.kernel.snapshot import Saved, Table
 
-# The limit of tokens for all tenants. At level 2, it is the limit of all tokens together.
+# The limit of tokens for all tenants. Without TOKEN_CREATORS, it is the limit of all tokens together.
 TOKENS_MAX = 1_000
 # The most removed ancestors that a token remembers. A token that replaces itself daily has ever more of them.
 ENDED_MAX = 8
@@ -80,7 +80,7 @@ class Tokens(Part):
 
     @property
     def tracks_creators(self) -> bool:
-        """True if tokens record their creators and count against tenant quotas (feature level 3 on)."""
+        """True if tokens record their creators and count against tenant quotas."""
         return self._context.has(Feature.TOKEN_CREATORS)
 
     def valid(self, digest: bytes, wall_ms: int) -> Token | None:

@@ -23,13 +23,11 @@ Rules
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from typing import Protocol
-
 from msgspec.structs import replace
 
 from sidecar.core.extensions.approvals.commands import AddApprovalLink, DecideApproval, TrustApprovalTarget
 from sidecar.core.extensions.budgets.budgets import Budgets
+from sidecar.core.extensions.notifications.webhooks import Notifier
 from sidecar.core.jobs.approval_policies import DEFAULT_POLICY, notify_of, policy_for_change
 from sidecar.core.jobs.jobs import Job, Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
@@ -45,20 +43,11 @@ from sidecar.core.kernel.results import Done, Reason, Rejected
 LINKS_MAX = 64  # The most approval links per approval request. Creating one more link removes the oldest.
 
 
-class ApprovalCallbacks(Protocol):
-    """The calls that ``Approvals`` makes to parts that are constructed after it. See wiring.py."""
-
-    @abstractmethod
-    def on_approval_requested(self, job: Job, row: Occurrence, question: ApprovalRequest, target: str) -> None:
-        """Queue a notification of the new approval request for the webhook ``target``."""
-
-
 class Approvals(Part):
-    def __init__(self, context: Context, callbacks: ApprovalCallbacks) -> None:
+    def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._callbacks = callbacks
         self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
-        self._budgets = context.part(Budgets)
+        self._budgets, self._notifier = context.part(Budgets), context.part(Notifier)
 
     def handlers(self) -> Handlers:
         return {DecideApproval: self.decide, AddApprovalLink: self.add_link, TrustApprovalTarget: self.trust_target}
@@ -128,7 +117,7 @@ class Approvals(Part):
         row = self._occurrences.with_timeline_entry(row, "approval_asked", cause=name, reason=text)
         self._occurrences.set_aside(row, replace(wait, question=question), context.now_ms + policy.within_ms)
         for target in dict.fromkeys((self._budget_target(wait), job.trusted_notify, policy.notify)):
-            self._callbacks.on_approval_requested(job, row, question, target)
+            self._notifier.on_approval_requested(job, row, question, target)
 
     # ---- links -------------------------------------------------------------------------------------------------------
 

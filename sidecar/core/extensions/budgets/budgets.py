@@ -25,12 +25,13 @@ from sidecar.core.extensions.budgets.commands import RaiseBudget, SetBudget
 from sidecar.core.extensions.budgets.overruns import Overruns
 from sidecar.core.extensions.budgets.portions import PORTIONS, Booked, Portions
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
+from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.costs import NOTHING, SUM_MAX, Cost, Unit, format_amount
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
-from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.part import Handlers
 from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
@@ -179,7 +180,7 @@ BUDGETS = Table(23, list[Budget], since=Feature.BUDGETS)
 SPENDERS = Table(24, list[Spender], since=Feature.BUDGETS)
 
 
-class Budgets(Part):
+class Budgets(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs = context.part(Jobs)
@@ -302,8 +303,8 @@ class Budgets(Part):
         self._index()
         return Done(revision=self._context.revision)
 
-    def follow_clock(self) -> None:
-        """Start new budget windows and end expired temporary increases. This is the first step of every apply."""
+    def before_request(self) -> None:
+        """Start new budget windows and end expired temporary increases."""
         wall_ms = self._context.stamp.wall_ms
         if not self.table or self._from_wall_ms <= wall_ms < self.until_wall_ms:
             return
@@ -411,7 +412,7 @@ class Budgets(Part):
     def count_skipped(self, key: Key) -> None:
         self.table[key] = replace(self.table[key], skipped=self.table[key].skipped + 1)
 
-    def job_gone(self, job: Key) -> None:
+    def on_job_removed(self, job: Key) -> None:
         for spenders in self.spenders.values():
             spenders.pop(job, None)
 

@@ -11,6 +11,7 @@ from sidecar.core.extensions.budgets import windows
 from sidecar.core.extensions.budgets.specification import BudgetSpec
 from sidecar.core.extensions.budgets.windows import UTC, Offsets
 from sidecar.core.jobs import specification
+from sidecar.core.jobs.runs.commands import HolderCommand
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.costs import NOTHING, Cost, costs_problem
@@ -73,7 +74,7 @@ class RaiseBudget(Command, frozen=True, tag=94):
         return costs_problem(self.by)
 
 
-class ExtendAllowance(Command, frozen=True, tag=95):
+class ExtendAllowance(HolderCommand, frozen=True, tag=95):
     """Report a run's spending and request a larger budget allowance.
 
     All amounts are totals for the run, not increments.
@@ -81,10 +82,6 @@ class ExtendAllowance(Command, frozen=True, tag=95):
 
     LEVEL = Feature.BUDGETS
 
-    tenant: Tenant
-    session: SessionId
-    run: Name
-    token: int
     spent: Cost = NOTHING
     needed: Cost = NOTHING
     wanted: Cost = NOTHING

@@ -22,17 +22,21 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from sidecar.core.extensions.budgets import run_caps
 from sidecar.core.extensions.budgets.budgets import Budget, Budgets
 from sidecar.core.extensions.budgets.commands import ExtendAllowance
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.spending import Spending
-from sidecar.core.jobs.jobs import Jobs
-from sidecar.core.jobs.runs.table import Run, Runs
+from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, AllowanceChange, Cost, Unit
+from sidecar.core.kernel.costs import NOTHING, Allowance, AllowanceChange, Cost, Unit
+from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
-from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.part import Handlers
 from sidecar.core.kernel.results import AllowanceExtended, Rejected
 
 
@@ -44,7 +48,7 @@ class Terms(NamedTuple):
     all_jobs: bool
 
 
-class Coverage(Part):
+class Coverage(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._budgets, self._spending = context.part(Budgets), context.part(Spending)
@@ -57,10 +61,10 @@ class Coverage(Part):
     def handlers(self) -> Handlers:
         return {ExtendAllowance: self.extend}
 
-    def on_job_changed(self, job: Key) -> None:
-        self._changed_jobs[job] = None
+    def on_job_changed(self, job: Job) -> None:
+        self._changed_jobs[(job.tenant, job.name)] = None
 
-    def next_ms(self) -> int | None:
+    def next_deadline_ms(self) -> int | None:
         """Return a cluster time no later than the end of the next raise, or None if no run can be affected by one."""
         if not self._has_raise or not self._runs.table or not self._context.has(Feature.LIVE_BUDGETS):
             return None
@@ -68,7 +72,10 @@ class Coverage(Part):
 
     # ---- changes of budgets and jobs -----------------------------------------------------------------------------
 
-    def update(self) -> None:
+    def before_request(self) -> None:
+        self.after_request()
+
+    def after_request(self) -> None:
         """Adjust the active runs to the changes since the last call. Each run is visited at most once."""
         upgraded = self._level < Feature.LIVE_BUDGETS <= self._context.level
         if not (self._budgets.renewed or self._changed_jobs or upgraded):
@@ -105,7 +112,7 @@ class Coverage(Part):
             is_reduced = allowed != old.allowance or bool(capped - was_capped)
             if is_moved or is_reduced or capped != was_capped:
                 change = AllowanceChange(old.change.version + 1, allowed, old.change.unconfirmed or is_reduced)
-                self._runs.announce_share(self._runs.set_share(new, new.share, change))
+                self._runs.emit(Kind.RUN_SHARE_CHANGED, self._set_allowance(new, new.share, change))
 
     def _move(self, run: Run, before: dict[Key, Terms]) -> tuple[Run, bool]:
         """Add the run to its new budgets. Return the new row, and whether a budget has come, gone or is leaving."""
@@ -118,7 +125,7 @@ class Coverage(Part):
             expected = (share.spent + self._spending.estimate(job).granted).at_most(share.cap)
             granted = _choose(new_units, granted.at_least(expected), granted)
         if sorted(keys) != sorted(share.budgets) or granted != share.granted:
-            return self._runs.set_share(run, replace(share, budgets=keys, granted=granted), run.change), True
+            return self._set_allowance(run, replace(share, budgets=keys, granted=granted), run.change), True
         # A run with ``allowed`` set loses its leaving budgets with its next report anyway.
         return run, len(keys) > len(covering) and run.change.allowed is None
 
@@ -145,21 +152,52 @@ class Coverage(Part):
         if isinstance(run, Rejected):
             return run
         if run.change.allowed is None:
-            return self._runs.extend_share(command)
+            return self._extend(command)
         version, allowance = run.change.version, run.allowance
         at_risk = command.in_use if command.share_version == version else run.share.granted
         covering = self._covering(run)
         if len(covering) < len(run.share.budgets):
-            self._runs.extend_share(replace(command, needed=NOTHING, wanted=NOTHING))
+            self._extend(replace(command, needed=NOTHING, wanted=NOTHING))
             run = self._runs.table[run.run]
         share = replace(run.share, budgets=covering, granted=allowance.at_least(run.share.spent))
-        self._runs.set_share(run, share, run.change)
-        result = self._runs.extend_share(command, withdrawn=run.share.granted - share.granted)
+        self._set_allowance(run, share, run.change)
+        result = self._extend(command, withdrawn=run.share.granted - share.granted)
         run = self._runs.table[run.run]
         allowance, granted = run.share.granted, run.share.granted.at_least(at_risk)
         change = AllowanceChange(version, None if allowance == granted else allowance)
-        self._runs.set_share(run, replace(run.share, granted=granted), change)
+        self._set_allowance(run, replace(run.share, granted=granted), change)
         return result
+
+    def _extend(self, command: ExtendAllowance, withdrawn: Cost = NOTHING) -> AllowanceExtended:
+        run = self._runs.table[command.run]
+        job, needed = (run.tenant, run.job), command.needed
+        if (over := run_caps.exceeded_unit(run.share.cap, needed)) is not None:
+            command = replace(command, needed=NOTHING, wanted=NOTHING)  # only record the spending
+        share, shortage = self._spending.extend(job, run.share, command, withdrawn)
+        if over is not None or not needed.fits(run.share.granted):
+            share = replace(share, cap_reached=over is not None)
+        self._runs.put(replace(run, share=share))
+        if over is not None:
+            text = run_caps.describe_refusal(over, share.cap, needed)
+            return AllowanceExtended(
+                budgets=share.budgets, granted=share.granted, refused_by=run_caps.OPTIONS[over], explanation=text
+            )
+        if shortage is None:
+            return AllowanceExtended(budgets=share.budgets, granted=share.granted)
+        return AllowanceExtended(
+            budgets=share.budgets,
+            granted=share.granted,
+            refused_by=shortage.budget.name,
+            explanation=shortage.text,
+            new_window_wall_ms=shortage.ends_wall_ms,
+            held_by_others=not shortage.is_spent,
+        )
+
+    def _set_allowance(self, run: Run, share: Allowance, change: AllowanceChange) -> Run:
+        """Replace a run's allowance and its reservation, and return the new row."""
+        self._spending.hold(run.share, -1)
+        self._spending.hold(share, 1)
+        return self._runs.put(replace(run, share=share, change=change))
 
 
 def _flags(units: Iterable[Unit]) -> Cost:

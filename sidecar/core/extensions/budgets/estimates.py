@@ -25,13 +25,13 @@ from msgspec.structs import replace
 
 from sidecar.core.extensions.budgets.budgets import Budget, Budgets
 from sidecar.core.extensions.budgets.run_caps import cap_of
+from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
-from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table
 
 RECENT_MAX = 8
@@ -47,7 +47,7 @@ class JobCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     unreported: int = 0
     # The cost of the last run, if the job was declared free.
     despite_free: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
-    # The ids of the runs behind the last entries of ``recent``. Entries from level 2 have none.
+    # The ids of the runs behind the last entries of ``recent``. Entries from before COST_LEDGER have none.
     recent_runs: Annotated[tuple[str, ...], Since(Feature.COST_LEDGER)] = ()
     # The sum of the amounts by which corrections have lowered ``total``.
     refunded: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
@@ -56,7 +56,7 @@ class JobCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
 JOB_COSTS = Table(25, list[JobCost], since=Feature.BUDGETS)
 
 
-class Estimates(Part):
+class Estimates(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._budgets, self._jobs = context.part(Budgets), context.part(Jobs)
@@ -160,7 +160,7 @@ class Estimates(Part):
             spent = Cost(*(certain.of(unit) or before.of(unit) for unit in Unit))
             self._add_recent(known, run, spent.replacing(amounts))
 
-    def job_gone(self, job: Key) -> None:
+    def on_job_removed(self, job: Key) -> None:
         self.costs.pop(job, None)
 
 

@@ -17,7 +17,6 @@ from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel.costs import SUM_MAX, UNCAPPED, Cost, Unit, format_amount
 
 OPTIONS = {Unit.USD_MICROS: "max_cost_micros", Unit.TOKENS: "max_tokens"}
-OVER_CAP = "over_cap"
 
 
 def cap_of(spec: JobSpec) -> Cost:

@@ -23,13 +23,13 @@ from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.extensions.budgets.portions import Booked, Portion, corrected_portion
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.windows import DAY_MS
+from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.occurrence_rows import TIMELINE_MAX, OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
-from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table
 
 UNSETTLED_MAX = 500  # per tenant
@@ -57,7 +57,7 @@ class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     charge: Charge
     revision: int  # the revision at which the run ended
     wall_ms: int
-    # The part of ``charge.total`` that was in doubt. None in rows from level 2, where it is the unreported part.
+    # The part of ``charge.total`` that was in doubt. Before COST_LEDGER, None: it is the unreported part.
     doubt: Annotated[Cost | None, Since(Feature.COST_LEDGER)] = None
     # The windows that were charged less than the whole cost.
     portions: Annotated[tuple[Portion, ...], Since(Feature.COST_LEDGER)] = ()
@@ -86,7 +86,7 @@ class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the part of the run's cost that counts in the budget window in which the run ended."""
         portion = original = self.original
         if self.doubt is None:
-            # Level 2 did not record in which windows the run's reports were charged.
+            # Rows from before COST_LEDGER do not say in which windows the run's reports were charged.
             portion = Booked(original.in_doubt, original.in_doubt)
         for each in self.portions:
             if (each.budget, each.window) == (budget, window):
@@ -98,7 +98,7 @@ UNSETTLED = Table(26, list[RunCost], since=Feature.BUDGETS)
 RUN_COSTS = Table(31, list[RunCost], since=Feature.COST_LEDGER)
 
 
-class RunCosts(Part):
+class RunCosts(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._occurrences, self._bytes = context.part(Occurrences), context.part(Tenants).usage["job_bytes"]

@@ -24,25 +24,29 @@ from sidecar.core.extensions.budgets.commands import ExtendAllowance
 from sidecar.core.extensions.budgets.corrections import Corrections
 from sidecar.core.extensions.budgets.estimates import Estimates
 from sidecar.core.extensions.budgets.run_costs import Charge
+from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs.rows import Run, RunEnd
+from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Allowance, Cost
+from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, Cost
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
-from sidecar.core.kernel.part import Part
 
 # A run that requests a larger allowance may get a spare amount on top of what it needs. The spare amount is at most the
 # remaining budget divided by SPARE_PART.
 SPARE_PART = 4
 
 
-class Spending(Part):
+class Spending(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._budgets, self._estimates = context.part(Budgets), context.part(Estimates)
         self._corrections, self._occurrences = context.part(Corrections), context.part(Occurrences)
+        for run in context.part(Runs).table.values():
+            self.on_run_started(run)
 
     def estimate(self, job: Job) -> Allowance:
         """Return the allowance that the job's next run would start with."""
@@ -95,28 +99,38 @@ class Spending(Part):
         granted = share.granted.at_least(spent)
         return replace(share, granted=granted, spent=share.spent + more, in_doubt=share.in_doubt + doubt)
 
-    # ---- the end of a run ----------------------------------------------------------------------------------------
+    # ---- starts and ends of runs ---------------------------------------------------------------------------------
 
-    def charge_ended_run(
-        self, key: OccurrenceKey, share: Allowance, run: str, spent: Cost | None, in_doubt: Cost, *, succeeded: bool
-    ) -> None:
-        """Charge a run that its worker has ended. ``spent`` is the reported total, or None if there was no report."""
-        job = key[:2]
+    def _charge_ended(self, key: OccurrenceKey, share: Allowance, run: str, end: RunEnd) -> None:
+        """Charge a run that its worker has ended. ``end.spent`` is None if there was no report."""
+        job, spent, succeeded = key[:2], end.spent, end.cause == "succeeded"
         if spent is None and succeeded and not share.spent and self._occurrences.table[key].reports_costs:
             self._corrections.record(run, key, Charge(share.budgets))
             return
         if spent is None:
             self._charge_allowance(key, share, run, in_doubt=self._context.has(Feature.COST_LEDGER))
         else:
-            share = self._report(job, run, share, spent, in_doubt)
+            share = self._report(job, run, share, spent, end.in_doubt)
             self._corrections.record(run, key, Charge(share.budgets, share.spent, share.spent), in_doubt=share.in_doubt)
         # A run that reserved nothing in a capped unit may have had a cost in it, so it must not set the estimate to 0.
         incomplete = share.spent and self._estimates.fallback(share.budgets, share.granted)
         if succeeded and (spent is not None or share.budgets) and not incomplete:
             self._estimates.add_success(job, run, None if spent is None else share.spent, share.in_doubt)
 
-    def charge_lost_run(self, key: OccurrenceKey, share: Allowance, run: str, session: str) -> None:
-        self._charge_allowance(key, share, run, in_doubt=True, lost_by=session)
+    def on_run_started(self, run: Run) -> None:
+        self.hold(run.share, 1)
+
+    def on_run_ended(self, run: Run, end: RunEnd) -> None:
+        self.hold(run.share, -1)
+        if end.spent is None and run.share == NO_ALLOWANCE:
+            return
+        key = (run.tenant, run.job, run.due_ms, run.sequence)
+        if end.acknowledged:
+            self._charge_ended(key, run.share, run.run, end)
+        elif run.undelivered:
+            self._budgets.portions.take(run.run)
+        else:
+            self._charge_allowance(key, run.share, run.run, in_doubt=True, lost_by=run.session)
 
     def _charge_allowance(
         self, key: OccurrenceKey, share: Allowance, run: str, *, in_doubt: bool, lost_by: str = ""
@@ -125,10 +139,3 @@ class Spending(Part):
         charge, doubt = Charge(share.budgets, share.granted, share.spent), share.held if in_doubt else NOTHING
         self._budgets.charge(share.budgets, key[:2], run, share.held, reserved=share.held, in_doubt=doubt)
         self._corrections.record(run, key, charge, in_doubt=share.in_doubt + doubt, lost_by=lost_by)
-
-    def forget_undelivered_run(self, run: str) -> None:
-        self._budgets.portions.take(run)
-
-    def job_gone(self, job: Key) -> None:
-        self._estimates.job_gone(job)
-        self._budgets.job_gone(job)

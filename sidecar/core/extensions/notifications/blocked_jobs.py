@@ -7,7 +7,7 @@ Rules
     client is the cause, or later occurrences are dropped for overlap meanwhile. If a limit is on hold for at least that
     long, the next occurrence of the job does not wait for the five minutes to pass.
   * A switch and an approval request hold nothing, because a person has chosen them. An occurrence that is missed or
-    needs review has its own notification (hooks.py).
+    needs review has its own notification (webhooks.py).
   * The job's ``on_missed`` target is notified once for each cause, until an occurrence succeeds or fails.
   * A success is no recovery while the job is still paused for its failures, or still waits for an exhausted budget.
 """
@@ -22,17 +22,17 @@ from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.extensions.notifications.webhooks import Notifier
 from sidecar.core.jobs.approval_policies import notify_of
+from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrence_rows import KEY_FORMAT, Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs.assignment import needed_limits
-from sidecar.core.jobs.runs.table import Runs
+from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.levels import RELEASES, Feature
 from sidecar.core.kernel.ordering import Key
-from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table
 
 LONG_WAIT_MS = 300_000
@@ -55,12 +55,12 @@ class WatchedJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
 WATCHES = Table(33, list[WatchedJob], since=Feature.ALERTS)
 
 
-class BlockedJobs(Part):
+class BlockedJobs(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
         self._switches, self._limits = context.part(Switches), context.part(SharedLimits)
-        self._runs, self._hooks = context.part(Runs), context.part(Notifier)
+        self._starts, self._hooks = context.part(RunStarts), context.part(Notifier)
         self._alarms = context.agenda.kind(Rank.LONG_WAIT, self._check_ms, self._check_wait)
         self.table: dict[Key, WatchedJob] = {}
         for row in context.stored.rows(WATCHES):
@@ -71,7 +71,7 @@ class BlockedJobs(Part):
 
     # ---- causes that hold a job at once --------------------------------------------------------------------------
 
-    def on_paused(self, job: Job, reason: str) -> None:
+    def on_job_paused(self, job: Job, reason: str) -> None:
         # Every automatic pause is news, because a person has ended the previous one.
         self._put(replace(self._watch_of(job), causes=()))
         self._hold(job, PAUSED, reason)
@@ -92,7 +92,7 @@ class BlockedJobs(Part):
 
     # ---- long waits ----------------------------------------------------------------------------------------------
 
-    def on_queued(self, job: Job, row: Occurrence) -> None:
+    def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
         if not self._is_watched(job):
             return
         watch, now_ms = self._watch_of(job), self._context.now_ms
@@ -102,7 +102,12 @@ class BlockedJobs(Part):
         if limit is not None and limit.held_until_ms >= now_ms + LONG_WAIT_MS and not row.parked:
             self._hold(job, LIMIT, f"{limit.name}: {self._limits.describe_block(limit)}", row)
 
-    def on_ended(self, row: Occurrence) -> bool:
+    def on_occurrence_ended(self, row: Occurrence) -> None:
+        self._hooks.end_approval_alerts(row)
+        if not (self._note_end(row) and row.state is OccurrenceState.SUCCEEDED):
+            self._hooks.notify_ended(row)
+
+    def _note_end(self, row: Occurrence) -> bool:
         """Update the job's row for an occurrence that has ended. Return whether the job is still held."""
         key = (row.tenant, row.job)
         watch = self.table.get(key)
@@ -140,12 +145,12 @@ class BlockedJobs(Part):
         row = self._occurrences.table[(*key, *min(index.unfinished))]
         if index.running or watch.causes or self._is_meant_to_wait(row):
             return
-        job, waits_for = self._jobs.table[key], self._runs.waits_for(row)
+        job, waits_for = self._jobs.table[key], self._starts.waits_for(row)
         cause, _, detail = waits_for.partition(" ")
         if cause.rstrip(":") in (BUDGET, LIMIT):
             self._hold(job, cause.rstrip(":"), detail, row)
         elif cause == KEY_FORMAT:
-            too_old = "0.3.0" if row.needs_paths else "0.1.0"
+            too_old = RELEASES[(Feature.RECORDED_PATHS if row.needs_paths else Feature.UNIQUE_KEYS) - 1]
             self._hold(job, KEY_FORMAT, f"the next attempt needs a client newer than {too_old}", row)
         elif watch.dropped:
             why = waits_for or ("it is deferred" if row.is_deferred else "it has not got a worker")
@@ -185,6 +190,6 @@ class BlockedJobs(Part):
         else:
             self._alarms.disarm(key)
 
-    def job_gone(self, key: Key) -> None:
+    def on_job_removed(self, key: Key) -> None:
         self.table.pop(key, None)
         self._alarms.disarm(key)

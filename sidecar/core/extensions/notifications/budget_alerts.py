@@ -69,17 +69,17 @@ class BudgetAlerts(Part):
     def collect_state(self) -> Saved:
         return {ALERTS: list(self.table.values())}
 
-    def next_ms(self) -> int | None:
+    def next_deadline_ms(self) -> int | None:
         """Return a cluster time no later than the end of the next window, or None if no alert can end with it."""
         if not self.table:
             return None
         return self._context.now_ms + self._budgets.until_wall_ms - self._context.stamp.wall_ms
 
-    def update(self) -> None:
-        """Judge the budgets that have changed in this apply. Call this before ``Gates.reopen`` forgets them."""
-        if not self._context.has(Feature.ALERTS):
-            return
+    def after_request(self) -> None:
+        """Judge the budgets that have changed in this apply. ``Gates`` forgets them afterwards."""
         budgets = self._budgets
+        if not (budgets.changed or budgets.renewed) or not self._context.has(Feature.ALERTS):
+            return
         if budgets.renewed:
             for key, alert in list(self.table.items()):
                 budget = budgets.table.get(alert.budget)

@@ -1,4 +1,4 @@
-"""The kinds of notification, and the row that the outbox (hooks.py) stores for each."""
+"""The kinds of notification, and the row that the outbox (webhooks.py) stores for each."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Webhooks: the notification targets of jobs, and the outbox of undelivered notifications.
 
-A notification reports that a job failed, was missed, is late, is held (held_jobs.py), has recovered, or needs approval,
-or that a budget is running out (budget_alerts.py).
+A notification reports that a job failed, was missed, is late, is blocked (blocked_jobs.py), has recovered, or needs
+approval, or that a budget is running out (budget_alerts.py).
 
 Rules
   * A job can name a target for each kind of event. A target is a webhook URL or another job of the same tenant. If the
@@ -41,6 +41,7 @@ from sidecar.core.extensions.notifications.notifications import (
     Notification,
 )
 from sidecar.core.extensions.notifications.receivers import PAGERS, Receiver, receiver_of
+from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.specification import WebhookTargets
@@ -48,7 +49,7 @@ from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
-from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.part import Handlers
 from sidecar.core.kernel.results import Done
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
@@ -97,7 +98,7 @@ OPEN_ALERTS = Table(35, list[Notification], since=Feature.ALERTS)
 LAST = Value(13, int, 0, since=Feature.WEBHOOKS)
 
 
-class Notifier(Part):
+class Notifier(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs, self._tenants = context.part(Jobs), context.part(Tenants)
@@ -212,7 +213,7 @@ class Notifier(Part):
 
     # ---- events of jobs ------------------------------------------------------------------------------------------
 
-    def on_occurrence_ended(self, row: Occurrence) -> None:
+    def notify_ended(self, row: Occurrence) -> None:
         key = (row.tenant, row.job)
         job, what = self._jobs.table.get(key), _EVENT_OF_STATE.get(row.state)
         if row.state is OccurrenceState.SUCCEEDED and key in self.troubles:
@@ -300,7 +301,7 @@ class Notifier(Part):
         scopes = (self.scopes.get(tenant) for tenant in (job.tenant, ""))
         return target in own and not any(target in scope.hooks for scope in scopes if scope is not None)
 
-    def job_gone(self, key: Key) -> None:
+    def on_job_removed(self, key: Key) -> None:
         self.troubles.pop(key, None)
         self._stop_repeats(key)
         self._resolve(self.alerts.close(*key, "", lambda alert: True))

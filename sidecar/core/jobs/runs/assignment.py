@@ -1,4 +1,4 @@
-"""Matches ready occurrences with free workers. The rules are at the top of runs.py.
+"""Matches ready occurrences with free workers. The rules are at the top of starts.py and workers.py.
 
 All data here is derived from the replicated tables. Each apply ends with a *round* of matching. After a round, an
 occurrence that may start is left waiting only if no matching worker has a free slot, or if the start rate or a shared
@@ -19,20 +19,22 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Container, Iterable
 
-from sidecar.core.coordination.sessions import Session
-from sidecar.core.jobs.jobs import Job
+from sidecar.core.coordination.sessions import Session, Sessions
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrence_table import LANES, JobIndex, lane_of, position_of
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.specification import Canary, Mode
+from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.ordering import Key
 
 # The sort key of a ready occurrence: negated priority, ready_ms, due_ms, tenant, job, sequence.
 Head = tuple[int, int, int, str, str, int]
 # What an occurrence requires of a worker: the job's selector, the job's canary rule, whether the worker must be a
 # canary, the names of the shared limits, whether the worker's client must form plain keys, and whether it must follow
-# recorded paths ("Older clients" in runs.py).
+# recorded paths.
 Demand = tuple[tuple[tuple[str, tuple[str, ...]], ...], Canary | None, bool, tuple[str, ...], bool, bool]
 # The sort key of a worker with a free slot: its load, the revision of its last assignment, and its session id. The
 # worker with the smallest key gets the next run.
@@ -111,24 +113,19 @@ class Groups:
 class Assignment:
     def __init__(
         self,
-        occurrences: Occurrences,
-        job: Callable[[Key], Job | None],
-        session: Callable[[str], Session | None],
+        context: Context,
         free: Callable[[str], Free | None],
-        turn: Callable[[str], int],
-        limits: SharedLimits,
-        slash_workers: Container[str],
+        outdated: Container[str],
         follows_paths: Callable[[str], bool],
     ) -> None:
-        """Create an empty assignment that reads the state through the given functions.
+        """Create an empty assignment. ``free(session)`` returns a worker's sort key, or None if it has no free slot.
 
-        ``free(session)`` returns the worker's sort key, or None if it has no free slot. ``turn(tenant)`` orders
-        tenants: the tenant with the lowest value starts the next run. ``slash_workers`` holds the sessions of 0.1.0
-        clients, which can extend an idempotency key only with a slash (see runs.py).
+        The sessions in ``outdated`` get no occurrence that has ``needs_plain_keys``.
         """
-        self._slash_workers, self._follows_paths = slash_workers, follows_paths
-        self._occurrences = occurrences
-        self._job, self._session, self._free, self._turn, self._limits = job, session, free, turn, limits
+        self._free, self._outdated, self._follows_paths = free, outdated, follows_paths
+        self._occurrences, self._limits = context.part(Occurrences), context.part(SharedLimits)
+        self._job, self._session = context.part(Jobs).table.get, context.part(Sessions).table.get
+        self._turn = context.part(Tenants).turn  # the tenant with the lowest value starts the next run
         self.groups = Groups()
         self._group_of: dict[str, Group] = {}
         self._polled: dict[GroupKey, None] = {}
@@ -394,7 +391,7 @@ class Assignment:
             session = self._session(free[2])
             if session is None or free[2] not in group.members or self._free(free[2]) != free:
                 heapq.heappop(group.free)
-            elif self._can_run(session, demand) and not (demand[4] and session.session in self._slash_workers):
+            elif self._can_run(session, demand) and not (demand[4] and session.session in self._outdated):
                 found = free
             else:
                 passed.append(heapq.heappop(group.free))

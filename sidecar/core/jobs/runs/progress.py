@@ -1,4 +1,4 @@
-"""The progress of an occurrence: links its steps and effects to its runs.
+"""The progress of an occurrence: its checkpoint, and the link from its steps and effects to its runs.
 
 Rules
   * An idempotency record is an *effect* of an occurrence if two conditions hold. The session that begins the record is
@@ -11,7 +11,7 @@ Rules
   * An occurrence with a decorated effect has a *recorded path*, which later attempts must follow. The client checks
     that, from the placements that the cluster stores. If an attempt leaves the path, the client puts the new effect in
     doubt without starting it, and names the earlier effect that it *stands for*. Only workers that follow paths get
-    such an occurrence (runs.py).
+    such an occurrence (starts.py).
   * An interrupted run can still store a step, because the result has already been paid for.
   * After a restore, an effect may have happened although the backup does not record it as done. Such an effect is put
     in doubt when a run begins it (restored.py).
@@ -24,16 +24,18 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import BeginRecord, OwnerLoss, ResolveRecord
 from sidecar.core.coordination.records import Effect, Record, Records, RecordState
 from sidecar.core.coordination.steps import Steps, StoredStep
-from sidecar.core.jobs.commands import SaveStep
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.restored import Restoration
-from sidecar.core.jobs.runs.table import Run, Runs
+from sidecar.core.jobs.runs.commands import CheckpointRun, SaveStep
+from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import BeginOutcome, Done, RecordBegun, Rejected
+from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, Rejected
 
 UNRECORDED = "the cluster was restored from a backup, and the effect may have happened after that backup was taken"
 
@@ -46,7 +48,12 @@ class Progress(Part):
         self._occurrences, self._restoration = context.part(Occurrences), context.part(Restoration)
 
     def handlers(self) -> Handlers:
-        return {BeginRecord: self.begin_record, ResolveRecord: self.resolve_record, SaveStep: self.save_step}
+        return {
+            BeginRecord: self.begin_record,
+            ResolveRecord: self.resolve_record,
+            SaveStep: self.save_step,
+            CheckpointRun: self.checkpoint,
+        }
 
     def begin_record(self, command: BeginRecord) -> RecordBegun | Rejected:
         before = self._records.find(command.tenant, command.key)
@@ -57,7 +64,7 @@ class Progress(Part):
         if run is None:
             return begun
         if before is None:
-            self._runs.note_progress(run)
+            self._note_progress(run)
         effect = Effect(
             occurrence=progress_key(run),
             run=run.run,
@@ -78,7 +85,7 @@ class Progress(Part):
             return False
         if before is not None and before.ended_ms > self._restoration.cluster_ms:
             return False
-        return self._restoration.may_have_run(self._occurrences.table[(run.tenant, run.job, run.due_ms, run.sequence)])
+        return self._restoration.may_have_run(self._runs.occurrence_of(run))
 
     def resolve_record(self, command: ResolveRecord) -> Done | Rejected:
         before = self._records.find(command.tenant, command.key)
@@ -87,7 +94,7 @@ class Progress(Part):
             return resolved
         run = self._runs.table.get(before.effect.run)
         if run is not None and before.state is RecordState.UNKNOWN:
-            self._runs.table[run.run] = replace(run, skipped_effect=True)
+            self._runs.put(replace(run, skipped_effect=True))
         if not self._records.doubts(before.effect.occurrence):
             self._holds.on_doubts_settled(before.effect.occurrence, command.actor, command.reason)
         return Done(revision=self._context.revision)
@@ -110,5 +117,35 @@ class Progress(Part):
         is_new = step.key not in self._steps.of(step.occurrence)
         refusal = self._steps.save(step)
         if is_new and refusal is None:
-            self._runs.note_progress(run)
+            self._note_progress(run)
         return refusal or Done(revision=self._context.revision)
+
+    def checkpoint(self, command: CheckpointRun) -> Done | Rejected:
+        run = self._runs.held_by(command)
+        if isinstance(run, Rejected):
+            return run
+        if run.interrupt_cause:
+            message = f"run {run.run} was asked to stop ({run.interrupt_cause}): only its end is accepted"
+            facts = (("cause", run.interrupt_cause), ("run", run.run))
+            return Rejected(reason=Reason.RUN_INTERRUPTED, message=message, facts=facts)
+        row = self._runs.occurrence_of(run)
+        refusal = self._occurrences.free_bytes_for(row.tenant, len(command.state) - len(row.checkpoint))
+        if refusal is not None:
+            return refusal
+        updated = self._occurrences.with_timeline_entry(row, "checkpointed", run=run.run, session=run.session)
+        in_a_row = row.deferrals_in_a_row if command.state == row.checkpoint else 0
+        if self._context.has(Feature.RECORDED_PATHS) and (
+            command.state != row.checkpoint or not row.checkpoint_revision
+        ):
+            updated = replace(updated, checkpoint_revision=self._context.revision + 1)
+        self._occurrences.put(replace(updated, checkpoint=command.state, deferrals_in_a_row=in_a_row))
+        return Done(revision=self._runs.emit(Kind.RUN_CHECKPOINTED, run))
+
+    def _note_progress(self, run: Run) -> None:
+        """Reset the occurrence's counts of consecutive lost workers and deferrals.
+
+        The run has reached a new step or effect, so the occurrence is not in a crash loop.
+        """
+        row = self._runs.occurrence_of(run)
+        if row.disturbed_in_a_row or row.deferrals_in_a_row:
+            self._occurrences.put(replace(row, disturbed_before_progress=row.disturbed, deferrals_in_a_row=0))

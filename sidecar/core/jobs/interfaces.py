@@ -1,0 +1,60 @@
+"""The interfaces through which extensions attach to jobs. The hooks of ``Part`` are the only other way.
+
+Jobs ask ``StartChecks`` before they start work, and report to every ``JobListener`` what has happened.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey
+from sidecar.core.jobs.runs.rows import Run, RunEnd
+from sidecar.core.jobs.waits import Wait
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import Allowance
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Part
+
+
+class StartChecks(ABC):
+    """The conditions that extensions put on a start. No method has a default, so none can be skipped by accident."""
+
+    @abstractmethod
+    def review(self, row: Occurrence, job: Job) -> None:
+        """Set a new or changed occurrence aside, if it needs a decision before it may run."""
+
+    @abstractmethod
+    def on_review_timeout(self, row: Occurrence) -> None:
+        """Decide about an occurrence that nobody has decided about in time."""
+
+    @abstractmethod
+    def admit(self, row: Occurrence, job: Job) -> Allowance | None:
+        """Return what the new run may spend. Return None if the occurrence was set aside or has ended instead."""
+
+    @abstractmethod
+    def waits_for(self, tenant: str, wait: Wait) -> str:
+        """Return why an occurrence is set aside."""
+
+    @abstractmethod
+    def is_over_cap(self, row: Occurrence, job: Job) -> bool:
+        """Return whether the occurrence has spent so much that no further attempt may start."""
+
+
+def start_checks(context: Context) -> StartChecks:
+    """Return the part that implements ``StartChecks``. It is constructed late, so no constructor can call this."""
+    return context.part(StartChecks)  # type: ignore[type-abstract]
+
+
+class JobListener(Part):
+    """A part that follows jobs, occurrences and runs. It overrides the methods that concern it."""
+
+    def on_job_changed(self, job: Job) -> None: ...
+    def on_job_paused(self, job: Job, reason: str) -> None: ...  # automatically, after too many failures
+    def on_job_removed(self, key: Key) -> None: ...
+    def on_schedule_failed(self, job: Job) -> None: ...  # the leader cannot compute the due times
+    def on_occurrence_queued(self, job: Job, row: Occurrence) -> None: ...
+    def on_occurrence_ended(self, row: Occurrence) -> None: ...
+    def on_occurrence_removed(self, key: OccurrenceKey) -> None: ...  # from the history
+    def on_run_started(self, run: Run) -> None: ...
+    def on_run_ended(self, run: Run, end: RunEnd) -> None: ...  # the occurrence is updated afterwards

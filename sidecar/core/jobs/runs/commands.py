@@ -1,0 +1,155 @@
+"""The commands with which workers get runs and report on them."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated
+
+from sidecar.core.kernel import field_bounds as bounds
+from sidecar.core.kernel.commands import Command
+from sidecar.core.kernel.costs import NOTHING, Cost, costs_problem
+from sidecar.core.kernel.field_bounds import (
+    Actor,
+    Bound,
+    Checkpoint,
+    Detail,
+    Error,
+    Info,
+    Key,
+    Name,
+    Outcome,
+    SessionId,
+    Tenant,
+    Why,
+)
+from sidecar.core.kernel.levels import Feature, Since
+
+
+def _served_problem(jobs: tuple[str, ...], low: int) -> str | None:
+    if not low <= len(jobs) <= bounds.SERVED_JOBS_MAX:
+        return f"jobs must be {low} to {bounds.SERVED_JOBS_MAX}"
+    if not all(bounds.fits(job, 1, bounds.JOB_NAME_BYTES_MAX) for job in jobs):
+        return f"each of jobs must be 1 to {bounds.JOB_NAME_BYTES_MAX} bytes of UTF-8"
+    return None
+
+
+class ServeJobs(Command, frozen=True, tag=50):
+    """Replace the list of jobs that a session serves. Each entry is a job name, or a prefix followed by ``*``."""
+
+    tenant: Tenant
+    session: SessionId
+    jobs: tuple[str, ...]
+    slots: Annotated[int, Bound(0, bounds.SLOTS_MAX)]
+    plain_keys: Annotated[bool, Since(Feature.UNIQUE_KEYS)] = False
+    follows_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
+
+    def problem(self) -> str | None:
+        return _served_problem(self.jobs, 0)  # an empty list is how a worker stops taking runs
+
+
+class ClaimRun(Command, frozen=True, tag=51):
+    """Assign the next run of these jobs to a session that polls for work. The session needs no free slot."""
+
+    tenant: Tenant
+    session: SessionId
+    jobs: tuple[str, ...]
+
+    def problem(self) -> str | None:
+        return _served_problem(self.jobs, 1)
+
+
+class HolderCommand(Command, frozen=True):
+    """The base class of the commands that only a run's holder may send."""
+
+    tenant: Tenant
+    session: SessionId
+    run: Name
+    token: int
+
+
+class DeliverRun(HolderCommand, frozen=True, tag=58):
+    """Record that a run is about to be sent to its worker. The worker cannot have started it before this entry."""
+
+    LEVEL = Feature.LOST_WORKERS
+    REPEATABLE = True
+
+
+class CheckpointRun(HolderCommand, frozen=True, tag=52):
+    state: Checkpoint
+
+
+class SaveStep(HolderCommand, frozen=True, tag=59):
+    """Store the result of a step, so that later attempts of the same occurrence can reuse it."""
+
+    LEVEL = Feature.EFFECTS
+    REQUIRED = ("key",)
+
+    key: Key
+    name: Info = ""
+    detail: Name = ""
+    result: Annotated[bytes, Bound(0, bounds.KEPT_BYTES_MAX)] = b""
+    # The reason why the step's result could not be stored, or empty.
+    not_stored: Annotated[str, Bound(0, bounds.NOT_KEPT_BYTES_MAX)] = ""
+    duration_ms: Annotated[int, Bound(0, bounds.STEP_DURATION_MAX_MS)] = 0
+
+
+class CompleteRun(HolderCommand, frozen=True, tag=53):
+    result: Outcome = b""
+    # If the run succeeded but its result could not be stored, the reason why.
+    not_kept: Annotated[str, Since(Feature.LARGE_RESULTS), Bound(0, bounds.NOT_KEPT_BYTES_MAX)] = ""
+    # The total cost of the run, or None if the worker reported none.
+    spent: Annotated[Cost | None, Since(Feature.BUDGETS)] = None
+    # The part of ``spent`` that may not have been billed.
+    in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
+
+    def problem(self) -> str | None:
+        return costs_problem(self.spent, self.in_doubt)
+
+
+class DelaySource(IntEnum):
+    """The source of a deferral's delay (deferrals.py). Older clients do not report it."""
+
+    UNKNOWN = 0
+    HANDLER = 1
+    PROVIDER = 2
+    GUESS = 3
+
+
+class FailRun(HolderCommand, frozen=True, tag=54):
+    error: Error
+    retryable: bool
+    retry_after_ms: Annotated[int, Bound(0, bounds.RETRY_AFTER_MAX_MS)] = 0
+    # The attempt ended because its worker was stopped, not because the work failed.
+    worker_stopped: Annotated[bool, Since(Feature.LOST_WORKERS)] = False
+    # True for a deferral: the run did not fail, but an external service asked the run to try again later.
+    not_now: Annotated[bool, Since(Feature.DEFERRALS)] = False
+    spent: Annotated[Cost | None, Since(Feature.BUDGETS)] = None
+    # If a budget stopped the run, the amount that the next attempt needs from its budgets. ``not_now`` is then True.
+    needed: Annotated[Cost, Since(Feature.BUDGETS)] = NOTHING
+    # True if the worker states that the attempt had no effect. Even an at-most-once occurrence may then start again.
+    nothing_done: Annotated[bool, Since(Feature.STOPPED_RUNS)] = False
+    # The part of ``spent`` that may not have been billed.
+    in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
+    delay_source: Annotated[DelaySource, Since(Feature.DEFERRAL_BACKOFF)] = DelaySource.UNKNOWN
+
+    def problem(self) -> str | None:
+        return costs_problem(self.spent, self.needed, self.in_doubt)
+
+
+class AcknowledgeInterrupt(HolderCommand, frozen=True, tag=55):
+    detail: Detail = ""
+    spent: Annotated[Cost | None, Since(Feature.BUDGETS)] = None
+    # The part of ``spent`` that may not have been billed.
+    in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
+
+    def problem(self) -> str | None:
+        return costs_problem(self.spent, self.in_doubt)
+
+
+class InterruptRun(Command, frozen=True, tag=56):
+    REQUIRED = ("actor", "reason")
+
+    tenant: Tenant
+    run: Name
+    actor: Actor
+    reason: Why

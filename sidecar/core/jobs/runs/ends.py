@@ -1,0 +1,481 @@
+"""Ending runs, and what follows for their occurrences: an outcome, another attempt or a hold.
+
+Rules
+  * Only the holder, identified by fencing token and session, can report on a run. A report on a run that has ended is
+    rejected as not found. A retried report is harmless, because it gets the cached result.
+  * An interrupt asks the holder to stop. If the holder acknowledges it, the occurrence is cancelled. If a timeout
+    caused the interrupt, the occurrence is retried or fails instead. A run that completes despite an interrupt counts
+    as completed.
+  * If the grace period ends without an acknowledgement, the work may still be running. The outcome is then unknown,
+    unless the interrupt was a timeout and a retry follows. For an at-most-once occurrence, the job's policy for a lost
+    holder decides whether the occurrence is held.
+  * If the holder's session ends, the holder is lost. The occurrence is retried if the job allows that and attempts
+    remain. Otherwise the outcome is unknown, and the occurrence is held if the job's policy asks for that.
+  * An attempt that timed out is not retried if the job's next occurrence is due and cannot run beside it. So a run that
+    hangs does not also make the job skip its next occurrence.
+  * An attempt whose worker was stopped or lost does not count against ``attempts_max``. Such attempts are called
+    disturbed, and have their own limit (``DISTURBED_MAX``).
+  * An attempt is also disturbed if it timed out and its holder reports that it never started the work.
+  * A deferred attempt does not count against ``attempts_max`` either. deferrals.py and occurrences.py describe
+    how the occurrence waits.
+  * If an attempt completes, fails or times out while an effect is in doubt, the occurrence is held (holds.py). That
+    attempt does not count against ``attempts_max``. After a deferral, a shutdown or a lost holder, the next attempt
+    starts as usual and can do the work that is not in doubt.
+  * An at-most-once occurrence starts again after a deferral or a shutdown only if the holder states that it has done
+    nothing yet. Otherwise its outcome is unknown, and an operator can continue it.
+  * A success that leaves retryable or failed effects counts them in its reason.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.coordination.records import Records, RecordState
+from sidecar.core.coordination.sessions import Session, Sessions
+from sidecar.core.coordination.switches import Switch
+from sidecar.core.jobs import deferrals
+from sidecar.core.jobs.holds import Holds
+from sidecar.core.jobs.interfaces import JobListener, start_checks
+from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.limits.shared_limits import SharedLimits
+from sidecar.core.jobs.occurrence_rows import (
+    IN_DOUBT,
+    NOT_DONE,
+    NOT_KEPT,
+    NOT_NOW,
+    OVER_CAP,
+    SETTLED,
+    TIMELINE_TEXT_MAX,
+    Occurrence,
+    OccurrenceState,
+    backoff_ms,
+    progress_key,
+)
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs.commands import AcknowledgeInterrupt, CompleteRun, DelaySource, FailRun, InterruptRun
+from sidecar.core.jobs.runs.rows import Run, RunEnd
+from sidecar.core.jobs.runs.table import Runs, run_not_found
+from sidecar.core.jobs.specification import Delivery, HolderLoss
+from sidecar.core.kernel.agenda import Rank
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import NOTHING, Cost
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.field_bounds import OUTCOME, RETRY_AFTER_MAX_MS
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import EndedSession, Handlers
+from sidecar.core.kernel.results import Done, Reason, Rejected, RunFailed
+
+# How many characters of an attempt's error go into the timeline. The row keeps the last error in full.
+TIMELINE_ERROR_MAX = 200
+NO_ACKNOWLEDGEMENT = "no acknowledgement"
+# How many consecutive attempts may lose their worker. This stops an occurrence that crashes every worker it runs on.
+DISTURBED_MAX = 10
+# The most attempts of one occurrence that may lose their worker, consecutive or not. ``DISTURBED_MAX`` alone is not
+# enough, because each new step or effect resets its count. A handler that saves a new step and then crashes would be
+# retried forever.
+DISTURBED_TOTAL_MAX = 100
+# The minimum retry delay after an occurrence has repeatedly lost its worker, whatever the job's backoff. A worker that
+# is shutting down rejects each new run. Without a delay, these rejections could reach ``DISTURBED_MAX`` almost
+# instantly.
+DISTURBED_WAIT_MS = 1_000
+
+
+class RunEnds(JobListener):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._sessions, self._records = context.part(Sessions), context.part(Records)
+        self._jobs, self._occurrences, self._holds = context.part(Jobs), context.part(Occurrences), context.part(Holds)
+        self._runs, self._shared_limits = context.part(Runs), context.part(SharedLimits)
+        # The deadlines of runs, keyed by each run's fencing token.
+        self._deadlines = context.agenda.kind(Rank.RUN, self._due_ms, self._on_deadline)
+        for run in self._runs.table.values():
+            self.on_run_started(run)
+
+    def handlers(self) -> Handlers:
+        return {
+            CompleteRun: self.complete,
+            FailRun: self.fail,
+            AcknowledgeInterrupt: self.acknowledge,
+            InterruptRun: self.interrupt_by_operator,
+        }
+
+    def on_run_started(self, run: Run) -> None:
+        self._deadlines.arm(run.token, run.deadline_ms)
+
+    def on_run_ended(self, run: Run, end: RunEnd) -> None:
+        self._deadlines.disarm(run.token)
+
+    # ---- reports from the holder ---------------------------------------------------------------------------------
+
+    def complete(self, command: CompleteRun) -> Done | Rejected:
+        """Record a run's success. This is accepted even after an interrupt, because the work was done."""
+        run = self._runs.held_by(command)
+        if isinstance(run, Rejected):
+            return run
+        self._runs.end(run, RunEnd("succeeded", True, command.spent, command.in_doubt))
+        if self._stop_for_doubts(run):
+            return Done(revision=self._context.revision)
+        reason = f"after_interrupt:{run.interrupt_cause}" if run.interrupt_cause else ""
+        result, not_kept = command.result, command.not_kept
+        growth = len(result) - len(self._runs.occurrence_of(run).checkpoint)
+        if len(result) > OUTCOME.high and self._occurrences.free_bytes_for(run.tenant, growth) is not None:
+            result, not_kept = b"", f"it has {len(result)} bytes, and there is no room"
+        if not_kept:
+            reason = f"{NOT_KEPT}: {not_kept}"
+        if not_done := self._count_not_done(run):
+            reason += f"{'; ' if reason else ''}{NOT_DONE}: {not_done}"
+        revision = self._occurrences.end(
+            self._runs.occurrence_of(run),
+            OccurrenceState.SUCCEEDED,
+            reason,
+            result=result,
+            run=run.run,
+            session=run.session,
+        )
+        return Done(revision=revision)
+
+    def _count_not_done(self, run: Run) -> int:
+        effects = self._records.effects(progress_key(run)) if self._context.has(Feature.RECORDED_PATHS) else ()
+        left = (each.effect for each in effects if each.state in (RecordState.RETRYABLE, RecordState.FAILED))
+        # A hold that was never tried does not count. The handler may have made that call with other arguments.
+        return sum(effect is not None and not effect.placement.stands_for for effect in left)
+
+    def fail(self, command: FailRun) -> RunFailed | Rejected:
+        run = self._runs.held_by(command)
+        if isinstance(run, Rejected):
+            return run
+        # The job may have been deleted since the timeout, and then no attempt can follow.
+        may_repeat = _timed_out_before_start(run, command) and (run.tenant, run.job) in self._jobs.table
+        if run.interrupt_cause and not may_repeat:
+            self._end_interrupted(
+                run, acknowledged=True, error=command.error, spent=command.spent, in_doubt=command.in_doubt
+            )
+            return self._failure_result(run)
+        row, job = self._runs.occurrence_of(run), self._jobs.table[(run.tenant, run.job)]
+        if over_cap := command.not_now and run.share.cap_reached:
+            command = replace(command, not_now=False, worker_stopped=False)
+        begun_once = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
+        if begun_once and (command.not_now or command.worker_stopped) and self._context.has(Feature.STOPPED_RUNS):
+            self._end_at_most_once(run, job, command)
+            return self._failure_result(run)
+        # Only an older feature level gets here with a deferred run that has ``begun_once``.
+        if command.not_now and not row.despite_pause and not (begun_once and command.needed):
+            self._postpone(run, job, command)
+            return self._failure_result(run)
+        self._runs.end(run, RunEnd("failed", True, command.spent, command.in_doubt))
+        row = self._runs.occurrence_of(run)
+        if command.worker_stopped:
+            row = _count_disturbed(row)
+        elif self._stop_for_doubts(run, command.error):
+            return self._failure_result(run)
+        why_not = OVER_CAP if over_cap else self._why_no_retry(row, command)
+        if why_not:
+            self._occurrences.end(
+                row, OccurrenceState.FAILED, why_not, error=command.error, run=run.run, session=run.session
+            )
+        else:
+            wait_ms = _wait_after_disturbance(row, job) if command.worker_stopped else backoff_ms(job.spec.retry, row)
+            wait_ms = max(wait_ms, min(command.retry_after_ms, RETRY_AFTER_MAX_MS))
+            cause = "stopped" if command.worker_stopped and self._context.has(Feature.STOPPED_RUNS) else "failed"
+            self._retry(row, run, cause, wait_ms, error=command.error)
+        return self._failure_result(run)
+
+    def _stop_for_doubts(self, run: Run, error: str = "") -> bool:
+        """Hold, cancel or retry the occurrence of an ended run, if one of its effects is unresolved or was left out.
+
+        This applies if an effect is in doubt, or if the run skipped an effect that was in doubt at the time. Otherwise
+        return False and change nothing.
+        """
+        in_doubt = bool(self._records.doubts(progress_key(run)))
+        if not in_doubt and not run.skipped_effect:
+            return False
+        row = self._runs.occurrence_of(run)
+        row = replace(row, doubted=row.doubted + 1)
+        cancelled = run.interrupt_cause not in ("", "timeout")
+        job = self._jobs.table.get((run.tenant, run.job))
+        if cancelled or job is None:
+            state, reason = OccurrenceState.CANCELLED, run.interrupt_cause
+        elif in_doubt:
+            state, reason = OccurrenceState.UNKNOWN, IN_DOUBT
+        elif job.spec.delivery is Delivery.AT_MOST_ONCE:
+            state, reason = OccurrenceState.UNKNOWN, f"{SETTLED}: at most once"
+        else:
+            self._retry(row, run, SETTLED, 0, error=error)
+            return True
+        held = state is OccurrenceState.UNKNOWN
+        self._occurrences.end(row, state, reason, error=error, run=run.run, session=run.session, held=held)
+        return True
+
+    def _end_at_most_once(self, run: Run, job: Job, command: FailRun) -> None:
+        """End an at-most-once run that was deferred or stopped after it may have done part of its work."""
+        self._runs.end(run, RunEnd("failed", True, command.spent, command.in_doubt))
+        self._occurrences.end(
+            self._runs.occurrence_of(run),
+            OccurrenceState.UNKNOWN,
+            f"at most once: {'deferred' if command.not_now else 'stopped'}",
+            error=command.error,
+            run=run.run,
+            session=run.session,
+            held=_holds_unknown_outcome(job),
+        )
+        if command.not_now:
+            self._hold_limit(run, command)
+
+    def _postpone(self, run: Run, job: Job, command: FailRun) -> None:
+        self._runs.end(run, RunEnd(NOT_NOW, True, command.spent or NOTHING, command.in_doubt))
+        session = self._sessions.table[run.session]
+        row = self._occurrences.with_timeline_entry(
+            _count_deferral(self._runs.occurrence_of(run)),
+            "run_ended",
+            run=run.run,
+            session=run.session,
+            agent=session.agent,
+            host=session.host,
+            cause=NOT_NOW,
+            reason=command.error[:TIMELINE_ERROR_MAX],
+        )
+        row = replace(row, needed=command.needed)
+        if deferrals.backs_off(command, self._context.level):
+            row = replace(row, deferrals_in_a_row=row.deferrals_in_a_row + 1)
+        self._occurrences.postpone(row, job, run.started_ms, command, _agent_name(session))
+        self._hold_limit(run, command)
+
+    def _hold_limit(self, run: Run, command: FailRun) -> None:
+        """Block the run's only shared limit for the delay of a deferral, so that all replicas wait.
+
+        A client that reports the source of the delay knows which provider requested it, and holds the limit itself.
+        """
+        unknown = command.delay_source is DelaySource.UNKNOWN
+        if unknown and command.retry_after_ms and len(run.limits) == 1 and not command.needed:
+            by, error = _agent_name(self._sessions.table[run.session]), command.error[:TIMELINE_ERROR_MAX]
+            self._shared_limits.hold_for((run.tenant, run.limits[0]), command.retry_after_ms, by, error)
+
+    def _failure_result(self, run: Run) -> RunFailed:
+        row = self._occurrences.table.get((run.tenant, run.job, run.due_ms, run.sequence))
+        retrying = row is not None and row.state is OccurrenceState.RETRYING
+        retry_in_ms = row.ready_ms - self._context.now_ms if row is not None and retrying else 0
+        return RunFailed(retrying=retrying, retry_in_ms=retry_in_ms, revision=self._context.revision)
+
+    def _why_no_retry(self, row: Occurrence, command: FailRun) -> str:
+        """Return the reason why a failed attempt is not retried, or "" if it is retried."""
+        job = self._jobs.table.get((row.tenant, row.job))
+        if not command.retryable:
+            return "not retryable"
+        if job is None or not (job.spec.retry.on_failure or command.worker_stopped):
+            return "no retries of failures"
+        return self._why_no_attempt(row, job, begun=not (command.worker_stopped and command.nothing_done))
+
+    def _why_no_attempt(self, row: Occurrence, job: Job, *, begun: bool = True) -> str:
+        if job.spec.delivery is Delivery.AT_MOST_ONCE and begun:
+            return "at most once"
+        if row.despite_pause:
+            return "triggered despite a pause"
+        if row.disturbed_in_a_row >= DISTURBED_MAX or row.disturbed >= DISTURBED_TOTAL_MAX:
+            return "workers lost too often"
+        if start_checks(self._context).is_over_cap(row, job):
+            return OVER_CAP
+        return "attempts used up" if row.attempts_counted >= job.spec.retry.attempts_max else ""
+
+    def acknowledge(self, command: AcknowledgeInterrupt) -> Done | Rejected:
+        run = self._runs.held_by(command)
+        if isinstance(run, Rejected):
+            return run
+        if not run.interrupt_cause:
+            message = f"run {run.run} was not asked to stop: say how it ended"
+            return Rejected(reason=Reason.RUN_STALE, message=message, facts=(("run", run.run),))
+        detail = command.detail[:TIMELINE_TEXT_MAX]
+        row = self._occurrences.with_timeline_entry(
+            self._runs.occurrence_of(run), "acknowledged", run=run.run, session=run.session, reason=detail
+        )
+        self._occurrences.put(row)
+        self._runs.emit(Kind.RUN_INTERRUPT_ACKNOWLEDGED, run, cause=run.interrupt_cause, reason=detail)
+        self._end_interrupted(run, acknowledged=True, spent=command.spent, in_doubt=command.in_doubt)
+        return Done(revision=self._context.revision)
+
+    # ---- interrupts ----------------------------------------------------------------------------------------------
+
+    def interrupt_by_operator(self, command: InterruptRun) -> Done | Rejected:
+        """Interrupt a run at an operator's request. A run that is already interrupted is left unchanged."""
+        run = self._runs.table.get(command.run)
+        if run is None or run.tenant != command.tenant:
+            return run_not_found(command.run)
+        self.interrupt(run.run, "operator", actor=command.actor, reason=command.reason)
+        return Done(revision=self._context.revision)
+
+    def interrupt(self, name: str, cause: str, *, actor: str = "", reason: str = "", switch: str = "") -> None:
+        run = self._runs.table[name]
+        if run.interrupt_cause:
+            return
+        context = self._context
+        job = self._jobs.table[(run.tenant, run.job)]
+        interrupted = replace(
+            run,
+            interrupt_cause=cause,
+            interrupt_reason=reason,
+            interrupt_switch=switch,
+            interrupted_ms=context.now_ms,
+            deadline_ms=context.now_ms + job.spec.interrupt_grace_ms,
+        )
+        self._runs.put(interrupted)
+        self._deadlines.disarm(run.token)
+        self._deadlines.arm(run.token, interrupted.deadline_ms)
+        row = self._runs.occurrence_of(run)
+        self._occurrences.put(
+            self._occurrences.with_timeline_entry(
+                row, "interrupted", run=name, session=run.session, cause=cause, actor=actor, reason=reason
+            )
+        )
+        self._runs.emit(Kind.RUN_INTERRUPTED, interrupted, cause=cause, actor=actor, reason=reason)
+
+    def kill(self, key: Key, switch: Switch) -> None:
+        for run in self._runs.of_job(key):
+            self.interrupt(run.run, "killed", actor=switch.actor, reason=switch.reason, switch=switch.switch)
+
+    # ---- timeouts and lost holders -------------------------------------------------------------------------------
+
+    def _due_ms(self, token: int) -> int | None:
+        run = self._runs.table.get(f"r{token}")
+        return None if run is None else run.deadline_ms
+
+    def _on_deadline(self, token: int) -> None:
+        """Interrupt a run that has timed out, or end an interrupted run whose grace period is over."""
+        run = self._runs.table[f"r{token}"]
+        if run.interrupt_cause:
+            self._end_interrupted(run, acknowledged=False)
+        else:
+            self.interrupt(run.run, "timeout", reason=f"after {run.timeout_ms} ms")
+
+    def ends_by(self, name: str, by_ms: int) -> int:
+        run = self._runs.table[name]
+        if run.interrupt_cause:
+            return run.deadline_ms
+        grace_ms: int = self._jobs.table[(run.tenant, run.job)].spec.interrupt_grace_ms
+        return run.deadline_ms + grace_ms if run.deadline_ms <= by_ms else 0
+
+    def end_session(self, ended: EndedSession) -> None:
+        for run in self._runs.of_session(ended.session):
+            if run.interrupt_cause:
+                self._end_interrupted(run, acknowledged=False)
+            else:
+                self._lose(run)
+
+    def _lose(self, run: Run) -> None:
+        self._runs.end(run, RunEnd("lost", acknowledged=False))
+        row, job = self._runs.occurrence_of(run), self._jobs.table[(run.tenant, run.job)]
+        if self._context.has(Feature.LOST_WORKERS):
+            row = _count_disturbed(row)
+        policy = job.spec.on_holder_loss
+        if run.undelivered and row.disturbed_in_a_row < DISTURBED_MAX:
+            self._retry(row, run, "not delivered", 0)
+            return
+        if policy is HolderLoss.RETRY:
+            why_not = self._why_no_attempt(row, job)
+            if not why_not:
+                self._retry(row, run, "lost", _wait_after_disturbance(row, job))
+                return
+            reason = f"holder_lost: {why_not}"
+        else:
+            reason = "holder_lost"
+        self._occurrences.end(
+            row,
+            OccurrenceState.UNKNOWN,
+            reason,
+            run=run.run,
+            session=run.session,
+            held=policy is HolderLoss.HOLD_FOR_PERSON,
+        )
+
+    def forget_outcomes(self, reason: str) -> None:
+        """End all runs after a restore from a backup, and hold the affected occurrences for review.
+
+        This holds every started occurrence and all accepted work (such as triggers). The work may have continued after
+        the backup was taken, so only an operator can determine its outcome.
+        """
+        self._holds.hold_for_operator(reason)
+        for run in list(self._runs.table.values()):
+            self._runs.end(replace(run, undelivered=False), RunEnd("lost", acknowledged=False), reason)
+        for key in self._occurrences.jobs_with_unfinished("", ""):
+            for row in self._occurrences.unfinished(key):
+                if row.state is not OccurrenceState.PENDING or self._occurrences.is_accepted(row):
+                    self._occurrences.end(row, OccurrenceState.UNKNOWN, reason, run=row.run, held=True)
+
+    def _end_interrupted(
+        self, run: Run, *, acknowledged: bool, error: str = "", spent: Cost | None = None, in_doubt: Cost = NOTHING
+    ) -> None:
+        """End an interrupted run, and retry or end its occurrence according to the cause of the interrupt.
+
+        Without an acknowledgement, the work may still be running.
+        """
+        cause = run.interrupt_cause
+        timeout = cause == "timeout"
+        reason = "" if acknowledged else f"{cause}: {NO_ACKNOWLEDGEMENT}"
+        self._runs.end(
+            run, RunEnd("timeout" if timeout else "interrupted", acknowledged, spent, in_doubt), reason or cause
+        )
+        if acknowledged and self._stop_for_doubts(run, error):
+            return
+        row = self._runs.occurrence_of(run)
+        job = self._jobs.table.get((run.tenant, run.job))
+        overtaken = timeout and self._occurrences.is_overtaken(row)
+        may_retry = timeout and job is not None and job.spec.retry.on_timeout and not self._why_no_attempt(row, job)
+        if may_retry and job is not None and not overtaken:
+            self._retry(row, run, reason or cause, backoff_ms(job.spec.retry, row), error=error)
+            return
+        if may_retry and acknowledged:
+            reason = f"{cause}: the next due time has come"
+        state = OccurrenceState.FAILED if timeout else OccurrenceState.CANCELLED
+        self._occurrences.end(
+            row,
+            state if acknowledged else OccurrenceState.UNKNOWN,
+            reason or cause,
+            error=error,
+            run=run.run,
+            session=run.session,
+            held=not acknowledged
+            and job is not None
+            and _holds_unknown_outcome(job)
+            and self._context.has(Feature.LOST_WORKERS),
+        )
+
+    def _retry(self, row: Occurrence, run: Run, cause: str, wait_ms: int, *, error: str = "") -> None:
+        updated = self._occurrences.with_timeline_entry(
+            row, "run_ended", run=run.run, session=run.session, cause=cause, reason=error[:TIMELINE_ERROR_MAX]
+        )
+        self._occurrences.retry(updated, wait_ms, error=error)
+
+
+def _agent_name(session: Session) -> str:
+    return (session.agent or session.session) + (f" on {session.host}" if session.host else "")
+
+
+def _timed_out_before_start(run: Run, command: FailRun) -> bool:
+    """Return whether the run timed out before its holder could start it."""
+    return run.interrupt_cause == "timeout" and command.worker_stopped and command.nothing_done
+
+
+def _count_disturbed(row: Occurrence) -> Occurrence:
+    """Count an attempt whose worker was stopped or lost. Such an attempt does not count against ``attempts_max``."""
+    return replace(row, disturbed=row.disturbed + 1)
+
+
+def _count_deferral(row: Occurrence) -> Occurrence:
+    """Count a deferred attempt. Such an attempt does not count against ``attempts_max``."""
+    return replace(row, postponed=row.postponed + 1)
+
+
+def _holds_unknown_outcome(job: Job) -> bool:
+    """Return whether the job is at-most-once and its policy is to hold unknown outcomes for review."""
+    once = job.spec.delivery is Delivery.AT_MOST_ONCE
+    return once and job.spec.on_holder_loss is HolderLoss.HOLD_FOR_PERSON
+
+
+def _wait_after_disturbance(row: Occurrence, job: Job) -> int:
+    """Return the delay before retrying an attempt whose worker was stopped or lost.
+
+    The first retry is immediate. Later retries back off, so that a run that crashes its workers cannot quickly take
+    down the whole fleet.
+    """
+    if row.disturbed_in_a_row <= 1:
+        return 0
+    return max(backoff_ms(job.spec.retry, row, step=row.disturbed_in_a_row - 1), DISTURBED_WAIT_MS)

@@ -1,0 +1,244 @@
+"""Starting runs: how a ready occurrence gets exactly one holder.
+
+Rules
+  * All checks and the start happen in one apply. That apply changes the occurrence to RUNNING, which takes it out of
+    every queue. The occurrence can start again only after that run has ended (ends.py).
+  * Each run gets a new fencing token, from the same counter as leases.
+  * The checks cover the switches, the overlap policy, the start rate, the occurrence's idempotency record, the wall
+    clock, the job's shared limits, and the conditions of extensions (``StartChecks``).
+  * The worker must match the job's selector and canary. workers.py says which of several workers is chosen.
+  * If the idempotency record is already completed, no run starts. If its outcome is unknown, the occurrence is held.
+  * Occurrences start in order of priority, ready time, due time, tenant, job and sequence. An occurrence that cannot
+    start does not block other jobs.
+  * A session that polls for runs follows the same rules, but has no slots.
+  * An occurrence of a shadow job is matched with a worker and then ends without a run.
+  * An at-most-once run is marked as delivered before it is sent to its holder. If the holder is lost before that, the
+    occurrence goes to another worker.
+  * An occurrence with a recorded path (progress.py) goes only to a session that has declared that it follows paths.
+    It waits for such a session until its starting deadline, and is then held.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.coordination.commands import SwitchMode
+from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.sessions import Session, Sessions
+from sidecar.core.coordination.switches import Switches
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.jobs.interfaces import start_checks
+from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.limits.shared_limits import SharedLimits
+from sidecar.core.jobs.limits.start_rate import StartRate
+from sidecar.core.jobs.occurrence_rows import KEY_FORMAT, Occurrence, OccurrenceState, Origin, progress_key
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs.assignment import needed_limits
+from sidecar.core.jobs.runs.commands import ClaimRun, DeliverRun
+from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.jobs.runs.table import Runs
+from sidecar.core.jobs.runs.workers import Workers
+from sidecar.core.jobs.specification import Delivery, Mode
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import NOTHING
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done, Rejected, RunClaimed
+
+# An occurrence cannot start while another caller has an attempt in progress on the same idempotency key. The occurrence
+# checks the key again after this delay.
+RECORD_BUSY_MS = 1_000
+
+
+class RunStarts(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._sessions, self._switches = context.part(Sessions), context.part(Switches)
+        self._leases, self._records = context.part(Leases), context.part(Records)
+        self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
+        self._start_rate, self._shared_limits = context.part(StartRate), context.part(SharedLimits)
+        self._runs, self._workers, self._tenants = context.part(Runs), context.part(Workers), context.part(Tenants)
+        self._assignment = self._workers.assignment
+        # True if the start rate is keeping an occurrence from starting.
+        self.held_back = False
+
+    def handlers(self) -> Handlers:
+        return {ClaimRun: self.claim, DeliverRun: self.deliver}
+
+    def next_deadline_ms(self) -> int | None:
+        return self._start_rate.next_ms() if self.held_back else None
+
+    def assign(self) -> None:
+        """Assign ready occurrences to workers, as far as free slots and the start rate allow."""
+        self.held_back = False
+        if self._assignment.is_idle():
+            return
+        self._assignment.begin_round()
+        while True:
+            pair = self._assignment.next()
+            if pair is None:
+                return
+            row, session = pair
+            job = self._jobs.table[(row.tenant, row.job)]
+            if job.spec.mode is not Mode.SHADOW and not self._start_rate.allowance(row.tenant):
+                self.held_back = True
+                return
+            self._try_start(row, job, session)
+
+    def _try_start(self, row: Occurrence, job: Job, session: Session) -> None:
+        if not self._check_before_start(row, job):
+            return
+        if job.spec.mode is Mode.SHADOW:
+            self._record_shadow(row, session)
+        elif self._start(row, job, session, claimed=False) is None:
+            return
+        self._workers.on_assigned(session.session)
+
+    def claim(self, command: ClaimRun) -> RunClaimed | Rejected:
+        session = self._sessions.find(command.tenant, command.session)
+        if isinstance(session, Rejected):
+            return session
+        while True:
+            row = self._assignment.poll(session, command.jobs)
+            if row is None:
+                return self._reject_if_all_off(command) or RunClaimed(run="", token=0, revision=self._context.revision)
+            job = self._jobs.table[(row.tenant, row.job)]
+            shadow = job.spec.mode is Mode.SHADOW
+            if not shadow and not self._start_rate.allowance(row.tenant):
+                return RunClaimed(run="", token=0, revision=self._context.revision)
+            if not self._check_before_start(row, job):
+                continue
+            if shadow:
+                self._record_shadow(row, session)
+                continue
+            run = self._start(row, job, session, claimed=True)
+            if run is not None:
+                return RunClaimed(run=run.run, token=run.token, revision=self._context.revision)
+
+    def _reject_if_all_off(self, command: ClaimRun) -> Rejected | None:
+        """Return a rejection if every requested job is paused, drained or killed.
+
+        A request for a job name prefix, such as ``mail-*``, is blocked only by a switch on the tenant or the fleet.
+        """
+        refusal: Rejected | None = None
+        for job in command.jobs:
+            refusal = self._switches.refusal(command.tenant, "" if job.endswith("*") else job)
+            if refusal is None:
+                return None
+        return refusal
+
+    def _check_before_start(self, row: Occurrence, job: Job) -> bool:
+        """Check the wall-clock deadline and the idempotency record, and return whether the occurrence may start.
+
+        If it may not, end or delay the occurrence.
+        """
+        late_ms = self._context.stamp.wall_ms - row.due_ms
+        first = row.state is OccurrenceState.PENDING and not row.waited and not self._occurrences.is_accepted(row)
+        if first and row.origin is Origin.SCHEDULE and late_ms > job.spec.starting_deadline_ms:
+            self._occurrences.end(row, OccurrenceState.MISSED, "starting_deadline")
+            return False
+        if job.spec.mode is Mode.SHADOW or not self._records.table:
+            return True
+        record = self._find_record(row)
+        if record is None or record.state is RecordState.RETRYABLE:
+            return True
+        if record.state is RecordState.IN_PROGRESS:
+            self._occurrences.put(replace(row, ready_ms=self._context.now_ms + RECORD_BUSY_MS))
+        elif record.state is RecordState.COMPLETED:
+            self._occurrences.end(row, OccurrenceState.SUCCEEDED, "record_completed", result=record.result)
+        elif record.state is RecordState.FAILED:
+            self._occurrences.end(row, OccurrenceState.FAILED, "record_failed", error=record.error)
+        else:
+            self._occurrences.end(row, OccurrenceState.UNKNOWN, "record_unknown", held=True)
+        return False
+
+    def _record_shadow(self, row: Occurrence, session: Session) -> None:
+        """Record which session would have run a shadow occurrence, and end the occurrence as skipped."""
+        row = self._occurrences.with_timeline_entry(
+            row, "assigned", session=session.session, agent=session.agent, host=session.host, cause="shadow"
+        )
+        self._occurrences.end(replace(row, shadow=True), OccurrenceState.SKIPPED, "shadow", session=session.session)
+
+    def _start(self, row: Occurrence, job: Job, session: Session, *, claimed: bool) -> Run | None:
+        """Start a run. Return None if the occurrence must wait or has ended instead."""
+        if (waiting := self._needs_newer_client(row, session, claimed=claimed)) is not None:
+            self._occurrences.put(replace(waiting, start_by_ms=self._context.now_ms + job.spec.starting_deadline_ms))
+            return None
+        share = start_checks(self._context).admit(row, job)
+        if share is None:
+            return None
+        context, token = self._context, self._leases.next_token()
+        self._start_rate.count_start()
+        self._tenants.record_start(row.tenant)
+        run = Run(
+            run=f"r{token}",
+            tenant=row.tenant,
+            job=row.job,
+            due_ms=row.due_ms,
+            sequence=row.sequence,
+            origin=row.origin,
+            session=session.session,
+            token=token,
+            attempt=row.attempt + 1,
+            kill_epoch=self._switches.kill_epoch,
+            job_revision=job.revision,
+            started_ms=context.now_ms,
+            deadline_ms=context.now_ms + job.spec.timeout_ms,
+            timeout_ms=job.spec.timeout_ms,
+            claimed=claimed,
+            undelivered=not claimed
+            and job.spec.delivery is Delivery.AT_MOST_ONCE
+            and self._context.has(Feature.LOST_WORKERS),
+            limits=needed_limits(job),
+            share=share,
+        )
+        self._shared_limits.record_start(run.tenant, run.limits)
+        row = self._as_running(row, run)
+        self._occurrences.put(
+            self._occurrences.with_timeline_entry(
+                row, "assigned", run=run.run, session=session.session, agent=session.agent, host=session.host
+            )
+        )
+        self._runs.start(run)
+        return run
+
+    def deliver(self, command: DeliverRun) -> Done | Rejected:
+        run = self._runs.held_by(command)
+        if isinstance(run, Rejected):
+            return run
+        self._runs.put(replace(run, undelivered=False))
+        return Done(revision=self._context.revision)
+
+    def waits_for(self, row: Occurrence) -> str:
+        """Return why a ready occurrence cannot start, or "" if it only waits for a free slot or the start rate."""
+        job = self._jobs.table.get((row.tenant, row.job))
+        index = self._occurrences.by_job.get((row.tenant, row.job))
+        if job is None or index is None:
+            return ""
+        if row.wait is not None:
+            return start_checks(self._context).waits_for(row.tenant, row.wait)
+        retrying = row.state is OccurrenceState.RETRYING
+        switch = self._switches.blocking_switch(row.tenant, row.job, retrying=retrying)
+        if switch is not None and not (row.despite_pause and switch.mode is SwitchMode.PAUSE):
+            return switch.why
+        if not self._occurrences.may_start(index, retrying):
+            return "overlap"
+        if row.needs_newer_client:
+            return KEY_FORMAT
+        if not self._workers.capacity(job, row.canary)[0]:
+            return "no worker"
+        limit = self._shared_limits.blocking_limit(row.tenant, needed_limits(job))
+        return "" if limit is None else f"limit {limit.name}: {self._shared_limits.describe_block(limit)}"
+
+    def _needs_newer_client(self, row: Occurrence, session: Session, *, claimed: bool) -> Occurrence | None:
+        """Return the row, marked with what it needs, if the session's client cannot safely continue the occurrence."""
+        ignores_path = self._records.has_path(progress_key(row)) and not self._workers.follows_paths(session.session)
+        return replace(row, needs_paths=True) if ignores_path else None
+
+    def _as_running(self, row: Occurrence, run: Run) -> Occurrence:
+        row = replace(row, state=OccurrenceState.RUNNING, attempt=run.attempt, run=run.run, shadow=False, reason="")
+        return replace(row, waited=False, needed=NOTHING, may_exceed=(), needs_plain_keys=False, needs_paths=False)
+
+    def _find_record(self, row: Occurrence) -> Record | None:
+        return self._records.find(row.tenant, self._occurrences.key_of(row))

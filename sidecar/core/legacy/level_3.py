@@ -1,0 +1,6 @@
+"""Feature level 3, of release 0.3.0. It needs no code of its own.
+
+Features that level 3 lacks
+  * RECORDED_PATHS: effects have no placement, and do not record the revision at which they ended. Every step has
+    position 0. A checkpoint has no revision, and a success does not count the effects that are not done.
+"""
