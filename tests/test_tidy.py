@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from importlib.metadata import packages_distributions
 from pathlib import Path
@@ -16,13 +17,27 @@ from pathlib import Path
 import pytest
 from tenure.version import __version__
 
+from sidecar.core.kernel.levels import Feature
+
 ROOT = Path(__file__).resolve().parent.parent
 CLIENT = ROOT / "clients" / "python" / "src"
 
+# Each of these may import only itself and those before it.
+CORE_LAYERS = [
+    *(f"sidecar.core.{name}" for name in ("kernel", "coordination", "jobs")),
+    *(f"sidecar.core.extensions.{name}" for name in ("budgets", "notifications", "approvals", "access")),
+]
 # A module of the left side may import modules of ours only if one of the right side's prefixes fits.
 # The first rule whose left side fits is the one that counts.
 ALLOWED: list[tuple[str, tuple[str, ...]]] = [
     ("tenure", ("tenure",)),
+    *((layer, tuple(CORE_LAYERS[: number + 1])) for number, layer in enumerate(CORE_LAYERS)),
+    ("sidecar.core.extensions", (*CORE_LAYERS, "sidecar.core.extensions")),
+    ("sidecar.core.legacy", (*CORE_LAYERS[:3], "sidecar.core.legacy")),
+    (
+        "sidecar.core.machine",
+        (*CORE_LAYERS[:3], *(f"sidecar.core.{each}" for each in ["commands", "legacy", "reads", "wiring"])),
+    ),
     ("sidecar.core", ("sidecar.core",)),
     ("sidecar.consensus", ("sidecar.consensus",)),
     ("sidecar.config", ("sidecar.config", "sidecar.core", "sidecar.text.decoding")),
@@ -154,6 +169,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
         (
             "tenure.v1",
             "sidecar.core.kernel.costs",
+            "sidecar.core.extensions.budgets.specification",
             "sidecar.core.jobs.specification",
             "sidecar.scheduling",
             "sidecar.services",
@@ -161,10 +177,30 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.files",
         ),
     ),
-    ("sidecar.migrate", ("tenure.v1", "sidecar")),
+    (
+        "sidecar.migrate",
+        (
+            "tenure.v1",
+            "sidecar.core",
+            "sidecar.files",
+            "sidecar.migrate",
+            "sidecar.scheduling",
+            "sidecar.services",
+            "sidecar.text",
+        ),
+    ),
     (
         "sidecar.dev",
-        ("sidecar.link_tokens", "tenure", "sidecar.tls.issue", "sidecar.files", "sidecar.text", "sidecar.dev"),
+        (
+            "sidecar.link_tokens",
+            "tenure",
+            "sidecar.tls.issue",
+            "sidecar.files",
+            "sidecar.text",
+            "sidecar.dev",
+            "sidecar.core.kernel.levels",
+            "sidecar.core.jobs.reasons",
+        ),
     ),
     ("sidecar", ("sidecar", "tenure")),
     ("examples", ("tenure", "examples")),
@@ -289,6 +325,55 @@ def test_the_map_names_every_folder() -> None:
     assert {name for name in named if "/" in name and not (ROOT / name).exists()} == set()
 
 
+def test_reading_order_has_at_most_twelve_existing_files() -> None:
+    page = ROOT / "docs/design/architecture.md"
+    section = page.read_text().partition("## Reading order")[2].partition("\n## ")[0]
+    links = re.findall(r"^\d+\. \[.*?\]\((.*?)\)", section, re.MULTILINE)
+    assert 0 < len(links) <= 12 and all((page.parent / link).is_file() for link in links)
+
+
+def product_files() -> list[Path]:
+    """Return the hand-written files of the sidecar and the clients."""
+    roots = (ROOT / "sidecar", CLIENT, ROOT / "clients/typescript/src")
+    return [path for path in tracked() if any(map(path.is_relative_to, roots)) and "v1" not in path.parts]
+
+
+def test_no_product_directory_has_more_than_25_files() -> None:
+    counted = [path for path in product_files() if path.parent != CLIENT / "tenure" or path.name.startswith("_")]
+    sizes = Counter(path.parent for path in counted)
+    assert not {directory: size for directory, size in sizes.items() if size > 25}
+    assert sizes[CLIENT / "tenure"] <= 10, "group the client's private files by subject"
+
+
+def test_only_the_cli_imports_the_importers() -> None:
+    users = {name for name, path in modules() if any(fits(used, "sidecar.migrate") for used in imports(path))}
+    assert users and all(fits(name, "sidecar.cli") or fits(name, "sidecar.migrate") for name in users)
+
+
+LEVEL_NUMBER = re.compile(
+    r"(?i)level\b *(?:[<>=!]=|[<>]) *[1-9]|[1-9] *<=? *[\w.]*level\b|(?:Since\(|since=|_?LEVEL = )[2-9]"
+)
+
+
+def test_feature_levels_are_used_by_name() -> None:
+    assert all(map(LEVEL_NUMBER.search, ("self.level >= 3", "before < 3 <= context.level", "Since(2)", "LEVEL = 2")))
+    for path in product_files():
+        if path.suffix in (".py", ".ts") and not {"_compat", "compat", "compat.ts"} & set(path.parts):
+            assert not LEVEL_NUMBER.search(path.read_text()), f"{path.relative_to(ROOT)}: name the feature"
+
+
+def test_current_rules_of_the_core_name_no_older_release() -> None:
+    for name, path in modules():
+        if fits(name, "sidecar.core") and not fits(name, "sidecar.core.legacy") and path.name != "levels.py":
+            found = re.search(r"[Ll]evels? [1-9]|\b0\.[1-9]\.0\b|_legacy|[\"']job/", path.read_text())
+            assert not found, f"{name}: '{found[0]}' belongs in core/legacy"
+
+
+def test_legacy_explains_what_each_level_lacks() -> None:
+    for name, level in Feature.__members__.items():
+        assert name in (ROOT / f"sidecar/core/legacy/level_{level - 1}.py").read_text(), name
+
+
 def test_the_core_is_pure() -> None:
     for name, path in modules():
         if fits(name, "sidecar.core"):
@@ -348,6 +433,8 @@ def test_no_module_is_dead() -> None:
     for name, path in modules():
         if path.name in ("__init__.py", "__main__.py") or "if __name__ ==" in path.read_text():
             continue
+        if fits(name, "sidecar.core.legacy") and len(ast.parse(path.read_text()).body) == 1:
+            continue  # a level that needs no code has only its description
         assert name in used, f"{name} is used by nothing"
 
 
