@@ -133,7 +133,7 @@ def main() -> int:
     arguments = parser.parse_args()
     protoc = shutil.which("protoc", path=str(Path(sys.executable).parent)) or shutil.which("protoc")
     if protoc is None:
-        sys.exit("protoc is missing; 'make stubs' installs it")
+        sys.exit("protoc is missing; 'make test-codegen' installs it")
     wanted = {name: ("", expected) for name, expected in BUILT_IN.items()}
     wanted |= {name: (plugin, expected) for plugin, (name, expected) in PLUGINS.items() if shutil.which(plugin)}
     errors: list[str] = []

@@ -28,7 +28,7 @@ class MissingWheels(Exception):
 
 def create_python(prefix: Path, wanted: str) -> Path:
     if shutil.which("micromamba") is None:
-        sys.exit("micromamba is not on PATH. Install it, or name an interpreter: make newest NEWEST=--python=PATH")
+        sys.exit("micromamba is not on PATH. Install it, or run: make test-newest-python NEWEST=--python=PATH")
     command = ["micromamba", "create", "--quiet", "--yes", f"--prefix={prefix}", "--channel=conda-forge", wanted]
     subprocess.run(command, check=True, timeout=TIMEOUT_S)
     return prefix / "bin" / "python"

@@ -34,7 +34,7 @@ class Program(Enum):
 def require_installed(fleet: str) -> None:
     compiled = all((COMPILED / program.value[1]).exists() for program in Program)
     if TYPESCRIPT in FLEETS[fleet] and not (compiled and NODE):
-        raise DevError(f"--agents {fleet} needs Node 20 and the compiled TypeScript agents. Run 'make typescript'")
+        raise DevError(f"--agents {fleet} needs Node 20 and the compiled TypeScript agents. Run 'make test-typescript'")
 
 
 def agent_commands(program: Program, fleet: str) -> list[list[str]]:

@@ -1,4 +1,4 @@
-"""What the guarantees cost: ``python -m tests.databases.costs``, after ``make databases``.
+"""What the guarantees cost: ``python -m tests.databases.costs``, after ``make test-databases``.
 
 The ways that are compared take turns, so that other load on the machine meets all of them alike.
 """

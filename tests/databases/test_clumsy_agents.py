@@ -1,6 +1,6 @@
 """Agents die and freeze between every two steps. Plain SQL and Redis commands count the effects.
 
-``make databases ROUNDS=17`` repeats each fault 17 times.
+``make test-databases ROUNDS=17`` repeats each fault 17 times.
 """
 
 import asyncio

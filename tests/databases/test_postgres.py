@@ -1,4 +1,4 @@
-"""Writes, effects and messages in a real Postgres, with every driver (``make databases``)."""
+"""Writes, effects and messages in a real Postgres, with every driver (``make test-databases``)."""
 
 from __future__ import annotations
 

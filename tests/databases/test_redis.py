@@ -1,4 +1,4 @@
-"""Fenced writes in a real Redis and a real Valkey (``make databases``)."""
+"""Fenced writes in a real Redis and a real Valkey (``make test-databases``)."""
 
 import pytest
 import redis.asyncio

@@ -1,4 +1,4 @@
-"""The lock beside redis-py's own, with a real sidecar and a real server (``make databases``)."""
+"""The lock beside redis-py's own, with a real sidecar and a real server (``make test-databases``)."""
 
 import asyncio
 import functools

@@ -1,4 +1,4 @@
-"""Workflows and activities with Temporal's development server (``make databases``)."""
+"""Workflows and activities with Temporal's development server (``make test-databases``)."""
 
 import asyncio
 import os

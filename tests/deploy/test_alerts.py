@@ -1,4 +1,4 @@
-"""Metrics of jobs, and the rules and the board that use them. `make alerts` tries the rules themselves."""
+"""Metrics of jobs, and the rules and the board that use them. `make test-alerts` tries the rules themselves."""
 
 from __future__ import annotations
 

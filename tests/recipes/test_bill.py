@@ -1,4 +1,4 @@
-"""A real sidecar's budget is compared with the bill of tests/recipes/provider_server.py (``make recipes``).
+"""A real sidecar's budget is compared with the bill of tests/recipes/provider_server.py (``make test-frameworks``).
 
 Run with ``-rP`` to see the totals.
 """
@@ -44,7 +44,7 @@ from tests.recipes.provider_server import (
 from tests.recipes.test_recipes import recipe
 from tests.support.waiting import eventually
 
-pytest.importorskip("litellm", reason="make recipes")
+pytest.importorskip("litellm", reason="make test-frameworks")
 # The stand-in uses retired models on purpose, because their prices no longer change.
 pytestmark = pytest.mark.filterwarnings("ignore:Model .* is deprecated by its provider")
 

@@ -36,7 +36,7 @@ from tests.client.test_once_and_steps import triggered
 
 
 def package(name: str) -> Any:
-    return pytest.importorskip(name, reason="make recipes")
+    return pytest.importorskip(name, reason="make test-frameworks")
 
 
 @pytest.fixture(autouse=True)

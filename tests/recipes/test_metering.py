@@ -1,4 +1,4 @@
-"""The edge cases of metered clients, with the real SDKs and a scripted server (``make recipes``)."""
+"""The edge cases of metered clients, with the real SDKs and a scripted server (``make test-frameworks``)."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from tenure.usage import Cost
 from tests.client.failing_servers import refusing
 from tests.support.waiting import wait_until
 
-openai = pytest.importorskip("openai", reason="make recipes")
-anthropic = pytest.importorskip("anthropic", reason="make recipes")
-httpx2 = pytest.importorskip("httpx2", reason="make recipes")
+openai = pytest.importorskip("openai", reason="make test-frameworks")
+anthropic = pytest.importorskip("anthropic", reason="make test-frameworks")
+httpx2 = pytest.importorskip("httpx2", reason="make test-frameworks")
 
 PRICE = tenure.Price(input=2, output=10)
 ASK = {"model": "m", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 50}

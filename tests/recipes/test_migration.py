@@ -12,7 +12,7 @@ import pytest
 import tenure
 from tenure import testing
 
-celery = pytest.importorskip("celery", reason="make recipes")
+celery = pytest.importorskip("celery", reason="make test-frameworks")
 
 page = SimpleNamespace()
 for block in re.findall(

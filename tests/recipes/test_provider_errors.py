@@ -1,4 +1,4 @@
-"""Real SDKs and frameworks receive errors in each provider's wire format from a local server (``make recipes``)."""
+"""Real SDKs and frameworks get each provider's error responses from a local server (``make test-frameworks``)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 
 def package(name: str) -> Any:
-    return pytest.importorskip(name, reason="make recipes")
+    return pytest.importorskip(name, reason="make test-frameworks")
 
 
 @dataclass

@@ -61,7 +61,7 @@ def model_server() -> Iterator[str]:
 @pytest.fixture
 def service(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     for package in ("fastapi", "openai"):
-        pytest.importorskip(package, reason="make recipes")
+        pytest.importorskip(package, reason="make test-frameworks")
     with model_server() as url:
         monkeypatch.setenv("OPENAI_BASE_URL", url)
         monkeypatch.setenv("OPENAI_API_KEY", "none")

@@ -1,4 +1,4 @@
-"""The programs in docs/guide/frameworks.md, as they stand there, with the real packages (``make recipes``)."""
+"""The programs in docs/guide/frameworks.md, as they stand there, with the real packages (``make test-frameworks``)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def cluster() -> Iterator[testing.Cluster]:
 
 
 def recipe(title: str, package: str) -> Any:
-    pytest.importorskip(package, reason="make recipes")
+    pytest.importorskip(package, reason="make test-frameworks")
     module = ModuleType(f"recipe_{package}")
     sys.modules[module.__name__] = module  # annotations are looked up there
     exec(compile(PROGRAMS[title], f"frameworks.md, {title}", "exec"), module.__dict__)
@@ -65,7 +65,7 @@ def test_celery(cluster: testing.Cluster) -> None:
 
 
 def test_celery_beat(tmp_path: Path) -> None:
-    pytest.importorskip("celery", reason="make recipes")
+    pytest.importorskip("celery", reason="make test-frameworks")
     command = re.search(r"^tenure (lock .*) -- celery (.*)$", PAGE, re.MULTILINE)
     assert command is not None
     beat = [shutil.which("tenure") or "tenure", *command[1].split(), "--", sys.executable, "-m", "celery"]
@@ -131,7 +131,7 @@ async def test_model_apis(
     cluster: testing.Cluster, monkeypatch: pytest.MonkeyPatch, refuses: str, status: int, after: float
 ) -> None:
     """The real clients, and a server that answers one of them that it has no room."""
-    pytest.importorskip("anthropic", reason="make recipes")
+    pytest.importorskip("anthropic", reason="make test-frameworks")
     with model_server(refuses, status, {"retry-after": str(after)} if after else {}) as address:
         for name, value in {"OPENAI": address, "ANTHROPIC": address}.items():
             monkeypatch.setenv(f"{name}_BASE_URL", value)
@@ -143,7 +143,7 @@ async def test_model_apis(
 
 
 def test_usage_objects_of_openai_and_anthropic_count_as_they_are() -> None:
-    pytest.importorskip("anthropic", reason="make recipes")
+    pytest.importorskip("anthropic", reason="make test-frameworks")
     from anthropic.types import Message
     from openai.types.chat import ChatCompletion
     from openai.types.responses import Response

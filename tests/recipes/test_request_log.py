@@ -1,4 +1,4 @@
-"""Reservations around the requests of real HTTP clients and SDKs (``make recipes``)."""
+"""Reservations around the requests of real HTTP clients and SDKs (``make test-frameworks``)."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""Results of real SDKs are stored by one process and read by another (``make recipes``).
+"""Results of real SDKs are stored by one process and read by another (``make test-frameworks``).
 
 The second process imports the packages and decodes before it makes any call, as a later attempt does.
 """
@@ -185,7 +185,7 @@ def run_python(url: str, *parts: str, given: bytes = b"") -> bytes:
 @pytest.mark.parametrize("case", CASES)
 def test_a_result_comes_back_in_another_process_without_the_api_key(case: str, url: str) -> None:
     setup, call, check = CASES[case]
-    pytest.importorskip(setup.split()[1].rstrip(";").partition(".")[0], reason="make recipes")
+    pytest.importorskip(setup.split()[1].rstrip(";").partition(".")[0], reason="make test-frameworks")
     program = f"{setup}\ncall = lambda: {call}"
     data = run_python(url, program, STORE)
     assert KEY.encode() not in data
@@ -194,7 +194,7 @@ def test_a_result_comes_back_in_another_process_without_the_api_key(case: str, u
 
 def test_clients_and_errors_that_hold_a_request_are_rejected(url: str) -> None:
     for package in ("openai", "anthropic", "boto3", "stripe"):
-        pytest.importorskip(package, reason="make recipes")
+        pytest.importorskip(package, reason="make test-frameworks")
     check = """
 response = gpt.models.with_raw_response.list()
 values = [gpt, gpt.chat, claude, client, table, response, openai.APITimeoutError(response.http_request)]

@@ -97,7 +97,7 @@ def source(request: pytest.FixtureRequest, title: str, server: Server) -> str:
 
 @pytest.fixture(params=FRAMEWORKS)
 def title(request: pytest.FixtureRequest) -> str:
-    pytest.importorskip(FRAMEWORKS[request.param], reason="make recipes")
+    pytest.importorskip(FRAMEWORKS[request.param], reason="make test-frameworks")
     return request.param
 
 

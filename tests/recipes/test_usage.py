@@ -12,7 +12,7 @@ from tenure._metering import notices
 from tenure.errors import UnsupportedType
 from tenure.usage import Price, read_usage
 
-pytest.importorskip("anthropic", reason="make recipes")
+pytest.importorskip("anthropic", reason="make test-frameworks")
 
 HELLO = [{"role": "user", "content": "hello"}]
 SONNET, BEDROCK_SONNET = "claude-sonnet-4-5", "us.anthropic.claude-sonnet-4-5-20250929-v1:0"

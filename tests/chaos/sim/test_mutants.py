@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_a_mistake_is_found() -> None:
-    """`make mutants` looks for all of them."""
+    """`make sim-mutants` looks for all of them."""
     assert hunt.main(["let-two-hold-one-lease", "--jobs", "1"]) == hunt.EXIT_CAUGHT
 
 

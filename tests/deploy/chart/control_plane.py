@@ -1,4 +1,4 @@
-"""A real API server, controller manager and scheduler, in the namespaces that `make chart-live` creates."""
+"""A real API server, controller manager and scheduler, in the namespaces that `make test-chart-live` creates."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class ControlPlane(ExitStack):
         self.http = urllib.request.build_opener(urllib.request.ProxyHandler({}), trusted)
 
     def start(self):
-        assert [name for _, name in socket.if_nameindex()] == ["lo"], "run this with: make chart-live"
+        assert [name for _, name in socket.if_nameindex()] == ["lo"], "run this with: make test-chart-live"
         run("ip", "link", "add", "pods", "address", "02:77:00:00:00:01", "type", "bridge")
         self.callback(run, "ip", "link", "delete", "pods")
         run("ip", "-batch", "-", given=self.link_up("pods", self.address))

@@ -1,4 +1,4 @@
-"""The steps of docs/operate/kubernetes.md, with a real control plane and real processes: `make chart-live`."""
+"""The steps of docs/operate/kubernetes.md, with a real control plane and real processes: `make test-chart-live`."""
 
 from __future__ import annotations
 
