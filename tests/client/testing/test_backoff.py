@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import tenure
 from tenure import testing
-from tenure.testing._fake.backoff import Deferrals
+from tenure.testing._fake.lifecycle import Attempt, decide_outcome
 from tenure.v1 import job_pb2
 
 from sidecar.core.commands import DelaySource
@@ -16,10 +16,11 @@ from tests.core.jobs.test_deferrals import defer, started
 @pytest.mark.parametrize("source", [DelaySource.HANDLER, DelaySource.PROVIDER])
 @pytest.mark.parametrize("after_ms", [0, 120, 5_000])
 def test_the_delays_are_those_of_the_core(after_ms: int, source: DelaySource) -> None:
-    world, fake = started(), Deferrals()
-    report = job_pb2.FailRunRequest(retry_after_ms=after_ms, delay_source=f"DELAY_SOURCE_{source.name}")
-    for _ in range(8):
-        assert fake.next_delay_ms(job_pb2.RetryPolicy(), report, b"") == 1_000 * defer(world, after_ms, source)
+    world = started()
+    report = job_pb2.FailRunRequest(not_now=True, retry_after_ms=after_ms, delay_source=f"DELAY_SOURCE_{source.name}")
+    for count in range(1, 9):
+        outcome = decide_outcome(job_pb2.JobSpec(), [Attempt(report)] * count)
+        assert outcome.delay_ms == 1_000 * defer(world, after_ms, source)
 
 
 async def test_a_new_step_restarts_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,7 @@ from typing import TypeVar
 from tenure import clock, durations
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
+from tenure._connection.connection import Connection
 from tenure._runtime import forks, loop
 from tenure.client import Client
 from tenure.durations import Seconds
@@ -88,7 +89,7 @@ class Cluster:
 
         def advance() -> None:
             self.sidecar.check_advance(round(seconds * 1000))
-            connections = [client._connection for client in _clients()]
+            connections = _connections().values()
             for session in (connection.session for connection in connections):
                 session.confirmed_at = clock.now() + seconds
                 session.validity.renewed(session.confirmed_at, session.validity.ttl_ms)
@@ -104,8 +105,8 @@ class Cluster:
             raise rejected.for_caller() from None
 
 
-def _clients() -> list[Client]:
-    return [client for client in list(loop.current().open) if isinstance(client, Client)]
+def _connections() -> dict[Client, Connection]:
+    return {client: client._connection for client in list(loop.current().open) if isinstance(client, Client)}
 
 
 async def _wait_for_delivery() -> None:
@@ -114,7 +115,7 @@ async def _wait_for_delivery() -> None:
     Messages arrive in order, so it is enough to wait for the confirmation of a new keepalive.
     """
     sent_at = clock.now()
-    sessions = [session for client in _clients() if (session := client._connection.session).valid]
+    sessions = [each.session for each in _connections().values() if each.session.valid]
     for session in sessions:
         session.renew_now()
     with suppress(TimeoutError):  # a test may have muted the sidecar
@@ -141,8 +142,8 @@ def cluster() -> Iterator[Cluster]:
         raise RuntimeError("a fake cluster is already running; only one can run at a time")
     forks.mark_used()
     io_thread = loop.current()
-    with tempfile.TemporaryDirectory(prefix="tenure-") as folder:
-        sidecar = PretendSidecar(Path(folder) / "t.sock")
+    with tempfile.TemporaryDirectory(prefix="tenure-") as directory:
+        sidecar = PretendSidecar(Path(directory) / "t.sock")
         io_thread.run(sidecar.start)
         fake_addresses = addresses.override = addresses.parse_addresses(sidecar.address)
         _present = Cluster(sidecar)
@@ -150,19 +151,17 @@ def cluster() -> Iterator[Cluster]:
             yield _present
         finally:
             _present = addresses.override = None
-            io_thread.run(lambda: _close_clients(fake_addresses))
-            io_thread.run(lambda: _stop(sidecar))
+            io_thread.run(lambda: _shut_down(sidecar, fake_addresses))
 
 
-async def _stop(sidecar: PretendSidecar) -> None:
-    await sidecar.stop(STOP_S)
-    sidecar.cancel_timers()
-
-
-async def _close_clients(fake_addresses: tuple[addresses.Address, ...]) -> None:
-    closing = [client._begin_close() for client in _clients() if client._connection.options.addresses == fake_addresses]
+async def _shut_down(sidecar: PretendSidecar, fake_addresses: tuple[addresses.Address, ...]) -> None:
+    closing = [
+        client._begin_close() for client, each in _connections().items() if each.options.addresses == fake_addresses
+    ]
     if closing:
         await asyncio.wait(closing)
+    await sidecar.stop(STOP_S)
+    sidecar.cancel_timers()
 
 
 forward_old_names(__name__)

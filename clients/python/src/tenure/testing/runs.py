@@ -10,9 +10,9 @@ import json
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Literal, TypedDict, Unpack, overload
+from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from tenure import errors
 from tenure._worker.handler_specs import specs_of
@@ -22,8 +22,8 @@ from tenure.durations import Seconds, seconds
 from tenure.jobs import job_spec, wall_ms
 from tenure.run import Run, SyncRun, encode_value
 from tenure.testing._fake.checks import UNSUPPORTED, Rejected, check_job_name
-from tenure.testing._fake.occurrences import State, Verdict, decide_outcome, run_fields
-from tenure.testing._fake.run_caps import RunCap
+from tenure.testing._fake.history import History, first_run
+from tenure.testing._fake.lifecycle import CANCELLED, FAILED, RETRYING, SUCCEEDED
 from tenure.testing._fake.specs import check_spec, time_zone
 from tenure.testing.cluster import cluster as new_cluster
 from tenure.testing.cluster import present
@@ -33,9 +33,14 @@ from tenure.v1 import job_pb2
 
 __all__ = ["Ended", "Given", "run"]
 
+T = TypeVar("T")
+
 DUE_WALL_MS = 1_700_000_000_000
 # How long a handler without other tasks or threads waits before it is held. Any other waits as long as in production.
 ALONE_QUIET_S = 0.05
+
+State = Literal["succeeded", "retrying", "not_now", "failed", "stopped", "crashed", "held"]
+_STATES: dict[int, State] = {SUCCEEDED: "succeeded", RETRYING: "retrying", FAILED: "failed", CANCELLED: "stopped"}
 
 
 class Given(TypedDict, total=False):
@@ -118,12 +123,13 @@ def run(handler: Callable[[Any], Any], **given: Unpack[Given]) -> Ended | Corout
     unknown = sorted(given.keys() - Given.__annotations__.keys())
     if unknown:
         raise TypeError(f"run() has no {', '.join(unknown)}; it has: {', '.join(Given.__annotations__)}")
-    check_handler(handler, given.get("job", "test"))
+    job = given.get("job", "test")
+    check_handler(handler, job)
     try:
-        case = _Case(handler, given, spec_of(handler, given))
+        case = _Case(handler, job, given, spec_of(handler, given))
     except Rejected as rejected:
         raise rejected.for_caller() from None
-    return case.run() if returns_awaitable(handler) else _run_in_thread(case.run)
+    return case.run() if returns_awaitable(handler) else call_in_thread(asyncio.run, case.run())
 
 
 def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
@@ -133,19 +139,12 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
     specs = specs_of(handler)
     if not specs and (cluster := present()) is not None and job in cluster.sidecar.jobs:
         specs = {job: cluster.sidecar.jobs[job]}
-    candidates = [specs[job]] if job in specs else list(specs.values())
-    if (
-        len(
-            {
-                (each.schedule.zone, each.delivery, each.payload, each.max_cost_micros, each.max_tokens)
-                for each in candidates
-            }
-        )
-        > 1
-    ):
+    found = [specs[job]] if job in specs else list(specs.values())
+    kinds = {(each.schedule.zone, each.delivery, each.payload, each.max_cost_micros, each.max_tokens) for each in found}
+    if len(kinds) > 1:
         raise ValueError(f"this handler serves jobs that differ: {', '.join(specs)}. Choose one with job=")
-    if candidates:
-        spec.CopyFrom(candidates[0])
+    if found:
+        spec.CopyFrom(found[0])
         check_spec(spec, "spec")
     if "zone" in given:
         time_zone(given["zone"])
@@ -160,6 +159,7 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
 @dataclass
 class _Case:
     handler: Callable[[Any], Any]
+    job: str
     given: Given
     spec: job_pb2.JobSpec
     checkpoints: list[bytes] = field(default_factory=list)
@@ -167,20 +167,18 @@ class _Case:
     effects: int = 0
     older_records: set[tuple[str, int]] = field(default_factory=set)  # (key, attempt) of records older than this run
     raised: BaseException | None = None
-    cap: RunCap = field(default_factory=RunCap)
 
     async def run(self) -> Ended:
         async with AsyncExitStack() as stack:
             cluster = present() or stack.enter_context(new_cluster())
             client = await stack.enter_async_context(connect(agent="test"))
-            client._connection.replay_quiet_s = (ALONE_QUIET_S, client._connection.replay_quiet_s[1])
-            client.job(self._job)(self._wrap_handler())
-            cluster.sidecar.manual_sessions.add(client.session_id)
-            stack.callback(cluster.sidecar.manual_sessions.discard, client.session_id)
+            sidecar, connection = cluster.sidecar, client._connection
+            connection.replay_quiet_s = (ALONE_QUIET_S, connection.replay_quiet_s[1])
+            client.job(self.job)(self._wrap_handler())
+            sidecar.manual_sessions.add(client.session_id)
+            stack.callback(sidecar.manual_sessions.discard, client.session_id)
             working = asyncio.create_task(client.work())
-            ended = asyncio.create_task(
-                client._connection.io_thread.run_async(lambda: self._run_attempts(cluster.sidecar, client))
-            )
+            ended = asyncio.create_task(connection.io_thread.run_async(lambda: self._run_attempts(sidecar, client)))
             try:
                 await asyncio.wait({working, ended}, return_when=asyncio.FIRST_COMPLETED)
             finally:
@@ -189,8 +187,7 @@ class _Case:
                     ended.cancel()
                 await asyncio.wait({working, ended})
             working.result()
-        if self._test_is_broken():
-            assert self.raised is not None
+        if self.raised is not None and self._test_is_broken():
             raise self.raised
         self._check_faults_happened(ended.result())
         return ended.result()
@@ -210,10 +207,6 @@ class _Case:
                     f"ended as {ended.state}. Use crash_in_effect= to crash inside an effect, or "
                     "tenure.testing.explore() to try every point"
                 ) from self.raised
-
-    @property
-    def _job(self) -> str:
-        return self.given.get("job", "test")
 
     def _wrap_handler(self) -> Callable[[Any], Any]:
         """Wrap the handler so that any exception it raises is saved in ``self.raised``."""
@@ -243,50 +236,39 @@ class _Case:
 
     async def _run_attempts(self, sidecar: PretendSidecar, client: Client) -> Ended:
         await until(lambda: any(session == client.session_id for session, _, _ in sidecar.served))
-        first = self.given.get("attempt", 1)
-        run = job_pb2.Run(checkpoint=encode_value(self.given.get("last_checkpoint"), "last_checkpoint"))
-        self.cap.start_attempt(self.spec)
-        for number in range(first, first + self.given.get("attempts", 1)):
+        history, count = self._new_history(sidecar), self.given.get("attempts", 1)
+        # The loop limits the attempts instead of the job, so that an error which could be retried ends as "retrying".
+        self.spec.retry.attempts_max = count + 1
+        for _ in range(count):
             self.raised = None
-            run = self._assign(sidecar, client.session_id, number, run)
-            worker = client._worker
-            await until(functools.partial(worker.has_ended, run.run_id))
-            how, report = next(
-                (each for each in sidecar.reports if each[1].run_id == run.run_id), ("lost", job_pb2.FailRunRequest())
-            )
-            verdict = decide_outcome(
-                self.spec,
-                how,
-                report,
-                in_doubt=bool(sidecar.effects_in_doubt(run.idempotency_key)),
-                over_cap=self.cap.reached,
-            )
-            if not verdict.again or self._test_is_broken():
+            # Clear the holds on rate limits. A real cluster would start this attempt only after they had expired.
+            sidecar.limit_holds.clear()
+            self.older_records = {(record.key, record.attempt) for record in sidecar.records.values()}
+            history.cap.start_attempt(self.spec)
+            run = sidecar.start_run(client.session_id, history)
+            sidecar.on_checkpoint[run.run_id] = functools.partial(self._after_checkpoint, sidecar)
+            sidecar.on_step[run.run_id] = functools.partial(self._after_save, sidecar)
+            sidecar.on_effect[run.run_id] = functools.partial(self._after_effect, sidecar)
+            await until(functools.partial(client._worker.has_ended, run.run_id))
+            if run.run_id in sidecar.runs:  # the client has given up on its report
+                sidecar.lose(run, "holder_lost")
+            if history.outcome.state != RETRYING or self._test_is_broken():
                 break
-            if error := self.cap.start_attempt(self.spec):
-                verdict = verdict if how == "lost" else Verdict("failed")
-                return replace(self._build_outcome(sidecar, run, verdict, report), error=error)
-        return self._build_outcome(sidecar, run, verdict, report)
+        return self._summarize(history)
 
-    def _assign(self, sidecar: PretendSidecar, session_id: str, number: int, previous: job_pb2.Run) -> job_pb2.Run:
-        due_ms = wall_ms("due", self.given["due"], self.spec.schedule.zone) if "due" in self.given else DUE_WALL_MS
-        fields = run_fields(self._job, self.spec, due_ms)
-        fields.update(checkpoint=previous.checkpoint, checkpoint_revision=previous.checkpoint_revision)
-        if "timeout" in self.given:
-            fields["remaining_ms"] = round(seconds(self.given["timeout"], "timeout") * 1000)
-        budget = {}
-        if "budget_usd" in self.given:
-            budget["usd_micros"] = micros(self.given["budget_usd"], "budget_usd")
-        if "budget_tokens" in self.given:
-            budget["tokens"] = validate_tokens(self.given["budget_tokens"])
-        # Clear the holds on rate limits. A real cluster would start this attempt only after they had expired.
-        sidecar.limit_holds.clear()
-        self.older_records = {(record.key, record.attempt) for record in sidecar.records.values()}
-        run = sidecar.assign_capped(session_id, self._job, self.cap, budget, attempt=number, **fields)
-        sidecar.on_checkpoint[run.run_id] = functools.partial(self._after_checkpoint, sidecar)
-        sidecar.on_step[run.run_id] = functools.partial(self._after_save, sidecar)
-        sidecar.on_effect[run.run_id] = functools.partial(self._after_effect, sidecar)
-        return run
+    def _new_history(self, sidecar: PretendSidecar) -> History:
+        given = self.given
+        due_ms = wall_ms("due", given["due"], self.spec.schedule.zone) if "due" in given else DUE_WALL_MS
+        history = History(sidecar.store, self.spec, first_run(self.job, self.spec, due_ms))
+        history.run.attempt = given.get("attempt", 1)
+        history.run.checkpoint = encode_value(given.get("last_checkpoint"), "last_checkpoint")
+        if "timeout" in given:
+            history.run.remaining_ms = round(seconds(given["timeout"], "timeout") * 1000)
+        if "budget_usd" in given:
+            history.cap.budget["usd_micros"] = micros(given["budget_usd"], "budget_usd")
+        if "budget_tokens" in given:
+            history.cap.budget["tokens"] = validate_tokens(given["budget_tokens"])
+        return history
 
     def _after_checkpoint(self, sidecar: PretendSidecar, run: job_pb2.Run) -> None:
         self.checkpoints.append(run.checkpoint)
@@ -310,27 +292,30 @@ class _Case:
         The ``on_owner_loss`` policy is applied to the run's unfinished effects. It is also applied to idempotency
         records that the handler began through any other client.
         """
-        sidecar.lose(run, "holder_lost")
         keys = [each for each in sidecar.records.values() if not each.job]
         opened = [each for each in keys if (each.key, each.attempt) not in self.older_records]
         for record in (*sidecar.effects(run.idempotency_key), *opened):
             sidecar.lose_owner(record)
+        sidecar.lose(run, "holder_lost")
 
-    def _build_outcome(self, sidecar: PretendSidecar, run: job_pb2.Run, verdict: Verdict, report: Any) -> Ended:
+    def _summarize(self, history: History) -> Ended:
+        run, last, outcome = history.run, history.attempts[-1], history.outcome
+        report = last.report or last.failure
+        state = "held" if outcome.held else "crashed" if last.report is None else _STATES.get(outcome.state, "crashed")
         return Ended(
-            state=verdict.state,
+            state="not_now" if state == "retrying" and last.failure.not_now else state,
             result=getattr(report, "result", b""),
-            error=getattr(report, "error", "") or getattr(report, "detail", ""),
+            error=outcome.error or last.failure.error or getattr(report, "detail", ""),
             attempts=run.attempt,
             checkpoints=tuple(self.checkpoints),
-            retry_after=getattr(report, "retry_after_ms", 0) / 1000,
+            retry_after=last.failure.retry_after_ms / 1000,
             exception=self.raised,
             spent=Cost(report.spent.usd_micros, report.spent.tokens),
-            in_doubt=tuple(record.name or record.key for record in sidecar.effects_in_doubt(run.idempotency_key)),
+            in_doubt=tuple(each.name or each.key for each in history.store.effects_in_doubt(run.idempotency_key)),
         )
 
 
-def _run_in_thread(work: Callable[[], Coroutine[Any, Any, Ended]]) -> Ended:
-    """Run the coroutine in a new thread, so that this works even if the caller has a running event loop."""
+def call_in_thread(function: Callable[..., T], *arguments: Any) -> T:
+    """Call a function in a new thread, so that it can run an event loop even if the caller has one."""
     with ThreadPoolExecutor(1) as thread:
-        return thread.submit(contextvars.copy_context().run, asyncio.run, work()).result()
+        return thread.submit(contextvars.copy_context().run, function, *arguments).result()

@@ -70,15 +70,15 @@ def sidecar(**settings: object) -> Iterator[Sidecar]:
     The ``tenure`` command must be installed: in this environment, on the PATH, or as a tool of pipx or uv.
     """
     with tempfile.TemporaryDirectory(prefix="tenure-") as name, _reserve_port() as port:
-        folder = Path(name)
+        directory = Path(name)
         wanted = {
             "node_id": "n1",
             "cluster_id": "tests",
             "peers": f"n1=127.0.0.1:{port}",
             "insecure": "true",
             "bootstrap": "true",
-            "data_dir": folder / "data",
-            "socket": folder / "t.sock",
+            "data_dir": directory / "data",
+            "socket": directory / "t.sock",
             "http_listen": "",
             **settings,
         }
@@ -88,9 +88,9 @@ def sidecar(**settings: object) -> Iterator[Sidecar]:
             # The tool has its own environment, into which this project's packages must not leak.
             environment = {key: value for key, value in environment.items() if key not in ("PYTHONPATH", "PYTHONHOME")}
         environment |= {f"TENURE_{key.upper()}": str(value) for key, value in wanted.items()}
-        with (folder / "log").open("wb") as log:
+        with (directory / "log").open("wb") as log:
             process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        found = Sidecar(f"unix:{wanted['socket']}", folder / "log", process)
+        found = Sidecar(f"unix:{wanted['socket']}", directory / "log", process)
         try:
             _wait_until_ready(found)
             yield found

@@ -1,9 +1,9 @@
-"""An in-memory connection and cluster state for one occurrence. The client's real `Run` works on top of them."""
+"""An in-memory connection for one attempt. The client's real `Run` works on top of it."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
+import functools
 import math
 import threading
 from collections.abc import Callable, Coroutine
@@ -11,11 +11,13 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
-from tenure import clock, errors
+from tenure import clock
 from tenure._connection.session import Kind
 from tenure._runtime import forks
-from tenure.testing._explore.scenario import EffectCall, Finding, Scenario, shorten
-from tenure.testing._fake.runs import store_step
+from tenure.testing._explore.scenario import Finding, Scenario, shorten
+from tenure.testing._fake.checks import Rejected
+from tenure.testing._fake.lifecycle import Report
+from tenure.testing._fake.store import Store
 from tenure.v1 import dedup_pb2, job_pb2
 
 T = TypeVar("T")
@@ -26,37 +28,12 @@ THREAD_TURN_S = 1.0
 RECORD_POLL_S = 0.05
 LET_REJECTIONS_PASS = "Let the rejection leave the effect, or raise your own error `from` it, or raise tenure.NotDone."
 
-_OUTCOMES = {
-    dedup_pb2.RECORD_STATE_IN_PROGRESS: dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS,
-    dedup_pb2.RECORD_STATE_COMPLETED: dedup_pb2.BEGIN_OUTCOME_COMPLETED,
-    dedup_pb2.RECORD_STATE_FAILED: dedup_pb2.BEGIN_OUTCOME_FAILED,
-    dedup_pb2.RECORD_STATE_UNKNOWN: dedup_pb2.BEGIN_OUTCOME_UNKNOWN,
+_STATE_TEXTS = {
+    dedup_pb2.RECORD_STATE_COMPLETED: "done, without a result",
+    dedup_pb2.RECORD_STATE_UNKNOWN: "in doubt",
+    dedup_pb2.RECORD_STATE_RETRYABLE: "free to be tried again",
+    dedup_pb2.RECORD_STATE_FAILED: "failed",
 }
-
-
-class Store:
-    """The state that the cluster keeps for the occurrence between attempts."""
-
-    def __init__(self) -> None:
-        self.records: dict[str, dedup_pb2.Record] = {}
-        self.latest_calls: dict[str, EffectCall] = {}
-        self.steps: dict[str, job_pb2.GetStepResponse] = {}
-        self.checkpoint, self.checkpoint_revision = b"", 0
-        self.tick = itertools.count(1).__next__  # serves as both the cluster's time and its revision
-
-    def end(self, record: dedup_pb2.Record, state: Any) -> None:
-        record.state, record.ended_ms = state, self.tick()
-        record.ended_revision, self.latest_calls[record.key].running = record.ended_ms, False
-
-    def abandon_running(self) -> None:
-        """Apply the ``on_owner_loss`` policy of each effect that an attempt has left unfinished."""
-        for record in self.records.values():
-            if record.state == dedup_pb2.RECORD_STATE_IN_PROGRESS:
-                in_doubt = record.owner_loss == dedup_pb2.OWNER_LOSS_POLICY_UNKNOWN
-                self.end(record, dedup_pb2.RECORD_STATE_UNKNOWN if in_doubt else dedup_pb2.RECORD_STATE_RETRYABLE)
-
-    def in_doubt(self) -> list[dedup_pb2.Record]:
-        return [record for record in self.records.values() if record.state == dedup_pb2.RECORD_STATE_UNKNOWN]
 
 
 class InlineIOThread(threading.local):
@@ -108,7 +85,7 @@ class MemoryConnection:
         validity = SimpleNamespace(safe_until=math.inf)
         self.session: Any = SimpleNamespace(id="explore", clock=clock.now, validity=validity, ended=None)
         # The request with which the client reported the end of the attempt.
-        self.report: Any = None
+        self.report: Report | None = None
         self._store, self._scenario = store, scenario
         # Only one thread runs an effect at a time. When a list that the test watches grows, it is then clear which
         # effect added the entry.
@@ -179,21 +156,21 @@ class MemoryConnection:
             self._scenario.reach("end", "after the handler has ended, before the cluster knows it")
             self.report = request
             return None
-        return getattr(self, f"_{operation}")(request)
+        try:
+            return getattr(self, f"_{operation}")(request)
+        except Rejected as rejected:
+            raise rejected.for_caller() from None
 
     def _checkpoint_run(self, request: job_pb2.CheckpointRunRequest) -> job_pb2.CheckpointRunResponse:
         label = f"checkpoint {shorten(request.state.decode(errors='replace'))}"
         self._scenario.reach("before checkpoint", f"before {label} is saved")
-        if self._scenario.stopped_by == "kill":
-            raise errors.RunEnded("the run was killed", reason="RUN_INTERRUPTED")
-        if request.state != self._store.checkpoint or not self._store.checkpoint_revision:
-            self._store.checkpoint, self._store.checkpoint_revision = request.state, self._store.tick()
+        self._store.save_checkpoint(self._run, request.state)
         self._scenario.add_sentence(f"The {label} is saved.")
         self._scenario.reach("after checkpoint", f"after {label}", ("crash", "deferral", "shutdown", "kill"))
         return job_pb2.CheckpointRunResponse()
 
     def _get_step(self, request: job_pb2.GetStepRequest) -> job_pb2.GetStepResponse:
-        step = self._store.steps.get(request.key, job_pb2.GetStepResponse())
+        step = self._store.get_step(self._run, request.key)
         if not step.HasField("result"):
             self._scenario.reach("before step", "before the next step", ("crash", "deferral", "shutdown", "kill"))
         else:
@@ -203,7 +180,7 @@ class MemoryConnection:
     def _save_step(self, request: job_pb2.SaveStepRequest) -> job_pb2.SaveStepResponse:
         label = _label(request.name, request.detail)
         self._scenario.reach("inside step", f"inside step {label}, before its result is saved")
-        store_step(self._store.steps, request, self._store.tick())
+        self._store.save_step(self._run, request)
         if request.not_stored:
             self._scenario.add_sentence(f"Step {label} finishes, but its result cannot be saved.", essential=True)
         else:
@@ -212,75 +189,54 @@ class MemoryConnection:
         return job_pb2.SaveStepResponse()
 
     def _begin_record(self, request: dedup_pb2.BeginRecordRequest) -> dedup_pb2.BeginRecordResponse:
-        record = self._store.records.get(request.key)
-        if record is not None and record.state in _OUTCOMES:
+        begin = functools.partial(self._store.begin, request, self._run.tenant, self.session.id, self._run)
+        record = self._store.find(request.key)
+        if record is not None and record.state != dedup_pb2.RECORD_STATE_RETRYABLE:
             self._scenario.poll()
-            if record.state in (dedup_pb2.RECORD_STATE_IN_PROGRESS, dedup_pb2.RECORD_STATE_UNKNOWN):
-                record.run_token = self._run.token
-            result_lost = record.state == dedup_pb2.RECORD_STATE_COMPLETED and record.error
-            outcome = dedup_pb2.BEGIN_OUTCOME_FAILED if result_lost else _OUTCOMES[record.state]
-            return dedup_pb2.BeginRecordResponse(outcome=outcome, record=record)
+            return begin()
         label = f"effect {_label(request.name, request.detail)}"
         self._scenario.reach("before effect", f"before {label}", ("crash", "deferral", "shutdown"))
-        record = self._store.records[request.key] = dedup_pb2.Record(
-            key=request.key,
-            state=dedup_pb2.RECORD_STATE_IN_PROGRESS,
-            attempt=1 if record is None else record.attempt + 1,
-            owner_loss=request.owner_loss,
-            job=self._run.job,
-            due_wall_ms=self._run.due_wall_ms,
-            name=request.name,
-            detail=request.detail,
-            placement=request.placement,
-            run_token=self._run.token,
-            begun_ms=self._store.tick(),
-        )
-        self._store.latest_calls[request.key] = self._scenario.begin_effect(request.key, request.name, label)
+        response = begin()
+        self._scenario.begin_effect(request.key, request.name, label)
         if request.placement.stands_for:
             self._report_path_hold(request, label)
         self._scenario.reach("inside effect", f"at the start of {label}")
-        return dedup_pb2.BeginRecordResponse(outcome=dedup_pb2.BEGIN_OUTCOME_NEW, record=record)
+        return response
 
     def _report_path_hold(self, request: dedup_pb2.BeginRecordRequest, label: str) -> None:
-        earlier = self._store.latest_calls[request.placement.stands_for]
+        earlier = self._scenario.latest_calls[request.placement.stands_for]
         summary = f"{label} is held, because the attempt has not reached the earlier {earlier.label}."
         self._scenario.report(Finding("held", request.name, summary, earlier.events))
         self._scenario.path_hold = (request.name, self.io_thread.blocking)
 
     def _complete_record(self, request: dedup_pb2.CompleteRecordRequest) -> dedup_pb2.CompleteRecordResponse:
         self._scenario.poll()
-        record, effect = self._store.records[request.key], self._store.latest_calls[request.key]
+        record, effect = self._store.records[request.key], self._scenario.latest_calls[request.key]
         effect.result = request.result
         # Add an interruption point before the call is recorded, but only if the call had no real-world effects.
         # Otherwise an equivalent point already follows its last effect.
         if not effect.events:
             self._scenario.reach("end of effect", f"at the end of {effect.label}, before it is recorded")
-        record.result = request.result
-        self._store.end(record, dedup_pb2.RECORD_STATE_COMPLETED)
+        self._store.finish(record, dedup_pb2.RECORD_STATE_COMPLETED, request.result)
+        effect.running = False
         self._scenario.add_sentence(f"Tenure records {effect.label} as done.")
         self._scenario.reach("after effect", f"after {effect.label}")
         return dedup_pb2.CompleteRecordResponse()
 
     def _fail_record(self, request: dedup_pb2.FailRecordRequest) -> dedup_pb2.FailRecordResponse:
         self._scenario.poll()
-        record, effect = self._store.records[request.key], self._store.latest_calls[request.key]
-        if request.took_effect:
-            state, text = dedup_pb2.RECORD_STATE_COMPLETED, "done, without a result"
-        elif request.in_doubt:
-            state, text = dedup_pb2.RECORD_STATE_UNKNOWN, "in doubt"
-            if record.placement.decorated and effect.rejected and not (effect.events or self._scenario.stopped_by):
-                summary = f"{effect.label} is in doubt, although the service has clearly rejected it."
-                self._scenario.report(Finding("held", effect.name, summary, hint=LET_REJECTIONS_PASS))
-        elif request.retryable:
-            state, text = dedup_pb2.RECORD_STATE_RETRYABLE, "free to be tried again"
-        else:
-            state, text = dedup_pb2.RECORD_STATE_FAILED, "failed"
+        record, effect = self._store.records[request.key], self._scenario.latest_calls[request.key]
+        self._store.fail(record, request)
+        effect.running = False
+        rejected = effect.rejected and not (effect.events or self._scenario.stopped_by)
+        if record.state == dedup_pb2.RECORD_STATE_UNKNOWN and record.placement.decorated and rejected:
+            summary = f"{effect.label} is in doubt, although the service has clearly rejected it."
+            self._scenario.report(Finding("held", effect.name, summary, hint=LET_REJECTIONS_PASS))
         # A mock without a return_value returns another mock, which cannot be stored. Ignore that error, so that it does
         # not fail the next attempt.
-        mocked = request.took_effect and "unittest.mock." in request.error
-        record.error, record.rejected = "" if mocked else request.error, request.rejected
-        self._store.end(record, state)
-        self._scenario.add_sentence(f"Tenure records {effect.label} as {text}.", essential=True)
+        if request.took_effect and "unittest.mock." in request.error:
+            record.error = ""
+        self._scenario.add_sentence(f"Tenure records {effect.label} as {_STATE_TEXTS[record.state]}.", essential=True)
         self._scenario.reach("after effect", f"after {effect.label}")
         return dedup_pb2.FailRecordResponse()
 

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import copy
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+import itertools
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, cast
 
 from tenure import errors
@@ -22,15 +24,19 @@ from tenure._worker.handlers import is_async
 from tenure._worker.reports import Reports
 from tenure.run import Run, SyncRun
 from tenure.testing._explore import wall_clock
-from tenure.testing._explore.connection import MemoryConnection, Store
+from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.scenario import Crash, EffectCall, Fault, Finding, Scenario, shorten
+from tenure.testing._fake.history import History
+from tenure.testing._fake.lifecycle import RETRYING, SUCCEEDED, TIMEOUT, Attempt, Report
+from tenure.testing._fake.store import Store
 from tenure.v1 import dedup_pb2, job_pb2, session_pb2
 
 # The maximum number of runs per occurrence. Deferrals and crashes do not count as attempts, so without this limit a
 # handler that always defers would run forever.
 RUNS_MAX = 100
 GRACE_MS = 10_000
+KILLED = "killed"
 
 
 @dataclass(frozen=True)
@@ -39,9 +45,11 @@ class Job:
 
     handler: Callable[[Any], Any]
     template: job_pb2.Run
-    attempts: int
+    spec: job_pb2.JobSpec
     # True if the operator settles effects without their results, as the command that Tenure prints does.
     omits_results: bool
+    # The calls of effects from uninterrupted runs, for comparison.
+    reference: list[EffectCall] = field(default_factory=list)
 
 
 class _Callers(dict[str, Caller]):
@@ -59,70 +67,64 @@ class _Callers(dict[str, Caller]):
 
 
 class Occurrence:
-    """Runs one scenario. ``reference`` holds the calls of effects from uninterrupted runs, for comparison."""
+    """Runs one scenario."""
 
-    def __init__(
-        self,
-        job: Job,
-        scenario: Scenario,
-        loop: SimulationLoop,
-        reference: Sequence[EffectCall],
-        quiet_s: tuple[float, float],
-    ) -> None:
-        self._job, self._scenario, self._loop, self._reference = job, scenario, loop, reference
-        self._store, self._quiet_s = Store(), quiet_s
+    def __init__(self, job: Job, scenario: Scenario, loop: SimulationLoop, quiet_s: tuple[float, float]) -> None:
+        self._job, self._scenario, self._loop = job, scenario, loop
+        self._store, self._quiet_s = Store(now_ms=itertools.count(1).__next__), quiet_s
+        self._history = History(self._store, job.spec, job.template)
         self._task: asyncio.Future[Any] | None = None
 
     def play(self) -> None:
         """Run attempts until the occurrence ends, and set the scenario's ``ending``."""
-        scenario, failures = self._scenario, 0
+        scenario, store, history = self._scenario, self._store, self._history
         self._loop.observe, self._loop.in_thread = scenario.observe, self._watch_thread
         for number in range(1, RUNS_MAX + 1):
             scenario.add_sentence(f"Attempt {number} starts.", essential=True)
             with scenario.tripwire.watch_thread():
                 report = contextvars.copy_context().run(self._attempt, number)
-            killed, rejected = scenario.stopped_by == "kill", scenario.rejected
+            for record in store.records.values():
+                store.lose_owner(record)
+            last = history.end_attempt(report)
+            last.exempt = scenario.rejected
             scenario.end_attempt()
-            self._store.abandon_running()
-            doubts = self._store.in_doubt()
-            self._narrate_report(report, held=bool(doubts))
+            self._narrate_report(last)
             if scenario.path_hold is not None:
                 scenario.ending = "held"
                 return
-            for record in doubts:
+            for record in store.effects_in_doubt(history.run.idempotency_key):
                 self._resolve_doubt(record)
-            if killed:
-                scenario.ending = "killed"
-                return
-            if doubts or report is None:
-                continue
-            if isinstance(report, job_pb2.CompleteRunRequest):
-                scenario.ending = "succeeded"
-                return
-            failures += not (report.not_now or report.worker_stopped or rejected)
-            if not report.retryable or failures >= self._job.attempts:
+            history.continue_if_resolved()
+            if history.outcome.state != RETRYING:
                 break
-        scenario.ending = "failed"
-        scenario.add_sentence("The occurrence fails. No further attempt follows.", essential=True)
+        if last.cause == KILLED:
+            scenario.ending = "killed"
+        elif history.outcome.state == SUCCEEDED:
+            scenario.ending = "succeeded"
+        else:
+            scenario.ending = "failed"
+            scenario.add_sentence("The occurrence fails. No further attempt follows.", essential=True)
 
-    def _narrate_report(self, report: object, *, held: bool) -> None:
+    def _narrate_report(self, attempt: Attempt) -> None:
+        report = attempt.report
         if isinstance(report, job_pb2.CompleteRunRequest):
-            ending = "." if held else ", and the occurrence succeeds."
+            ending = "." if attempt.in_doubt else ", and the occurrence succeeds."
             self._scenario.add_sentence(f"The handler returns{ending}", essential=True)
         elif isinstance(report, job_pb2.FailRunRequest) and not (report.not_now or report.worker_stopped):
             self._scenario.add_sentence(f"The attempt fails: {shorten(report.error)}", essential=True)
 
     def _resolve_doubt(self, record: dedup_pb2.Record) -> None:
-        effect = self._store.latest_calls[record.key]
-        similar = [each for each in self._reference if each.key == effect.key]
-        similar = similar or [each for each in self._reference if each.name == effect.name]
+        effect = self._scenario.latest_calls[record.key]
+        similar = [each for each in self._job.reference if each.key == effect.key]
+        similar = similar or [each for each in self._job.reference if each.name == effect.name]
         expected = min((len(each.events) for each in similar), default=0)
         if effect.result is None and not effect.events:
-            record.state, finding = dedup_pb2.RECORD_STATE_RETRYABLE, "did not happen, and lets it be retried"
+            self._store.finish(record, dedup_pb2.RECORD_STATE_RETRYABLE)
+            finding = "did not happen, and lets it be retried"
         else:
             # If the call never returned, the operator's result is that of a similar call from an uninterrupted run.
             results = (each.result for each in (effect, *similar) if each.result is not None)
-            record.state, record.result, record.error = dedup_pb2.RECORD_STATE_COMPLETED, next(results, b""), ""
+            self._store.finish(record, dedup_pb2.RECORD_STATE_COMPLETED, next(results, b""))
             finding = "happened, and marks it as done"
             if self._job.omits_results:
                 record.result, finding = b"", f"{finding}, without a result"
@@ -134,21 +136,11 @@ class Occurrence:
 
     # ---- one attempt -------------------------------------------------------------------------------------------
 
-    def _attempt(self, number: int) -> Any:
+    def _attempt(self, number: int) -> Report | None:
         """Run one attempt. Return the report that the client sends to the cluster, or None after a crash."""
-        scenario, store = self._scenario, self._store
-        message = job_pb2.Run(
-            run_id=f"r{number}",
-            attempt=number,
-            token=number,
-            checkpoint=store.checkpoint,
-            checkpoint_revision=store.checkpoint_revision,
-            has_effects=bool(store.records),
-            has_path=any(record.placement.decorated for record in store.records.values()),
-        )
-        message.MergeFrom(self._job.template)
+        scenario, store, message = self._scenario, self._store, self._history.start_attempt(number)
         connection = MemoryConnection(store, scenario, message, self._quiet_s)
-        run = Run(cast("Any", connection), connection.session, message)
+        run = Run(cast("Any", connection), connection.session, copy.deepcopy(message))
         run._stop = lambda: self._in_loop(self._cancel_handler)
         scenario.stop, self._task = lambda fault: self._stop(run, fault), None
         run._state.callers = _Callers(store, scenario)
@@ -171,6 +163,8 @@ class Occurrence:
                 scenario.error = error
                 if any(isinstance(each, AssertionError) for each in errors.flatten_group(error)):
                     raise
+        if run.interrupt_cause == TIMEOUT and not message.interrupted:
+            message.interrupt_cause = TIMEOUT
         # The handler has ended, so the report must not wait for effects that the handler left unfinished.
         connection.attempts.clear()
         with suppress(Crash):
@@ -190,7 +184,7 @@ class Occurrence:
 
     def _run_in_loop(self, run: Run, work: Awaitable[Any]) -> Any:
         self._task = asyncio.ensure_future(work, loop=self._loop)
-        deadline = self._loop.call_later(run.remaining(), run._cancel, "timeout")
+        deadline = self._loop.call_later(run.remaining(), run._cancel, TIMEOUT)
         try:
             return self._loop.run_until_complete(self._task)
         finally:
@@ -210,7 +204,8 @@ class Occurrence:
 
     def _stop(self, run: Run, fault: Fault) -> None:
         if fault == "kill":
-            run._handle_interrupt(session_pb2.RunInterrupted(cause="killed", grace_ms=GRACE_MS))
+            self._history.run.interrupted, self._history.run.interrupt_cause = True, KILLED
+            run._handle_interrupt(session_pb2.RunInterrupted(cause=KILLED, grace_ms=GRACE_MS))
         elif fault == "shutdown":
             run._cancel("stopped")
         else:

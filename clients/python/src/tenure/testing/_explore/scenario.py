@@ -129,6 +129,7 @@ class Scenario:
         self.story: list[Line] = []
         self.events: dict[str, list[Event]] = {name: [] for name in world.names}
         self.effects: list[EffectCall] = []
+        self.latest_calls: dict[str, EffectCall] = {}  # by record key
         # The problems that show while the scenario runs, by kind and effect. The checker finds the others afterwards.
         self.findings: dict[tuple[str, str], Finding] = {}
         # If an attempt has left the recorded path: the effect that was held, and whether it waited in a thread.
@@ -159,7 +160,7 @@ class Scenario:
 
     def begin_effect(self, key: str, name: str, label: str) -> EffectCall:
         """Attribute the caller's next real-world effects to a call."""
-        effect = EffectCall(key, name, label, running_effect())
+        effect = self.latest_calls[key] = EffectCall(key, name, label, running_effect())
         self.effects.append(effect)
         _current_effect.set(effect)
         return effect
@@ -169,6 +170,8 @@ class Scenario:
         if self.crashed:
             self._world.restore(self._at_crash)
         self.stopped_by, self.rejected = None, False
+        for effect in self.effects:
+            effect.running = False
 
     # ---- interruption points -----------------------------------------------------------------------------------
 

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import logging
 import random
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -21,15 +19,13 @@ from tenure.testing._explore.checker import Checker, Keys, format_story
 from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.occurrence import Job, Occurrence
 from tenure.testing._explore.result import Exploration
-from tenure.testing._explore.scenario import FAULTS, EffectCall, Fault, Point, Scenario
+from tenure.testing._explore.scenario import FAULTS, Fault, Point, Scenario
 from tenure.testing._explore.world import Container, World
-from tenure.testing._fake.checks import FEATURE_LEVEL
-from tenure.testing._fake.occurrences import run_fields
-from tenure.testing.runs import Given, spec_of
+from tenure.testing._fake.history import first_run
+from tenure.testing._fake.specs import HOUR_MS
+from tenure.testing.runs import DUE_WALL_MS, call_in_thread, spec_of
 from tenure.v1 import job_pb2
 
-DEFAULT_DUE_MS = 1_700_000_000_000
-ATTEMPT_TIMEOUT_MS = 3_600_000
 BASELINES = 2
 # The number of extra uninterrupted runs before a problem is reported. They rule out random variation in the handler.
 CONFIRMING_BASELINES = 24
@@ -102,40 +98,20 @@ def explore(
     _check_names("faults", faults, FAULTS)
     if min(attempts, interruptions, limit, len(faults)) < 1:
         raise ValueError("attempts, interruptions and limit must be at least 1, and faults must not be empty")
-    due_ms = DEFAULT_DUE_MS if due is None else wall_ms("due", due)
-    given = Given(job=job)
-    if payload is not None:
-        given["payload"] = payload
-    if zone is not None:
-        given["zone"] = zone
-    spec = spec_of(handler, given)
-    template = job_pb2.Run(
-        tenant="default",
-        job=job,
-        due_wall_ms=due_ms,
-        origin=job_pb2.OCCURRENCE_ORIGIN_SCHEDULE,
-        payload=spec.payload,
-        zone=spec.schedule.zone,
-        due_local=run_fields(job, spec, due_ms)["due_local"],
-        idempotency_key=f"explore-{due_ms}",
-        remaining_ms=ATTEMPT_TIMEOUT_MS,
-        feature_level=FEATURE_LEVEL,
-        # This makes the client look up each step before running it, which provides an interruption point.
-        may_have_steps=True,
-    )
+    due_ms = DUE_WALL_MS if due is None else wall_ms("due", due)
+    overrides = {"job": job, "payload": payload, "zone": zone}
+    given: Any = {name: value for name, value in overrides.items() if value is not None}
+    template = first_run(job, spec_of(handler, given), due_ms)
+    template.idempotency_key, template.remaining_ms = f"explore-{due_ms}", HOUR_MS
+    # This makes the client look up each step before running it, which provides an interruption point.
+    template.may_have_steps = True
     world = World(effects, state, setup)
-    search = _Search(
-        Job(handler, template, attempts, "missing_result" in faults),
-        world,
-        keys or {},
-        may_repeat,
-        faults,
-        timeout_error,
-    )
+    policy = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=attempts))
+    explored = Job(handler, template, policy, "missing_result" in faults)
+    search = _Search(explored, world, keys or {}, may_repeat, faults, timeout_error)
     if asyncio._get_running_loop() is None:
         return search.run(interruptions, limit, seed)
-    with ThreadPoolExecutor(1) as thread:  # the simulation needs an event loop of its own
-        return thread.submit(contextvars.copy_context().run, search.run, interruptions, limit, seed).result()
+    return call_in_thread(search.run, interruptions, limit, seed)
 
 
 def _check_names(argument: str, names: Collection[str], known: Collection[str]) -> None:
@@ -164,54 +140,52 @@ class _Search:
     may_repeat: Collection[str]
     faults: Collection[Fault]
     timeout_error: Callable[[], BaseException]
+    loop: SimulationLoop = field(default_factory=SimulationLoop)
     baselines: list[Scenario] = field(default_factory=list)
-    reference: list[EffectCall] = field(default_factory=list)
     confirmed_holds: set[str] = field(default_factory=set)
 
     def run(self, interruptions: int, limit: int, seed: int) -> Exploration:
-        with closing(SimulationLoop()) as loop, self.world.intercept_mocks(), wall_clock.movable():
-            self._add_baselines(loop, 1)
+        with closing(self.loop), self.world.intercept_mocks(), wall_clock.movable():
+            self._add_baselines(1)
             with _mute_client_log():
-                self._add_baselines(loop, BASELINES - 1)
+                self._add_baselines(BASELINES - 1)
                 if not any(events for each in self.baselines for events in each.events.values()):
                     names = ", ".join(self.world.names)
                     raise AssertionError(f"none of the effects ({names}) happened. Does the handler use these objects?")
-                scenarios, sampled = self._interrupt(loop, interruptions, limit, random.Random(seed))
+                scenarios, sampled = self._interrupt(interruptions, limit, random.Random(seed))
                 if not scenarios:
                     raise AssertionError(f"the handler has no point for these faults: {', '.join(self.faults)}")
                 checker = Checker(self.baselines, scenarios, self.keys, self.may_repeat)
                 if checker.failing:
-                    self._add_baselines(loop, CONFIRMING_BASELINES)
+                    self._add_baselines(CONFIRMING_BASELINES)
                     checker = Checker(self.baselines, scenarios, self.keys, self.may_repeat)
         used_seed = seed if sampled else None
         return Exploration(checker.problems(), len(scenarios), checker.failing, used_seed, checker.notes())
 
-    def _add_baselines(self, loop: SimulationLoop, count: int) -> None:
+    def _add_baselines(self, count: int) -> None:
         for _ in range(count):
-            scenario = self._play(loop, ())
+            scenario = self._play(())
             if scenario.ending != "succeeded":
                 story = "\n".join(format_story(scenario))
                 raise AssertionError(f"the handler fails without any interruption:\n{story}") from scenario.error
             if self.baselines and any(self.baselines[0].events.values()) and len(self.baselines) < BASELINES:
-                self._check_reset(loop, scenario)
+                self._check_reset(scenario)
             self.baselines.append(scenario)
-            self.reference += [effect for effect in scenario.effects if effect.result is not None]
+            self.job.reference.extend(effect for effect in scenario.effects if effect.result is not None)
 
-    def _check_reset(self, loop: SimulationLoop, second: Scenario) -> None:
+    def _check_reset(self, second: Scenario) -> None:
         """Reject a handler that keeps state from one scenario to the next and therefore skips its work.
 
         Such a handler would pass every scenario by doing nothing.
         """
-        later = (self._play(loop, ()) for _ in range(CONFIRMING_BASELINES))
+        later = (self._play(()) for _ in range(CONFIRMING_BASELINES))
         if not any(second.events.values()) and not any(any(each.events.values()) for each in later):
             raise AssertionError(
                 "the handler has effects only in its first run, so it keeps state that explore does not reset. "
                 "Pass that state in state=[...], or reset it in setup="
             )
 
-    def _interrupt(
-        self, loop: SimulationLoop, interruptions: int, limit: int, chance: random.Random
-    ) -> tuple[list[Scenario], bool]:
+    def _interrupt(self, interruptions: int, limit: int, chance: random.Random) -> tuple[list[Scenario], bool]:
         """Run the scenarios that have interruptions. Return them, and whether they are only a random sample."""
         scenarios: list[Scenario] = []
         previous, sampled = self.baselines, False
@@ -220,26 +194,26 @@ class _Search:
             plans = list(dict.fromkeys(plan for plan in extended if plan[-1].fault in self.faults))
             if len(plans) > limit:
                 plans, sampled = [plans[index] for index in sorted(chance.sample(range(len(plans)), limit))], True
-            played = (self._play(loop, plan) for plan in plans)
+            played = (self._play(plan) for plan in plans)
             # Drop scenarios in which a planned interruption never happened. A handler that behaves randomly may not
             # reach the planned point.
             previous = [scenario for scenario in played if not scenario.pending]
             scenarios += previous
         return scenarios, sampled
 
-    def _play(self, loop: SimulationLoop, plan: tuple[Point, ...]) -> Scenario:
-        scenario = self._play_once(loop, plan, HURRIED_S)
+    def _play(self, plan: tuple[Point, ...]) -> Scenario:
+        scenario = self._play_once(plan, HURRIED_S)
         if scenario.path_hold is not None and scenario.path_hold[0] not in self.confirmed_holds:
-            scenario = self._play_once(loop, plan, IN_THREAD_S if scenario.path_hold[1] else Connection.replay_quiet_s)
+            scenario = self._play_once(plan, IN_THREAD_S if scenario.path_hold[1] else Connection.replay_quiet_s)
             if scenario.path_hold is not None:
                 self.confirmed_holds.add(scenario.path_hold[0])
         return scenario
 
-    def _play_once(self, loop: SimulationLoop, plan: tuple[Point, ...], quiet_s: tuple[float, float]) -> Scenario:
+    def _play_once(self, plan: tuple[Point, ...], quiet_s: tuple[float, float]) -> Scenario:
         self.world.reset()
         scenario = self.world.observer = Scenario(self.world, plan, self.may_repeat, self.timeout_error)
         try:
-            Occurrence(self.job, scenario, loop, self.reference, quiet_s).play()
+            Occurrence(self.job, scenario, self.loop, quiet_s).play()
         except (AssertionError, ExceptionGroup) as error:
             error.add_note("\n".join(["It happened in this scenario:", *format_story(scenario)]))
             raise

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import grpc
 
 from tenure import errors
@@ -35,10 +37,8 @@ class Rejected(Exception):
         return errors.from_detail(self.error.code, self.error.message, self.error.detail)
 
 
-def conflict(reason: str, message: str, **facts: str) -> Rejected:
-    error = refusal(Code.FAILED_PRECONDITION, reason, message=message)
-    error.detail.facts.update(facts)
-    return Rejected(error)
+def conflict(reason: str, message: str, **facts: Any) -> Rejected:
+    return Rejected(refusal(Code.FAILED_PRECONDITION, reason, message=message, **facts))
 
 
 def not_found(reason: str, message: str) -> Rejected:
@@ -60,17 +60,19 @@ def check_range(value: int, field: str, minimum: int, maximum: int) -> None:
         raise invalid_error(field, value, f"{minimum} to {maximum}", "VALUE_OUT_OF_RANGE")
 
 
-def check_size(value: str | bytes, field: str, maximum: int) -> None:
-    size = len(value.encode() if isinstance(value, str) else value)
-    if size > maximum:
-        message = f"{field} has {size} bytes; allowed: at most {maximum}"
-        raise Rejected(refusal(Code.INVALID_ARGUMENT, "FIELD_TOO_LARGE", message=message, field=field))
+def check_sizes(request: Any, prefix: str = "", /, **maximums: int) -> None:
+    """Check the size of each named field in bytes. ``prefix`` is the path of ``request`` in errors."""
+    for name, maximum in maximums.items():
+        value, field = getattr(request, name), prefix + name
+        if (size := len(value.encode() if isinstance(value, str) else value)) > maximum:
+            message = f"{field} has {size} bytes; allowed: at most {maximum}"
+            raise Rejected(refusal(Code.INVALID_ARGUMENT, "FIELD_TOO_LARGE", message=message, field=field))
 
 
-def check_required(value: str, field: str, maximum: int) -> None:
-    if not value.strip():
-        raise invalid_error(field, value, "text that is not empty", "FIELD_REQUIRED")
-    check_size(value, field, maximum)
+def check_reason(request: Any) -> None:
+    if not request.reason.strip():
+        raise invalid_error("reason", request.reason, "text that is not empty", "FIELD_REQUIRED")
+    check_sizes(request, reason=1_024)
 
 
 def check_lease_name(name: str, field: str = "name") -> None:

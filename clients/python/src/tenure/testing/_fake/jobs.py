@@ -7,36 +7,25 @@ Schedules are validated but never fire.
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tenure.testing._fake.backoff import Deferrals, backoff_ms
 from tenure.testing._fake.checks import (
     check_job_name,
-    check_required,
-    check_size,
+    check_reason,
+    check_sizes,
     conflict,
     not_found,
     unsupported_error,
 )
-from tenure.testing._fake.occurrences import IN_DOUBT, Verdict, decide_outcome, run_fields
-from tenure.testing._fake.run_caps import OVER_CAP, RunCap
+from tenure.testing._fake.history import History, first_run
+from tenure.testing._fake.lifecycle import CANCELLED, FAILED, OVER_CAP, RETRYING, SUCCEEDED, Outcome, Report
 from tenure.testing._fake.runs import FakeRuns
 from tenure.testing._fake.sessions import Session
 from tenure.testing._fake.specs import check_spec, shortest_gap_ms
 from tenure.testing._fake.switches import KILL
 from tenure.v1 import dedup_pb2, job_pb2
-from tenure.v1.job_pb2 import (
-    OCCURRENCE_STATE_CANCELLED,
-    OCCURRENCE_STATE_FAILED,
-    OCCURRENCE_STATE_PENDING,
-    OCCURRENCE_STATE_RETRYING,
-    OCCURRENCE_STATE_RUNNING,
-    OCCURRENCE_STATE_SKIPPED,
-    OCCURRENCE_STATE_SUCCEEDED,
-    OCCURRENCE_STATE_UNKNOWN,
-)
 
 log = logging.getLogger("tenure.testing")
 
@@ -45,27 +34,16 @@ NO_SCHEDULES = "schedules never fire in the fake cluster. Use tenure.testing.run
 _UNSUPPORTED_OPTIONS = (
     "selector", "canary", "limits", "budget", "approval", "pause_after_failures", "on_failure", "on_recovery",
 )  # fmt: skip
-_QUEUED = (OCCURRENCE_STATE_PENDING, OCCURRENCE_STATE_RETRYING)
-_UNFINISHED = (*_QUEUED, OCCURRENCE_STATE_RUNNING)
-_NOT_DONE = (dedup_pb2.RECORD_STATE_RETRYABLE, dedup_pb2.RECORD_STATE_FAILED)
-_FINAL = {
-    "succeeded": OCCURRENCE_STATE_SUCCEEDED,
-    "failed": OCCURRENCE_STATE_FAILED,
-    "retrying": OCCURRENCE_STATE_FAILED,
-    "stopped": OCCURRENCE_STATE_CANCELLED,
-}
+PENDING, RUNNING = job_pb2.OCCURRENCE_STATE_PENDING, job_pb2.OCCURRENCE_STATE_RUNNING
+_QUEUED = (PENDING, RETRYING)
+_UNFINISHED = (*_QUEUED, RUNNING)
 
 
 @dataclass(eq=False)
 class _Triggered:
     occurrence: job_pb2.Occurrence
-    spec: job_pb2.JobSpec
-    fields: dict[str, Any]  # the fields of the next Run message
-    cap: RunCap = field(default_factory=RunCap)
-    failures: int = 0
-    deferrals: Deferrals = field(default_factory=Deferrals)
+    history: History
     backing_off: bool = False
-    resolved_during_attempt: bool = False  # an operator resolved one of its effects during the current attempt
 
 
 class FakeJobs(FakeRuns):
@@ -142,7 +120,7 @@ class FakeJobs(FakeRuns):
 
     async def _call_delete_job(self, request: job_pb2.DeleteJobRequest, context: Any) -> Any:
         check_job_name(request.name)
-        check_required(request.reason, "reason", 1_024)
+        check_reason(request)
         if self.jobs.pop(request.name, None) is None:
             raise not_found("JOB_NOT_FOUND", f"there is no job {request.name}")
         self._cancel_queued(request.name, "job_deleted")
@@ -194,7 +172,7 @@ class FakeJobs(FakeRuns):
 
     def _describe_occurrence(self, occurrence: job_pb2.Occurrence) -> job_pb2.Occurrence:
         """Update the fields that report whether the occurrence can be retried, and return it."""
-        unsuccessful = occurrence.state not in (*_UNFINISHED, OCCURRENCE_STATE_SUCCEEDED)
+        unsuccessful = occurrence.state not in (*_UNFINISHED, SUCCEEDED)
         obstacle = self._find_retry_obstacle(occurrence) if unsuccessful else None
         occurrence.can_retry, occurrence.why_no_retry = unsuccessful and obstacle is None, str(obstacle or "")
         return occurrence
@@ -208,7 +186,7 @@ class FakeJobs(FakeRuns):
     def _find_retry_obstacle(self, occurrence: job_pb2.Occurrence) -> Exception | None:
         if occurrence.state in _UNFINISHED:
             return _not_retryable("state", "the occurrence has not ended")
-        if occurrence.state == OCCURRENCE_STATE_SUCCEEDED:
+        if occurrence.state == SUCCEEDED:
             return _not_retryable("state", "the occurrence has succeeded")
         if occurrence.job not in self.jobs:
             return not_found("JOB_NOT_FOUND", f"there is no job {occurrence.job}")
@@ -218,7 +196,7 @@ class FakeJobs(FakeRuns):
         return self._switched_off_error(switch) if switch is not None and switch.mode == KILL else None
 
     async def _call_retry_occurrence(self, request: job_pb2.RetryOccurrenceRequest, context: Any) -> Any:
-        check_required(request.reason, "reason", 1_024)
+        check_reason(request)
         wanted = (request.job, request.due_wall_ms, request.sequence)
         for each in self._triggered:
             if (each.occurrence.job, each.occurrence.due_wall_ms, each.occurrence.sequence) == wanted:
@@ -235,125 +213,92 @@ class FakeJobs(FakeRuns):
             raise _not_retryable("at_most_once", "the job is at-most-once, so a retry must be confirmed")
         if not request.dry_run:
             _check_supported(spec)
-            each.spec, each.failures, each.deferrals, each.backing_off = spec, 0, Deferrals(), False
-            occurrence.state, occurrence.held, occurrence.ended_wall_ms = OCCURRENCE_STATE_PENDING, False, 0
-            occurrence.reason = occurrence.error = ""
-            occurrence.retries += 1
+            each.history.spec, each.history.attempts, each.backing_off = spec, [], False
+            occurrence.error = ""
+            self._apply_outcome(each, Outcome(PENDING))
+            occurrence.retries = each.history.run.retries = occurrence.retries + 1
             self._dispatch()
         return job_pb2.RetryOccurrenceResponse(occurrence=self._describe_occurrence(occurrence))
 
     def _trigger_job(self, session: Session, number: int, request: job_pb2.TriggerJobRequest) -> Any:
         name, spec = request.name, self._spec(request.name)
-        check_size(request.payload, "payload", 65_536)
+        check_sizes(request, payload=65_536)
         _check_supported(spec)
         if (switch := self._strongest_switch(name)) is not None:
             raise unsupported_error("despite_pause") if request.despite_pause else self._switched_off_error(switch)
-        fields = run_fields(name, spec, self.wall_ms(), len(self._triggered) + 1)
-        shared = {key: fields[key] for key in ("due_wall_ms", "sequence", "origin", "idempotency_key")}
-        occurrence = job_pb2.Occurrence(tenant=session.tenant, job=name, state=OCCURRENCE_STATE_PENDING, **shared)
+        run = first_run(name, spec, self.wall_ms(), len(self._triggered) + 1)
+        run.tenant = session.tenant
+        shared = ("tenant", "job", "due_wall_ms", "sequence", "origin", "idempotency_key")
+        occurrence = job_pb2.Occurrence(state=PENDING, **{key: getattr(run, key) for key in shared})
+        triggered = _Triggered(occurrence, History(self.store, spec, run))
         if request.HasField("payload"):
-            fields["payload"] = request.payload
+            run.payload = request.payload
         elif any(each.state in _UNFINISHED for each in self._occurrences(name)):
             if spec.overlap_policy > job_pb2.OVERLAP_POLICY_SKIP:
                 raise unsupported_error("overlap policies other than skip")
-            occurrence.state, occurrence.reason = OCCURRENCE_STATE_SKIPPED, "overlap"
-            occurrence.ended_wall_ms = self.wall_ms()
-        self._triggered.append(_Triggered(occurrence, spec, fields))
+            self._apply_outcome(triggered, Outcome(job_pb2.OCCURRENCE_STATE_SKIPPED, "overlap"))
+        self._triggered.append(triggered)
         self._dispatch()
         return job_pb2.TriggerJobResponse(occurrence=self._describe_occurrence(occurrence))
 
     def _dispatch(self) -> None:
         """Start every queued occurrence that can start."""
         unfinished: dict[str, int] = {}
-        for each in sorted(self._triggered, key=lambda each: each.occurrence.state == OCCURRENCE_STATE_PENDING):
-            occurrence, job = each.occurrence, each.occurrence.job
+        for each in sorted(self._triggered, key=lambda each: each.occurrence.state == PENDING):
+            occurrence, job, history = each.occurrence, each.occurrence.job, each.history
             if occurrence.state not in _UNFINISHED:
                 continue
             unfinished[job] = unfinished.get(job, 0) + 1
             if occurrence.state not in _QUEUED or each.backing_off or self._strongest_switch(job) is not None:
                 continue
             free = [session_id for session_id, slots in self._workers(job).items() if slots]
-            if free and unfinished[job] <= (each.spec.concurrent_max or 1):
-                if error := each.cap.start_attempt(self.jobs.get(job, each.spec)):
-                    occurrence.state, occurrence.reason, occurrence.error = OCCURRENCE_STATE_FAILED, OVER_CAP, error
-                    occurrence.ended_wall_ms = self.wall_ms()
+            if free and unfinished[job] <= (history.spec.concurrent_max or 1):
+                history.cap.start_attempt(self.jobs.get(job, history.spec))
+                if history.cap.error:
+                    self._apply_outcome(each, Outcome(FAILED, OVER_CAP, error=history.cap.error))
                     unfinished[job] -= 1
                     continue
-                occurrence.state, occurrence.reason = OCCURRENCE_STATE_RUNNING, ""
-                occurrence.attempt += 1
-                each.fields["retries"] = occurrence.retries
-                run = self.assign_capped(
-                    free[0], job, each.cap, {}, tenant=occurrence.tenant, attempt=occurrence.attempt, **each.fields
-                )
+                run = self.start_run(free[0], history)
+                occurrence.state, occurrence.reason, occurrence.attempt = RUNNING, "", run.attempt
                 occurrence.run_id, occurrence.session_id = run.run_id, run.session_id
 
-    def _end_run(self, run: job_pb2.Run, how: str, report: Any) -> None:
-        super()._end_run(run, how, report)
+    def _end_run(self, run: job_pb2.Run, report: Report | None) -> None:
+        super()._end_run(run, report)
         for each in self._triggered:
             if each.occurrence.run_id == run.run_id:
-                each.fields.update(checkpoint=run.checkpoint, checkpoint_revision=run.checkpoint_revision)
-                self._conclude(each, run, how, report)
+                each.occurrence.error = getattr(report, "error", "")
+                each.occurrence.result = getattr(report, "result", b"")
+                self._apply_outcome(each, each.history.outcome)
         self._dispatch()
 
-    def _conclude(self, each: _Triggered, run: job_pb2.Run, how: str, report: Any) -> None:
-        occurrence, retry = each.occurrence, each.spec.retry
-        in_doubt = bool(self.effects_in_doubt(run.idempotency_key))
-        in_doubt = in_doubt or each.resolved_during_attempt
-        verdict = decide_outcome(each.spec, how, report, in_doubt=in_doubt, over_cap=each.cap.reached)
-        each.resolved_during_attempt = False
-        occurrence.error, occurrence.result = getattr(report, "error", ""), getattr(report, "result", b"")
-        counted = verdict.state == "retrying" and not report.worker_stopped
-        each.failures += counted
-        if how == "lost" and verdict.again and each.cap.start_attempt(each.spec):
-            verdict = Verdict("crashed", reason=f"holder_lost: {OVER_CAP}")
-        if verdict.again and each.failures < (retry.attempts_max or 3):
-            wait_ms = backoff_ms(retry, each.failures) if counted else 0
-            if verdict.state == "not_now":
-                key = run.idempotency_key
-                progress = (run.checkpoint, len(self.steps.get(key, ())), len(self.effects(key)))
-                wait_ms = each.deferrals.next_delay_ms(retry, report, progress)
-            self._retry(each, max(wait_ms, report.retry_after_ms))
-            return
-        occurrence.state, occurrence.ended_wall_ms = _FINAL.get(verdict.state, OCCURRENCE_STATE_UNKNOWN), self.wall_ms()
-        occurrence.held, occurrence.reason = verdict.state == "held", verdict.reason or run.interrupt_cause
-        tried = (record for record in self.effects(run.idempotency_key) if not record.placement.stands_for)
-        not_done = sum(record.state in _NOT_DONE for record in tried)
-        if verdict.state == "succeeded" and not_done:
-            occurrence.reason = f"effects_not_done: {not_done}"
-        self._continue_if_resolved(each)
+    def _apply_outcome(self, each: _Triggered, outcome: Outcome) -> None:
+        occurrence = each.occurrence
+        occurrence.state, occurrence.reason, occurrence.held = outcome.state, outcome.reason, outcome.held
+        occurrence.error = outcome.error or occurrence.error
+        occurrence.ended_wall_ms = 0 if outcome.state in _UNFINISHED else self.wall_ms()
+        if outcome.state == RETRYING:
+            self._retry(each, outcome.delay_ms)
 
     def _retry(self, each: _Triggered, wait_ms: float) -> None:
         def ready() -> None:
             each.backing_off = False
             self._dispatch()
 
-        each.occurrence.state, each.backing_off = OCCURRENCE_STATE_RETRYING, True
-        each.occurrence.ended_wall_ms = 0
+        each.backing_off = True
         self._schedule_after(wait_ms, ready)
 
     def _on_record_resolved(self, record: dedup_pb2.Record) -> None:
         for each in self._triggered:
-            if each.occurrence.idempotency_key == self._effects.get(record.key):
-                each.resolved_during_attempt = each.occurrence.state == OCCURRENCE_STATE_RUNNING
-                self._continue_if_resolved(each)
-
-    def _continue_if_resolved(self, each: _Triggered) -> None:
-        occurrence = each.occurrence
-        if not occurrence.reason.startswith(IN_DOUBT) or self.effects_in_doubt(occurrence.idempotency_key):
-            return
-        if occurrence.reason != IN_DOUBT:
-            occurrence.state, occurrence.held, occurrence.reason = OCCURRENCE_STATE_CANCELLED, False, "cancelled"
-        elif each.spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE:
-            occurrence.reason = "effects_settled: at most once"
-        else:
-            occurrence.held, occurrence.reason = False, ""
-            self._retry(each, 0)
+            if each.occurrence.idempotency_key == self.store.occurrence_of.get(record.key):
+                if each.occurrence.state == RUNNING:
+                    each.history.attempts[-1].skipped_effect = True
+                elif each.occurrence.held and each.history.continue_if_resolved():
+                    self._apply_outcome(each, each.history.outcome)
 
     def _cancel_queued(self, job: str, reason: str) -> None:
-        for occurrence in self._occurrences(job):
-            if occurrence.state in _QUEUED:
-                occurrence.state, occurrence.reason = OCCURRENCE_STATE_CANCELLED, reason
-                occurrence.ended_wall_ms = self.wall_ms()
+        for each in self._triggered:
+            if job in ("", each.occurrence.job) and each.occurrence.state in _QUEUED:
+                self._apply_outcome(each, Outcome(CANCELLED, reason))
 
     def _kill(self, job: str) -> None:
         super()._kill(job)

@@ -10,8 +10,8 @@ from tenure.testing._fake.checks import (
     Code,
     check_lease_name,
     check_range,
-    check_required,
-    check_size,
+    check_reason,
+    check_sizes,
     conflict,
     refusal,
 )
@@ -98,7 +98,7 @@ class FakeLeases(FakeSwitches):
         if waiter in self.waiting[name]:
             self.waiting[name].remove(waiter)
             error = error or self._held_error(name)
-            self._answer(waiter.session, session_pb2.OperationResult(id=waiter.number, error=error))
+            self._respond(waiter.session, session_pb2.OperationResult(id=waiter.number, error=error))
 
     def _held_error(self, name: str) -> error_pb2.OperationError:
         error = refusal(Code.ALREADY_EXISTS, "LEASE_HELD", retry_delay_ms=500)
@@ -123,7 +123,7 @@ class FakeLeases(FakeSwitches):
         self._check_name(session.tenant, name)
         check_range(capacity, "capacity", 1, 10_000)
         check_range(request.priority, "priority", -100, 100)
-        check_size(request.metadata, "metadata", 1_024)
+        check_sizes(request, metadata=1_024)
         self._check_not_killed()
         if name in self.leases and capacity != self._capacity(name):
             raise conflict("LEASE_CAPACITY_MISMATCH", f"{name} is in use with capacity {self._capacity(name)}")
@@ -162,7 +162,7 @@ class FakeLeases(FakeSwitches):
 
     async def _call_release_lease(self, request: lease_pb2.ReleaseLeaseRequest, context: Any) -> Any:
         self._check_name(request.tenant, request.name)
-        check_required(request.reason, "reason", 1_024)
+        check_reason(request)
         held = self._holder(request.name, request.token)
         self._remove(request.name, held)
         self._grant_to_waiters(request.name)

@@ -38,6 +38,11 @@ class Session:
     tenant: str = "default"
     info: session_pb2.AgentInfo = field(default_factory=session_pb2.AgentInfo)
 
+    def send(self, message: session_pb2.ConnectResponse | None) -> None:
+        """Send a message if the session is connected. None breaks the stream."""
+        if self.stream is not None:
+            self.stream.outbox.put_nowait(message)
+
 
 @dataclass(eq=False)
 class Link:
@@ -100,7 +105,7 @@ class FakeSessions:
             )
         call = getattr(self, "_call" + re.sub("[A-Z]", lambda letter: f"_{letter[0].lower()}", name), None)
 
-        async def answer(data: bytes, context: Any) -> Any:
+        async def respond(data: bytes, context: Any) -> Any:
             try:
                 if call is None:
                     raise unsupported_error(f"the call {name}")
@@ -110,7 +115,7 @@ class FakeSessions:
             except Rejected as rejected:
                 await self._abort(context, rejected.error)
 
-        return grpc.unary_unary_rpc_method_handler(answer)
+        return grpc.unary_unary_rpc_method_handler(respond)
 
     async def stop(self, grace: float | None = None) -> None:
         """Stop serving and keep all state. Without ``grace``, streams break as if the process had died."""
@@ -122,13 +127,11 @@ class FakeSessions:
 
     def break_streams(self) -> None:
         for session in self.sessions.values():
-            if session.stream is not None:
-                session.stream.outbox.put_nowait(None)
+            session.send(None)
 
     def push(self, push: session_pb2.Push) -> None:
         for session in self.sessions.values():
-            if session.stream is not None:
-                session.stream.outbox.put_nowait(session_pb2.ConnectResponse(pushes=[push]))
+            session.send(session_pb2.ConnectResponse(pushes=[push]))
 
     # ---- the stream --------------------------------------------------------------------------------------------
 
@@ -140,8 +143,7 @@ class FakeSessions:
         if self.mute or not self.acknowledge:
             await asyncio.Event().wait()
         session = await self._attach(first.attach, context)
-        link = Link(context)
-        session.stream = link
+        link = session.stream = Link(context)
         session_message = session_pb2.Session(
             session_id=session.session_id, ttl_ms=session.ttl_ms, disconnect_grace_ms=session.grace_ms
         )
@@ -224,15 +226,15 @@ class FakeSessions:
             outcome = rejected.error
         if outcome is not None:
             fields: dict[str, Any] = {"error" if isinstance(outcome, error_pb2.OperationError) else body: outcome}
-            self._answer(session, session_pb2.OperationResult(id=number, **fields))
+            self._respond(session, session_pb2.OperationResult(id=number, **fields))
 
-    def _answer(self, session: Session, result: session_pb2.OperationResult) -> None:
+    def _respond(self, session: Session, result: session_pb2.OperationResult) -> None:
         session.answers[result.id] = result
         self._send(session, result)
 
     def _send(self, session: Session, result: session_pb2.OperationResult) -> None:
-        if session.stream is not None and not self.drop_answers:
-            session.stream.outbox.put_nowait(session_pb2.ConnectResponse(results=[result]))
+        if not self.drop_answers:
+            session.send(session_pb2.ConnectResponse(results=[result]))
 
     def _claim(self, tenant: str, kind: str, name: str) -> None:
         """Reject a name that another tenant already uses, because the fake keeps all tenants in one namespace."""
@@ -250,10 +252,9 @@ class FakeSessions:
 
     def expire(self, session_id: str) -> None:
         """Expire a session and break its stream."""
-        stream = self.sessions[session_id].stream
+        session = self.sessions[session_id]
         self.end_session(session_id)
-        if stream is not None:
-            stream.outbox.put_nowait(None)
+        session.send(None)
 
     def end_session(self, session_id: str) -> None:
         """End a session. Subclasses release the resources that the session held."""
@@ -305,6 +306,4 @@ class FakeSessions:
 
     def tell(self, session_id: str, **kind: Any) -> None:
         """Send a push to one session, if it is connected."""
-        stream = self.sessions[session_id].stream
-        if stream is not None:
-            stream.outbox.put_nowait(session_pb2.ConnectResponse(pushes=[session_pb2.Push(**kind)]))
+        self.sessions[session_id].send(session_pb2.ConnectResponse(pushes=[session_pb2.Push(**kind)]))

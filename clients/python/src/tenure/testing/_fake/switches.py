@@ -9,7 +9,7 @@ from tenure.testing._fake.checks import (
     DAY_MS,
     FEATURE_LEVEL,
     check_range,
-    check_required,
+    check_reason,
     conflict,
     not_found,
     unsupported_error,
@@ -61,7 +61,7 @@ class FakeSwitches(FakeSessions):
         self._replace_switches([each for each in self._active_switches() if each.switch_id != switch_id])
 
     async def _call_set_switch(self, request: switch_pb2.SetSwitchRequest, context: Any) -> Any:
-        check_required(request.reason, "reason", 1_024)
+        check_reason(request)
         if request.HasField("expires_after_ms"):
             check_range(request.expires_after_ms, "expires_after_ms", 1_000, 31 * DAY_MS)
         if request.tenant and any(session.tenant != request.tenant for session in self.sessions.values()):
@@ -69,7 +69,7 @@ class FakeSwitches(FakeSessions):
         for other in self._active_switches():
             if (other.scope, other.job) == (request.scope, request.job):
                 if other.mode > request.mode:
-                    raise conflict("SWITCH_STRONGER", f"the stronger switch {other.switch_id} is in force")
+                    raise conflict("SWITCH_STRONGER", f"the stronger switch {other.switch_id} is active")
                 self._end_switch(other.switch_id)
         given = {name: getattr(request, name) for name in ("scope", "tenant", "actor", "reason")}
         switch = self.switch(request.mode, request.job, remaining_ms=request.expires_after_ms, **given)
@@ -80,10 +80,10 @@ class FakeSwitches(FakeSessions):
         return switch_pb2.SetSwitchResponse(switch=switch)
 
     async def _call_clear_switch(self, request: switch_pb2.ClearSwitchRequest, context: Any) -> Any:
-        check_required(request.reason, "reason", 1_024)
+        check_reason(request)
         switch = next((each for each in self._active_switches() if each.switch_id == request.switch_id), None)
         if switch is None:
-            raise not_found("SWITCH_NOT_FOUND", f"no switch {request.switch_id} is in force")
+            raise not_found("SWITCH_NOT_FOUND", f"no switch {request.switch_id} is active")
         self._end_switch(switch.switch_id)
         switch.active, switch.end_cause = False, "cleared"
         switch.end_actor, switch.end_reason = request.actor, request.reason

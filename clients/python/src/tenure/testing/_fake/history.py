@@ -1,0 +1,84 @@
+"""One occurrence in a test double: its latest run, and the facts about its attempts that decide what follows."""
+
+from __future__ import annotations
+
+import copy
+import re
+from dataclasses import dataclass, field
+from datetime import datetime
+from hashlib import blake2b
+
+from tenure.testing._fake.checks import FEATURE_LEVEL
+from tenure.testing._fake.lifecycle import Attempt, Outcome, Report, decide_outcome
+from tenure.testing._fake.run_caps import RunCap
+from tenure.testing._fake.specs import HOUR_MS, time_zone
+from tenure.testing._fake.store import Store
+from tenure.v1 import dedup_pb2, job_pb2
+
+_NOT_DONE = (dedup_pb2.RECORD_STATE_RETRYABLE, dedup_pb2.RECORD_STATE_FAILED)
+
+
+def first_run(job: str, spec: job_pb2.JobSpec, due_ms: int, sequence: int = 0) -> job_pb2.Run:
+    """Return a run with the fields that are the same for all attempts of an occurrence."""
+    digest = blake2b(f"{job}\0{due_ms}\0{sequence}".encode(), digest_size=12).hexdigest()
+    name = re.sub("[^A-Za-z0-9]", "-", job[:40]).strip("-") or "job"
+    local = datetime.fromtimestamp(due_ms / 1000, time_zone(spec.schedule.zone))
+    return job_pb2.Run(
+        tenant="default",
+        job=job,
+        attempt=1,
+        due_wall_ms=due_ms,
+        sequence=sequence,
+        origin=job_pb2.OCCURRENCE_ORIGIN_TRIGGER if sequence else job_pb2.OCCURRENCE_ORIGIN_SCHEDULE,
+        idempotency_key=f"{name}-{due_ms}-{digest}",
+        zone=spec.schedule.zone or "UTC",
+        due_local=local.isoformat(timespec="milliseconds"),
+        payload=spec.payload,
+        remaining_ms=spec.timeout_ms or HOUR_MS,
+        feature_level=FEATURE_LEVEL,
+    )
+
+
+@dataclass(eq=False)
+class History:
+    store: Store
+    spec: job_pb2.JobSpec
+    run: job_pb2.Run  # the latest run. It carries the checkpoint to the next one.
+    cap: RunCap = field(default_factory=RunCap)
+    attempts: list[Attempt] = field(default_factory=list)  # since the trigger or the last retry by command
+    deadline: float = float("inf")  # of the latest run, on `tenure.clock`
+
+    @property
+    def outcome(self) -> Outcome:
+        return decide_outcome(self.spec, self.attempts)
+
+    def start_attempt(self, token: int, session_id: str = "") -> job_pb2.Run:
+        run = self.run = copy.deepcopy(self.run)
+        run.attempt += bool(run.token)  # the first run has its number already
+        run.run_id, run.token, run.session_id = f"r{token}", token, session_id
+        run.interrupted, run.interrupt_cause = False, ""
+        run.ClearField("share")
+        run.MergeFrom(job_pb2.Run(share=self.cap.share()))
+        self.store.announce_progress(run)
+        self.attempts.append(Attempt())
+        return run
+
+    def end_attempt(self, report: Report | None) -> Attempt:
+        """Record the facts about the latest run. ``report`` is None if its holder was lost."""
+        if report is not None and report.HasField("spent"):
+            self.cap.count(report.spent, final=True)
+        last, key = self.attempts[-1], self.run.idempotency_key
+        effects = self.store.effects(key)
+        last.report, last.cause = report, self.run.interrupt_cause
+        last.over_cap, last.cap_error = self.cap.reached, self.cap.error
+        last.in_doubt = bool(self.store.effects_in_doubt(key))
+        # A hold that was never tried does not count.
+        last.not_done = sum(each.state in _NOT_DONE and not each.placement.stands_for for each in effects)
+        last.progress = (self.run.checkpoint_revision, len(self.store.steps.get(key, ())), len(effects))
+        return last
+
+    def continue_if_resolved(self) -> bool:
+        """End a hold for effects in doubt if none is left. Return True if that has changed the outcome."""
+        if resolved := self.outcome.awaits_effects and not self.store.effects_in_doubt(self.run.idempotency_key):
+            self.attempts[-1].in_doubt, self.attempts[-1].skipped_effect = False, True
+        return resolved

@@ -1,0 +1,160 @@
+"""What follows an attempt, in all test doubles.
+
+The client installs without the sidecar, so these rules restate those of ``sidecar/core/jobs``. A table of reports and
+outcomes in the tests keeps the two equal. The doubles have no jitter, no starting deadline, and no limit on the number
+of lost workers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from tenure.v1 import job_pb2
+
+SUCCEEDED, FAILED = job_pb2.OCCURRENCE_STATE_SUCCEEDED, job_pb2.OCCURRENCE_STATE_FAILED
+CANCELLED, UNKNOWN = job_pb2.OCCURRENCE_STATE_CANCELLED, job_pb2.OCCURRENCE_STATE_UNKNOWN
+RETRYING = job_pb2.OCCURRENCE_STATE_RETRYING
+
+Report = job_pb2.CompleteRunRequest | job_pb2.FailRunRequest | job_pb2.AcknowledgeInterruptRequest
+
+OVER_CAP, TIMEOUT = "over_cap", "timeout"
+DELAY_MIN_MS, POLL_MIN_MS, BACKOFF_MAX_MS = 1_000, 5_000, 60_000
+DOUBLINGS_MAX = 64
+_SKIP, _HOLD = job_pb2.HOLDER_LOSS_POLICY_SKIP, job_pb2.HOLDER_LOSS_POLICY_HOLD_FOR_PERSON
+_CHOSEN_BY_HANDLER = (job_pb2.DELAY_SOURCE_UNSPECIFIED, job_pb2.DELAY_SOURCE_HANDLER)
+
+
+@dataclass
+class Attempt:
+    """The facts about an attempt that decide what follows it."""
+
+    report: Report | None = None  # None if the holder was lost
+    cause: str = ""  # why the cluster interrupted the run, if it did
+    in_doubt: bool = False  # an effect of the occurrence is in doubt
+    skipped_effect: bool = False  # an operator has resolved such an effect since the attempt started
+    not_done: int = 0  # the number of the occurrence's effects that have failed
+    progress: object = None  # changes with each new step, effect or checkpoint
+    over_cap: bool = False  # the job's own cap denied the attempt a larger allowance
+    cap_error: str = ""  # the error for the occurrence, if nothing of the cap is left
+    exempt: bool = False  # a failure does not count against ``attempts_max``
+
+    @property
+    def failure(self) -> job_pb2.FailRunRequest:
+        """The report of a failure, which is empty if the attempt ended in another way."""
+        return self.report if isinstance(self.report, job_pb2.FailRunRequest) else job_pb2.FailRunRequest()
+
+    @property
+    def blameless(self) -> bool:
+        """True if the attempt was deferred, or its worker was stopped or lost."""
+        failure = self.failure
+        if self.cause:
+            return self.cause == TIMEOUT and failure.worker_stopped and failure.nothing_done
+        return not self.over_cap if failure.not_now else failure.worker_stopped or self.report is None
+
+    @property
+    def has_doubts(self) -> bool:
+        return self.report is not None and (self.in_doubt or self.skipped_effect)
+
+
+class Outcome(NamedTuple):
+    """The next state of an occurrence."""
+
+    state: job_pb2.OccurrenceState.ValueType
+    reason: str = ""
+    held: bool = False
+    awaits_effects: bool = False  # the hold ends by itself once no effect is in doubt
+    delay_ms: float = 0
+    error: str = ""  # replaces the error of the report
+
+
+def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcome:
+    """Return what follows the last of ``attempts``, which start at the trigger or at the last retry by command."""
+    last = attempts[-1]
+    if last.blameless:
+        return _after_disturbance(spec, attempts)
+    if last.has_doubts:
+        return _after_doubts(spec, last)
+    if isinstance(last.report, job_pb2.CompleteRunRequest):
+        notes = (last.cause and f"after_interrupt:{last.cause}", last.not_done and f"effects_not_done: {last.not_done}")
+        return Outcome(SUCCEEDED, "; ".join(note for note in notes if note))
+    failures = sum(not (each.blameless or each.has_doubts or each.exempt) for each in attempts)
+    reason = _why_no_retry(spec, last, failures)
+    if not reason:
+        return Outcome(RETRYING, delay_ms=max(_backoff_ms(spec.retry, failures), last.failure.retry_after_ms))
+    if last.report is None:
+        held = last.in_doubt or (_at_most_once(spec) and spec.on_holder_loss != _SKIP)
+        return Outcome(UNKNOWN, f"{last.cause}: no acknowledgement", held)
+    if last.cause:
+        return Outcome(FAILED if last.cause == TIMEOUT else CANCELLED, last.cause)
+    return Outcome(FAILED, reason, error=last.cap_error if reason == OVER_CAP and not last.over_cap else "")
+
+
+def _after_doubts(spec: job_pb2.JobSpec, last: Attempt) -> Outcome:
+    cancelled = last.cause not in ("", TIMEOUT)
+    if last.in_doubt:
+        return Outcome(UNKNOWN, f"effect_in_doubt{': cancelled' if cancelled else ''}", held=True, awaits_effects=True)
+    if cancelled:
+        return Outcome(CANCELLED, last.cause)
+    return Outcome(UNKNOWN, "effects_settled: at most once", held=True) if _at_most_once(spec) else Outcome(RETRYING)
+
+
+def _after_disturbance(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcome:
+    """Return what follows a deferral, a stopped worker or a lost holder."""
+    last, failure = attempts[-1], attempts[-1].failure
+    held = last.in_doubt or spec.on_holder_loss != _SKIP
+    if last.report is None and (_at_most_once(spec) or spec.on_holder_loss in (_SKIP, _HOLD)):
+        return Outcome(UNKNOWN, "holder_lost", held)
+    if _at_most_once(spec) and not failure.nothing_done:
+        return Outcome(UNKNOWN, f"at most once: {'deferred' if failure.not_now else 'stopped'}", held)
+    if last.cap_error and last.report is None:
+        return Outcome(UNKNOWN, f"holder_lost: {OVER_CAP}", last.in_doubt, error=last.cap_error)
+    if last.cap_error:
+        return _after_doubts(spec, last) if last.in_doubt else Outcome(FAILED, OVER_CAP, error=last.cap_error)
+    if not failure.not_now:
+        return Outcome(RETRYING, delay_ms=failure.retry_after_ms)
+    in_a_row = sum(each.failure.not_now and each.progress == last.progress for each in attempts)
+    return Outcome(RETRYING, delay_ms=_deferral_ms(spec.retry, failure, in_a_row))
+
+
+def _why_no_retry(spec: job_pb2.JobSpec, last: Attempt, failures: int) -> str:
+    retry = spec.retry
+    if last.cause:
+        if last.cause != TIMEOUT or (retry.HasField("on_timeout") and not retry.on_timeout):
+            return last.cause
+    elif last.failure.not_now:  # the cap stopped the attempt
+        return OVER_CAP
+    elif not last.failure.retryable:
+        return "not retryable"
+    elif retry.HasField("on_failure") and not retry.on_failure:
+        return "no retries of failures"
+    if _at_most_once(spec):
+        return "at most once"
+    if last.cap_error:
+        return OVER_CAP
+    return "attempts used up" if failures >= (retry.attempts_max or 3) else ""
+
+
+def _at_most_once(spec: job_pb2.JobSpec) -> bool:
+    return spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE
+
+
+def _longest_ms(retry: job_pb2.RetryPolicy) -> int:
+    return retry.max_ms if retry.HasField("max_ms") else BACKOFF_MAX_MS
+
+
+def _backoff_ms(retry: job_pb2.RetryPolicy, step: int) -> float:
+    initial_ms = retry.initial_ms if retry.HasField("initial_ms") else 1_000
+    power = min(max(step - 1, 0), DOUBLINGS_MAX)
+    return min(initial_ms * ((retry.multiplier_percent or 200) / 100) ** power, _longest_ms(retry))
+
+
+def _deferral_ms(retry: job_pb2.RetryPolicy, report: job_pb2.FailRunRequest, in_a_row: int) -> float:
+    named_ms = report.retry_after_ms
+    if not named_ms:
+        return max(_backoff_ms(retry, in_a_row), DELAY_MIN_MS)
+    if named_ms >= POLL_MIN_MS and report.delay_source in _CHOSEN_BY_HANDLER:
+        return named_ms
+    doubled_ms = DELAY_MIN_MS << min(in_a_row - 1, DOUBLINGS_MAX)
+    return max(named_ms, min(doubled_ms, max(BACKOFF_MAX_MS, _longest_ms(retry))))
