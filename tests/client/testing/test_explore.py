@@ -13,6 +13,7 @@ from unittest.mock import Mock, create_autospec
 
 import pytest
 import tenure
+from tenure._effects.state import has_active_runs
 from tenure.testing import explore
 
 CUSTOMERS = ["ann", "bob", "cy"]
@@ -338,3 +339,12 @@ def test_the_handler_sees_the_zone_and_payload_of_its_job(outbox):
 
     explore(handler, effects={"email": outbox}).assert_ok()
     assert seen == {("Asia/Tokyo", "+0900", 1)}
+
+
+def test_failed_assertion_leaves_no_active_run(outbox: list[Any]) -> None:
+    def handler(run: tenure.SyncRun) -> None:
+        raise AssertionError("by the test")
+
+    with pytest.raises(AssertionError, match="by the test"):
+        explore(handler, effects={"email": outbox})
+    assert not has_active_runs()

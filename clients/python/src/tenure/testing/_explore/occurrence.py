@@ -147,6 +147,20 @@ class Occurrence:
         wall_clock.ahead_s.set((number - 1) * wall_clock.BETWEEN_ATTEMPTS_S)
         SpawnTracker().enter()
         enter(run if is_async(self._job.handler) else SyncRun.of(run))
+        try:
+            outcome: Any = self._run_handler(run)
+            if run.interrupt_cause == TIMEOUT and not message.interrupted:
+                message.interrupt_cause = TIMEOUT
+            # The handler has ended, so the report must not wait for effects that the handler left unfinished.
+            connection.attempts.clear()
+            with suppress(Crash):
+                connection.io_thread.run(lambda: Reports(cast("Any", connection)).report_outcome(run, outcome))
+        finally:
+            run._end()
+        return connection.report
+
+    def _run_handler(self, run: Run) -> Future[Any]:
+        """Return the handler's result or error. Raise a failed assertion, which ends the exploration."""
         outcome: Future[Any] = Future()
         try:
             outcome.set_result(self._call_handler(run))
@@ -159,18 +173,11 @@ class Occurrence:
                 outcome.set_result(None)
         except (Exception, Crash, BaseExceptionGroup) as error:
             outcome.set_exception(error)
-            if not scenario.crashed:
-                scenario.error = error
+            if not self._scenario.crashed:
+                self._scenario.error = error
                 if any(isinstance(each, AssertionError) for each in errors.flatten_group(error)):
                     raise
-        if run.interrupt_cause == TIMEOUT and not message.interrupted:
-            message.interrupt_cause = TIMEOUT
-        # The handler has ended, so the report must not wait for effects that the handler left unfinished.
-        connection.attempts.clear()
-        with suppress(Crash):
-            connection.io_thread.run(lambda: Reports(cast("Any", connection)).report_outcome(run, cast("Any", outcome)))
-        run._end()
-        return connection.report
+        return outcome
 
     def _call_handler(self, run: Run) -> Any:
         seen: Any = current.get()
