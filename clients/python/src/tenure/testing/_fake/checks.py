@@ -7,11 +7,12 @@ from typing import Any
 import grpc
 
 from tenure import errors
+from tenure._compat.sidecars import Feature
 from tenure.v1 import error_pb2
 
 Code = grpc.StatusCode
 
-FEATURE_LEVEL = 4
+FEATURE_LEVEL = max(Feature)  # the fake has every feature that the client knows
 UNSUPPORTED = "NOT_IN_FAKE_CLUSTER"
 STORED_BYTES_MAX = 900_000
 DAY_MS = 86_400_000

@@ -76,6 +76,10 @@ class FakeLeases(FakeSwitches):
     def _remove(self, name: str, held: Held) -> None:
         self._set_holders(name, [other for other in self.holders(name) if other is not held])
 
+    def _release(self, name: str, held: Held) -> None:
+        self._remove(name, held)
+        self._grant_to_waiters(name)
+
     def _notify_lost(self, name: str, held: Held, cause: str) -> None:
         if held.session_id in self.sessions:
             lost = session_pb2.LeaseLost(
@@ -156,16 +160,14 @@ class FakeLeases(FakeSwitches):
         return held
 
     def _release_lease(self, session: Session, number: int, request: lease_pb2.ReleaseLeaseRequest) -> Any:
-        self._remove(request.name, self._holder(request.name, request.token))
-        self._grant_to_waiters(request.name)
+        self._release(request.name, self._holder(request.name, request.token))
         return lease_pb2.ReleaseLeaseResponse()
 
     async def _call_release_lease(self, request: lease_pb2.ReleaseLeaseRequest, context: Any) -> Any:
         self._check_name(request.tenant, request.name)
         check_reason(request)
         held = self._holder(request.name, request.token)
-        self._remove(request.name, held)
-        self._grant_to_waiters(request.name)
+        self._release(request.name, held)
         self._notify_lost(request.name, held, "operator")
         return lease_pb2.ReleaseLeaseResponse()
 
@@ -211,10 +213,8 @@ class FakeLeases(FakeSwitches):
 
     async def _call_list_leases(self, request: lease_pb2.ListLeasesRequest, context: Any) -> Any:
         names = [name for name in sorted(self.leases) if name.startswith(request.prefix)]
-        leases = [
-            self._lease(request.tenant, name) for name in names if self._is_visible(request.tenant, "lease", name)
-        ]
-        return lease_pb2.ListLeasesResponse(leases=leases)
+        names = [name for name in names if self._is_visible(request.tenant, "lease", name)]
+        return lease_pb2.ListLeasesResponse(leases=[self._lease(request.tenant, name) for name in names])
 
     def _lease(self, tenant: str, name: str) -> lease_pb2.Lease:
         self._check_name(tenant, name)
@@ -242,8 +242,7 @@ class FakeLeases(FakeSwitches):
             queue[:] = [waiter for waiter in queue if waiter.session.session_id != session_id]
         for name in list(self.leases):
             if (held := self._held_by(session_id, name)) is not None:
-                self._remove(name, held)
-                self._grant_to_waiters(name)
+                self._release(name, held)
 
     def _kill(self, job: str) -> None:
         for name in () if job else self.leases:
@@ -269,5 +268,4 @@ class FakeLeases(FakeSwitches):
 
     def free(self, name: str) -> None:
         """Release the lease on behalf of its oldest holder, and grant it to the next waiter."""
-        self._remove(name, self.leases[name])
-        self._grant_to_waiters(name)
+        self._release(name, self.leases[name])

@@ -35,11 +35,8 @@ class FakeSwitches(FakeSessions):
 
     def _strongest_switch(self, job: str = "") -> switch_pb2.Switch | None:
         """Return the strongest switch that applies to a job. Without a job, consider only tenant-wide switches."""
-        return max(
-            (each for each in self._active_switches() if each.job in ("", job)),
-            key=lambda each: each.mode,
-            default=None,
-        )
+        applying = (each for each in self._active_switches() if each.job in ("", job))
+        return max(applying, key=lambda each: each.mode, default=None)
 
     def _check_not_killed(self) -> None:
         if (switch := self._strongest_switch()) is not None and switch.mode == KILL:
