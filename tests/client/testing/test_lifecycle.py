@@ -215,3 +215,11 @@ def test_explore_follows_the_table(row: Row) -> None:
     # The simulated operator resolves a doubt right after the attempt that caused it, and so continues the occurrence.
     continued = row.reason == "effect_in_doubt" and "doubt" in row.script.split()[-1]
     assert {each.attempts for each in matching} == {row.attempts + continued}
+
+
+async def test_killed_run_is_not_retried_after_a_crash() -> None:
+    async def handler(run: tenure.Run) -> None:
+        await run.checkpoint("begun")
+
+    ended = await testing.run(handler, kill_after=1, crash_after=1, attempts=3)
+    assert (ended.state, ended.attempts) == ("crashed", 1)

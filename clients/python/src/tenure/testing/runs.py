@@ -276,10 +276,10 @@ class _Case:
 
     def _after_save(self, sidecar: PretendSidecar, run: job_pb2.Run) -> None:
         self.saves += 1
-        if self.saves == self.given.get("crash_after"):
-            self._crash(sidecar, run)
         if self.saves == self.given.get("kill_after"):
             sidecar.interrupt(run)
+        if self.saves == self.given.get("crash_after"):
+            self._crash(sidecar, run)
 
     def _after_effect(self, sidecar: PretendSidecar, run: job_pb2.Run) -> None:
         self.effects += 1
