@@ -57,7 +57,7 @@ from sidecar.core.commands import (
 )
 from sidecar.core.coordination.requests import fingerprint_of
 from sidecar.core.jobs.interfaces import JobListener
-from sidecar.core.jobs.restored import RESTORED, Restored, next_safe_value
+from sidecar.core.jobs.restored import Restored, next_safe_value
 from sidecar.core.jobs.runs.ends import RunEnds
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Event, Kind
@@ -280,7 +280,7 @@ class Machine(Reads):
         last_token = mark.first_token - 1 if mark.first_token else next_safe_value(self.last_token, wall_ms)
         self._leases.last_token = max(self.last_token, last_token)
         self._switches.kill_epoch = next_safe_value(self.kill_epoch, wall_ms)
-        self._ends.forget_outcomes(RESTORED)
+        self._ends.forget_outcomes()
         legacy = not self._context.has(Feature.SAFE_RESTORE)
         sessions = list(self._sessions.table.values())
         if not legacy:

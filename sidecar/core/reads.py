@@ -33,8 +33,9 @@ from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.jobs import Growth, Job, JobRevision, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimit, SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
-from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, progress_key
+from sidecar.core.jobs.occurrence_rows import WAITING, Occurrence, OccurrenceState, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs.rows import Run, Worker
@@ -337,16 +338,14 @@ class Reads:
         """Return the earlier effect that a held effect may repeat."""
         return self._records.stood_for(record)
 
-    def waits_for(self, row: Occurrence) -> str:
-        """Return what keeps an occurrence from starting, or "" if it is running or has ended.
-
-        Examples are "time" (jitter or backoff), "overlap", "no worker", "start rate", "free slot" and "paused k12".
-        """
-        if row.state not in (OccurrenceState.PENDING, OccurrenceState.RETRYING):
-            return ""
+    def waits_for(self, row: Occurrence) -> Waiting | None:
+        """Return what keeps an occurrence from starting, or None if it is running or has ended."""
+        if row.state not in WAITING:
+            return None
         if row.ready_ms > self._context.now_ms and row.wait is None:
-            return "time"
-        return self._starts.waits_for(row) or ("start rate" if self._starts.held_back else "free slot")
+            return Waiting(WaitCause.TIME)
+        otherwise = WaitCause.START_RATE if self._starts.held_back else WaitCause.FREE_SLOT
+        return self._starts.waits_for(row) or Waiting(otherwise)
 
     def approval(self, approval: str) -> Occurrence | None:
         """Return the occurrence that is waiting for the approval with this id."""

@@ -41,6 +41,7 @@ from sidecar.core.jobs.limits.shared_limits import SharedLimitCallbacks, SharedL
 from sidecar.core.jobs.limits.start_rate import StartRate
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrences import OccurrenceCallbacks, Occurrences
+from sidecar.core.jobs.reasons import Waiting, Why
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs.ends import RunEnds
@@ -155,11 +156,11 @@ class Wiring(SessionCallbacks, SwitchCallbacks, SharedLimitCallbacks, JobCallbac
 
     # ---- occurrences ---------------------------------------------------------------------------------------------
 
-    def interrupt_run(self, run: str, cause: str) -> None:
+    def interrupt_run(self, run: str, cause: Why) -> None:
         self._ends.interrupt(run, cause)
 
     def run_ends_by(self, run: str, by_ms: int) -> int:
         return self._ends.ends_by(run, by_ms)
 
-    def waits_for(self, row: Occurrence) -> str:
+    def waits_for(self, row: Occurrence) -> Waiting | None:
         return self._starts.waits_for(row)

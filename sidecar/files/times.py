@@ -43,6 +43,19 @@ class SkippedTimeError(ValueError):
         self.from_ms, self.until_ms = from_ms, until_ms
 
 
+class TimeFormError(ValueError):
+    """A time is written in an unknown form. ``problem`` is the message without the advice on how to write it."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"{problem}; write {MOMENT_FORM}")
+        self.problem = problem
+
+
+def problem_of(error: ValueError) -> str:
+    """Return what is wrong with a time, for a caller that gives its own advice."""
+    return error.problem if isinstance(error, TimeFormError) else str(error)
+
+
 def parse_duration(text: str) -> int:
     """Parse a duration into milliseconds. A bare number means seconds. Raise ValueError if the text is invalid."""
     if _SECONDS.fullmatch(text):
@@ -87,7 +100,7 @@ def parse_moment(text: str, zone: str | None) -> int:
     """
     found = _MOMENT.fullmatch(text.strip())
     if found is None or (found["hour"] is None and found["offset"]) or (found["name"] and not found["offset"]):
-        raise ValueError(f"{text!r} is not a time; write {MOMENT_FORM}")
+        raise TimeFormError(f"{text!r} is not a time")
     clock = found["hour"].rjust(2, "0") + found["rest"] if found["hour"] else "00:00"
     try:
         naive = datetime.fromisoformat(f"{found['day']}T{clock}")
@@ -98,7 +111,7 @@ def parse_moment(text: str, zone: str | None) -> int:
     if found["offset"] is not None:
         return _check_range(local_ms - _offset_ms(found["offset"]), text)
     if zone is None:
-        raise ValueError(f"{text!r} has no UTC offset; write {MOMENT_FORM}")
+        raise TimeFormError(f"{text!r} has no UTC offset")
     return _check_range(_local_to_utc(local_ms, zone, text), text)
 
 
@@ -170,9 +183,8 @@ def _parse_unix_time(digits: str) -> int:
         return int(digits) * 1_000
     if len(digits) == MILLIS_DIGITS:
         return int(digits)
-    raise ValueError(
-        f"{digits!r} is not a time: {SECONDS_DIGITS} digits are seconds since 1970, {MILLIS_DIGITS} are milliseconds; "
-        f"write {MOMENT_FORM}"
+    raise TimeFormError(
+        f"{digits!r} is not a time: {SECONDS_DIGITS} digits are seconds since 1970, {MILLIS_DIGITS} are milliseconds"
     )
 
 

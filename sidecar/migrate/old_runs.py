@@ -67,7 +67,7 @@ def read(file: str, zone: str | None) -> dict[str, list[int]]:
                 raise ValueError(f"{lines[number - 1].strip()[:QUOTED_MAX]!r} is not a name and a time")
             starts[name].append(_parse_time(time, zone))
         except ValueError as error:
-            problems.append(f"{label}:{number}: {str(error).partition('; write ')[0]}")
+            problems.append(f"{label}:{number}: {error}")
     if problems:
         more = len(problems) - PROBLEMS_SHOWN_MAX
         message = "\n".join(problems[:PROBLEMS_SHOWN_MAX]) + (f"\nand {more} more" if more > 0 else "")
@@ -189,4 +189,4 @@ def _parse_time(cells: Sequence[str], zone: str | None) -> int:
         return times.parse_moment(text, zone)
     except ValueError as error:
         as_in_file = " with ".join(repr(cell[:QUOTED_MAX]) for cell in cells)
-        raise ValueError(str(error).replace(repr(text), as_in_file)) from error
+        raise ValueError(times.problem_of(error).replace(repr(text), as_in_file)) from error

@@ -15,11 +15,13 @@ from dataclasses import dataclass
 
 from tenure.v1 import job_pb2
 
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.core.jobs import reasons
+from sidecar.core.jobs.reasons import Why
 from sidecar.files import times
+from sidecar.files.errors import FileError
 from sidecar.scheduling.schedules import clock_change_marks, compile_schedule
 from sidecar.services.translate import job_specs
-from sidecar.services.translate.reasons import why
+from sidecar.services.translate.reasons import describe
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
 
@@ -88,7 +90,7 @@ class Comparison:
             found.append(f"the switch {self._job.switch_id} stops the job")
         if not self._job.workers:
             found.append("no agent serves the job")
-        elif not any(each.reason == "shadow" for each in self._history):
+        elif not any(each.reason == Why.SHADOW for each in self._history):
             found.append("no due time has reached an agent yet: wait for the next one")
         return found
 
@@ -114,7 +116,7 @@ class Comparison:
         due_times = self._schedule.due(self._span.since_ms - 1, self._span.until_ms - self._late_ms, DUE_TIMES_MAX + 1)
         if len(due_times) > DUE_TIMES_MAX:
             message = f"{self._job.name} is due more than {DUE_TIMES_MAX:,} times in the time that the file covers"
-            raise CliError(message, reason="USAGE", status=USAGE, todo="compare a shorter time, with --since")
+            raise FileError(message, todo="compare a shorter time, with --since")
         only_due = {due for due in due_times if due not in paired}
         for at in only_old:
             due = min(self._adjacent_due_times(at), key=lambda each: abs(each - at), default=None)
@@ -153,14 +155,15 @@ class Comparison:
         record = self._record(due)
         if record is None:
             return "computed", ""
-        if record.reason == "shadow":
+        if record.reason == Why.SHADOW:
             return "reached an agent", ""
         state = display.enum(record, "state")
         if record.attempt:
             return state, "both schedulers ran it"
         if state == "pending" and times.now_ms() <= due + self._late_ms:
             return state, ""
-        return state, f"Tenure would not have run it: {why(record.reason).text or 'it still waits for an agent'}"
+        why = describe(reasons.parse(record.reason)) or "it still waits for an agent"
+        return state, f"Tenure would not have run it: {why}"
 
     def _why_excluded(self, at: int) -> str:
         spec = self._schedule.spec

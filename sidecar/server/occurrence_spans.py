@@ -13,7 +13,9 @@ from typing import Any
 
 from sidecar.config.settings import Settings
 from sidecar.config.values import OTLP_FROM_ENV
-from sidecar.core.jobs.occurrence_rows import NOT_NOW, SETTLED, Occurrence, OccurrenceState, TimelineEntry
+from sidecar.core.jobs import reasons
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, TimelineEntry
+from sidecar.core.jobs.reasons import EndCause, Why
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.observability import logs
 from sidecar.observability.traces import Spans, is_disabled
@@ -25,6 +27,7 @@ from sidecar.version import VERSION
 log = logs.Log("tenure.server")
 
 _BROKEN = (OccurrenceState.FAILED, OccurrenceState.MISSED, OccurrenceState.UNKNOWN)
+_OUTCOMES: dict[Why | None, str] = {Why.TIMEOUT: "timeout", Why.HOLDER_LOST: "lost"}
 _FAILED_ATTEMPTS = ("failed", "lost", "timeout", "unknown")
 
 
@@ -97,10 +100,9 @@ def _attempt_outcome(last: TimelineEntry) -> str:
     """Return how an attempt ended, or "" if the timeline has dropped its end. The result never has an agent's text."""
     if last.what not in ("run_ended", "ended"):
         return ""
-    if last.cause == NOT_NOW or (last.what, last.reason) == ("ended", "at most once: deferred"):
+    if last.cause == EndCause.DEFERRED or (last.what, last.reason) == ("ended", reasons.DEFERRED_AT_MOST_ONCE):
         return "deferred"
-    if last.cause == SETTLED and last.reason:
+    if last.cause == Why.SETTLED and last.reason:
         return "failed"
-    if last.what == "ended" and last.reason.startswith(("timeout", "holder_lost")):
-        return "timeout" if last.reason.startswith("timeout") else "lost"
-    return last.cause.partition(":")[0]
+    why = reasons.parse(last.reason).why if last.what == "ended" else None
+    return _OUTCOMES.get(why) or reasons.parse(last.cause).head

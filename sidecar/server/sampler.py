@@ -17,7 +17,7 @@ from sidecar.server.budget_metrics import BudgetMetrics
 from sidecar.server.cert_reload import CertReload
 from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
-from sidecar.services.translate.reasons import why
+from sidecar.services.translate.reasons import metric_label
 from sidecar.version import VERSION
 
 PROBE_S = 0.1
@@ -188,9 +188,9 @@ class Sampler:
     def _count(self, event: Event) -> None:
         metrics, due_s = self._runtime.metrics, event.due_ms / 1000
         if event.kind is Kind.OCCURRENCE_ENDED:
-            metrics.due_times_ended(event.cause, why(event.reason).label, 1, due_s)
+            metrics.due_times_ended(event.cause, metric_label(event.reason), 1, due_s)
         elif event.kind is Kind.OCCURRENCE_MISSED:
-            metrics.due_times_ended("missed", why(event.reason).label, event.count, due_s)
+            metrics.due_times_ended("missed", metric_label(event.reason), event.count, due_s)
         elif event.kind is Kind.RUN_ASSIGNED and event.attempt == 1:
             metrics.start_lateness.observe(max(0, event.wall_ms - event.due_ms) / 1000)
         elif event.kind is Kind.RUN_ENDED:

@@ -11,9 +11,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from sidecar.core.commands import AcknowledgeInterrupt, CompleteRun, FailRun
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
+from sidecar.core.jobs.reasons import EndCause
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.services.translate.reasons import why
 
 if TYPE_CHECKING:
     from sidecar.core.machine import Machine
@@ -36,7 +37,11 @@ class EndedRuns:
 
     def on_events(self, events: Sequence[Event]) -> None:
         for event in events:
-            if event.kind is Kind.RUN_ENDED and event.cause != "lost" and not why(event.reason).unacknowledged:
+            if (
+                event.kind is Kind.RUN_ENDED
+                and event.cause != EndCause.LOST
+                and not reasons.parse(event.reason).unacknowledged
+            ):
                 self._by_run[event.run] = event
                 if len(self._by_run) > RUNS_MAX:
                     del self._by_run[next(iter(self._by_run))]
@@ -51,10 +56,10 @@ class EndedRuns:
         ):
             return None
         if not isinstance(command, CompleteRun):
-            return event if event.cause != "succeeded" else None
+            return event if event.cause != EndCause.SUCCEEDED else None
         row = self._machine.occurrence(event.tenant, event.subject, event.due_ms, event.sequence)
         same = row is None or row.result == command.result
-        return event if event.cause == "succeeded" and same else None
+        return event if event.cause == EndCause.SUCCEEDED and same else None
 
     def next_attempt(self, event: Event) -> tuple[bool, int]:
         """Return whether another attempt follows the ended run, and the delay until then in milliseconds."""

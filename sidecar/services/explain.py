@@ -12,8 +12,10 @@ from sidecar.core.commands import SwitchMode
 from sidecar.core.coordination.records import RecordState
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.switches import Switch
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import ENDED, IN_DOUBT, KEY_FORMAT, Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
+from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause, Waiting, Why
 from sidecar.core.jobs.runs.rows import Run, Worker
 from sidecar.core.jobs.specification import Decision, JobSpec, ScheduleKind
 from sidecar.core.jobs.waits import ApprovalRequest
@@ -24,8 +26,9 @@ from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedu
 from sidecar.services.calls.access.secret_text import mark_stored, secret
 from sidecar.services.runs import fits
 from sidecar.services.translate import job_specs
-from sidecar.services.translate.reasons import OVERLAPPED, WORDS, why
+from sidecar.services.translate.reasons import WORDS, describe
 from sidecar.text.durations import duration, shorten, utc
+from sidecar.text.redacted import cut_command
 
 if TYPE_CHECKING:
     from sidecar.runtime import Runtime
@@ -34,13 +37,12 @@ SESSIONS_SCAN_MAX, SESSIONS_STEP = 5_000, 500
 WORKERS_SHOWN_MAX = 3
 # The number of a job's occurrences to scan when searching for the occurrence that blocks another.
 BEFORE_SCAN_MAX = 200
-# From this feature level on, triggered occurrences and one-shot jobs stay queued while their job is paused.
 # The explanations for a missed starting deadline. Each key is the detail part of the occurrence's stored reason (see
-# translate/reasons.py).
+# core/jobs/reasons.py).
 DEADLINE_CAUSES = {
     "": "its workers had no free slot (add workers or raise their slots), or the start rate limit was reached",
-    "no worker": "no connected worker served the job and matched its selector",
-    "overlap": "an earlier occurrence of the job was still unfinished",
+    WaitCause.NO_WORKER: "no connected worker served the job and matched its selector",
+    WaitCause.OVERLAP: "an earlier occurrence of the job was still unfinished",
 }
 
 
@@ -163,22 +165,22 @@ class Explainer:
         return self._clock.wall_ms() + cluster_ms - self._proposer.cluster_now_ms()
 
     def _explain_ended(self, job: Job | None, row: Occurrence) -> str:
-        reason = why(mark_stored(row.reason))
+        reason = reasons.parse(mark_stored(row.reason))
         text = row.state.name.lower()
         if row.count > 1:
             text += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"
         if reason.switch:
             known = self._switch(row.tenant, reason.switch)
             text += f": {switch_text(known)}" if known is not None else f": {row.reason}"
-        elif reason.word == "starting_deadline" and reason.detail in DEADLINE_CAUSES:
-            text += f": {WORDS[reason.word]}, because {_describe_deadline_cause(row, reason.detail)}"
-        elif reason.word:
-            text += f": {reason.text}"
-            text += self._describe_blocker(job, row) if reason.word in OVERLAPPED else ""
+        elif reason.why is Why.STARTING_DEADLINE and reason.detail in DEADLINE_CAUSES:
+            text += f": {WORDS[reason.why]}, because {_describe_deadline_cause(row, reason.detail)}"
+        elif reason.head:
+            text += f": {describe(reason)}"
+            text += self._describe_blocker(job, row) if reason.why in OVERLAPPED else ""
         text += _error(row)
-        if row.held and row.reason == IN_DOUBT:
+        if row.held and row.reason == Why.IN_DOUBT:
             return f"{text}; it is held for review until every doubt is settled"
-        if row.held and not row.attempt and reason.word not in ("restored", "record_unknown"):
+        if row.held and not row.attempt and reason.why not in (Why.RESTORED, Why.RECORD_UNKNOWN):
             return f"{text}; it has never started, and is held until an operator retries it or gives it up"
         return f"{text}; it is held for review until an operator resolves it" if row.held else text
 
@@ -205,31 +207,30 @@ class Explainer:
 
     def _explain_wait(self, job: Job, row: Occurrence) -> str:
         """Describe what an occurrence is waiting for, according to the state machine."""
-        what = self._machine.waits_for(row)
-        waits = why(what)
-        if waits.switch:
-            switch = self._switch(job.tenant, waits.switch)
+        what = self._machine.waits_for(row) or Waiting(WaitCause.FREE_SLOT)
+        if what.cause in (WaitCause.PAUSED, WaitCause.DRAINING, WaitCause.KILLED):
+            switch = self._switch(job.tenant, what.subject)
             return f"it waits for a switch to end: {switch_text(switch) if switch is not None else what}"
-        if what == "time":
+        if what.cause is WaitCause.TIME:
             left = duration(row.ready_ms - self._proposer.cluster_now_ms())
             if row.is_deferred:
                 return f"it starts again at {utc(self.wall_ms_of(row.ready_ms) // 1_000 * 1_000)}, in {left}"
             if row.state is OccurrenceState.RETRYING:
                 return f"it waits for its next attempt, in {left}"
             return f"it is delayed by jitter of up to {duration(job.spec.jitter_ms)} and starts in {left}"
-        if what == "overlap":
+        if what.cause is WaitCause.OVERLAP:
             return self._overlap(job, row)
-        if what == "no worker":
+        if what.cause is WaitCause.NO_WORKER:
             return self.explain_no_worker(job)
-        if what == KEY_FORMAT:
+        if what.cause is WaitCause.NEWER_CLIENT:
             if row.needs_paths:
                 return "it waits for a client of release 0.4.0 or later: an older one would ignore its recorded path"
             return "it waits for a client of release 0.2.0 or later: an older one would form different keys"
-        if what == "start rate":
+        if what.cause is WaitCause.START_RATE:
             most = self._machine.limits.starts_per_second_max
             return f"it waits for its turn, by priority: starts are limited to {most} per second across all jobs"
-        if what.startswith(("limit ", "budget", "approval ")):
-            return f"it waits for the {mark_stored(what)}"
+        if what.cause in (WaitCause.LIMIT, WaitCause.BUDGET, WaitCause.APPROVAL):
+            return f"it waits for the {mark_stored(str(what))}"
         return self._free_slot(job, row)
 
     def _overlap(self, job: Job, row: Occurrence) -> str:
@@ -260,7 +261,7 @@ class Explainer:
         state = row.state.name.lower()
         if row.run:
             return f"{state} as {row.run}"
-        if job is None or self._machine.waits_for(row) == "overlap":
+        if job is None or self._machine.waits_for(row) == Waiting(WaitCause.OVERLAP):
             return state
         return f"{state}: {self._explain_wait(job, row)}"
 
@@ -381,12 +382,11 @@ def describe_default_decision(question: ApprovalRequest, left: str) -> str:
 
 def describe_deferral(row: Occurrence) -> str:
     """Describe who deferred an occurrence, and why."""
-    return f"{why(row.reason).detail} deferred it{_error(row)}"
+    return f"{reasons.parse(row.reason).detail} deferred it{_error(row)}"
 
 
 def _error(row: Occurrence) -> str:
     # Remove any command that the error suggests. The error is truncated and quoted here, so the command would no longer
     # work when pasted.
-    before, command, _ = row.error.partition("tenure dedup resolve")
-    quoted = repr(shorten(f"{before}..." if command else before))
+    quoted = repr(shorten(cut_command(row.error, "...")))
     return f" with {secret(quoted, 'an error')}" if row.error else ""

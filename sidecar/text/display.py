@@ -66,23 +66,6 @@ def pasteable(text: str) -> str:
     return f"$'{''.join(escaped)}'"
 
 
-def reason(stored: str) -> str:
-    """Format an occurrence's reason. The count of effects that a success left undone is put into words."""
-    before, found, count = stored.rpartition("effects_not_done: ")
-    return f"{before}{pluralize(int(count), 'effect')} not done" if found and count.isdecimal() else stored
-
-
-def without_command(error: str) -> str:
-    """Remove the suggested CLI commands from a client's error about an effect whose outcome is unknown.
-
-    The commands may be truncated or outdated. The sentence that introduces them is removed too.
-    """
-    if " is in doubt" in error:
-        error = error.partition(" If it happened, run `")[0]
-    before, command, _ = error.partition("tenure dedup resolve")
-    return f"{before}…" if command else error
-
-
 def qualified_name(thing: Any, name: str, *, everywhere: bool) -> str:
     """Return a shell-quoted name for a listing, prefixed with the tenant if the listing covers all tenants."""
     return quote(f"{thing.tenant}/{name}" if everywhere else name)

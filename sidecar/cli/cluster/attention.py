@@ -12,16 +12,20 @@ from sidecar.files import times
 from sidecar.text import display
 
 REASON = "--reason 'the cause is fixed'"
-_BLOCKED = ("automatic pause", "budget missing", "budget exhausted")
 
 
 def print_attention(now: overview_pb2.GetOverviewResponse, flags: str) -> None:
     """Print the jobs that need attention. ``flags`` are the connection flags that each printed command needs."""
     # A sidecar of release 0.2.0 or earlier sends no groups, so treat each of its jobs as a group of one.
     groups = now.groups or [overview_pb2.JobGroup(count=1, example=job) for job in now.troubled]
+    blocked = (
+        overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE,
+        overview_pb2.JOB_CAUSE_BUDGET_MISSING,
+        overview_pb2.JOB_CAUSE_BUDGET_EXHAUSTED,
+    )
     for group in groups:
         job = group.example
-        label = "blocked" if _cause(job) in _BLOCKED else display.enum(job, "condition")
+        label = "blocked" if job.cause in blocked else display.enum(job, "condition")
         first, *rest = _describe_job(job) if group.count == 1 else _describe_group(group)
         output.lines(["", f"{label.upper():<{INDENT}}{display.one_line(first)}"])
         for line in (*rest, *(f"{name:<8}{command}{flags}" for name, command in _commands(group))):
@@ -51,22 +55,23 @@ def _describe_group(group: overview_pb2.JobGroup) -> Iterator[str]:
 
 def _commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
     """Yield (label, command) pairs: first a command to investigate the group's problem, then a command to repair it."""
-    job, cause = group.example, _cause(group.example)
-    tenant_flag, condition = f"--tenant {display.quote(job.tenant)}", display.enum(job, "condition")
-    if condition == "held":
+    job, cause = group.example, group.example.cause
+    tenant_flag, held = f"--tenant {display.quote(job.tenant)}", job.condition == overview_pb2.JOB_CONDITION_HELD
+    lacks_workers = cause in (overview_pb2.JOB_CAUSE_NO_WORKER, overview_pb2.JOB_CAUSE_NO_FREE_SLOT)
+    if held:
         yield "next", f"tenure job held {tenant_flag}"
-    elif condition == "unserved" or cause in ("no worker", "no free slot"):
+    elif lacks_workers or job.condition == overview_pb2.JOB_CONDITION_UNSERVED:
         yield "next", f"tenure session ls {tenant_flag}"
-    elif cause == "budget missing":
+    elif cause == overview_pb2.JOB_CAUSE_BUDGET_MISSING:
         yield "next", f"tenure budget ls {tenant_flag}"
-    elif cause == "budget exhausted":
+    elif cause == overview_pb2.JOB_CAUSE_BUDGET_EXHAUSTED:
         scope_flag = "--fleet" if group.fleet_budget else tenant_flag
         yield "next", f"tenure budget show {display.quote(group.budget)} {scope_flag}"
     else:
         yield "next", f"tenure explain {_name(job)}"
-    if cause == "automatic pause" and group.count == 1:
+    if cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE and group.count == 1:
         yield "repair", f"tenure resume {_name(job)} {REASON}"
-    elif cause == "automatic pause":
+    elif cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE:
         # Suggest only a dry run. The pattern can also match jobs that an operator stopped on purpose, and a real resume
         # would restart them.
         yield "preview", f"tenure resume {_pattern(group)} --dry-run"
@@ -74,7 +79,7 @@ def _commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
         yield _retry_group(group)
     elif job.failed_triggers and not job.at_most_once:
         yield "repair", f"tenure job retry {_name(job)} --all {_retry_filter(group)} {REASON}"
-    elif job.can_retry and not job.at_most_once and condition != "held":
+    elif job.can_retry and not job.at_most_once and not held:
         yield (
             "repair",
             f"tenure job retry {_name(job)} {times.rfc3339(job.due_wall_ms)} --sequence {job.sequence} {REASON}",
@@ -103,11 +108,6 @@ def _pattern(group: overview_pb2.JobGroup) -> str:
     """Return a shell-quoted pattern for the jobs with the group's name prefix. Wildcards in the prefix are escaped."""
     prefix = re.sub(r"[*?\[]", r"[\g<0>]", group.job_prefix)
     return display.quote(f"{group.example.tenant}/{prefix}*")
-
-
-def _cause(job: overview_pb2.JobSummary) -> str:
-    """Return why the job needs attention, in words. Return "" for a cause that only a newer release knows."""
-    return display.enum(job, "cause") if job.cause in overview_pb2.JobCause.values() else ""
 
 
 def _name(job: overview_pb2.JobSummary) -> str:

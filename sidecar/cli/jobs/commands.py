@@ -32,7 +32,7 @@ from sidecar.cli.terminal.options import Actor, AllTenants, Form, Limit, OneOf
 from sidecar.cli.terminal.stubs import job_pb2, limit_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
-from sidecar.text import display
+from sidecar.text import display, sentences
 from sidecar.text.durations import rounded_duration
 
 if TYPE_CHECKING:
@@ -173,7 +173,7 @@ def print_applied(jobs: Sequence[job_pb2.AppliedJob], dry_run: bool, limit_chang
                 print("\n".join(job_yaml.spec_diff(name, job.before, job.after, old, new)))
         if job.change != job_pb2.JOB_CHANGE_UNCHANGED:
             output.line(f"{name}: {'would be ' if dry_run else ''}{change}, revision {job.revision}")
-            output.line(f"  {job.schedule_text.partition('; ')[0]}")
+            output.line(f"  {sentences.clauses(job.schedule_text)[0]}")
         elif job.warnings:
             output.line(f"{name}: unchanged")
         for warning in job.warnings:
@@ -302,7 +302,7 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
         output.line(f"{line('')}{spec.description}")
     output.line(f"{line('owner')}{spec.owner}")
     output.line(f"{line('runbook')}{spec.runbook_url}")
-    for number, text in enumerate(job.schedule_text.split("; ")):
+    for number, text in enumerate(sentences.clauses(job.schedule_text)):
         output.line(f"{line('' if number else 'schedule')}{text}")
     due = f"{format_zoned_time(job.next_due_wall_ms, zone)}, {format_relative(job.next_due_wall_ms, now_ms)}"
     output.line(f"{line('next due')}{due if job.next_due_wall_ms else 'not scheduled'}")
@@ -447,7 +447,7 @@ def print_preview(target: Target, title: str, preview: job_pb2.PreviewJobRespons
     if not first:
         print()
     print(f"{title}:")
-    for text in preview.schedule_text.split("; "):
+    for text in sentences.clauses(preview.schedule_text):
         output.line(f"  {text}")
     if not preview.due:
         print("  no further due times")

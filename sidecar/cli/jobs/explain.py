@@ -17,8 +17,10 @@ from sidecar.cli.terminal.job_helpers import JobName, format_cap, format_cost, f
 from sidecar.cli.terminal.options import Form
 from sidecar.cli.terminal.stubs import approval_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.core.jobs import reasons
+from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why
 from sidecar.files import times
-from sidecar.text import display
+from sidecar.text import display, sentences
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -138,7 +140,7 @@ async def resolve_due_time(
         )
         response = await calls.send(target, request, channel)
         for due in response.due:
-            if due.due_wall_ms <= left_out.until_ms and "in the gap" in due.clock_change:
+            if due.due_wall_ms <= left_out.until_ms and sentences.is_moved_from_gap(due.clock_change):
                 target.print_notice(f"{left_out}; the job is due at {format_zoned_time(due.due_wall_ms, zone)} instead")
                 return int(due.due_wall_ms)
         message = f"TIME: {left_out}, and the job is not due in its place"
@@ -223,10 +225,10 @@ def occurrence_lines(occurrence: job_pb2.Occurrence, zone: str, explanation: str
     day = display.wall(occurrence.due_wall_ms)[:DATE_LENGTH]
     for step in occurrence.steps:
         before, day = day, display.wall(step.wall_ms)[:DATE_LENGTH]
-        brief = step.what == "over_budget" and step.reason in explanation
+        brief = step.what == Why.OVER_BUDGET and step.reason in explanation
         lines += [*([f"  {day}"] if day != before else []), step_line(step, agents.get(step.run_id), brief=brief)]
-    if occurrence.error not in ("", *(step.reason for step in occurrence.steps if step.cause == "not_now")):
-        error = display.without_command(occurrence.error) if occurrence.progress.effects else occurrence.error
+    if occurrence.error not in ("", *(step.reason for step in occurrence.steps if step.cause == EndCause.DEFERRED)):
+        error = sentences.without_command(occurrence.error) if occurrence.progress.effects else occurrence.error
         lines.append(f"{label('error')}{error}")
     if occurrence.result:
         lines.append(f"{label('result')}{display.content(occurrence.result)}")
@@ -237,8 +239,8 @@ def occurrence_lines(occurrence: job_pb2.Occurrence, zone: str, explanation: str
     return lines
 
 
-# An occurrence that was skipped or missed for a reason with one of these prefixes may only have lacked a worker.
-NO_WORKER_REASONS = ("overlap", "starting_deadline")
+# An occurrence that was skipped or missed for one of these reasons may only have lacked a worker.
+NO_WORKER_REASONS = (*OVERLAPPED, Why.STARTING_DEADLINE)
 STEPS = {
     "created": "created", "assigned": "attempt {attempt} assigned to {who}", "checkpointed": "checkpoint by {who}",
     "interrupted": "{who} was interrupted", "acknowledged": "{who} has stopped",
@@ -258,9 +260,9 @@ def step_line(
     known = ", ".join(filter(None, ids))
     about = f" ({known})" if known else ""
     why = f": {step.cause}" if step.cause and step.what != "created" else ""
-    why += "; its work may still be running" if step.cause.endswith("no acknowledgement") else ""
+    why += "; its work may still be running" if reasons.parse(step.cause).unacknowledged else ""
     by = f", by {display.author(step.identity, step.actor)}" if step.actor else ""
-    reason = f": {display.without_command(step.reason)}" if step.reason and not brief else ""
+    reason = f": {sentences.without_command(step.reason)}" if step.reason and not brief else ""
     return f"  {display.wall(step.wall_ms)[DATE_LENGTH + 1 :]}  {text}{about}{why}{by}{reason}"
 
 
@@ -298,7 +300,8 @@ def advice_lines(response: job_pb2.ExplainOccurrenceResponse, flags: str, *, has
             ):
                 lines += ["  The job has never reported a cost. If it has none, set its option `free`."]
         elif needs_repair(occurrence, response.occurrences):
-            if occurrence.reason.endswith("over_cap") and (job.spec.max_cost_micros or job.spec.max_tokens):
+            reason = reasons.parse(occurrence.reason)
+            if Why.OVER_CAP in (reason.why, reason.detail) and (job.spec.max_cost_micros or job.spec.max_tokens):
                 lines += [f"{do}The job's cap is {format_cap(job.spec)}, over all attempts."]
                 lines += ["  Raise its max_cost_micros or max_tokens before a retry."]
             lines += repair_lines(occurrence, job, flags)
@@ -320,12 +323,14 @@ def lacks_definer(job: job_pb2.Job) -> bool:
 def lacks_worker(response: job_pb2.ExplainOccurrenceResponse) -> bool:
     """Return whether an occurrence is waiting, or did not run, while the job has no workers."""
     waiting = (job_pb2.OCCURRENCE_STATE_PENDING, job_pb2.OCCURRENCE_STATE_RETRYING)
-    affected = (each.state in waiting or each.reason.startswith(NO_WORKER_REASONS) for each in response.occurrences)
+    affected = (
+        each.state in waiting or reasons.parse(each.reason).why in NO_WORKER_REASONS for each in response.occurrences
+    )
     return bool(response.job.name) and not response.job.workers and any(affected)
 
 
 def waits_for_budget(occurrence: job_pb2.Occurrence) -> bool:
-    return bool(occurrence.steps) and occurrence.steps[-1].what == "over_budget"
+    return bool(occurrence.steps) and occurrence.steps[-1].what == Why.OVER_BUDGET
 
 
 def unfinished_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:

@@ -28,7 +28,7 @@ from sidecar.cli.terminal.patterns import JobOrPattern, Selection
 from sidecar.cli.terminal.stubs import job_pb2
 from sidecar.cli.terminal.target import Target, read_file
 from sidecar.files import times
-from sidecar.text import display
+from sidecar.text import display, sentences
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -137,7 +137,7 @@ async def wait_for_outcome(
         waits = "" if occurrence.run_id else why
         # Print a notice only if more than the digits changed. The explanation contains a countdown, which would
         # otherwise cause a notice on every poll.
-        now = state + re.sub(r"\d+", "", waits.partition("; ")[0])
+        now = state + re.sub(r"\d+", "", sentences.clauses(waits)[0])
         if now != message:
             target.print_notice(f"  {state}" + (f": {waits}" if waits else ""))
             message = now
@@ -330,7 +330,7 @@ def print_occurrences(target: Target, found: list[job_pb2.Occurrence], jobs: Sel
     rows = (
         (display.qualified_name(each, each.job, everywhere=not jobs.tenant), format_due_range(each),
          display.enum(each, "origin"), format_outcome(each), each.attempt or "-",
-         format_utc(each.ended_wall_ms) if each.ended_wall_ms else "-", display.without_command(each.error) or "-")
+         format_utc(each.ended_wall_ms) if each.ended_wall_ms else "-", sentences.without_command(each.error) or "-")
         for each in found
     )  # fmt: skip
     headings = ("job", "due (UTC)", "origin", "outcome", "attempts", "ended", "error")

@@ -19,8 +19,6 @@ from sidecar.cli.terminal.target import Target
 if TYPE_CHECKING:
     import grpc.aio
 
-RETRY_LEVEL = 3
-
 
 @calling
 async def retry(
@@ -109,15 +107,17 @@ async def retry(
 
 async def require_retries(target: Target, channel: grpc.aio.Channel) -> None:
     """Raise CliError if the sidecar or the cluster is too old for retries."""
+    from sidecar.core.kernel.levels import RELEASES, Feature
+
     status = await calls.send(target, cluster_pb2.GetStatusRequest(), channel)
     # A node that is not ready may not know the cluster's feature level yet, so skip the check. The next call then
     # reports why the node is not ready.
-    if status.ready and status.feature_level.level < RETRY_LEVEL:
-        level = status.feature_level.level or 1
+    if status.ready and status.feature_level.level < Feature.ACCEPTED_WORK:
+        level, release = status.feature_level.level or 1, RELEASES[Feature.ACCEPTED_WORK]
         raise CliError(
-            f"a retry needs feature level {RETRY_LEVEL}, and the cluster is at level {level}",
+            f"a retry needs feature level {Feature.ACCEPTED_WORK}, and the cluster is at level {level}",
             reason="NOT_UPGRADED",
-            todo="finish the upgrade to 0.3.0. To see what you can do until then:\ntenure explain JOB",
+            todo=f"finish the upgrade to {release}. To see what you can do until then:\ntenure explain JOB",
         )
 
 

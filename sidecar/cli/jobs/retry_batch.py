@@ -17,7 +17,7 @@ from sidecar.cli.terminal.options import Form
 from sidecar.cli.terminal.stubs import job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
-from sidecar.text import display
+from sidecar.text import display, sentences
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -173,7 +173,7 @@ def _preview_lines(target: Target, items: Sequence[Item]) -> list[str]:
 
 def _cause(occurrence: job_pb2.Occurrence) -> str:
     state = "held" if occurrence.held else display.enum(occurrence, "state")
-    error = display.without_command(occurrence.error).partition("\n")[0]
+    error = sentences.without_command(occurrence.error).partition("\n")[0]
     text = f"{state}: {error or occurrence.reason}" if error or occurrence.reason else state
     return text if len(text) <= CAUSE_CHARS_MAX else f"{text[:CAUSE_CHARS_MAX].rpartition(' ')[0]} …"
 

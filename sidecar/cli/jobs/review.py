@@ -5,8 +5,10 @@ from __future__ import annotations
 from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal.job_helpers import label
 from sidecar.cli.terminal.stubs import job_pb2, switch_pb2
+from sidecar.core.jobs import reasons
+from sidecar.core.jobs.reasons import Why
 from sidecar.files import times
-from sidecar.text import display
+from sidecar.text import display, sentences
 
 REPEAT_WARNING = (
     "The handler starts again from the beginning. Stored steps and completed effects are not repeated, but anything "
@@ -20,23 +22,23 @@ RESTORED_MEANING = (
 # The reason codes with which an occurrence can stop and wait for an operator to continue it. Each code maps to two
 # texts: why the operator is needed, and what to suggest for --reason.
 _CONTINUABLE = {
-    "effects_settled: at most once": (
+    reasons.SETTLED_AT_MOST_ONCE: (
         "Its effects are settled. An at_most_once job never starts again automatically.",
         "its effects are settled",
     ),
-    "effects_settled: killed": (
+    reasons.SETTLED_KILLED: (
         "Its effects were settled while a kill switch was active. The switch must be cleared first.",
         "its effects are settled and the job is resumed",
     ),
-    "at most once: deferred": (
+    reasons.DEFERRED_AT_MOST_ONCE: (
         "Its handler deferred it without nothing_done=True, so it may have done part of its work.",
         "checked that it is safe to continue",
     ),
-    "at most once: stopped": (
+    reasons.STOPPED_AT_MOST_ONCE: (
         "Its agent shut down during the run, so it may have done part of its work.",
         "checked that it is safe to continue",
     ),
-    "key_format": (
+    Why.KEY_FORMAT: (
         "Only older clients serve the job, and they could repeat its effects. Upgrade an agent first.",
         "an upgraded agent serves the job",
     ),
@@ -117,7 +119,7 @@ def doubt_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
             continue
         lines += ["", f"{label('in doubt')}{what}, started {display.wall(entry.started_wall_ms)}"]
         lines.append(
-            f"  {display.one_line(display.without_command(entry.error)) or 'Its agent was lost while it ran.'}"
+            f"  {display.one_line(sentences.without_command(entry.error)) or 'Its agent was lost while it ran.'}"
         )
         lines += settle_lines(occurrence.tenant, entry.key, entry.record_attempt, flags)
     if unlisted := occurrence.progress.effects_in_doubt - len(list_doubts(occurrence)):
@@ -129,13 +131,13 @@ def outcome_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) 
     """Return what happens to the occurrence next, with a complete command for each choice that an operator has."""
     if occurrence.state != job_pb2.OCCURRENCE_STATE_UNKNOWN:
         return []
-    if occurrence.reason.startswith("effect_in_doubt"):
+    if reasons.parse(occurrence.reason).why is Why.IN_DOUBT:
         return [f"{label('then')}{_after_settling(occurrence, job)}"]
     heading = label("then" if occurrence.progress.effects_in_doubt else "do")
     start = f"tenure job resolve {_select(occurrence)} --attempt {occurrence.attempt}"
     why, reason = _CONTINUABLE.get(occurrence.reason, ("", "checked that it is safe to continue"))
     ends = ["  To give it up:", f"{start} --as failed --reason 'not continued'{flags}"]
-    if not why and (occurrence.attempt or occurrence.restored or occurrence.reason == "record_unknown"):
+    if not why and (occurrence.attempt or occurrence.restored or occurrence.reason == Why.RECORD_UNKNOWN):
         why = "Find out what the run did, then choose one command."
         ends = ["  If it finished its work:", f"{start} --as succeeded --reason 'checked: it finished'{flags}", *ends]
     if not job.name:
@@ -154,8 +156,7 @@ def supports_retry(occurrence: job_pb2.Occurrence) -> bool:
 
     The retry may have to wait until no effect is in doubt and no kill switch is active.
     """
-    obstacle = occurrence.why_no_retry
-    return occurrence.can_retry or " is killed by switch " in obstacle or "has effects in doubt" in obstacle
+    return occurrence.can_retry or sentences.is_temporary_obstacle(occurrence.why_no_retry)
 
 
 def retry_lines(
@@ -197,7 +198,7 @@ def backfill_command(occurrence: job_pb2.Occurrence, flags: str) -> str:
 
 def _after_settling(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> str:
     start = "When every effect is settled, the occurrence"
-    if occurrence.reason.endswith("cancelled"):
+    if occurrence.reason == reasons.IN_DOUBT_CANCELLED:
         return f"{start} ends as cancelled."
     if is_at_most_once(job):
         return f"{start} stays held, because the job is at_most_once. The command then prints how to continue it."

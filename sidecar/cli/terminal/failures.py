@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sidecar.files.errors import FileError
-from sidecar.text import display
+from sidecar.text import display, sentences
 from sidecar.text.durations import rounded_duration
 
 if TYPE_CHECKING:
@@ -202,8 +202,8 @@ def explain_call(error: Exception) -> Failure | None:
     # Replace gRPC's wording for a timeout with a message that names the option to change.
     if "Deadline Exceeded" in message:
         message = "the request timed out; --timeout allows more time"
-    if message.startswith(f"{field} is "):
-        message = cli_name(field) + add_units(field, message.removeprefix(field))
+    if rest := sentences.after_field(message, field):
+        message = cli_name(field) + add_units(field, rest)
     return Failure(
         message.replace(" or connect(address)", " or --address"), choose_exit_status(error), reason=error.reason,
         todo=suggest_next_step(error), retry_delay_ms=round(error.retry_delay * 1000), facts=error.facts,

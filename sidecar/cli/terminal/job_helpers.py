@@ -49,7 +49,7 @@ def parse_time(text: str, zone: str, what: str) -> int:
     except UnknownZoneError as error:
         raise CliError(f"--zone: {error}", reason="USAGE", status=USAGE) from error
     except ValueError as error:
-        problem = str(error).partition("; write ")[0]
+        problem = times.problem_of(error)
         todo = "write 2026-03-29T09:00:00+02:00, '2h ago' or now; or 'yesterday 09:00' in the job's time zone"
         raise CliError(f"{what}: {problem}", reason="USAGE", status=USAGE, todo=todo) from error
 
@@ -93,9 +93,13 @@ def format_relative(ms: int, now_ms: int) -> str:
 
 def format_outcome(occurrence: job_pb2.Occurrence) -> str:
     """Format an occurrence's state and reason, such as ``skipped (overlap)``."""
+    from sidecar.core.jobs.reasons import split_not_done
+
     state = display.enum(occurrence, "state")
+    why, not_done = split_not_done(occurrence.reason)
+    why += f"{display.pluralize(not_done, 'effect')} not done" if not_done else ""
     count = f"{occurrence.count} times " if occurrence.count > 1 else ""
-    reason = f" ({display.reason(occurrence.reason)})" if occurrence.reason else ""
+    reason = f" ({why})" if why else ""
     held = ", HELD for review" if occurrence.held else ""
     return f"{count}{state}{reason}{held}"
 

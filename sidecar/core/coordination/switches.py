@@ -97,11 +97,6 @@ class Switch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def scope(self) -> str:
         return "job" if self.job else "tenant" if self.tenant else "fleet"
 
-    @property
-    def why(self) -> str:
-        """The reason recorded on an occurrence that this switch suppressed."""
-        return f"{WORDS[self.mode]} {self.switch}"
-
 
 FLEET = ("", "")
 

@@ -24,18 +24,18 @@ from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.notifications.blocked_jobs import BlockedJobs
 from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.interfaces import StartChecks
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import OVER_CAP, Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import WaitCause, Waiting, Why
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NO_ALLOWANCE, UNCAPPED, Allowance, Cost
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
-
-OVER_BUDGET = "over_budget"
 
 
 class Gates(Part, StartChecks):
@@ -59,7 +59,7 @@ class Gates(Part, StartChecks):
         """Return the budget allowance for the run, or None if the occurrence must wait or has ended."""
         if (unit := run_caps.exhausted_unit(job.spec, row)) is not None:
             error = run_caps.describe_exhaustion(unit, job.spec, row)
-            self._occurrences.end(row, OccurrenceState.FAILED, OVER_CAP, error=error)
+            self._occurrences.end(row, OccurrenceState.FAILED, Why.OVER_CAP, error=error)
             return None
         if self._approvals.review(row, job):
             return None
@@ -87,15 +87,15 @@ class Gates(Part, StartChecks):
             self._blocked_jobs.on_budget_blocked(job, row, shortage)
         if policy is WhenSpent.SKIP and not self._occurrences.is_accepted(row):
             self._budgets.count_skipped(shortage.budget.key)
-            self._occurrences.end(row, OccurrenceState.SKIPPED, f"{OVER_BUDGET}: {shortage.text}")
+            self._occurrences.end(row, OccurrenceState.SKIPPED, reasons.write(Why.OVER_BUDGET, shortage.text))
         elif policy is WhenSpent.ASK:
             self._approvals.ask_to_exceed(row, job, wait, shortage.text)
         else:
             by_ms = self._start_by_ms(row, job)
             if wait.spent and shortage.can_ever_fit:
                 by_ms = max(by_ms, self._cluster_ms(shortage.ends_wall_ms) + job.spec.starting_deadline_ms)
-            if row.steps[-1].what != OVER_BUDGET:
-                row = self._occurrences.with_timeline_entry(row, OVER_BUDGET, reason=shortage.text)
+            if row.steps[-1].what != Why.OVER_BUDGET:
+                row = self._occurrences.with_timeline_entry(row, Why.OVER_BUDGET.value, reason=shortage.text)
             self._occurrences.set_aside(row, wait, by_ms)
 
     def _start_by_ms(self, row: Occurrence, job: Job) -> int:
@@ -106,14 +106,16 @@ class Gates(Part, StartChecks):
     def _cluster_ms(self, wall_ms: int) -> int:
         return self._context.now_ms + wall_ms - self._context.stamp.wall_ms
 
-    def waits_for(self, tenant: str, wait: Wait) -> str:
+    def waits_for(self, tenant: str, wait: Wait) -> Waiting:
         if wait.question is not None:
-            return f"approval {wait.question.approval}: {wait.question.text}"
+            return Waiting(WaitCause.APPROVAL, wait.question.text, wait.question.approval)
         assert wait.budget is not None, "it waits for nothing"
         shortage = self._budgets.shortage(tenant, [wait.budget], wait.need)
         if shortage is not None:
-            return f"budget: {shortage.text}"
-        return "budget" if wait.budget in self._budgets.table else f"budget: there is no budget {wait.budget[1]}"
+            return Waiting(WaitCause.BUDGET, shortage.text)
+        return Waiting(
+            WaitCause.BUDGET, "" if wait.budget in self._budgets.table else f"there is no budget {wait.budget[1]}"
+        )
 
     # ---- resuming occurrences that wait for a budget -----------------------------------------------------------------
 

@@ -16,18 +16,12 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import ProgressKey
 from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import OccurrenceResolution, ResolveOccurrence
 from sidecar.core.jobs.jobs import Jobs, job_not_found
-from sidecar.core.jobs.occurrence_rows import (
-    IN_DOUBT,
-    IN_DOUBT_CANCELLED,
-    SETTLED,
-    Occurrence,
-    OccurrenceState,
-    append_to_timeline,
-    is_canary,
-)
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, append_to_timeline, is_canary
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
@@ -54,9 +48,8 @@ class Holds(Part):
         retry = command.resolution is OccurrenceResolution.RETRY
         state = OccurrenceState.RETRYING if retry else OccurrenceState[command.resolution.name]
         row = replace(row, result=command.result, error=command.error)
-        return Done(
-            revision=self._leave_unknown(row, state, f"resolved by {command.actor}", command.actor, command.reason)
-        )
+        ended_for = reasons.write(Why.RESOLVED, subject=command.actor)
+        return Done(revision=self._leave_unknown(row, state, ended_for, command.actor, command.reason))
 
     def _leave_unknown(self, row: Occurrence, state: OccurrenceState, ended_for: str, actor: str, reason: str) -> int:
         """Give an occurrence whose outcome is unknown another attempt (RETRYING), or an outcome."""
@@ -67,7 +60,7 @@ class Holds(Part):
         self._jobs.count(key, OccurrenceState.UNKNOWN.name.lower(), -1)
         if state is OccurrenceState.RETRYING:
             canary = is_canary(self._jobs.table[key].spec, *key, row.due_ms)
-            ready_ms = max(self._context.now_ms, row.ready_ms if row.reason == IN_DOUBT else 0)
+            ready_ms = max(self._context.now_ms, row.ready_ms if row.reason == Why.IN_DOUBT else 0)
             again = replace(row, state=state, canary=canary, reason="", ready_ms=ready_ms)
             self._occurrences.queue(replace(again, ended_ms=0, ended_wall_ms=0, expires_ms=0))
         else:
@@ -79,15 +72,15 @@ class Holds(Part):
     def on_doubts_settled(self, occurrence: ProgressKey, actor: str, reason: str) -> None:
         """Continue an occurrence once none of its effects is in doubt any more, unless an operator must decide."""
         for row in self._occurrences.sharing_progress(occurrence):
-            if not row.held or row.reason not in (IN_DOUBT, IN_DOUBT_CANCELLED):
+            if not row.held or reasons.parse(row.reason).why is not Why.IN_DOUBT:
                 continue
             job, switch = self._jobs.table.get((row.tenant, row.job)), self._switches.effective(row.tenant, row.job)
             if row.cancelled_for or job is None:
-                self._leave_unknown(row, OccurrenceState.CANCELLED, row.cancelled_for or "job_deleted", actor, reason)
+                self._leave_unknown(row, OccurrenceState.CANCELLED, row.cancelled_for or Why.JOB_DELETED, actor, reason)
             elif job.spec.delivery is Delivery.AT_MOST_ONCE:
-                self._occurrences.put(replace(row, reason=f"{SETTLED}: at most once"))
+                self._occurrences.put(replace(row, reason=reasons.SETTLED_AT_MOST_ONCE))
             elif switch is not None and switch.mode is SwitchMode.KILL:
-                self._occurrences.put(replace(row, reason=f"{SETTLED}: killed"))
+                self._occurrences.put(replace(row, reason=reasons.SETTLED_KILLED))
             else:
                 why = f"the last doubt was settled ({reason})"
                 self._leave_unknown(replace(row, result=b"", error=""), OccurrenceState.RETRYING, "", actor, why)
@@ -98,7 +91,7 @@ class Holds(Part):
         These occurrences no longer continue automatically when their effects are resolved.
         """
         for key in self._occurrences.held_keys():
-            if self._occurrences.table[key].reason == IN_DOUBT:
+            if self._occurrences.table[key].reason == Why.IN_DOUBT:
                 self._occurrences.put(replace(self._occurrences.table[key], reason=reason))
 
     def _check_resolution(self, row: Occurrence, command: ResolveOccurrence) -> Rejected | None:

@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey
+from sidecar.core.jobs.reasons import Waiting
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.context import Context
@@ -33,7 +34,7 @@ class StartChecks(ABC):
         """Return what the new run may spend. Return None if the occurrence was set aside or has ended instead."""
 
     @abstractmethod
-    def waits_for(self, tenant: str, wait: Wait) -> str:
+    def waits_for(self, tenant: str, wait: Wait) -> Waiting:
         """Return why an occurrence is set aside."""
 
     @abstractmethod

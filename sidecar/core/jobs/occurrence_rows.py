@@ -13,6 +13,8 @@ from typing import Annotated, Protocol
 import msgspec
 
 from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.jobs import reasons
+from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import JobSpec, Retry
 from sidecar.core.jobs.waits import ApprovalRequest, Wait
 from sidecar.core.kernel.costs import NOTHING, Cost
@@ -21,18 +23,9 @@ from sidecar.core.kernel.ordering import Key
 
 TIMELINE_MAX, TIMELINE_HEAD_KEPT = 64, 8
 TIMELINE_TEXT_MAX = 1_024
-NOT_KEPT = "result_not_kept"
-NOT_DONE = "effects_not_done"
 # The maximum number of characters of the job's name in an idempotency key. The name only makes the key readable.
 KEY_NAME_MAX = 40
 _LETTERS_OR_DASHES = bytes(code if chr(code).isalnum() else ord("-") for code in range(256))
-NOT_NOW = "not_now"
-OVER_CAP = "over_cap"
-# Values of ``Occurrence.reason`` for held occurrences.
-IN_DOUBT = "effect_in_doubt"
-IN_DOUBT_CANCELLED = f"{IN_DOUBT}: cancelled"
-SETTLED = "effects_settled"
-KEY_FORMAT = "key_format"
 
 
 @unique
@@ -105,7 +98,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     ready_ms: int
     start_by_ms: int
     priority: int = 0
-    reason: str = ""
+    reason: str = ""  # see reasons.py
     attempt: int = 0
     run: str = ""  # id of the current run, if any
     checkpoint: bytes = b""
@@ -226,7 +219,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def is_deferred(self) -> bool:
         """True if the occurrence is waiting after a deferral. ``reason`` then names the agent that deferred it."""
-        return self.state is OccurrenceState.RETRYING and self.reason.startswith(NOT_NOW)
+        return self.state is OccurrenceState.RETRYING and reasons.parse(self.reason).why is Why.DEFERRED
 
 
 OccurrenceKey = tuple[str, str, int, int]

@@ -24,9 +24,9 @@ from msgspec.structs import replace
 from sidecar.core.coordination.records import ProgressKey, Records
 from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import (
-    NOT_KEPT,
     UNFINISHED,
     WAITING,
     Occurrence,
@@ -34,6 +34,7 @@ from sidecar.core.jobs.occurrence_rows import (
     OccurrenceState,
     progress_key,
 )
+from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.agenda import Rank
@@ -464,7 +465,13 @@ class OccurrenceTable(Part, ABC):
                 self.put(replace(row, result=b"", payload=None, checkpoint=b"", resumable=False))
                 self.trim_history((row.tenant, row.job))
                 continue
-            self.put(replace(row, result=b"", reason=row.reason or f"{NOT_KEPT}: it has made room for later ones"))
+            self.put(
+                replace(
+                    row,
+                    result=b"",
+                    reason=row.reason or reasons.write(Why.RESULT_NOT_KEPT, "it has made room for later ones"),
+                )
+            )
 
 
 def lane_of(row: Occurrence) -> Lane:

@@ -49,17 +49,12 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import RecordState
-from sidecar.core.coordination.switches import WORDS as SWITCHED
-from sidecar.core.coordination.switches import Switch, Switches, switched_off
-from sidecar.core.jobs import deferrals, protection
+from sidecar.core.coordination.switches import WORDS, Switch, Switches, switched_off
+from sidecar.core.jobs import deferrals, protection, reasons
 from sidecar.core.jobs.commands import BackfillJob, NameCluster, SettleDue, TriggerJob
 from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.jobs import Job, job_not_found, revision_mismatch
 from sidecar.core.jobs.occurrence_rows import (
-    IN_DOUBT,
-    IN_DOUBT_CANCELLED,
-    KEY_FORMAT,
-    NOT_NOW,
     UNFINISHED,
     WAITING,
     ClusterName,
@@ -81,6 +76,7 @@ from sidecar.core.jobs.occurrence_table import (
     OccurrenceTable,
     history_age_ms,
 )
+from sidecar.core.jobs.reasons import SWITCHED, Waiting, Why
 from sidecar.core.jobs.runs.commands import FailRun
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind
 from sidecar.core.jobs.waits import Wait
@@ -96,10 +92,9 @@ from sidecar.core.kernel.snapshot import Saved, Value
 
 # How long to keep an occurrence that ended after its job was deleted.
 ORPHAN_AGE_MS = 30 * 86_400_000
-NO_ROOM = "no_room"
 # An occurrence that ends for one of these reasons does not make its job late. The reasons are: a switch stopped it, the
 # job is in shadow mode, or its idempotency record was already completed.
-NOT_EXPECTED = (*SWITCHED.values(), "shadow", "record_completed")
+NOT_EXPECTED = (*SWITCHED, Why.SHADOW, Why.RECORD_COMPLETED)
 # An occurrence that overlaps with the previous run waits for that run to report its end. It waits at most one second,
 # and at most a tenth of the job's period.
 REPORT_WAIT_MAX_MS, REPORT_WAIT_DIVISOR = 1_000, 10
@@ -116,7 +111,7 @@ class OccurrenceCallbacks(Protocol):
     """The calls that ``Occurrences`` makes to parts that are constructed after it. See wiring.py."""
 
     @abstractmethod
-    def interrupt_run(self, run: str, cause: str) -> None:
+    def interrupt_run(self, run: str, cause: Why) -> None:
         """Ask the run with this id to stop."""
 
     @abstractmethod
@@ -127,7 +122,7 @@ class OccurrenceCallbacks(Protocol):
         """
 
     @abstractmethod
-    def waits_for(self, row: Occurrence) -> str:
+    def waits_for(self, row: Occurrence) -> Waiting | None:
         """Return the reason why a ready occurrence cannot start."""
 
 
@@ -279,7 +274,7 @@ class Occurrences(OccurrenceTable):
         """
         scheduled = origin in (Origin.SCHEDULE, Origin.CATCH_UP)
         if scheduled and not self._evict_for(job.tenant) and not self._may_exceed_capacity(job, due_ms):
-            self._miss(job, due_ms, due_ms, 1, NO_ROOM)
+            self._miss(job, due_ms, due_ms, 1, reasons.write(Why.TABLE_FULL))
             return
         row = self._new_row(job, due_ms, sequence, origin, payload, actor, reason)
         if not scheduled and (by := self._context.by) is not None and self._context.has(Feature.AUTHORS):
@@ -294,7 +289,7 @@ class Occurrences(OccurrenceTable):
             row = replace(row, parked=self.is_switched_off(row))
         elif switch is not None:
             self._switches.count_suppressed(switch.switch, 1)
-            self.end(row, OccurrenceState.SKIPPED, switch.why)
+            self.end(row, OccurrenceState.SKIPPED, _stopped_by(switch))
             return
         why = self._why_overlap_skips(job, row)
         if why and self._may_await_report(job, origin):
@@ -402,9 +397,9 @@ class Occurrences(OccurrenceTable):
         if not unfinished or waits or row.one_shot:
             return ""
         if spec.overlap is Overlap.SKIP or (spec.overlap is Overlap.ALLOW and unfinished >= spec.concurrent_max):
-            return "overlap"
+            return Why.OVERLAP
         buffer = {Overlap.BUFFER_ONE: 1, Overlap.BUFFER_ALL: spec.buffer_max}.get(spec.overlap)
-        return "overlap_buffer_full" if buffer is not None and unfinished > buffer else ""
+        return Why.OVERLAP_BUFFER_FULL if buffer is not None and unfinished > buffer else ""
 
     def _may_await_report(self, job: Job, origin: Origin) -> bool:
         """Return whether a new occurrence should briefly wait instead of being skipped for overlap.
@@ -450,9 +445,9 @@ class Occurrences(OccurrenceTable):
     def _cancel_others(self, job: Job) -> None:
         for row in self.unfinished((job.tenant, job.name)):
             if row.state is OccurrenceState.RUNNING:
-                self._callbacks.interrupt_run(row.run, "overlap")
+                self._callbacks.interrupt_run(row.run, Why.OVERLAP)
             elif not self.is_accepted(row):
-                self.end(row, OccurrenceState.CANCELLED, "overlap")
+                self.end(row, OccurrenceState.CANCELLED, Why.OVERLAP)
 
     def _miss(self, job: Job, first_due_ms: int, last_due_ms: int, count: int, reason: str) -> None:
         """Record consecutive missed due times as one row.
@@ -461,10 +456,10 @@ class Occurrences(OccurrenceTable):
         """
         if (job.tenant, job.name, last_due_ms, 0) in self.table:
             return
-        if count == 1 and reason != NO_ROOM and self._hold_missed_one_shot(job, last_due_ms, reason):
+        if count == 1 and reason != Why.TABLE_FULL and self._hold_missed_one_shot(job, last_due_ms, reason):
             return
         total = count
-        before = self._last_without_room(job) if reason == NO_ROOM else None
+        before = self._last_missed_while_full(job) if reason == Why.TABLE_FULL else None
         if before is not None and before.due_ms < first_due_ms:
             self._remove(before)
             first_due_ms, total = before.first_due_ms, before.count + count
@@ -504,13 +499,13 @@ class Occurrences(OccurrenceTable):
         self.end(row, OccurrenceState.UNKNOWN, reason, held=True)
         return True
 
-    def _last_without_room(self, job: Job) -> Occurrence | None:
+    def _last_missed_while_full(self, job: Job) -> Occurrence | None:
         index = self.by_job.get((job.tenant, job.name))
         if index is None or not index.history:
             return None
         _, due_ms, sequence = index.history[-1]
         row = self.table[(job.tenant, job.name, due_ms, sequence)]
-        return row if row.state is OccurrenceState.MISSED and row.reason == NO_ROOM else None
+        return row if row.state is OccurrenceState.MISSED and row.reason == Why.TABLE_FULL else None
 
     # ---- state transitions -------------------------------------------------------------------------------------------
 
@@ -535,11 +530,19 @@ class Occurrences(OccurrenceTable):
             held = held or self._may_have_doubts(row)
         elif row.attempt and self._records.doubts(progress_key(row)):
             cancelled = state is OccurrenceState.CANCELLED
-            row = replace(row, cancelled_for=reason if cancelled else "")
-            state, reason, held = OccurrenceState.UNKNOWN, IN_DOUBT_CANCELLED if cancelled else IN_DOUBT, True
-        elif state is OccurrenceState.MISSED and reason.startswith("starting_deadline") and self.is_accepted(row):
+            row = replace(row, cancelled_for=str(reason) if cancelled else "")
+            state, reason, held = (
+                OccurrenceState.UNKNOWN,
+                reasons.IN_DOUBT_CANCELLED if cancelled else Why.IN_DOUBT,
+                True,
+            )
+        elif (
+            state is OccurrenceState.MISSED
+            and reasons.parse(reason).why is Why.STARTING_DEADLINE
+            and self.is_accepted(row)
+        ):
             state, held = OccurrenceState.UNKNOWN, True
-        cause = state.name.lower()
+        cause, reason = state.name.lower(), str(reason)
         step = self.new_timeline_entry("ended", row.attempt, run=run, session=session, cause=cause, reason=reason)
         row = replace(row, result=result, error=error, held=held, steps=append_to_timeline(row.steps, step))
         ended = self.put_ended(row, state, reason)
@@ -564,9 +567,9 @@ class Occurrences(OccurrenceTable):
         """Update the count of consecutive failures, if the job has ``pause_after_failures``."""
         key = (row.tenant, row.job)
         job = self._jobs.table.get(key)
-        if job is None or not job.spec.pause_after_failures or row.reason in (IN_DOUBT, IN_DOUBT_CANCELLED):
+        if job is None or not job.spec.pause_after_failures or reasons.parse(row.reason).why is Why.IN_DOUBT:
             return
-        if row.held and not row.attempt and row.reason != "record_unknown":
+        if row.held and not row.attempt and row.reason != Why.RECORD_UNKNOWN:
             return  # The occurrence was held for review before its first attempt, so the job's code has not failed.
         in_a_row = job.failed_in_row
         if row.state is OccurrenceState.SUCCEEDED:
@@ -590,7 +593,7 @@ class Occurrences(OccurrenceTable):
         ended = replace(
             row,
             state=state,
-            reason=reason,
+            reason=str(reason),
             run="",
             checkpoint=row.checkpoint if unknown or resumable else b"",
             payload=row.payload if unknown or resumable else None,
@@ -607,7 +610,8 @@ class Occurrences(OccurrenceTable):
         )
         self.put(ended)
         self._jobs.count(key, state.name.lower(), 1)
-        if state is OccurrenceState.SUCCEEDED or reason.split(" ")[0] in NOT_EXPECTED:
+        parsed = reasons.parse(reason)
+        if state is OccurrenceState.SUCCEEDED or (parsed.why in NOT_EXPECTED and not parsed.unacknowledged):
             self._jobs.mark_met(key, row.due_ms)
         return ended
 
@@ -615,7 +619,7 @@ class Occurrences(OccurrenceTable):
         """Schedule the next attempt in ``wait_ms``. If a kill switch covers the job, cancel the occurrence instead."""
         switch = self._switches.effective(row.tenant, row.job)
         if switch is not None and switch.mode is SwitchMode.KILL:
-            self.end(row, OccurrenceState.CANCELLED, switch.why, error=error)
+            self.end(row, OccurrenceState.CANCELLED, _stopped_by(switch), error=error)
             return
         step = self.new_timeline_entry("retrying", row.attempt, reason=f"after {wait_ms} ms" if wait_ms else "")
         self.put(
@@ -646,13 +650,14 @@ class Occurrences(OccurrenceTable):
             # so that it still applies when the occurrence continues.
             if self._records.doubts(progress_key(row)):
                 row = replace(row, ready_ms=self._context.now_ms + wait_ms)
-            self.end(row, OccurrenceState.MISSED, f"starting_deadline: not now, said {by}", error=error)
+            reason = reasons.write(Why.STARTING_DEADLINE, f"not now, said {by}")
+            self.end(row, OccurrenceState.MISSED, reason, error=error)
             return
         # Add jitter, so that occurrences that were deferred together do not all return together.
         span_ms = min(wait_ms, NOT_NOW_SPREAD_MAX_MS) * job.spec.retry.jitter_percent // 100
         parts = (row.tenant, row.job, row.due_ms, row.sequence, row.attempt)
-        wait_ms += spread(min(span_ms, (left_ms - wait_ms) // 2), NOT_NOW, *parts)
-        row = replace(row, reason=f"{NOT_NOW}: {by}", start_by_ms=self._context.now_ms + left_ms)
+        wait_ms += spread(min(span_ms, (left_ms - wait_ms) // 2), "not_now", *parts)
+        row = replace(row, reason=reasons.write(Why.DEFERRED, by), start_by_ms=self._context.now_ms + left_ms)
         self.retry(row, wait_ms, error=error)
 
     def set_aside(self, row: Occurrence, wait: Wait, start_by_ms: int) -> None:
@@ -678,18 +683,16 @@ class Occurrences(OccurrenceTable):
 
     def _on_start_deadline(self, key: OccurrenceKey) -> None:
         """Handle an occurrence whose ``start_by_ms`` has passed. The outcome depends on what it was waiting for."""
-        if self.table[key].question is not None:
-            start_checks(self._context).on_review_timeout(self.table[key])
-            return
-        if self.table[key].needs_newer_client:
-            self.end(self.table[key], OccurrenceState.UNKNOWN, KEY_FORMAT, held=True)
-            return
-        if self.table[key].awaits_report:
-            self.end(self.table[key], OccurrenceState.SKIPPED, "overlap")
-            return
-        waited_for = self._callbacks.waits_for(self.table[key])
-        reason = f"starting_deadline: {waited_for}" if waited_for else "starting_deadline"
-        self.end(self.table[key], OccurrenceState.MISSED, reason)
+        row = self.table[key]
+        if row.question is not None:
+            start_checks(self._context).on_review_timeout(row)
+        elif row.needs_newer_client:
+            self.end(row, OccurrenceState.UNKNOWN, Why.KEY_FORMAT, held=True)
+        elif row.awaits_report:
+            self.end(row, OccurrenceState.SKIPPED, Why.OVERLAP)
+        else:
+            waited_for = str(self._callbacks.waits_for(row) or "")
+            self.end(row, OccurrenceState.MISSED, reasons.write(Why.STARTING_DEADLINE, waited_for))
 
     # ---- changes of jobs and switches --------------------------------------------------------------------------------
 
@@ -727,9 +730,9 @@ class Occurrences(OccurrenceTable):
         """Interrupt the runs and cancel the waiting occurrences of a job that is being deleted."""
         for row in self.unfinished((job.tenant, job.name)):
             if row.state is OccurrenceState.RUNNING:
-                self._callbacks.interrupt_run(row.run, "job_deleted")
+                self._callbacks.interrupt_run(row.run, Why.JOB_DELETED)
             else:
-                self.end(row, OccurrenceState.CANCELLED, "job_deleted")
+                self.end(row, OccurrenceState.CANCELLED, Why.JOB_DELETED)
 
     def _on_removed(self, key: OccurrenceKey) -> None:
         for listener in self._listeners:
@@ -754,10 +757,10 @@ class Occurrences(OccurrenceTable):
             if row.state is OccurrenceState.PENDING and not kill and self.is_accepted(row):
                 self.put(replace(row, parked=True, despite_pause=False))
             elif row.state is OccurrenceState.PENDING:
-                self.end(row, OccurrenceState.SKIPPED, switch.why)
+                self.end(row, OccurrenceState.SKIPPED, _stopped_by(switch))
                 skipped += 1
             elif row.state is OccurrenceState.RETRYING and kill:
-                self.end(row, OccurrenceState.CANCELLED, switch.why)
+                self.end(row, OccurrenceState.CANCELLED, _stopped_by(switch))
                 cancelled += 1
         self._switches.count_suppressed(switch.switch, skipped)
         if kill and self._context.has(Feature.ACCEPTED_WORK):
@@ -817,6 +820,11 @@ class Occurrences(OccurrenceTable):
             session=facts.get("session", ""),
             run=facts.get("run", ""),
         )
+
+
+def _stopped_by(switch: Switch) -> str:
+    """Return the reason of an occurrence that a switch has ended."""
+    return reasons.write(WORDS[switch.mode], subject=switch.switch)
 
 
 def _switch_at(ended: Iterable[Switch], job: Job, due_ms: int) -> Switch | None:

@@ -31,8 +31,6 @@ from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done
 from sidecar.core.kernel.snapshot import Saved, Value
 
-# The reason that is recorded for each occurrence whose outcome is not in the backup.
-RESTORED = "restored"
 # After a restore, counters jump to the time in microseconds, but to no more than this value. The clock reaches it in
 # the year 2112.
 _NUMBER_MAX = 1 << 52

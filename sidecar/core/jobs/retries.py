@@ -18,11 +18,13 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import RetryOccurrence
 from sidecar.core.jobs.holds import occurrence_not_found
 from sidecar.core.jobs.jobs import Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState, Origin, is_canary, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Delivery
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
@@ -144,7 +146,7 @@ def _has_inputs(row: Occurrence) -> bool:
 def _needs_operator(row: Occurrence, command: RetryOccurrence) -> bool:
     if command.repeat_at_most_once or command.nothing_since_backup:
         return True
-    decided = row.reason == "not_approved" or row.reason.startswith("resolved by")
+    decided = reasons.parse(row.reason).why in (Why.NOT_APPROVED, Why.RESOLVED)
     return decided or row.state not in (OccurrenceState.FAILED, OccurrenceState.MISSED)
 
 

@@ -10,14 +10,16 @@ from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
+from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
 from sidecar.core.wiring import CLUSTER_ACTOR
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.translate.job_views import Views
-from sidecar.services.translate.reasons import why
+from sidecar.services.translate.reasons import describe
 
 # An occurrence that has waited longer than this is late.
 LATE_MS = 60_000
@@ -160,17 +162,19 @@ class HealthCheck:
             return JobHealth(job, unserved, JobCause.JOB_CAUSE_NO_WORKER, waiting, since_ms, selector)
         if waiting is None or waiting.question is not None:  # the overview lists pending approvals separately
             return None
-        what, ready_for_ms = self._machine.waits_for(waiting), self._views.now_ms() - waiting.ready_ms
+        cause, _, subject = self._machine.waits_for(waiting) or Waiting(WaitCause.FREE_SLOT)
+        ready_for_ms = self._views.now_ms() - waiting.ready_ms
         # For a retried, backfilled or deferred occurrence, measure the wait from when it became ready to run. Its due
         # time may be long past, so measuring from the due time would wrongly report the job as late.
         requeued = waiting.is_deferred or waiting.retries > 0 or waiting.origin is Origin.BACKFILL
         waits_ms = ready_for_ms if requeued else self._views.wall_ms() - waiting.due_ms
         is_late = waits_ms > LATE_MS + job.spec.jitter_ms
-        if what == "free slot" and (is_late or ready_for_ms > job.spec.starting_deadline_ms // 2):
+        if cause is WaitCause.FREE_SLOT and (is_late or ready_for_ms > job.spec.starting_deadline_ms // 2):
             return JobHealth(job, _LATE, JobCause.JOB_CAUSE_NO_FREE_SLOT, waiting, waiting.due_ms)
         if not is_late:
             return None
-        return JobHealth(job, _LATE, JobCause.JOB_CAUSE_WAITING, waiting, waiting.due_ms, why(what).word)
+        detail = reasons.write(cause, subject=subject)
+        return JobHealth(job, _LATE, JobCause.JOB_CAUSE_WAITING, waiting, waiting.due_ms, detail)
 
     def _list_finished(self, job: Job) -> Iterator[Occurrence]:
         """Yield a job's recent finished occurrences, newest first, except for skipped and cancelled occurrences."""
@@ -199,5 +203,5 @@ def _describe_failure(job: Job, last: Occurrence, since_ms: int, triggers: tuple
 
 def _describe_reason(row: Occurrence) -> str:
     """Describe why an occurrence ended, without the details that differ from job to job."""
-    reason = why(row.reason)
-    return reason._replace(detail=reason.detail.partition(":")[0]).text
+    reason = reasons.parse(row.reason)
+    return describe(reason._replace(detail=reasons.parse(reason.detail).head))

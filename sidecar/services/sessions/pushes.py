@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING
 
 from tenure.v1 import session_pb2
 
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.services.translate.budget_views import run_share
-from sidecar.services.translate.reasons import why
 
 if TYPE_CHECKING:
     from sidecar.core.coordination.leases import Lease
@@ -110,7 +110,7 @@ class Notifications:
 
 def _needs_notification(event: Event) -> bool:
     if event.kind is Kind.RUN_ENDED:
-        return why(event.reason).unacknowledged
+        return reasons.parse(event.reason).unacknowledged
     if event.kind is Kind.LEASE_GRANTED:
         return event.cause == "transfer" and not event.waiter  # a waiting acquire call reports its own grant
     return event.kind in LOSSES and event.cause not in _OWN

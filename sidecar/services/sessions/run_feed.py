@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING
 from tenure.v1 import job_pb2, session_pb2
 
 from sidecar.core.commands import DeliverRun
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.services.sessions.pushes import build_run_interrupted, build_share_changed
 from sidecar.services.translate.job_views import Views
-from sidecar.services.translate.reasons import why
 
 if TYPE_CHECKING:
     from sidecar.core.machine import Machine
@@ -101,7 +101,7 @@ class RunFeed:
         elif event.kind is Kind.RUN_SHARE_CHANGED:
             if (row := self._machine.run(event.run)) is not None:
                 self._queue_share(row)
-        elif why(event.reason).unacknowledged:
+        elif reasons.parse(event.reason).unacknowledged:
             self._waiting.append((_LOST, event.run, event.cause))
         else:
             self._known.pop(event.run, None)

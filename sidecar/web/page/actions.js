@@ -5,6 +5,7 @@ import { button, choice, confirmAction, field, showNotice } from './dialog.js'
 import { differences } from './differences.js'
 import { author, h, pluralize } from './dom.js'
 import { doubtCount } from './progress.js'
+import { isContinuable, needsNewerClient } from './reasons.js'
 import { retry } from './retry.js'
 import { duration, renderTime } from './time.js'
 
@@ -139,8 +140,6 @@ export async function rollBack(job, revision, reload) {
 
 const RESOLUTIONS = { SUCCEEDED: 'Finished: mark it as succeeded', RETRY: 'Not finished: continue it', FAILED: 'Not finished: mark it as failed' }
 const AT_MOST_ONCE = 'Warning: this job is at_most_once. Its handler starts again from the beginning. Stored steps and completed effects are not repeated, but anything else that it has already done happens twice.'
-// Occurrences with these reasons are known to be unfinished.
-export const isContinuable = row => row.state === 'OCCURRENCE_STATE_UNKNOWN' && /^(effects_settled|at most once: (deferred|stopped)|key_format)/.test(row.reason ?? '')
 
 // Open the dialog that settles the given occurrence or, by default, the job's oldest held occurrence.
 export async function settle(job, reload, one) {
@@ -163,7 +162,7 @@ export async function settle(job, reload, one) {
       if (resolution !== 'RETRY') return [about, 'This cannot be undone.', row.canRetry && 'To continue the occurrence instead, cancel and use Retry.']
       const { spec } = (await call('JobService.GetJob', { tenant: job.tenant, name: job.name })).job
       return [about, 'The occurrence continues with the same keys as soon as an agent is free.',
-        row.reason === 'key_format' && 'Upgrade an agent first: older clients could repeat its effects.',
+        needsNewerClient(row) && 'Upgrade an agent first: older clients could repeat its effects.',
         spec.delivery === 'DELIVERY_AT_MOST_ONCE' && h('b', { class: 'warning' }, AT_MOST_ONCE)]
     },
     perform: async (by, { resolution }) => {

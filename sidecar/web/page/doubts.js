@@ -3,7 +3,8 @@
 import { call, canAct } from './api.js'
 import { button, confirmAction, field } from './dialog.js'
 import { h, pluralize, section, state } from './dom.js'
-import { describe, doubtCount, isInDoubt, withoutCommand } from './progress.js'
+import { describe, doubtCount, isInDoubt } from './progress.js'
+import { withoutCommand } from './reasons.js'
 import { renderTime } from './time.js'
 
 // Each listed occurrence costs one API call per refresh, so the list is capped.

@@ -1,6 +1,6 @@
 // The job view: the job's occurrences and their outcomes, its active runs, and its revisions with diffs.
 
-import { backfill, interrupt, isContinuable, jobActions, rollBack, settle, trigger } from './actions.js'
+import { backfill, interrupt, jobActions, rollBack, settle, trigger } from './actions.js'
 import { cost } from './amounts.js'
 import { call, canAct } from './api.js'
 import { approvals } from './approvals.js'
@@ -9,7 +9,8 @@ import { button } from './dialog.js'
 import { differences } from './differences.js'
 import { author, condition, h, link, outcome, pluralize, recent, section, state } from './dom.js'
 import { doubts, explainOccurrence, loadDoubts } from './doubts.js'
-import { describeReason, renderProgress, totals, withoutCommand } from './progress.js'
+import { renderProgress, totals } from './progress.js'
+import { describeReason, isContinuable, withoutCommand } from './reasons.js'
 import { retry } from './retry.js'
 import { duration, now, renderTime, renderTimes } from './time.js'
 

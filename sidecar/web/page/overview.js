@@ -8,6 +8,7 @@ import { isSpent } from './budgets.js'
 import { cluster, teams } from './cluster.js'
 import { button } from './dialog.js'
 import { author, condition, h, jobLink, link, pluralize, recent, section, state, table } from './dom.js'
+import { isOutage } from './reasons.js'
 import { now as clock, renderTime, renderTimes } from './time.js'
 import { timeline } from './timeline.js'
 
@@ -119,7 +120,7 @@ function changes(now) {
     return { wallMs, mark: TIMELINE_CALLS.includes(method), text: `${of} ${CHANGE_VERBS[method]}`, line: [h('b', null, author(identity, actor)), ` ${CHANGE_VERBS[method] ?? method} `, linked, more, detail && ` (${detail})`, reason && [': ', h('q', null, reason)]] }
   })
   // Lost nodes are recognised by the wording of their event, which comes from sidecar/duties/vitals.py.
-  const happened = (now.notes ?? []).map(({ wallMs, text }) => ({ wallMs, mark: /unreachable|cut off/.test(text), text, line: text }))
+  const happened = (now.notes ?? []).map(({ wallMs, text }) => ({ wallMs, mark: isOutage(text), text, line: text }))
   return [...made, ...happened].sort((one, other) => other.wallMs - one.wallMs)
 }
 

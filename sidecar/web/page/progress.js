@@ -1,6 +1,7 @@
 // Lists the steps and effects of an occurrence, with their state and duration.
 
 import { h, pluralize, state, table, word } from './dom.js'
+import { withoutCommand } from './reasons.js'
 import { duration } from './time.js'
 
 // A list with more than LISTED_MAX entries is summarised by name. Only its latest entries and those in doubt are shown.
@@ -12,11 +13,6 @@ const kindOf = entry => word(entry.kind, 'PROGRESS_KIND_')
 export const isInDoubt = entry => stateOf(entry) === 'in doubt'
 export const doubtCount = occurrence => Number(occurrence.progress?.effectsInDoubt ?? 0)
 export const describe = entry => `${entry.name || entry.key}${entry.detail ? ` (${entry.detail})` : ''}`
-
-// Strip the suggested command from a client's error about an effect in doubt, because it may be truncated or outdated.
-export const withoutCommand = text => text?.replace(/( is in doubt.*?) If it happened, run `.*/s, '$1').replace(/tenure dedup resolve.*/s, '…')
-
-export const describeReason = reason => reason?.replace(/effects_not_done: (\d+)$/, (_, count) => `${pluralize(Number(count), 'effect')} not done`)
 
 export function totals(progress) {
   const doubts = Number(progress.effectsInDoubt ?? 0)

@@ -4,6 +4,7 @@ import { ApiError, call } from './api.js'
 import { checkbox, confirmAction, showNotice } from './dialog.js'
 import { h, pluralize } from './dom.js'
 import { explainOccurrence } from './doubts.js'
+import { needsNewerClient } from './reasons.js'
 import { renderTime } from './time.js'
 
 // Browsers open at most six connections to one host, and the periodic refresh needs one of them.
@@ -40,7 +41,7 @@ export async function retry(job, about, reload) {
       return [h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${SAME_WORK}`),
         repeats && warning(`this job is at_most_once. ${AT_MOST_ONCE}`),
         row.restored && warning(`this cluster was restored from a backup, and the occurrence may have run since. ${values.nothingSince ? NOTHING_SINCE : RESTORED}`),
-        row.reason === 'key_format' && 'Upgrade an agent first: older clients could repeat its effects.',
+        needsNewerClient(row) && 'Upgrade an agent first: older clients could repeat its effects.',
         now.switchId ? `It stays queued until switch ${now.switchId} ends.` : !now.workers && 'No agent serves this job. The occurrence will wait for one.']
     },
     perform: async (by, values) => {

@@ -32,7 +32,7 @@ def test_an_overrun_blocks_only_its_tenant_until_it_is_corrected(own):
     world.do(c.CompleteRun(**holder, spent=usd(9)))
     world.next_hour()
     assert world.start() is None
-    assert "$0 left of $100 after this tenant's overrun of $4,990" in world.machine.waits_for(world.row)
+    assert "$0 left of $100 after this tenant's overrun of $4,990" in str(world.machine.waits_for(world.row))
     world.correct(run, 5)
     assert (world.account("").overruns, left(world)) == ((), [86, 86, 86])
     assert world.start(trigger=False)

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from sidecar.core import commands as c
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
+from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.results import BeginOutcome, Reason
 from tests.core.job_world import WHO, World
@@ -236,11 +237,11 @@ def test_a_forgotten_hold_lets_the_occurrence_continue():
 def test_an_older_client_leaves_a_path_held():
     world = abandoned_path()
     world.join()
-    assert world.machine.waits_for(world.row) == "key_format"
+    assert world.machine.waits_for(world.row) == Waiting(WaitCause.NEWER_CLIENT)
     world.wait(60_000)
     assert world.outcome == (State.UNKNOWN, "key_format", True)
     world.retry()
-    assert (world.row.attempt, world.machine.waits_for(world.row)) == (1, "key_format")
+    assert (world.row.attempt, world.machine.waits_for(world.row)) == (1, Waiting(WaitCause.NEWER_CLIENT))
     world.join(follows_paths=True)
     assert world.row.state is State.RUNNING and not world.row.needs_paths
 
@@ -282,7 +283,9 @@ def test_a_backfill_inherits_the_path():
     world.leave()
     world.join()
     world.do(backfill)
-    assert world.machine.waits_for(world.machine.occurrences_at("t", "j", due_ms)[-1]) == "key_format"
+    assert world.machine.waits_for(world.machine.occurrences_at("t", "j", due_ms)[-1]) == Waiting(
+        WaitCause.NEWER_CLIENT
+    )
 
 
 def test_an_older_client_continues_without_decorated_effects():

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from sidecar.core import commands as c
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
+from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.jobs.restored import Restored
 from sidecar.core.jobs.specification import Delivery, HolderLoss, Retry
 from sidecar.core.kernel import results
@@ -53,7 +54,7 @@ def test_a_settled_occurrence_still_waits_for_its_deferral():
     world.fail(not_now=True, retry_after_ms=60_000)
     assert world.outcome == HELD
     world.settle("ann")
-    assert world.machine.waits_for(world.row) == "time"
+    assert world.machine.waits_for(world.row) == Waiting(WaitCause.TIME)
     world.wait(60_000)
     assert world.row.state is State.RUNNING
 
@@ -208,7 +209,7 @@ def test_an_old_client_never_continues_an_occurrence_with_plain_keys(new_client_
     world.trigger()
     world.join(plain_keys=False)
     world.leave()
-    assert world.machine.waits_for(world.row) == "key_format"
+    assert world.machine.waits_for(world.row) == Waiting(WaitCause.NEWER_CLIENT)
     if new_client_returns:
         session = world.join()
         assert (world.holder["session"], world.row.slash_keys) == (session, False)

@@ -12,7 +12,7 @@ from tenure.v1 import job_pb2, session_pb2
 from sidecar.core import commands
 from sidecar.core.commands import RequestKey
 from sidecar.core.jobs.occurrence_rows import Origin
-from sidecar.core.jobs.runs.ends import NO_ACKNOWLEDGEMENT
+from sidecar.core.jobs.reasons import NO_ACKNOWLEDGEMENT
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.costs import AllowanceChange
 from sidecar.core.kernel.events import Event, Kind

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from sidecar.core.jobs.reasons import ParsedReason, Why, add_not_done, parse, split_not_done, write
 from sidecar.scheduling import misfires
-from sidecar.services.translate.reasons import WORDS, Why, why
+from sidecar.services.translate.reasons import WORDS, metric_label
 
 GOLDEN = Path(__file__).resolve().parents[2] / "core" / "testdata"
 ENDED = re.compile(r"\* (?:RUN|OCCURRENCE)_(?:ENDED|MISSED) .*?\breason=(.+?)(?= [a-z_]+=|$)", re.MULTILINE)
@@ -17,7 +18,7 @@ ENDED = re.compile(r"\* (?:RUN|OCCURRENCE)_(?:ENDED|MISSED) .*?\breason=(.+?)(?=
 def test_every_reason_of_the_golden_scenarios_is_declared() -> None:
     found = {reason for path in GOLDEN.glob("*.txt") for reason in ENDED.findall(path.read_text())}
     assert len(found) > 20
-    assert not {reason for reason in found if why(reason).word not in WORDS}
+    assert not {reason for reason in found if parse(reason).why not in WORDS}
     for reason in (misfires.MISFIRE_SKIP, misfires.MISFIRE_LATEST, misfires.OVER_CATCH_UP_MAX, misfires.OUT_OF_WINDOW):
         assert reason in WORDS
 
@@ -25,17 +26,34 @@ def test_every_reason_of_the_golden_scenarios_is_declared() -> None:
 @pytest.mark.parametrize(
     ("reason", "parts", "label"),
     [
-        ("", Why(""), ""),
-        ("overlap", Why("overlap"), "overlap"),
-        ("paused k12", Why("paused", "k12"), "paused"),
-        ("attempts used up", Why("attempts used up"), "attempts_used_up"),
-        ("starting_deadline: no worker", Why("starting_deadline", "", "no worker"), "starting_deadline"),
-        ("after_interrupt:killed", Why("after_interrupt", "", "killed"), "after_interrupt"),
-        ("killed: no acknowledgement", Why("killed", "", "no acknowledgement"), "killed"),
-        ("of a newer version", Why("of a newer version"), "other"),
+        ("", (None, ""), ""),
+        ("overlap", (Why.OVERLAP, "overlap"), "overlap"),
+        ("paused k12", (Why.PAUSED, "paused k12", "", "k12"), "paused"),
+        ("attempts used up", (Why.ATTEMPTS_USED, "attempts used up"), "attempts_used_up"),
+        (
+            "starting_deadline: no worker",
+            (Why.STARTING_DEADLINE, "starting_deadline", "no worker"),
+            "starting_deadline",
+        ),
+        ("after_interrupt:killed", (Why.AFTER_INTERRUPT, "after_interrupt", "killed"), "after_interrupt"),
+        ("killed: no acknowledgement", (Why.KILLED, "killed", "no acknowledgement"), "killed"),
+        ("resolved by ann", (Why.RESOLVED, "resolved by ann"), "other"),
+        ("of a newer version", (None, "of a newer version"), "other"),
     ],
 )
-def test_a_reason_is_taken_apart(reason: str, parts: Why, label: str) -> None:
-    assert why(reason) == parts
-    assert why(reason).label == label
-    assert why(reason).unacknowledged is reason.endswith("no acknowledgement")
+def test_a_reason_is_taken_apart(reason: str, parts: tuple, label: str) -> None:
+    assert parse(reason) == ParsedReason(*parts)
+    assert metric_label(reason) == label
+    assert parse(reason).unacknowledged is reason.endswith("no acknowledgement")
+
+
+@pytest.mark.parametrize("why", Why)
+def test_written_reason_parses_to_its_keyword(why: Why) -> None:
+    assert type(write(why)) is str
+    assert parse(write(why, "a: detail"))[:3] == (why, why.value, "a: detail")
+
+
+@pytest.mark.parametrize(("stored", "before"), [("", ""), ("after_interrupt:killed", "after_interrupt:killed; ")])
+def test_count_of_undone_effects_is_recovered(stored: str, before: str) -> None:
+    assert split_not_done(add_not_done(stored, 2)) == (before, 2)
+    assert split_not_done(add_not_done(stored, 0)) == (stored, 0)

@@ -93,7 +93,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     job_age_ms: Annotated[int, Since(Feature.TENANT_ISOLATION)] = 0  # for a deletion, how long the job had existed
 
     @property
-    def _partition(self) -> Partition:
+    def partition(self) -> Partition:
         return self.tenant, self.section if self.role <= Role.AGENT else Section.PEOPLE
 
 
@@ -189,14 +189,14 @@ class Audit(Part):
             self._evict((largest, section))
         self.table[row.number] = row
         self._count(row)
-        partition = row._partition
+        partition = row.partition
         limit = capacity_of(partition[1])
         while self._used[partition] > limit and len(self._partitions[partition]) > 1:
             self._evict(partition)
 
     def _count(self, row: AuditEntry) -> None:
-        self._partitions.setdefault(row._partition, deque()).append(row.number)
-        self._resize(row._partition, len(row.objects))
+        self._partitions.setdefault(row.partition, deque()).append(row.number)
+        self._resize(row.partition, len(row.objects))
 
     def _evict(self, partition: Partition) -> None:
         numbers = self._partitions[partition]

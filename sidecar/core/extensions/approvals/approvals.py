@@ -28,10 +28,12 @@ from msgspec.structs import replace
 from sidecar.core.extensions.approvals.commands import AddApprovalLink, DecideApproval, TrustApprovalTarget
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.extensions.notifications.webhooks import Notifier
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.approval_policies import DEFAULT_POLICY, notify_of, policy_for_change
 from sidecar.core.jobs.jobs import Job, Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import Approval, Decision, Mode, Required
 from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Wait
 from sidecar.core.kernel.context import Context
@@ -170,11 +172,11 @@ class Approvals(Part):
         if decision is Decision.APPROVE:
             self._approve(row, self._jobs.table[(row.tenant, row.job)])
         elif actor:
-            self._occurrences.end(row, OccurrenceState.SKIPPED, f"rejected: by {actor}")
+            self._occurrences.end(row, OccurrenceState.SKIPPED, reasons.write(Why.REJECTED, f"by {actor}"))
         elif row.approval_request()[1].cause is ApprovalCause.BUDGET and self._occurrences.is_accepted(row):
-            self._occurrences.end(row, OccurrenceState.UNKNOWN, "not_approved", held=True)
+            self._occurrences.end(row, OccurrenceState.UNKNOWN, Why.NOT_APPROVED, held=True)
         else:
-            self._occurrences.end(row, OccurrenceState.MISSED, "not_approved")
+            self._occurrences.end(row, OccurrenceState.MISSED, Why.NOT_APPROVED)
 
     def _approve(self, row: Occurrence, job: Job) -> None:
         wait, question = row.approval_request()

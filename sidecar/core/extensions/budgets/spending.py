@@ -28,6 +28,7 @@ from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import EndCause
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
@@ -103,7 +104,7 @@ class Spending(JobListener):
 
     def _charge_ended(self, key: OccurrenceKey, share: Allowance, run: str, end: RunEnd) -> None:
         """Charge a run that its worker has ended. ``end.spent`` is None if there was no report."""
-        job, spent, succeeded = key[:2], end.spent, end.cause == "succeeded"
+        job, spent, succeeded = key[:2], end.spent, end.cause is EndCause.SUCCEEDED
         if spent is None and succeeded and not share.spent and self._occurrences.table[key].reports_costs:
             self._corrections.record(run, key, Charge(share.budgets))
             return

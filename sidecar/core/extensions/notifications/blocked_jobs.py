@@ -21,12 +21,14 @@ from sidecar.core.coordination.switches import Switches
 from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.extensions.notifications.webhooks import Notifier
+from sidecar.core.jobs import reasons
 from sidecar.core.jobs.approval_policies import notify_of
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
-from sidecar.core.jobs.occurrence_rows import KEY_FORMAT, Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause
 from sidecar.core.jobs.runs.assignment import needed_limits
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.kernel.agenda import Rank
@@ -117,7 +119,7 @@ class BlockedJobs(JobListener):
         if row.attempt:
             check_ms = self._context.now_ms + LONG_WAIT_MS if index.unfinished else 0
             watch = replace(watch, check_ms=check_ms, dropped=False)
-        elif row.reason.startswith(OVERLAP):
+        elif reasons.parse(row.reason).why in OVERLAPPED:
             watch = replace(watch, dropped=watch.dropped or not index.running)
         elif not index.unfinished:
             watch = replace(watch, check_ms=0, dropped=False)
@@ -145,15 +147,16 @@ class BlockedJobs(JobListener):
         row = self._occurrences.table[(*key, *min(index.unfinished))]
         if index.running or watch.causes or self._is_meant_to_wait(row):
             return
-        job, waits_for = self._jobs.table[key], self._starts.waits_for(row)
-        cause, _, detail = waits_for.partition(" ")
-        if cause.rstrip(":") in (BUDGET, LIMIT):
-            self._hold(job, cause.rstrip(":"), detail, row)
-        elif cause == KEY_FORMAT:
+        job, waiting = self._jobs.table[key], self._starts.waits_for(row)
+        if waiting and waiting.cause is WaitCause.BUDGET:
+            self._hold(job, BUDGET, waiting.detail, row)
+        elif waiting and waiting.cause is WaitCause.LIMIT:
+            self._hold(job, LIMIT, f"{waiting.subject}: {waiting.detail}", row)
+        elif waiting and waiting.cause is WaitCause.NEWER_CLIENT:
             too_old = RELEASES[(Feature.RECORDED_PATHS if row.needs_paths else Feature.UNIQUE_KEYS) - 1]
-            self._hold(job, KEY_FORMAT, f"the next attempt needs a client newer than {too_old}", row)
+            self._hold(job, waiting.cause.value, f"the next attempt needs a client newer than {too_old}", row)
         elif watch.dropped:
-            why = waits_for or ("it is deferred" if row.is_deferred else "it has not got a worker")
+            why = waiting or ("it is deferred" if row.is_deferred else "it has not got a worker")
             self._hold(job, OVERLAP, f"occurrences are dropped while another one only waits ({why})", row)
 
     def _is_meant_to_wait(self, row: Occurrence) -> bool:
@@ -177,7 +180,7 @@ class BlockedJobs(JobListener):
         watch = self._watch_of(job)
         if cause not in watch.causes and self._is_watched(job):
             self._put(replace(watch, causes=(*watch.causes, cause)))
-            self._hooks.on_held(job, f"{cause}: {detail}" if detail else cause, row)
+            self._hooks.on_held(job, reasons.write(cause, detail), row)
 
     def _put(self, watch: WatchedJob) -> None:
         key = (watch.tenant, watch.job)

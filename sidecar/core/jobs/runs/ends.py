@@ -28,30 +28,21 @@ Rules
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec.structs import replace
 
 from sidecar.core.coordination.records import Records, RecordState
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.switches import Switch
-from sidecar.core.jobs import deferrals
+from sidecar.core.jobs import deferrals, reasons
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
-from sidecar.core.jobs.occurrence_rows import (
-    IN_DOUBT,
-    NOT_DONE,
-    NOT_KEPT,
-    NOT_NOW,
-    OVER_CAP,
-    SETTLED,
-    TIMELINE_TEXT_MAX,
-    Occurrence,
-    OccurrenceState,
-    backoff_ms,
-    progress_key,
-)
+from sidecar.core.jobs.occurrence_rows import TIMELINE_TEXT_MAX, Occurrence, OccurrenceState, backoff_ms, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import EndCause, Why
 from sidecar.core.jobs.runs.commands import AcknowledgeInterrupt, CompleteRun, DelaySource, FailRun, InterruptRun
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.runs.table import Runs, run_not_found
@@ -68,7 +59,6 @@ from sidecar.core.kernel.results import Done, Reason, Rejected, RunFailed
 
 # How many characters of an attempt's error go into the timeline. The row keeps the last error in full.
 TIMELINE_ERROR_MAX = 200
-NO_ACKNOWLEDGEMENT = "no acknowledgement"
 # How many consecutive attempts may lose their worker. This stops an occurrence that crashes every worker it runs on.
 DISTURBED_MAX = 10
 # The most attempts of one occurrence that may lose their worker, consecutive or not. ``DISTURBED_MAX`` alone is not
@@ -113,27 +103,19 @@ class RunEnds(JobListener):
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
-        self._runs.end(run, RunEnd("succeeded", True, command.spent, command.in_doubt))
+        self._runs.end(run, RunEnd(EndCause.SUCCEEDED, True, command.spent, command.in_doubt))
         if self._stop_for_doubts(run):
             return Done(revision=self._context.revision)
-        reason = f"after_interrupt:{run.interrupt_cause}" if run.interrupt_cause else ""
+        reason = reasons.write(Why.AFTER_INTERRUPT, run.interrupt_cause) if run.interrupt_cause else ""
         result, not_kept = command.result, command.not_kept
         growth = len(result) - len(self._runs.occurrence_of(run).checkpoint)
         if len(result) > OUTCOME.high and self._occurrences.free_bytes_for(run.tenant, growth) is not None:
             result, not_kept = b"", f"it has {len(result)} bytes, and there is no room"
         if not_kept:
-            reason = f"{NOT_KEPT}: {not_kept}"
-        if not_done := self._count_not_done(run):
-            reason += f"{'; ' if reason else ''}{NOT_DONE}: {not_done}"
-        revision = self._occurrences.end(
-            self._runs.occurrence_of(run),
-            OccurrenceState.SUCCEEDED,
-            reason,
-            result=result,
-            run=run.run,
-            session=run.session,
-        )
-        return Done(revision=revision)
+            reason = reasons.write(Why.RESULT_NOT_KEPT, not_kept)
+        reason = reasons.add_not_done(reason, self._count_not_done(run))
+        row = self._runs.occurrence_of(run)
+        return Done(revision=self._end_occurrence(run, row, OccurrenceState.SUCCEEDED, reason, result=result))
 
     def _count_not_done(self, run: Run) -> int:
         effects = self._records.effects(progress_key(run)) if self._context.has(Feature.RECORDED_PATHS) else ()
@@ -163,22 +145,20 @@ class RunEnds(JobListener):
         if command.not_now and not row.despite_pause and not (begun_once and command.needed):
             self._postpone(run, job, command)
             return self._failure_result(run)
-        self._runs.end(run, RunEnd("failed", True, command.spent, command.in_doubt))
+        self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt))
         row = self._runs.occurrence_of(run)
         if command.worker_stopped:
             row = _count_disturbed(row)
         elif self._stop_for_doubts(run, command.error):
             return self._failure_result(run)
-        why_not = OVER_CAP if over_cap else self._why_no_retry(row, command)
+        why_not = Why.OVER_CAP if over_cap else self._why_no_retry(row, command)
         if why_not:
-            self._occurrences.end(
-                row, OccurrenceState.FAILED, why_not, error=command.error, run=run.run, session=run.session
-            )
+            self._end_occurrence(run, row, OccurrenceState.FAILED, why_not, error=command.error)
         else:
             wait_ms = _wait_after_disturbance(row, job) if command.worker_stopped else backoff_ms(job.spec.retry, row)
             wait_ms = max(wait_ms, min(command.retry_after_ms, RETRY_AFTER_MAX_MS))
-            cause = "stopped" if command.worker_stopped and self._context.has(Feature.STOPPED_RUNS) else "failed"
-            self._retry(row, run, cause, wait_ms, error=command.error)
+            stopped = command.worker_stopped and self._context.has(Feature.STOPPED_RUNS)
+            self._retry(row, run, EndCause.STOPPED if stopped else EndCause.FAILED, wait_ms, error=command.error)
         return self._failure_result(run)
 
     def _stop_for_doubts(self, run: Run, error: str = "") -> bool:
@@ -192,38 +172,32 @@ class RunEnds(JobListener):
             return False
         row = self._runs.occurrence_of(run)
         row = replace(row, doubted=row.doubted + 1)
-        cancelled = run.interrupt_cause not in ("", "timeout")
+        cancelled = run.interrupt_cause not in ("", Why.TIMEOUT)
         job = self._jobs.table.get((run.tenant, run.job))
         if cancelled or job is None:
             state, reason = OccurrenceState.CANCELLED, run.interrupt_cause
         elif in_doubt:
-            state, reason = OccurrenceState.UNKNOWN, IN_DOUBT
+            state, reason = OccurrenceState.UNKNOWN, Why.IN_DOUBT
         elif job.spec.delivery is Delivery.AT_MOST_ONCE:
-            state, reason = OccurrenceState.UNKNOWN, f"{SETTLED}: at most once"
+            state, reason = OccurrenceState.UNKNOWN, reasons.SETTLED_AT_MOST_ONCE
         else:
-            self._retry(row, run, SETTLED, 0, error=error)
+            self._retry(row, run, Why.SETTLED, 0, error=error)
             return True
         held = state is OccurrenceState.UNKNOWN
-        self._occurrences.end(row, state, reason, error=error, run=run.run, session=run.session, held=held)
+        self._end_occurrence(run, row, state, reason, error=error, held=held)
         return True
 
     def _end_at_most_once(self, run: Run, job: Job, command: FailRun) -> None:
         """End an at-most-once run that was deferred or stopped after it may have done part of its work."""
-        self._runs.end(run, RunEnd("failed", True, command.spent, command.in_doubt))
-        self._occurrences.end(
-            self._runs.occurrence_of(run),
-            OccurrenceState.UNKNOWN,
-            f"at most once: {'deferred' if command.not_now else 'stopped'}",
-            error=command.error,
-            run=run.run,
-            session=run.session,
-            held=_holds_unknown_outcome(job),
-        )
+        self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt))
+        row, held = self._runs.occurrence_of(run), _holds_unknown_outcome(job)
+        reason = reasons.DEFERRED_AT_MOST_ONCE if command.not_now else reasons.STOPPED_AT_MOST_ONCE
+        self._end_occurrence(run, row, OccurrenceState.UNKNOWN, reason, error=command.error, held=held)
         if command.not_now:
             self._hold_limit(run, command)
 
     def _postpone(self, run: Run, job: Job, command: FailRun) -> None:
-        self._runs.end(run, RunEnd(NOT_NOW, True, command.spent or NOTHING, command.in_doubt))
+        self._runs.end(run, RunEnd(EndCause.DEFERRED, True, command.spent or NOTHING, command.in_doubt))
         session = self._sessions.table[run.session]
         row = self._occurrences.with_timeline_entry(
             _count_deferral(self._runs.occurrence_of(run)),
@@ -232,7 +206,7 @@ class RunEnds(JobListener):
             session=run.session,
             agent=session.agent,
             host=session.host,
-            cause=NOT_NOW,
+            cause=EndCause.DEFERRED.value,
             reason=command.error[:TIMELINE_ERROR_MAX],
         )
         row = replace(row, needed=command.needed)
@@ -261,21 +235,21 @@ class RunEnds(JobListener):
         """Return the reason why a failed attempt is not retried, or "" if it is retried."""
         job = self._jobs.table.get((row.tenant, row.job))
         if not command.retryable:
-            return "not retryable"
+            return Why.NOT_RETRYABLE
         if job is None or not (job.spec.retry.on_failure or command.worker_stopped):
-            return "no retries of failures"
+            return Why.NO_RETRIES
         return self._why_no_attempt(row, job, begun=not (command.worker_stopped and command.nothing_done))
 
     def _why_no_attempt(self, row: Occurrence, job: Job, *, begun: bool = True) -> str:
         if job.spec.delivery is Delivery.AT_MOST_ONCE and begun:
-            return "at most once"
+            return Why.AT_MOST_ONCE
         if row.despite_pause:
-            return "triggered despite a pause"
+            return Why.DESPITE_PAUSE
         if row.disturbed_in_a_row >= DISTURBED_MAX or row.disturbed >= DISTURBED_TOTAL_MAX:
-            return "workers lost too often"
+            return Why.WORKERS_LOST
         if start_checks(self._context).is_over_cap(row, job):
-            return OVER_CAP
-        return "attempts used up" if row.attempts_counted >= job.spec.retry.attempts_max else ""
+            return Why.OVER_CAP
+        return Why.ATTEMPTS_USED if row.attempts_counted >= job.spec.retry.attempts_max else ""
 
     def acknowledge(self, command: AcknowledgeInterrupt) -> Done | Rejected:
         run = self._runs.held_by(command)
@@ -300,14 +274,14 @@ class RunEnds(JobListener):
         run = self._runs.table.get(command.run)
         if run is None or run.tenant != command.tenant:
             return run_not_found(command.run)
-        self.interrupt(run.run, "operator", actor=command.actor, reason=command.reason)
+        self.interrupt(run.run, Why.OPERATOR, actor=command.actor, reason=command.reason)
         return Done(revision=self._context.revision)
 
-    def interrupt(self, name: str, cause: str, *, actor: str = "", reason: str = "", switch: str = "") -> None:
+    def interrupt(self, name: str, why: Why, *, actor: str = "", reason: str = "", switch: str = "") -> None:
         run = self._runs.table[name]
         if run.interrupt_cause:
             return
-        context = self._context
+        context, cause = self._context, why.value
         job = self._jobs.table[(run.tenant, run.job)]
         interrupted = replace(
             run,
@@ -330,7 +304,7 @@ class RunEnds(JobListener):
 
     def kill(self, key: Key, switch: Switch) -> None:
         for run in self._runs.of_job(key):
-            self.interrupt(run.run, "killed", actor=switch.actor, reason=switch.reason, switch=switch.switch)
+            self.interrupt(run.run, Why.KILLED, actor=switch.actor, reason=switch.reason, switch=switch.switch)
 
     # ---- timeouts and lost holders -------------------------------------------------------------------------------
 
@@ -344,7 +318,7 @@ class RunEnds(JobListener):
         if run.interrupt_cause:
             self._end_interrupted(run, acknowledged=False)
         else:
-            self.interrupt(run.run, "timeout", reason=f"after {run.timeout_ms} ms")
+            self.interrupt(run.run, Why.TIMEOUT, reason=f"after {run.timeout_ms} ms")
 
     def ends_by(self, name: str, by_ms: int) -> int:
         run = self._runs.table[name]
@@ -361,40 +335,31 @@ class RunEnds(JobListener):
                 self._lose(run)
 
     def _lose(self, run: Run) -> None:
-        self._runs.end(run, RunEnd("lost", acknowledged=False))
+        self._runs.end(run, RunEnd(EndCause.LOST, acknowledged=False))
         row, job = self._runs.occurrence_of(run), self._jobs.table[(run.tenant, run.job)]
         if self._context.has(Feature.LOST_WORKERS):
             row = _count_disturbed(row)
         policy = job.spec.on_holder_loss
         if run.undelivered and row.disturbed_in_a_row < DISTURBED_MAX:
-            self._retry(row, run, "not delivered", 0)
+            self._retry(row, run, EndCause.NOT_DELIVERED, 0)
             return
-        if policy is HolderLoss.RETRY:
-            why_not = self._why_no_attempt(row, job)
-            if not why_not:
-                self._retry(row, run, "lost", _wait_after_disturbance(row, job))
-                return
-            reason = f"holder_lost: {why_not}"
-        else:
-            reason = "holder_lost"
-        self._occurrences.end(
-            row,
-            OccurrenceState.UNKNOWN,
-            reason,
-            run=run.run,
-            session=run.session,
-            held=policy is HolderLoss.HOLD_FOR_PERSON,
-        )
+        why_not = self._why_no_attempt(row, job) if policy is HolderLoss.RETRY else ""
+        if policy is HolderLoss.RETRY and not why_not:
+            self._retry(row, run, EndCause.LOST, _wait_after_disturbance(row, job))
+            return
+        reason, held = reasons.write(Why.HOLDER_LOST, why_not), policy is HolderLoss.HOLD_FOR_PERSON
+        self._end_occurrence(run, row, OccurrenceState.UNKNOWN, reason, held=held)
 
-    def forget_outcomes(self, reason: str) -> None:
+    def forget_outcomes(self) -> None:
         """End all runs after a restore from a backup, and hold the affected occurrences for review.
 
         This holds every started occurrence and all accepted work (such as triggers). The work may have continued after
         the backup was taken, so only an operator can determine its outcome.
         """
+        reason = reasons.write(Why.RESTORED)
         self._holds.hold_for_operator(reason)
         for run in list(self._runs.table.values()):
-            self._runs.end(replace(run, undelivered=False), RunEnd("lost", acknowledged=False), reason)
+            self._runs.end(replace(run, undelivered=False), RunEnd(EndCause.LOST, acknowledged=False), reason)
         for key in self._occurrences.jobs_with_unfinished("", ""):
             for row in self._occurrences.unfinished(key):
                 if row.state is not OccurrenceState.PENDING or self._occurrences.is_accepted(row):
@@ -408,11 +373,10 @@ class RunEnds(JobListener):
         Without an acknowledgement, the work may still be running.
         """
         cause = run.interrupt_cause
-        timeout = cause == "timeout"
-        reason = "" if acknowledged else f"{cause}: {NO_ACKNOWLEDGEMENT}"
-        self._runs.end(
-            run, RunEnd("timeout" if timeout else "interrupted", acknowledged, spent, in_doubt), reason or cause
-        )
+        timeout = cause == Why.TIMEOUT
+        reason = cause if acknowledged else reasons.write(cause, reasons.NO_ACKNOWLEDGEMENT)
+        end = RunEnd(EndCause.TIMEOUT if timeout else EndCause.INTERRUPTED, acknowledged, spent, in_doubt)
+        self._runs.end(run, end, reason)
         if acknowledged and self._stop_for_doubts(run, error):
             return
         row = self._runs.occurrence_of(run)
@@ -420,29 +384,25 @@ class RunEnds(JobListener):
         overtaken = timeout and self._occurrences.is_overtaken(row)
         may_retry = timeout and job is not None and job.spec.retry.on_timeout and not self._why_no_attempt(row, job)
         if may_retry and job is not None and not overtaken:
-            self._retry(row, run, reason or cause, backoff_ms(job.spec.retry, row), error=error)
+            self._retry(row, run, reason, backoff_ms(job.spec.retry, row), error=error)
             return
         if may_retry and acknowledged:
-            reason = f"{cause}: the next due time has come"
+            reason = reasons.write(cause, "the next due time has come")
         state = OccurrenceState.FAILED if timeout else OccurrenceState.CANCELLED
-        self._occurrences.end(
-            row,
-            state if acknowledged else OccurrenceState.UNKNOWN,
-            reason or cause,
-            error=error,
-            run=run.run,
-            session=run.session,
-            held=not acknowledged
-            and job is not None
-            and _holds_unknown_outcome(job)
-            and self._context.has(Feature.LOST_WORKERS),
-        )
+        held = False
+        if not acknowledged:
+            state = OccurrenceState.UNKNOWN
+            held = job is not None and _holds_unknown_outcome(job) and self._context.has(Feature.LOST_WORKERS)
+        self._end_occurrence(run, row, state, reason, error=error, held=held)
 
     def _retry(self, row: Occurrence, run: Run, cause: str, wait_ms: int, *, error: str = "") -> None:
         updated = self._occurrences.with_timeline_entry(
-            row, "run_ended", run=run.run, session=run.session, cause=cause, reason=error[:TIMELINE_ERROR_MAX]
+            row, "run_ended", run=run.run, session=run.session, cause=str(cause), reason=error[:TIMELINE_ERROR_MAX]
         )
         self._occurrences.retry(updated, wait_ms, error=error)
+
+    def _end_occurrence(self, run: Run, row: Occurrence, state: OccurrenceState, reason: str, **outcome: Any) -> int:
+        return self._occurrences.end(row, state, reason, run=run.run, session=run.session, **outcome)
 
 
 def _agent_name(session: Session) -> str:
@@ -451,7 +411,7 @@ def _agent_name(session: Session) -> str:
 
 def _timed_out_before_start(run: Run, command: FailRun) -> bool:
     """Return whether the run timed out before its holder could start it."""
-    return run.interrupt_cause == "timeout" and command.worker_stopped and command.nothing_done
+    return run.interrupt_cause == Why.TIMEOUT and command.worker_stopped and command.nothing_done
 
 
 def _count_disturbed(row: Occurrence) -> Occurrence:

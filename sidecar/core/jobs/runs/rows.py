@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from sidecar.core.jobs.occurrence_rows import Origin
+from sidecar.core.jobs.reasons import EndCause
 from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, AllowanceChange, Cost
 from sidecar.core.kernel.levels import Feature, Since
 
@@ -46,7 +47,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     timeout_ms: int
     # True if a polling session claimed the run. Such a run takes no slot.
     claimed: bool = False
-    # Why the run was interrupted: killed, timeout, operator, overlap or job_deleted. Empty if it was not.
+    # Why the run was interrupted (``Why``), or empty if it was not.
     interrupt_cause: str = ""
     interrupt_reason: str = ""
     interrupt_switch: str = ""
@@ -70,7 +71,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 class RunEnd(NamedTuple):
     """How a run has ended, and what its holder has reported about its cost."""
 
-    cause: str
+    cause: EndCause
     acknowledged: bool  # False if the holder has not reported the end, so the work may still be running
     spent: Cost | None = None
     in_doubt: Cost = NOTHING

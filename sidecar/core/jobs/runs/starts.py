@@ -26,14 +26,15 @@ from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import Record, Records, RecordState
 from sidecar.core.coordination.sessions import Session, Sessions
-from sidecar.core.coordination.switches import Switches
+from sidecar.core.coordination.switches import WORDS, Switches
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs.interfaces import start_checks
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
-from sidecar.core.jobs.occurrence_rows import KEY_FORMAT, Occurrence, OccurrenceState, Origin, progress_key
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, Origin, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import WaitCause, Waiting, Why
 from sidecar.core.jobs.runs.assignment import needed_limits
 from sidecar.core.jobs.runs.commands import ClaimRun, DeliverRun
 from sidecar.core.jobs.runs.rows import Run
@@ -136,7 +137,7 @@ class RunStarts(Part):
         late_ms = self._context.stamp.wall_ms - row.due_ms
         first = row.state is OccurrenceState.PENDING and not row.waited and not self._occurrences.is_accepted(row)
         if first and row.origin is Origin.SCHEDULE and late_ms > job.spec.starting_deadline_ms:
-            self._occurrences.end(row, OccurrenceState.MISSED, "starting_deadline")
+            self._occurrences.end(row, OccurrenceState.MISSED, Why.STARTING_DEADLINE)
             return False
         if job.spec.mode is Mode.SHADOW or not self._records.table:
             return True
@@ -146,11 +147,11 @@ class RunStarts(Part):
         if record.state is RecordState.IN_PROGRESS:
             self._occurrences.put(replace(row, ready_ms=self._context.now_ms + RECORD_BUSY_MS))
         elif record.state is RecordState.COMPLETED:
-            self._occurrences.end(row, OccurrenceState.SUCCEEDED, "record_completed", result=record.result)
+            self._occurrences.end(row, OccurrenceState.SUCCEEDED, Why.RECORD_COMPLETED, result=record.result)
         elif record.state is RecordState.FAILED:
-            self._occurrences.end(row, OccurrenceState.FAILED, "record_failed", error=record.error)
+            self._occurrences.end(row, OccurrenceState.FAILED, Why.RECORD_FAILED, error=record.error)
         else:
-            self._occurrences.end(row, OccurrenceState.UNKNOWN, "record_unknown", held=True)
+            self._occurrences.end(row, OccurrenceState.UNKNOWN, Why.RECORD_UNKNOWN, held=True)
         return False
 
     def _record_shadow(self, row: Occurrence, session: Session) -> None:
@@ -158,7 +159,7 @@ class RunStarts(Part):
         row = self._occurrences.with_timeline_entry(
             row, "assigned", session=session.session, agent=session.agent, host=session.host, cause="shadow"
         )
-        self._occurrences.end(replace(row, shadow=True), OccurrenceState.SKIPPED, "shadow", session=session.session)
+        self._occurrences.end(replace(row, shadow=True), OccurrenceState.SKIPPED, Why.SHADOW, session=session.session)
 
     def _start(self, row: Occurrence, job: Job, session: Session, *, claimed: bool) -> Run | None:
         """Start a run. Return None if the occurrence must wait or has ended instead."""
@@ -210,26 +211,28 @@ class RunStarts(Part):
         self._runs.put(replace(run, undelivered=False))
         return Done(revision=self._context.revision)
 
-    def waits_for(self, row: Occurrence) -> str:
-        """Return why a ready occurrence cannot start, or "" if it only waits for a free slot or the start rate."""
+    def waits_for(self, row: Occurrence) -> Waiting | None:
+        """Return why a ready occurrence cannot start, or None if it only waits for a free slot or the start rate."""
         job = self._jobs.table.get((row.tenant, row.job))
         index = self._occurrences.by_job.get((row.tenant, row.job))
         if job is None or index is None:
-            return ""
+            return None
         if row.wait is not None:
             return start_checks(self._context).waits_for(row.tenant, row.wait)
         retrying = row.state is OccurrenceState.RETRYING
         switch = self._switches.blocking_switch(row.tenant, row.job, retrying=retrying)
         if switch is not None and not (row.despite_pause and switch.mode is SwitchMode.PAUSE):
-            return switch.why
+            return Waiting(WaitCause(WORDS[switch.mode]), subject=switch.switch)
         if not self._occurrences.may_start(index, retrying):
-            return "overlap"
+            return Waiting(WaitCause.OVERLAP)
         if row.needs_newer_client:
-            return KEY_FORMAT
+            return Waiting(WaitCause.NEWER_CLIENT)
         if not self._workers.capacity(job, row.canary)[0]:
-            return "no worker"
+            return Waiting(WaitCause.NO_WORKER)
         limit = self._shared_limits.blocking_limit(row.tenant, needed_limits(job))
-        return "" if limit is None else f"limit {limit.name}: {self._shared_limits.describe_block(limit)}"
+        if limit is None:
+            return None
+        return Waiting(WaitCause.LIMIT, self._shared_limits.describe_block(limit), limit.name)
 
     def _needs_newer_client(self, row: Occurrence, session: Session, *, claimed: bool) -> Occurrence | None:
         """Return the row, marked with what it needs, if the session's client cannot safely continue the occurrence."""

@@ -64,7 +64,7 @@ class Runs(Part):
     def end(self, run: Run, end: RunEnd, reason: str = "") -> None:
         """Remove the run. The caller must then update the occurrence."""
         self._remove(run)
-        self.emit(Kind.RUN_ENDED, run, cause=end.cause, reason=reason)
+        self.emit(Kind.RUN_ENDED, run, cause=end.cause.value, reason=reason)
         for listener in self._listeners:
             listener.on_run_ended(run, end)
         if run.interrupt_switch:

@@ -1,0 +1,153 @@
+"""Why an occurrence or a run has ended, and what an occurrence waits for.
+
+A reason is stored as text: a keyword, an optional subject, and an optional detail after a colon. Examples are
+"paused k12" and "timeout: no acknowledgement".
+
+Rules
+  * The text is replicated state and part of the API, so every release writes the same bytes.
+  * Only ``write`` and ``add_not_done`` build the text, and only ``parse`` and ``split_not_done`` take it apart.
+  * Rows and events hold plain strings, because that is what a node gets when it loads them from a snapshot.
+  * This module imports nothing of the sidecar, so that the CLI can load it quickly.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum, auto
+from typing import NamedTuple
+
+
+class Why(StrEnum):
+    """The keywords of ``Occurrence.reason``. services/translate/reasons.py describes them for users."""
+
+    # The causes of an interrupt. With a subject, KILLED names the switch that ended a waiting occurrence.
+    KILLED = auto()
+    TIMEOUT = auto()
+    OPERATOR = auto()
+    OVERLAP = auto()
+    JOB_DELETED = auto()
+    # No run was started.
+    PAUSED = auto()
+    DRAINING = auto()
+    OVERLAP_BUFFER_FULL = auto()
+    SHADOW = auto()
+    OVER_BUDGET = auto()
+    REJECTED = auto()
+    NOT_APPROVED = auto()
+    STARTING_DEADLINE = auto()  # the detail is what the occurrence was waiting for
+    TABLE_FULL = "no_room"
+    RECORD_COMPLETED = auto()
+    RECORD_FAILED = auto()
+    RECORD_UNKNOWN = auto()
+    MISFIRE_SKIP = auto()
+    MISFIRE_LATEST = auto()
+    CATCH_UP_MAX = auto()
+    CATCH_UP_WINDOW = auto()
+    # No further attempt follows.
+    NOT_RETRYABLE = "not retryable"
+    NO_RETRIES = "no retries of failures"
+    AT_MOST_ONCE = "at most once"
+    DESPITE_PAUSE = "triggered despite a pause"
+    WORKERS_LOST = "workers lost too often"
+    ATTEMPTS_USED = "attempts used up"
+    OVER_CAP = auto()
+    # The outcome is unknown, or an operator has supplied it.
+    HOLDER_LOST = auto()
+    IN_DOUBT = "effect_in_doubt"
+    SETTLED = "effects_settled"
+    KEY_FORMAT = auto()
+    RESTORED = auto()
+    RESOLVED = "resolved by"
+    # Remarks on a success.
+    AFTER_INTERRUPT = auto()
+    RESULT_NOT_KEPT = auto()
+    EFFECTS_NOT_DONE = auto()
+    # The occurrence waits after a deferral. The detail names the agent.
+    DEFERRED = "not_now"
+
+
+class EndCause(StrEnum):
+    """How a run has ended. Only timelines have STOPPED and NOT_DELIVERED; events have FAILED and LOST instead."""
+
+    SUCCEEDED = auto()
+    FAILED = auto()
+    DEFERRED = "not_now"
+    TIMEOUT = auto()
+    LOST = auto()
+    INTERRUPTED = auto()
+    STOPPED = auto()
+    NOT_DELIVERED = "not delivered"
+
+
+class WaitCause(StrEnum):
+    TIME = auto()  # jitter or backoff
+    PAUSED = auto()
+    DRAINING = auto()
+    KILLED = auto()
+    APPROVAL = auto()
+    BUDGET = auto()
+    OVERLAP = auto()
+    NEWER_CLIENT = "key_format"
+    NO_WORKER = "no worker"
+    LIMIT = auto()
+    START_RATE = "start rate"
+    FREE_SLOT = "free slot"
+
+
+SWITCHED = (Why.PAUSED, Why.DRAINING, Why.KILLED)
+OVERLAPPED = (Why.OVERLAP, Why.OVERLAP_BUFFER_FULL)
+NO_ACKNOWLEDGEMENT = "no acknowledgement"
+_KEYWORDS = {why.value: why for why in Why}
+
+
+def write(keyword: str, detail: str = "", *, subject: str = "") -> str:
+    """Return the text that is stored for a keyword."""
+    separator = ":" if keyword == Why.AFTER_INTERRUPT else ": "
+    return (f"{keyword} {subject}" if subject else str(keyword)) + (separator + detail if detail else "")
+
+
+# The reasons of held occurrences whose detail decides what happens next.
+IN_DOUBT_CANCELLED = write(Why.IN_DOUBT, "cancelled")
+SETTLED_AT_MOST_ONCE, SETTLED_KILLED = write(Why.SETTLED, Why.AT_MOST_ONCE), write(Why.SETTLED, Why.KILLED)
+DEFERRED_AT_MOST_ONCE, STOPPED_AT_MOST_ONCE = write(Why.AT_MOST_ONCE, "deferred"), write(Why.AT_MOST_ONCE, "stopped")
+
+
+class Waiting(NamedTuple):
+    """What keeps an occurrence from starting. ``subject`` names the switch, the approval or the limit."""
+
+    cause: WaitCause
+    detail: str = ""
+    subject: str = ""
+
+    def __str__(self) -> str:
+        return write(self.cause, self.detail, subject=self.subject)
+
+
+class ParsedReason(NamedTuple):
+    why: Why | None  # None if there is no reason, or if its keyword is from a newer release
+    head: str  # the keyword and its subject
+    detail: str = ""
+    switch: str = ""
+
+    @property
+    def unacknowledged(self) -> bool:
+        """True if the holder was asked to stop and did not acknowledge."""
+        return self.detail == NO_ACKNOWLEDGEMENT
+
+
+def parse(stored: str) -> ParsedReason:
+    head, _, detail = stored.partition(":")
+    word, _, subject = head.partition(" ")
+    if word in SWITCHED:
+        return ParsedReason(Why(word), head, detail.strip(), subject)
+    return ParsedReason(Why.RESOLVED if head.startswith(Why.RESOLVED) else _KEYWORDS.get(head), head, detail.strip())
+
+
+def add_not_done(stored: str, count: int) -> str:
+    """Append the number of effects that a success has left undone to its reason."""
+    return f"{stored}{'; ' if stored else ''}{write(Why.EFFECTS_NOT_DONE, str(count))}" if count else stored
+
+
+def split_not_done(stored: str) -> tuple[str, int]:
+    """Return the text before the count that ``add_not_done`` has appended, and that count."""
+    before, found, count = stored.rpartition(f"{Why.EFFECTS_NOT_DONE}: ")
+    return (before, int(count)) if found and count.isdecimal() else (stored, 0)

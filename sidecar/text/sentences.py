@@ -1,0 +1,39 @@
+"""Reads the few facts that the API has only inside a sentence.
+
+The sentences are stored, or come from sidecars and clients of released versions, so their wording cannot change. Each
+function reads one of them. The stored reasons of occurrences have their own parser, core/jobs/reasons.py.
+"""
+
+from __future__ import annotations
+
+from sidecar.text.redacted import cut_command
+
+
+def without_command(error: str) -> str:
+    """Remove the suggested CLI commands from a client's error about an effect whose outcome is unknown.
+
+    The commands may be truncated or outdated. The sentence that introduces them is removed too.
+    """
+    if " is in doubt" in error:
+        error = error.partition(" If it happened, run `")[0]
+    return cut_command(error, "…")
+
+
+def clauses(text: str) -> list[str]:
+    """Split the description of a schedule, or the explanation of an occurrence. The main clause comes first."""
+    return text.split("; ")
+
+
+def is_moved_from_gap(clock_change: str) -> bool:
+    """Return whether a due time stands for a local time that a clock change skips."""
+    return "in the gap" in clock_change
+
+
+def is_temporary_obstacle(why_no_retry: str) -> bool:
+    """Return whether a retry only has to wait until no effect is in doubt and no kill switch is active."""
+    return " is killed by switch " in why_no_retry or "has effects in doubt" in why_no_retry
+
+
+def after_field(message: str, field: str) -> str:
+    """Return the rest of an error message whose subject is ``field``, or "" if it has another subject."""
+    return message.removeprefix(field) if message.startswith(f"{field} is ") else ""
