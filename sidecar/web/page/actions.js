@@ -7,7 +7,7 @@ import { author, h, pluralize } from './dom.js'
 import { doubtCount } from './progress.js'
 import { isContinuable, needsNewerClient } from './reasons.js'
 import { retry } from './retry.js'
-import { duration, renderTime } from './time.js'
+import { duration, renderTime } from './units.js'
 
 const HOUR = 3_600_000
 const fullName = job => `${job.tenant}/${job.name}`

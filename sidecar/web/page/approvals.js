@@ -1,10 +1,9 @@
 // The list of occurrences that await approval, and the dialog that approves or rejects one.
 
-import { cost } from './amounts.js'
 import { call, canAct } from './api.js'
 import { button, confirmAction } from './dialog.js'
 import { h, jobLink, link, pluralize, section, state } from './dom.js'
-import { renderTime, renderTimes } from './time.js'
+import { cost, renderTime, renderTimes } from './units.js'
 
 export const describeDefault = approval => [approval.otherwise === 'DECISION_APPROVE' ? 'it runs ' : 'it is rejected ', renderTime(approval.deadlineWallMs),
   approval.cause === 'APPROVAL_CAUSE_BUDGET' && ', unless the budget can cover it before then']

@@ -4,7 +4,7 @@ import { ApiError, call } from './api.js'
 import { describeDefault, renderFacts } from './approvals.js'
 import { button, field } from './dialog.js'
 import { $, h, link } from './dom.js'
-import { renderTime, renderTimes, tick } from './time.js'
+import { renderTime, renderTimes, tick } from './units.js'
 
 // The secret is in the URL fragment, so proxies never log it.
 const secret = location.hash.slice(1)

@@ -5,7 +5,7 @@ import { call, canAct } from './api.js'
 import { button, confirmAction } from './dialog.js'
 import { condition, h, jobLink, link, pluralize, section } from './dom.js'
 import { describeRejections, listMembers, retryGroup, sendAll } from './retry.js'
-import { renderTime, renderTimes } from './time.js'
+import { renderTime, renderTimes } from './units.js'
 
 // For each cause: its section of the runbook, and its phrase for one job and for many.
 const CAUSES = {

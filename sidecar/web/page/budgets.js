@@ -1,12 +1,11 @@
 // The budgets view: spending by budget and by job, projected exhaustion, and the usage of shared limits.
 
 import { stop } from './actions.js'
-import { cost, count, dollars, number, tokens } from './amounts.js'
 import { call, canAct } from './api.js'
 import { approvals } from './approvals.js'
 import { button, choice, confirmAction, field } from './dialog.js'
 import { author, h, jobLink, link, pluralize, section, state, table } from './dom.js'
-import { duration, now, renderTime } from './time.js'
+import { cost, count, dollars, duration, now, number, renderTime, tokens } from './units.js'
 
 const HOUR = 3_600_000
 const WINDOWS = { BUDGET_WINDOW_HOUR: 'this hour', BUDGET_WINDOW_DAY: 'today', BUDGET_WINDOW_MONTH: 'this month' }

@@ -4,7 +4,7 @@ import { revokeLease, transferLeadership } from './actions.js'
 import { canAct } from './api.js'
 import { button } from './dialog.js'
 import { h, pluralize, state, table } from './dom.js'
-import { duration, now as clock, renderTime } from './time.js'
+import { duration, now as clock, renderTime } from './units.js'
 
 export function teams({ teams: all = [], lost = [], waitedFor = [] }, reload) {
   const most = `Peak in ${duration(clock() - Number(all[0]?.sinceWallMs ?? 0))}`

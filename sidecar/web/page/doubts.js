@@ -5,7 +5,7 @@ import { button, confirmAction, field } from './dialog.js'
 import { h, pluralize, section, state } from './dom.js'
 import { describe, doubtCount, isInDoubt } from './progress.js'
 import { withoutCommand } from './reasons.js'
-import { renderTime } from './time.js'
+import { renderTime } from './units.js'
 
 // Each listed occurrence costs one API call per refresh, so the list is capped.
 const OCCURRENCES_MAX = 10

@@ -1,7 +1,6 @@
 // The job view: the job's occurrences and their outcomes, its active runs, and its revisions with diffs.
 
 import { backfill, interrupt, jobActions, rollBack, settle, trigger } from './actions.js'
-import { cost } from './amounts.js'
 import { call, canAct } from './api.js'
 import { approvals } from './approvals.js'
 import { runbookLink } from './attention.js'
@@ -12,7 +11,7 @@ import { doubts, explainOccurrence, loadDoubts } from './doubts.js'
 import { renderProgress, totals } from './progress.js'
 import { describeReason, isContinuable, withoutCommand } from './reasons.js'
 import { retry } from './retry.js'
-import { duration, now, renderTime, renderTimes } from './time.js'
+import { cost, duration, now, renderTime, renderTimes } from './units.js'
 
 export async function load(tenant, name) {
   const of = { tenant, name }

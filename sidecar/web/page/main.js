@@ -9,7 +9,7 @@ import * as leases from './leases.js'
 import * as overview from './overview.js'
 import * as runbook from './runbook.js'
 import { checkStaleness, isStale } from './stale.js'
-import { setClock, tick, toggleTimeFormat } from './time.js'
+import { setClock, tick, toggleTimeFormat } from './units.js'
 
 const EVERY_MS = 5_000
 let currentAddress = '', lastResponseAt = 0, latestRequest = 0, redraw = () => {}

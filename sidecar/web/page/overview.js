@@ -9,7 +9,7 @@ import { cluster, teams } from './cluster.js'
 import { button } from './dialog.js'
 import { author, condition, h, jobLink, link, pluralize, recent, section, state, table } from './dom.js'
 import { isOutage } from './reasons.js'
-import { now as clock, renderTime, renderTimes } from './time.js'
+import { now as clock, renderTime, renderTimes } from './units.js'
 import { timeline } from './timeline.js'
 
 const filter = { search: '', conditions: [], page: '', group: null }

@@ -2,7 +2,7 @@
 
 import { h, pluralize, state, table, word } from './dom.js'
 import { withoutCommand } from './reasons.js'
-import { duration } from './time.js'
+import { duration } from './units.js'
 
 // A list with more than LISTED_MAX entries is summarised by name. Only its latest entries and those in doubt are shown.
 const LISTED_MAX = 20, LATEST_MAX = 5, GROUPS_MAX = 10

@@ -5,7 +5,7 @@ import { checkbox, confirmAction, showNotice } from './dialog.js'
 import { h, pluralize } from './dom.js'
 import { explainOccurrence } from './doubts.js'
 import { needsNewerClient } from './reasons.js'
-import { renderTime } from './time.js'
+import { renderTime } from './units.js'
 
 // Browsers open at most six connections to one host, and the periodic refresh needs one of them.
 const CONCURRENCY = 5

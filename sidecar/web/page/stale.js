@@ -2,7 +2,7 @@
 
 import { ApiError, call, setStale } from './api.js'
 import { $, h } from './dom.js'
-import { duration } from './time.js'
+import { duration } from './units.js'
 
 const STATUS_TIMEOUT_MS = 4_000
 // The latest status, the time of its arrival, and whether the sidecar failed to respond after that.

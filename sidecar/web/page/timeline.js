@@ -1,7 +1,7 @@
 // The timeline of the last three hours: the outcomes of each tenant's occurrences, with markers for changes.
 
 import { h, icon } from './dom.js'
-import { now, renderTime } from './time.js'
+import { now, renderTime } from './units.js'
 
 // Ordered by severity. Each interval shows a single icon, for its worst outcome.
 const KINDS = { failed: 'failing', missed: 'missed', open: 'late', succeeded: 'ran', skipped: 'skipped' }
