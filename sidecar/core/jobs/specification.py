@@ -5,47 +5,55 @@ differs between machines. The leader computes due times (scheduling/), and the l
 
 Like commands, these structs are written to the log and to snapshots. An enum value is never reused, and a field is
 never moved or removed. A new field goes last and has a default.
+
+A field's ``Bound`` is the only definition of its range: a number's value, the bytes of a text, or the entries of a
+tuple. The checks of the core and of the API read it, and ``make proto`` writes it into both clients. The range must
+include the default. It must never shrink, because stored logs must still apply.
 """
 
 from __future__ import annotations
 
 from enum import IntEnum, unique
-from typing import Annotated, NamedTuple
+from functools import cache
+from typing import Annotated, NamedTuple, get_type_hints
 
 import msgspec
 
+from sidecar.core.kernel.costs import AMOUNT_MAX
+from sidecar.core.kernel.field_bounds import (
+    INFO_FIELD_BYTES_MAX,
+    LABELS_MAX,
+    PRIORITY_MAX,
+    PRIORITY_MIN,
+    Bound,
+    Info,
+    Name,
+)
 from sidecar.core.kernel.levels import Feature, Since
 
+DAY_MS = 86_400_000
 TEXT_BYTES_MAX = 256  # for the owner, the time zone and the cron expression
 URL_BYTES_MAX = 1_024
 PAYLOAD_BYTES_MAX = 65_536
-INTERVAL_MIN_MS, INTERVAL_MAX_MS = 1_000, 366 * 86_400_000
-JITTER_MAX_MS = 86_400_000
+INTERVAL_MIN_MS, INTERVAL_MAX_MS = 1_000, 366 * DAY_MS
 CATCH_UP_MAX = 1_000
-CATCH_UP_WINDOW_MAX_MS = 31 * 86_400_000
-STARTING_DEADLINE_MIN_MS, STARTING_DEADLINE_MAX_MS = 1_000, 31 * 86_400_000
+STARTING_DEADLINE_MIN_MS, STARTING_DEADLINE_MAX_MS = 1_000, 31 * DAY_MS
 # An occurrence counts as a misfire only if it is late by more than this. A leader change alone takes a second or two.
 MISFIRE_THRESHOLD_MS = 10_000
-BUFFER_MAX = 1_000
 CONCURRENT_MAX = 1_000
-TIMEOUT_MIN_MS, TIMEOUT_MAX_MS = 1_000, 7 * 86_400_000
-GRACE_MAX_MS = 600_000
-ATTEMPTS_MAX = 100
-BACKOFF_MAX_MS = 86_400_000
-PRIORITY_MIN, PRIORITY_MAX = -100, 100
-LABELS_MAX = 16
+BACKOFF_MAX_MS = DAY_MS
 SELECTOR_TERMS_MAX, SELECTOR_VALUES_MAX = 8, 16
-HISTORY_COUNT_MAX = 1_000
 SHARED_LIMITS_MAX = 8  # per job
 EXCLUDE_MAX = 200  # excluded dates and windows per schedule
 EXCLUDE_BYTES_MAX = 64
-FAILURES_MAX = 1_000
-AFTER_MAX_MS = 10 * 366 * 86_400_000
-EXPECTED_WITHIN_MAX_MS = 31 * 86_400_000
-CLOCK_BYTES = 5  # "06:00"
-HISTORY_AGE_MIN_MS, HISTORY_AGE_MAX_MS = 60_000, 366 * 86_400_000
+AFTER_MAX_MS = 10 * 366 * DAY_MS
 # The latest supported time: the last millisecond of the year 9998, so that adding a day still gives a valid date.
 WALL_MAX_MS = 253_370_764_799_999
+
+WallTime = Annotated[int, Bound(0, WALL_MAX_MS)]
+Deadline = Annotated[int, Bound(STARTING_DEADLINE_MIN_MS, STARTING_DEADLINE_MAX_MS)]
+Amount = Annotated[int, Bound(0, AMOUNT_MAX)]
+Target = Annotated[str, Bound(0, URL_BYTES_MAX)]  # a webhook URL, the name of a job, or empty for none
 
 
 @unique
@@ -78,18 +86,18 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     cron: str = ""  # five fields, or an alias such as @hourly
     # INTERVAL: due at anchor_ms + n * interval_ms, n any integer.
     interval_ms: int = 0
-    anchor_ms: int = 0
-    at_ms: int = 0  # the due time of a ONCE schedule
-    zone: str = "UTC"  # an IANA name
+    anchor_ms: WallTime = 0
+    at_ms: WallTime = 0  # the due time of a ONCE schedule
+    zone: Annotated[str, Bound(1, TEXT_BYTES_MAX)] = "UTC"  # an IANA name
     dst: DstPolicy = DstPolicy.VIXIE
     # The schedule has due times only in [start_ms, end_ms). A value of 0 leaves that end unbounded.
-    start_ms: int = 0
-    end_ms: int = 0
+    start_ms: WallTime = 0
+    end_ms: WallTime = 0
     # Dates and windows in which nothing is due, in the schedule's zone: "2026-12-25", "12-25" for each year, or
     # "2026-12-24 18:00/2026-12-27 06:00".
-    exclude: Annotated[tuple[str, ...], Since(Feature.JOB_POLICIES)] = ()
+    exclude: Annotated[tuple[str, ...], Bound(0, EXCLUDE_MAX), Since(Feature.JOB_POLICIES)] = ()
     # For ONCE, a delay relative to when the job is applied. Applying converts it to at_ms and resets it to -1.
-    after_ms: Annotated[int, Since(Feature.JOB_POLICIES)] = -1
+    after_ms: Annotated[int, Bound(-1, AFTER_MAX_MS), Since(Feature.JOB_POLICIES)] = -1
 
 
 @unique
@@ -140,11 +148,11 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     jitter of up to jitter_percent. The jitter is derived deterministically from the occurrence and the attempt.
     """
 
-    attempts_max: int = 3
-    initial_ms: int = 1_000
-    multiplier_percent: int = 200
-    max_ms: int = 60_000
-    jitter_percent: int = 20
+    attempts_max: Annotated[int, Bound(1, 100)] = 3
+    initial_ms: Annotated[int, Bound(0, BACKOFF_MAX_MS)] = 1_000
+    multiplier_percent: Annotated[int, Bound(100, 10_000)] = 200
+    max_ms: Annotated[int, Bound(0, BACKOFF_MAX_MS)] = 60_000
+    jitter_percent: Annotated[int, Bound(0, 100)] = 20
     on_failure: bool = True  # retry if the handler failed and did not mark the error as permanent
     on_timeout: bool = True
 
@@ -155,9 +163,9 @@ class Canary(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     The remaining occurrences go to the other workers. A hash of the job and the due time selects the occurrences.
     """
 
-    percent: int
-    label: str
-    value: str
+    percent: Annotated[int, Bound(1, 99)]
+    label: Annotated[str, Bound(1, INFO_FIELD_BYTES_MAX)]
+    value: Info
 
 
 @unique
@@ -177,69 +185,71 @@ class Approval(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The policy for when an occurrence needs approval before it runs (see approvals.py)."""
 
     required: Required = Required.ALWAYS
-    within_ms: int = 86_400_000
+    within_ms: Deadline = DAY_MS
     otherwise: Decision = Decision.REJECT
-    notify: str = ""  # the webhook URL or job to notify
+    notify: Target = ""
 
 
 class WebhookTargets(NamedTuple):
-    """The notification targets of a job. Each is a webhook URL, the name of a job, or empty for none."""
+    """The notification targets of a job."""
 
-    on_failure: str = ""
-    on_missed: str = ""  # also notified when the job is late
-    on_recovery: str = ""
+    on_failure: Target = ""
+    on_missed: Target = ""  # also notified when the job is late
+    on_recovery: Target = ""
 
 
 class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    owner: str
-    runbook_url: str
+    owner: Annotated[str, Bound(1, TEXT_BYTES_MAX)]
+    runbook_url: Annotated[str, Bound(1, URL_BYTES_MAX)]
     schedule: Schedule
-    jitter_ms: int = 0
+    jitter_ms: Annotated[int, Bound(0, DAY_MS)] = 0
     misfire: Misfire = Misfire.LATEST
-    catch_up_max: int = 0  # required for Misfire.ALL
-    catch_up_window_ms: int = 3_600_000  # due times older than this are recorded as missed
-    starting_deadline_ms: int = 3_600_000  # an occurrence is missed unless it starts this soon after its due time
+    catch_up_max: Annotated[int, Bound(0, CATCH_UP_MAX)] = 0  # required for Misfire.ALL
+    # Due times older than this are recorded as missed.
+    catch_up_window_ms: Annotated[int, Bound(0, 31 * DAY_MS)] = 3_600_000
+    starting_deadline_ms: Deadline = 3_600_000  # an occurrence is missed unless it starts this soon after its due time
     overlap: Overlap = Overlap.SKIP
-    buffer_max: int = 100
-    concurrent_max: int = 1
-    timeout_ms: int = 3_600_000  # per run
-    interrupt_grace_ms: int = 10_000  # an interrupted run counts as ended after this time, even if unacknowledged
+    buffer_max: Annotated[int, Bound(1, 1_000)] = 100
+    concurrent_max: Annotated[int, Bound(1, CONCURRENT_MAX)] = 1
+    timeout_ms: Annotated[int, Bound(1_000, 7 * DAY_MS)] = 3_600_000  # per run
+    # An interrupted run counts as ended after this time, even if unacknowledged.
+    interrupt_grace_ms: Annotated[int, Bound(0, 600_000)] = 10_000
     delivery: Delivery = Delivery.AT_LEAST_ONCE
     on_holder_loss: HolderLoss = HolderLoss.RETRY
     retry: Retry = Retry()
-    priority: int = 0
-    labels: tuple[tuple[str, str], ...] = ()
+    priority: Annotated[int, Bound(PRIORITY_MIN, PRIORITY_MAX)] = 0
+    labels: Annotated[tuple[tuple[str, str], ...], Bound(0, LABELS_MAX)] = ()
     # (key, accepted values) terms, all of which a worker must match. The keys agent, version and host refer to the
     # session's fields, and any other key refers to a session label.
-    selector: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    payload: bytes = b""
-    estimated_cost_micros: int = 0  # per run, in millionths of a dollar
+    selector: Annotated[tuple[tuple[str, tuple[str, ...]], ...], Bound(0, SELECTOR_TERMS_MAX)] = ()
+    payload: Annotated[bytes, Bound(0, PAYLOAD_BYTES_MAX)] = b""
+    estimated_cost_micros: Annotated[int, Bound(0, 2**53)] = 0  # per run, in millionths of a dollar
     mode: Mode = Mode.LIVE
     canary: Canary | None = None
-    history_count: int = 100  # finished occurrences to keep per outcome
-    history_age_ms: int = 30 * 86_400_000
-    description: str = ""
+    history_count: Annotated[int, Bound(1, 1_000)] = 100  # finished occurrences to keep per outcome
+    history_age_ms: Annotated[int, Bound(60_000, 366 * DAY_MS)] = 30 * DAY_MS
+    description: Annotated[str, Bound(0, 1_024)] = ""
     # Pause the job after this many consecutive failed occurrences. 0 never pauses it.
-    pause_after_failures: Annotated[int, Since(Feature.JOB_POLICIES)] = 0
+    pause_after_failures: Annotated[int, Bound(0, 1_000), Since(Feature.JOB_POLICIES)] = 0
     # Delete the job once it will never be due again and its history has expired.
     remove_when_over: Annotated[bool, Since(Feature.JOB_POLICIES)] = False
     # The deadline for an occurrence to succeed: either a time of day in the schedule's zone ("06:00"), or a duration
     # after the due time.
-    expected_by: Annotated[str, Since(Feature.WEBHOOKS)] = ""
-    expected_within_ms: Annotated[int, Since(Feature.WEBHOOKS)] = 0
+    expected_by: Annotated[str, Bound(0, len("06:00")), Since(Feature.WEBHOOKS)] = ""
+    expected_within_ms: Annotated[int, Bound(0, 31 * DAY_MS), Since(Feature.WEBHOOKS)] = 0
     # Names of shared limits that a run needs, see shared_limits.py.
-    limits: Annotated[tuple[str, ...], Since(Feature.SHARED_LIMITS)] = ()
-    on_failure: Annotated[str, Since(Feature.WEBHOOKS)] = ""
-    on_missed: Annotated[str, Since(Feature.WEBHOOKS)] = ""
-    on_recovery: Annotated[str, Since(Feature.WEBHOOKS)] = ""
-    budget: Annotated[str, Since(Feature.BUDGETS)] = ""
-    estimated_tokens: Annotated[int, Since(Feature.BUDGETS)] = 0
+    limits: Annotated[tuple[str, ...], Bound(0, SHARED_LIMITS_MAX), Since(Feature.SHARED_LIMITS)] = ()
+    on_failure: Annotated[Target, Since(Feature.WEBHOOKS)] = ""
+    on_missed: Annotated[Target, Since(Feature.WEBHOOKS)] = ""
+    on_recovery: Annotated[Target, Since(Feature.WEBHOOKS)] = ""
+    budget: Annotated[Name, Since(Feature.BUDGETS)] = ""
+    estimated_tokens: Annotated[Amount, Since(Feature.BUDGETS)] = 0
     approval: Annotated[Approval | None, Since(Feature.APPROVALS)] = None
     # The job's runs reserve nothing, and start under an exhausted budget (estimates.py).
     free: Annotated[bool, Since(Feature.COST_LEDGER)] = False
     # The most that one occurrence may cost, or 0 for no cap (run_caps.py).
-    max_cost_micros: Annotated[int, Since(Feature.RUN_CAPS)] = 0
-    max_tokens: Annotated[int, Since(Feature.RUN_CAPS)] = 0
+    max_cost_micros: Annotated[Amount, Since(Feature.RUN_CAPS)] = 0
+    max_tokens: Annotated[Amount, Since(Feature.RUN_CAPS)] = 0
     # Only an operator can change, delete or stop the job (protection.py).
     protected: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
 
@@ -250,3 +260,10 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def is_expected(self) -> bool:
         return bool(self.expected_by or self.expected_within_ms)
+
+
+@cache
+def bounds_of(kind: type) -> dict[str, Bound]:
+    """Return the ``Bound`` of each field that has one."""
+    hints = get_type_hints(kind, include_extras=True).items()
+    return {name: each for name, hint in hints for each in getattr(hint, "__metadata__", ()) if isinstance(each, Bound)}

@@ -3,85 +3,61 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
+from typing import get_type_hints
 
 from sidecar.core.jobs import specification as s
 from sidecar.core.kernel import field_bounds as bounds
-from sidecar.core.kernel.costs import AMOUNT_MAX
 
-MULTIPLIER_MIN_PERCENT, MULTIPLIER_MAX_PERCENT = 100, 10_000
+# The API rejects 0 for these fields, but the core has always accepted it unless the overlap policy uses the field.
+_MAY_BE_ZERO = ("buffer_max", "concurrent_max")
 
-DESCRIPTION_BYTES_MAX = 1_024
 
-COST_MAX_MICROS = 2**53
+@cache
+def _checks(kind: type, holds: type) -> tuple[bounds.Check, ...]:
+    """Return the (field, low, high) checks of a struct's texts or of its numbers."""
+    types = get_type_hints(kind)
+    found = ((name, bound) for name, bound in s.bounds_of(kind).items() if types[name] is holds)
+    return tuple((name, 0 if name in _MAY_BE_ZERO else bound.low, bound.high) for name, bound in found)
 
-WEBHOOK_TARGETS: tuple[bounds.Check, ...] = tuple((name, 0, s.URL_BYTES_MAX) for name in s.WebhookTargets._fields)
-_SPECIFICATION_TEXTS: tuple[bounds.Check, ...] = (
-    ("owner", 1, s.TEXT_BYTES_MAX),
-    ("runbook_url", 1, s.URL_BYTES_MAX),
-    ("description", 0, DESCRIPTION_BYTES_MAX),
-    ("expected_by", 0, s.CLOCK_BYTES),
-    ("budget", 0, bounds.NAME_BYTES_MAX),
-    *WEBHOOK_TARGETS,
-)
-_SPECIFICATION_NUMBERS: tuple[bounds.Check, ...] = (
-    ("jitter_ms", 0, s.JITTER_MAX_MS),
-    ("catch_up_max", 0, s.CATCH_UP_MAX),
-    ("catch_up_window_ms", 0, s.CATCH_UP_WINDOW_MAX_MS),
-    ("starting_deadline_ms", s.STARTING_DEADLINE_MIN_MS, s.STARTING_DEADLINE_MAX_MS),
-    ("buffer_max", 0, s.BUFFER_MAX),
-    ("concurrent_max", 0, s.CONCURRENT_MAX),
-    ("timeout_ms", s.TIMEOUT_MIN_MS, s.TIMEOUT_MAX_MS),
-    ("interrupt_grace_ms", 0, s.GRACE_MAX_MS),
-    ("priority", s.PRIORITY_MIN, s.PRIORITY_MAX),
-    ("estimated_cost_micros", 0, COST_MAX_MICROS),
-    ("estimated_tokens", 0, AMOUNT_MAX),
-    ("max_cost_micros", 0, AMOUNT_MAX),
-    ("max_tokens", 0, AMOUNT_MAX),
-    ("history_count", 1, s.HISTORY_COUNT_MAX),
-    ("history_age_ms", s.HISTORY_AGE_MIN_MS, s.HISTORY_AGE_MAX_MS),
-    ("pause_after_failures", 0, s.FAILURES_MAX),
-    ("expected_within_ms", 0, s.EXPECTED_WITHIN_MAX_MS),
-)
-_RETRY_NUMBERS: tuple[bounds.Check, ...] = (
-    ("attempts_max", 1, s.ATTEMPTS_MAX),
-    ("initial_ms", 0, s.BACKOFF_MAX_MS),
-    ("multiplier_percent", MULTIPLIER_MIN_PERCENT, MULTIPLIER_MAX_PERCENT),
-    ("max_ms", 0, s.BACKOFF_MAX_MS),
-    ("jitter_percent", 0, 100),
-)
-_SCHEDULE_NUMBERS: tuple[bounds.Check, ...] = (
-    ("anchor_ms", 0, s.WALL_MAX_MS),
-    ("at_ms", 0, s.WALL_MAX_MS),
-    ("start_ms", 0, s.WALL_MAX_MS),
-    ("end_ms", 0, s.WALL_MAX_MS),
-    ("after_ms", -1, s.AFTER_MAX_MS),
-)
+
+WEBHOOK_TARGETS = _checks(s.WebhookTargets, str)
 
 
 def specification_problem(spec: s.JobSpec) -> str | None:
     """Return the reason why a job specification is out of bounds or inconsistent, or None if it is valid."""
     return (
-        bounds.texts_problem(spec, "", _SPECIFICATION_TEXTS)
-        or bounds.numbers_problem(spec, "", _SPECIFICATION_NUMBERS)
-        or bounds.numbers_problem(spec.retry, "retry.", _RETRY_NUMBERS)
+        _bounds_problem(spec, "")
+        or _bounds_problem(spec.retry, "retry.")
         or _schedule_problem(spec.schedule)
         or _payload_problem(spec)
-        or bounds.labels_problem(spec.labels, s.LABELS_MAX)
+        or bounds.labels_problem(spec.labels, bounds.LABELS_MAX)
         or _selector_problem(spec.selector)
         or _shared_limits_problem(spec.limits)
-        or _canary_problem(spec.canary)
-        or _approval_problem(spec.approval)
+        or _bounds_problem(spec.canary, "canary.")
+        or _bounds_problem(spec.approval, "approval.")
         or _policy_problem(spec)
     )
 
 
+def _bounds_problem(part: object, where: str) -> str | None:
+    """Check the texts and numbers of a struct against their ``Bound`` annotations."""
+    if part is None:
+        return None
+    kind: type = type(part)
+    texts, numbers = _checks(kind, str), _checks(kind, int)
+    return bounds.texts_problem(part, where, texts) or bounds.numbers_problem(part, where, numbers)
+
+
 def _schedule_problem(schedule: s.Schedule) -> str | None:
     cron = schedule.kind is s.ScheduleKind.CRON
-    texts = (("cron", int(cron), s.TEXT_BYTES_MAX), ("zone", 1, s.TEXT_BYTES_MAX))
     # Only interval schedules may set interval_ms.
     low, high = (s.INTERVAL_MIN_MS, s.INTERVAL_MAX_MS) if schedule.kind is s.ScheduleKind.INTERVAL else (0, 0)
-    numbers = (("interval_ms", low, high), *_SCHEDULE_NUMBERS)
-    found = bounds.texts_problem(schedule, "schedule.", texts) or bounds.numbers_problem(schedule, "schedule.", numbers)
+    found = (
+        bounds.texts_problem(schedule, "schedule.", (("cron", int(cron), s.TEXT_BYTES_MAX),))
+        or bounds.numbers_problem(schedule, "schedule.", (("interval_ms", low, high),))
+        or _bounds_problem(schedule, "schedule.")
+    )
     if found is not None:
         return found
     if schedule.kind is s.ScheduleKind.ONCE and not schedule.at_ms and schedule.after_ms < 0:
@@ -93,14 +69,6 @@ def _schedule_problem(schedule: s.Schedule) -> str | None:
     if schedule.end_ms and schedule.end_ms <= schedule.start_ms:
         return "schedule.end_ms must be after schedule.start_ms"
     return None
-
-
-def _approval_problem(policy: s.Approval | None) -> str | None:
-    if policy is None:
-        return None
-    texts = (("notify", 0, s.URL_BYTES_MAX),)
-    numbers = (("within_ms", s.STARTING_DEADLINE_MIN_MS, s.STARTING_DEADLINE_MAX_MS),)
-    return bounds.texts_problem(policy, "approval.", texts) or bounds.numbers_problem(policy, "approval.", numbers)
 
 
 def _payload_problem(spec: s.JobSpec) -> str | None:
@@ -125,15 +93,6 @@ def _shared_limits_problem(limits: tuple[str, ...]) -> str | None:
     if valid and all(bounds.fits(name, 1, bounds.NAME_BYTES_MAX) for name in limits):
         return None
     return f"limits must be at most {s.SHARED_LIMITS_MAX} different names"
-
-
-def _canary_problem(canary: s.Canary | None) -> str | None:
-    if canary is None:
-        return None
-    high = bounds.INFO_FIELD_BYTES_MAX
-    return bounds.numbers_problem(canary, "canary.", (("percent", 1, 99),)) or bounds.texts_problem(
-        canary, "canary.", (("label", 1, high), ("value", 0, high))
-    )
 
 
 def _policy_problem(spec: s.JobSpec) -> str | None:

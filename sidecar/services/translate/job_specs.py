@@ -2,22 +2,26 @@
 
 The ``at`` parameter is the message's path within the request, such as "jobs[2].spec". Errors use it to name a field,
 such as "jobs[2].spec.schedule.cron".
+
+A number, text, flag or enum needs no code here. It is copied to and from the core's field of the same name, which also
+supplies its default and its ``Bound``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
+from functools import cache
+from typing import Any, TypeVar, get_type_hints
 
 from google.protobuf.message import Message
-from msgspec.structs import replace
+from msgspec import Struct
+from msgspec.structs import asdict, replace
 from tenure.v1 import job_pb2
 
 from sidecar.core.jobs import specification as s
-from sidecar.core.jobs import specification_checks as bounds
 from sidecar.core.jobs.specification import JobSpec, Retry, Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds
-from sidecar.core.kernel.costs import AMOUNT_MAX
 from sidecar.scheduling import expected, schedules, zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import ApiError, Problem, problem, shorten
@@ -32,17 +36,12 @@ LABEL_BYTES_MAX = field_bounds.INFO_FIELD_BYTES_MAX
 LEADER_CHANGE_MS = 5_000
 FLAG_AGE_MAX_MS = 30 * 86_400_000
 
+# The API's fields that have another name in the core.
+CORE_NAMES = {"misfire_policy": "misfire", "overlap_policy": "overlap"}
 
-def _names(enum: Mapping[str, int]) -> dict[int, str]:
-    return {number: name for name, number in enum.items()}
-
-
-_DST = _names(dict(job_pb2.DstPolicy.items()))
-_MISFIRE = _names(dict(job_pb2.MisfirePolicy.items()))
-_OVERLAP = _names(dict(job_pb2.OverlapPolicy.items()))
-_DELIVERY = _names(dict(job_pb2.Delivery.items()))
-_LOSS = _names(dict(job_pb2.HolderLossPolicy.items()))
-_MODE = _names(dict(job_pb2.JobMode.items()))
+T = TypeVar("T")
+M = TypeVar("M", bound=Message)
+Reader = Callable[[Any, str], object]  # validates a field's value, given its path, and returns the core's value
 
 
 # ---- from a message -----------------------------------------------------------------------------------------------
@@ -51,79 +50,74 @@ _MODE = _names(dict(job_pb2.JobMode.items()))
 def spec_of(message: job_pb2.JobSpec, at: str) -> JobSpec:
     """Validate a job specification and fill in its defaults. Raise ApiError for the first invalid field."""
     hooks.reject_placeholder(message.payload, f"{at}.payload")
-    delivery = s.Delivery(check.choice(message.delivery, f"{at}.delivery", _DELIVERY) or s.Delivery.AT_LEAST_ONCE)
-    spec = JobSpec(
-        owner=check.required_text(message.owner, f"{at}.owner", s.TEXT_BYTES_MAX),
-        runbook_url=check.url(message.runbook_url, f"{at}.runbook_url"),
-        description=check.text(message.description, f"{at}.description", bounds.DESCRIPTION_BYTES_MAX),
-        schedule=schedule_of(message.schedule, f"{at}.schedule"),
-        jitter_ms=check.number(message.jitter_ms, f"{at}.jitter_ms", 0, s.JITTER_MAX_MS),
-        misfire=s.Misfire(check.choice(message.misfire_policy, f"{at}.misfire_policy", _MISFIRE) or s.Misfire.LATEST),
-        catch_up_max=check.number(message.catch_up_max, f"{at}.catch_up_max", 0, s.CATCH_UP_MAX),
-        catch_up_window_ms=_optional_number(message, "catch_up_window_ms", at, 3_600_000, 0, s.CATCH_UP_WINDOW_MAX_MS),
-        starting_deadline_ms=_optional_number(
-            message, "starting_deadline_ms", at, 3_600_000, s.STARTING_DEADLINE_MIN_MS, s.STARTING_DEADLINE_MAX_MS
-        ),
-        overlap=s.Overlap(check.choice(message.overlap_policy, f"{at}.overlap_policy", _OVERLAP) or s.Overlap.SKIP),
-        buffer_max=_optional_number(message, "buffer_max", at, 100, 1, s.BUFFER_MAX),
-        concurrent_max=_optional_number(message, "concurrent_max", at, 1, 1, s.CONCURRENT_MAX),
-        timeout_ms=_optional_number(message, "timeout_ms", at, 3_600_000, s.TIMEOUT_MIN_MS, s.TIMEOUT_MAX_MS),
-        interrupt_grace_ms=_optional_number(message, "interrupt_grace_ms", at, 10_000, 0, s.GRACE_MAX_MS),
-        delivery=delivery,
-        on_holder_loss=_loss(message.on_holder_loss, delivery, f"{at}.on_holder_loss"),
-        retry=_retry(message.retry, delivery, f"{at}.retry"),
-        priority=check.number(message.priority, f"{at}.priority", s.PRIORITY_MIN, s.PRIORITY_MAX),
-        labels=_labels(message.labels, f"{at}.labels"),
-        selector=_selector(message.selector, f"{at}.selector"),
-        payload=check.payload(message.payload, f"{at}.payload", s.PAYLOAD_BYTES_MAX),
-        estimated_cost_micros=check.number(
-            message.estimated_cost_micros, f"{at}.estimated_cost_micros", 0, bounds.COST_MAX_MICROS
-        ),
-        mode=s.Mode(check.choice(message.mode, f"{at}.mode", _MODE) or s.Mode.LIVE),
-        canary=_canary(message.canary, f"{at}.canary") if message.HasField("canary") else None,
-        history_count=_optional_number(message, "history_count", at, 100, 1, s.HISTORY_COUNT_MAX),
-        history_age_ms=_optional_number(
-            message, "history_age_ms", at, 30 * 86_400_000, s.HISTORY_AGE_MIN_MS, s.HISTORY_AGE_MAX_MS
-        ),
-        pause_after_failures=check.number(
-            message.pause_after_failures, f"{at}.pause_after_failures", 0, s.FAILURES_MAX
-        ),
-        remove_when_over=message.remove_when_over,
-        **{name: hooks.target(getattr(message, name), f"{at}.{name}") for name in s.WebhookTargets._fields},
-        expected_by=_expected_by(message, at),
-        expected_within_ms=check.number(
-            message.expected_within_ms, f"{at}.expected_within_ms", 0, s.EXPECTED_WITHIN_MAX_MS
-        ),
-        limits=_limits(message.limits, f"{at}.limits"),
-        budget=message.budget and check.job_name(message.budget, f"{at}.budget"),
-        estimated_tokens=check.number(message.estimated_tokens, f"{at}.estimated_tokens", 0, AMOUNT_MAX),
-        approval=budget_specs.approval_of(message.approval, f"{at}.approval") if message.HasField("approval") else None,
-        free=message.free,
-        max_cost_micros=check.number(message.max_cost_micros, f"{at}.max_cost_micros", 0, AMOUNT_MAX),
-        max_tokens=check.number(message.max_tokens, f"{at}.max_tokens", 0, AMOUNT_MAX),
-        protected=message.protected,
-    )
+    spec = _read(JobSpec, message, at)
+    if spec.delivery is s.Delivery.AT_MOST_ONCE:
+        spec = _at_most_once(spec, message, at)
     _check_together(spec, at)
     _check_estimates(spec, at)
     return spec
 
 
-def _expected_by(message: job_pb2.JobSpec, at: str) -> str:
-    text, time = message.expected_by, expected.normalize_time_of_day(message.expected_by)
+def _read(kind: Callable[..., T], message: Message, at: str) -> T:
+    """Validate a message and convert it to the core's struct. A field that is unset keeps the struct's default."""
+    values = {}
+    for field, name, read, unset_if_absent in _readers(kind, message.DESCRIPTOR):
+        if unset_if_absent and not message.HasField(field):
+            continue
+        if (value := read(getattr(message, field), f"{at}.{field}")) is not None:
+            values[name] = value
+    return kind(**values)
+
+
+@cache
+def _readers(kind: type, descriptor: Any) -> list[tuple[str, str, Reader, bool]]:
+    """Return for each field its name, its name in the core, its reader, and whether it may be absent."""
+    types, found = get_type_hints(kind), []
+    for field in descriptor.fields:
+        name = CORE_NAMES.get(field.name, field.name)
+        read = _OWN_READERS.get((kind, name)) or _plain_reader(field, types[name], s.bounds_of(kind).get(name))
+        found.append((field.name, name, read, field.has_presence and name != "schedule"))
+    return found
+
+
+def _plain_reader(field: Any, holds: type, bound: field_bounds.Bound | None) -> Reader:
+    if field.enum_type is not None:
+        return lambda value, at: holds(value) if _choice(value, at, field.enum_type) else None
+    if bound is None:
+        return lambda value, _: value
+    if holds is int:
+        return lambda value, at: check.number(value, at, bound.low, bound.high)
+    sized = check.payload if holds is bytes else check.required_text if bound.low else check.text
+    return lambda value, at: sized(value, at, bound.high)
+
+
+def _choice(value: int, at: str, enum: Any) -> int:
+    return value and check.choice(value, at, {each.number: each.name for each in enum.values})
+
+
+def _at_most_once(spec: JobSpec, message: job_pb2.JobSpec, at: str) -> JobSpec:
+    """Apply the defaults of at-most-once delivery, and reject the values that would allow a second attempt."""
+    if message.on_holder_loss == job_pb2.HOLDER_LOSS_POLICY_RETRY:
+        allowed = "HOLDER_LOSS_POLICY_SKIP or HOLDER_LOSS_POLICY_HOLD_FOR_PERSON, because delivery is at most once"
+        raise check.invalid(Problem.FIELD_INVALID, f"{at}.on_holder_loss", "HOLDER_LOSS_POLICY_RETRY", allowed)
+    if message.retry.attempts_max > 1:
+        allowed = "1 or unset, because delivery is at most once"
+        raise check.invalid(Problem.FIELD_INVALID, f"{at}.retry.attempts_max", message.retry.attempts_max, allowed)
+    loss = s.HolderLoss(message.on_holder_loss or s.HolderLoss.HOLD_FOR_PERSON)
+    return replace(spec, on_holder_loss=loss, retry=replace(spec.retry, attempts_max=1))
+
+
+def _expected_by(text: str, at: str) -> str:
+    time = expected.normalize_time_of_day(text)
     if text and not time:
         allowed = "a time of day, such as 06:00; expected_within counts from the due time"
-        raise check.invalid(Problem.FIELD_INVALID, f"{at}.expected_by", text, allowed)
+        raise check.invalid(Problem.FIELD_INVALID, at, text, allowed)
     return time
 
 
 def _limits(names: Sequence[str], at: str) -> tuple[str, ...]:
     check.number(len(names), at, 0, s.SHARED_LIMITS_MAX)
     return tuple(dict.fromkeys(check.lease_name(name, f"{at}[{index}]") for index, name in enumerate(names)))
-
-
-def _optional_number(message: Message, name: str, at: str, default: int, least: int, most: int) -> int:
-    """Validate an optional number, or return ``default`` if it is unset. An explicit 0 counts as set."""
-    return check.number(getattr(message, name), f"{at}.{name}", least, most) if message.HasField(name) else default
 
 
 def _check_together(spec: JobSpec, at: str) -> None:
@@ -166,44 +160,9 @@ def _check_estimates(spec: JobSpec, at: str) -> None:
             raise check.invalid(Problem.FIELD_INVALID, f"{at}.estimated_{unit}", estimate, allowed)
 
 
-def _loss(value: int, delivery: s.Delivery, field: str) -> s.HolderLoss:
-    chosen = check.choice(value, field, _LOSS)
-    if delivery is s.Delivery.AT_MOST_ONCE:
-        if chosen == s.HolderLoss.RETRY:
-            allowed = "HOLDER_LOSS_POLICY_SKIP or HOLDER_LOSS_POLICY_HOLD_FOR_PERSON, because delivery is at most once"
-            raise check.invalid(Problem.FIELD_INVALID, field, _LOSS[chosen], allowed)
-        return s.HolderLoss(chosen or s.HolderLoss.HOLD_FOR_PERSON)
-    return s.HolderLoss(chosen or s.HolderLoss.RETRY)
-
-
-def _retry(message: job_pb2.RetryPolicy, delivery: s.Delivery, at: str) -> s.Retry:
-    once = delivery is s.Delivery.AT_MOST_ONCE
-    default = s.Retry()
-    attempts_max = _optional_number(message, "attempts_max", at, 1 if once else default.attempts_max, 1, s.ATTEMPTS_MAX)
-    if once and attempts_max > 1:
-        allowed = "1 or unset, because delivery is at most once"
-        raise check.invalid(Problem.FIELD_INVALID, f"{at}.attempts_max", attempts_max, allowed)
-    return s.Retry(
-        attempts_max=attempts_max,
-        initial_ms=_optional_number(message, "initial_ms", at, default.initial_ms, 0, s.BACKOFF_MAX_MS),
-        multiplier_percent=_optional_number(
-            message,
-            "multiplier_percent",
-            at,
-            default.multiplier_percent,
-            bounds.MULTIPLIER_MIN_PERCENT,
-            bounds.MULTIPLIER_MAX_PERCENT,
-        ),
-        max_ms=_optional_number(message, "max_ms", at, default.max_ms, 0, s.BACKOFF_MAX_MS),
-        jitter_percent=_optional_number(message, "jitter_percent", at, default.jitter_percent, 0, 100),
-        on_failure=message.on_failure if message.HasField("on_failure") else default.on_failure,
-        on_timeout=message.on_timeout if message.HasField("on_timeout") else default.on_timeout,
-    )
-
-
 def _labels(value: Mapping[str, str], field: str) -> tuple[tuple[str, str], ...]:
     """Validate labels and sort them by name, so that equivalent specifications compare equal."""
-    check.number(len(value), field, 0, s.LABELS_MAX)
+    check.number(len(value), field, 0, field_bounds.LABELS_MAX)
     for name, content in value.items():
         check.identifier(name, f"{field} (name)", LABEL_BYTES_MAX)
         check.text(content, f"{field}[{shorten(name, 32)}]", LABEL_BYTES_MAX)
@@ -223,14 +182,6 @@ def _selector(terms: Sequence[job_pb2.SelectorTerm], field: str) -> tuple[tuple[
             check.text(content, f"{at}.values[{position}]", LABEL_BYTES_MAX)
         found[term.key] = tuple(sorted(dict.fromkeys(term.values)))
     return tuple(sorted(found.items()))
-
-
-def _canary(message: job_pb2.Canary, at: str) -> s.Canary:
-    return s.Canary(
-        percent=check.number(message.percent, f"{at}.percent", 1, 99),
-        label=check.identifier(message.label, f"{at}.label", LABEL_BYTES_MAX),
-        value=check.text(message.value, f"{at}.value", LABEL_BYTES_MAX),
-    )
 
 
 # Maps field names of the core's Schedule to field names of the API message.
@@ -257,7 +208,9 @@ def schedule_of(message: job_pb2.Schedule, at: str) -> Schedule:
         anchor_ms=message.interval.anchor_wall_ms,
         at_ms=message.once_wall_ms,
         zone=check.text(message.zone, f"{at}.zone", s.TEXT_BYTES_MAX) or "UTC",
-        dst=s.DstPolicy(check.choice(message.dst_policy, f"{at}.dst_policy", _DST) or s.DstPolicy.VIXIE),
+        dst=s.DstPolicy(
+            _choice(message.dst_policy, f"{at}.dst_policy", job_pb2.DstPolicy.DESCRIPTOR) or s.DstPolicy.VIXIE
+        ),
         start_ms=message.start_wall_ms,
         end_ms=message.end_wall_ms,
         exclude=_exclude(message.exclude, f"{at}.exclude"),
@@ -298,6 +251,23 @@ def _schedule_error(schedule: Schedule, wrong: schedules.Problem, at: str) -> Ap
     return problem(Problem.FIELD_INVALID, message, field=field, value=shown, part=part or "all", allowed=allowed)
 
 
+# The fields for which a range is not enough.
+_OWN_READERS: dict[tuple[type, str], Reader] = {
+    (JobSpec, "runbook_url"): check.url,
+    (JobSpec, "schedule"): schedule_of,
+    (JobSpec, "retry"): lambda message, at: _read(Retry, message, at),
+    (JobSpec, "labels"): _labels,
+    (JobSpec, "selector"): _selector,
+    (JobSpec, "canary"): lambda message, at: _read(s.Canary, message, at),
+    (JobSpec, "expected_by"): _expected_by,
+    (JobSpec, "limits"): _limits,
+    (JobSpec, "budget"): lambda name, at: name and check.job_name(name, at),
+    (JobSpec, "approval"): budget_specs.approval_of,
+    **{(JobSpec, name): hooks.target for name in s.WebhookTargets._fields},
+    (s.Canary, "label"): lambda label, at: check.identifier(label, at, LABEL_BYTES_MAX),
+}
+
+
 # ---- to a message -------------------------------------------------------------------------------------------------
 
 
@@ -306,60 +276,26 @@ def spec_message(spec: JobSpec, *, with_payload: bool = True) -> job_pb2.JobSpec
 
     The message includes all default values, so applying it again yields the same specification.
     """
-    retry = spec.retry
-    return job_pb2.JobSpec(
-        owner=spec.owner,
-        runbook_url=spec.runbook_url,
-        description=spec.description,
+    return _write(
+        job_pb2.JobSpec,
+        spec,
         schedule=schedule_message(spec.schedule),
-        jitter_ms=spec.jitter_ms,
-        misfire_policy=job_pb2.MisfirePolicy.ValueType(spec.misfire),
-        catch_up_max=spec.catch_up_max,
-        catch_up_window_ms=spec.catch_up_window_ms,
-        starting_deadline_ms=spec.starting_deadline_ms,
-        overlap_policy=job_pb2.OverlapPolicy.ValueType(spec.overlap),
-        buffer_max=spec.buffer_max,
-        concurrent_max=spec.concurrent_max,
-        timeout_ms=spec.timeout_ms,
-        interrupt_grace_ms=spec.interrupt_grace_ms,
-        delivery=job_pb2.Delivery.ValueType(spec.delivery),
-        on_holder_loss=job_pb2.HolderLossPolicy.ValueType(spec.on_holder_loss),
-        retry=job_pb2.RetryPolicy(
-            attempts_max=retry.attempts_max,
-            initial_ms=retry.initial_ms,
-            multiplier_percent=retry.multiplier_percent,
-            max_ms=retry.max_ms,
-            jitter_percent=retry.jitter_percent,
-            on_failure=retry.on_failure,
-            on_timeout=retry.on_timeout,
-        ),
-        priority=spec.priority,
+        retry=_write(job_pb2.RetryPolicy, spec.retry),
         labels=dict(spec.labels),
         selector=[job_pb2.SelectorTerm(key=key, values=values) for key, values in spec.selector],
         payload=spec.payload if with_payload else b"",
-        estimated_cost_micros=spec.estimated_cost_micros,
-        mode=job_pb2.JobMode.ValueType(spec.mode),
-        canary=_canary_message(spec.canary),
-        history_count=spec.history_count,
-        history_age_ms=spec.history_age_ms,
-        pause_after_failures=spec.pause_after_failures,
-        remove_when_over=spec.remove_when_over,
-        **spec.hooks._asdict(),
-        expected_by=spec.expected_by,
-        expected_within_ms=spec.expected_within_ms,
-        limits=spec.limits,
-        budget=spec.budget,
-        estimated_tokens=spec.estimated_tokens,
+        canary=_write(job_pb2.Canary, spec.canary) if spec.canary else None,
         approval=budget_specs.approval_message(spec.approval) if spec.approval else None,
-        free=spec.free,
-        max_cost_micros=spec.max_cost_micros,
-        max_tokens=spec.max_tokens,
-        protected=spec.protected,
     )
 
 
-def _canary_message(canary: s.Canary | None) -> job_pb2.Canary | None:
-    return job_pb2.Canary(percent=canary.percent, label=canary.label, value=canary.value) if canary else None
+def _write(kind: type[M], struct: Struct, **converted: object) -> M:
+    """Copy a struct to a message. ``converted`` holds the fields that have another form in the message."""
+    values = asdict(struct) | converted
+    for field, name in CORE_NAMES.items():
+        if name in values:
+            values[field] = values.pop(name)
+    return kind(**values)
 
 
 def schedule_message(schedule: Schedule) -> job_pb2.Schedule:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from google.protobuf.json_format import ParseDict
-from tenure.jobs import JobOptions, job_spec
+from tenure.jobs import _PATHS, JobOptions, job_spec
 from tenure.v1 import job_pb2
 
 
@@ -29,4 +29,6 @@ def test_a_definition_gives_the_shared_specification(vector: dict[str, Any]) -> 
 
 
 def test_the_vectors_use_every_option() -> None:
-    assert {name for vector in VECTORS for name in vector["python"]} == JobOptions.__annotations__.keys()
+    """Both clients derive plain options from the descriptor, and test each of them. The others need a vector."""
+    used = {name for vector in VECTORS for name in vector["python"]}
+    assert JobOptions.__annotations__.keys() - _PATHS.keys() <= used <= JobOptions.__annotations__.keys()

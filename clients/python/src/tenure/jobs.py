@@ -11,13 +11,14 @@ from typing import Any, Literal, TypedDict, cast, get_type_hints
 from zoneinfo import ZoneInfo
 
 from tenure import errors
-from tenure._jobs.messages import format_value
+from tenure._jobs.messages import format_value, option_of
 from tenure._jobs.zones import describe_unknown_zone, is_known_zone
-from tenure.durations import Seconds, milliseconds
+from tenure.durations import LONGEST, Seconds, milliseconds
 from tenure.run import encode_value
 from tenure.switches import enum_name
 from tenure.usage import NOTHING, Cost
 from tenure.v1 import job_pb2
+from tenure.v1._job_ranges import INTERVAL_MS, RANGES
 
 __all__ = [
     "ApprovalOptions",
@@ -202,39 +203,16 @@ class HandlerOptions(JobOptions, total=False):
     """Another name for ``run_timeout``, as used in job files."""
 
 
-_DAY_MS = 86_400_000
-# For each duration option: its JobSpec field, and its maximum in milliseconds.
-_SECONDS = {
-    "jitter": ("jitter_ms", _DAY_MS),
-    "catch_up_window": ("catch_up_window_ms", 31 * _DAY_MS),
-    "starting_deadline": ("starting_deadline_ms", 31 * _DAY_MS),
-    "timeout": ("timeout_ms", 7 * _DAY_MS),
-    "run_timeout": ("timeout_ms", 7 * _DAY_MS),
-    "interrupt_grace": ("interrupt_grace_ms", 600_000),
-    "history_age": ("history_age_ms", 366 * _DAY_MS),
-    "expected_within": ("expected_within_ms", 31 * _DAY_MS),
-}
-_PLAIN = (
-    "owner", "runbook_url", "description", "catch_up_max", "buffer_max", "concurrent_max", "priority",
-    "estimated_cost_micros", "history_count", "pause_after_failures", "remove_when_over",
-    "on_failure", "on_missed", "on_recovery", "budget", "estimated_tokens", "free", "max_cost_micros", "max_tokens",
-    "protected",
-)  # fmt: skip
-_CHOICES: dict[str, tuple[Any, str]] = {
-    "misfire_policy": (job_pb2.MisfirePolicy, "MISFIRE_POLICY_"),
-    "overlap_policy": (job_pb2.OverlapPolicy, "OVERLAP_POLICY_"),
-    "delivery": (job_pb2.Delivery, "DELIVERY_"),
-    "on_holder_loss": (job_pb2.HolderLossPolicy, "HOLDER_LOSS_POLICY_"),
-    "mode": (job_pb2.JobMode, "JOB_MODE_"),
-}
-_RETRY_SECONDS = {"retry_initial": ("initial_ms", _DAY_MS), "retry_max": ("max_ms", _DAY_MS)}
-_RETRY_PLAIN = {
-    "attempts_max": "attempts_max",
-    "retry_multiplier_percent": "multiplier_percent",
-    "retry_jitter_percent": "jitter_percent",
-    "retry_on_failure": "on_failure",
-    "retry_on_timeout": "on_timeout",
-}
+_YEAR_MS = round(LONGEST * 1000)
+# The fields of JobSpec that `job_spec` converts one by one.
+_IRREGULAR = ("schedule", "retry", "limits", "labels", "selector", "expected_by", "canary", "approval", "payload")
+# For each other option, the path of its field. Such an option needs only its annotation in JobOptions.
+_PATHS = {
+    option_of(path): path
+    for prefix, message in (("", job_pb2.JobSpec), ("retry.", job_pb2.RetryPolicy))
+    for field in message.DESCRIPTOR.fields
+    if (path := prefix + field.name) not in _IRREGULAR
+} | {"timeout": "timeout_ms"}
 
 _TYPE_DESCRIPTIONS = {
     "schedule": "a cron expression, an interval such as 'every 10m', a timedelta or a datetime",
@@ -263,25 +241,12 @@ def job_spec(options: JobOptions) -> job_pb2.JobSpec:
         meant = f" (did you mean {' or '.join(near)}?)" if near else ""
         raise TypeError(f"a job has no option {', '.join(unknown)}{meant}; tenure.JobOptions lists all options")
     options = given_options(options)
-    given: dict[str, object] = dict(options)
-    if "timeout" in given and "run_timeout" in given:
+    if "timeout" in options and "run_timeout" in options:
         raise TypeError("timeout and run_timeout are the same option: give one of them")
     spec = job_pb2.JobSpec(schedule=_schedule(options))
-    for name in _PLAIN:
-        if name in given:
-            _set(spec, name, name, given[name])
-    for name, (field, most) in _SECONDS.items():
-        if name in given:
-            setattr(spec, field, milliseconds(given[name], name, most))  # type: ignore[arg-type]
-    for name, (enum, prefix) in _CHOICES.items():
-        if name in given:
-            setattr(spec, name, _choice(name, given[name], enum, prefix))
-    for name, (field, most) in _RETRY_SECONDS.items():
-        if name in given:
-            setattr(spec.retry, field, milliseconds(given[name], name, most))  # type: ignore[arg-type]
-    for name, field in _RETRY_PLAIN.items():
-        if name in given:
-            _set(spec.retry, field, name, given[name])
+    for name, value in options.items():
+        if path := _PATHS.get(name):
+            _set_plain(spec.retry if path.startswith("retry.") else spec, path, name, value)
     limits = options.get("limits", ())
     with _name_option_in_errors("limits", limits):
         spec.limits.extend([limits] if isinstance(limits, str) else limits)
@@ -307,14 +272,21 @@ def _approval(options: ApprovalOptions) -> job_pb2.ApprovalPolicy:
     if not isinstance(options, Mapping) or options.keys() - known:
         raise TypeError(f"approval must be a dict with some of {', '.join(known)}, not {format_value(options)}")
     policy = job_pb2.ApprovalPolicy()
-    _set(policy, "notify", "approval.notify", options.get("notify", ""))
-    choices = ("required", job_pb2.ApprovalRequired, "APPROVAL_REQUIRED_"), ("otherwise", job_pb2.Decision, "DECISION_")
-    for name, enum, prefix in choices:
-        if name in options:
-            setattr(policy, name, _choice(f"approval.{name}", options.get(name), enum, prefix))
-    if "within" in options:
-        policy.within_ms = milliseconds(options["within"], "approval.within", 31 * _DAY_MS)
+    for path in (f"approval.{field.name}" for field in policy.DESCRIPTOR.fields):
+        name = option_of(path)
+        if (key := name.removeprefix("approval.")) in options:
+            _set_plain(policy, path, name, options.get(key))
     return policy
+
+
+def _set_plain(message: Any, path: str, name: str, value: Any) -> None:
+    """Set a duration, choice, number, text or flag. ``path`` is its field within JobSpec, and ``name`` its option."""
+    field = message.DESCRIPTOR.fields_by_name[path.rpartition(".")[2]]
+    if field.enum_type is not None:
+        value = _choice(name, value, field.enum_type)
+    elif path.endswith("_ms"):
+        value = milliseconds(value, name, RANGES[path][1])
+    _set(message, field.name, name, value)
 
 
 def _set(message: Any, field: str, name: str, value: object) -> None:
@@ -356,12 +328,12 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
     if "after" in options:
         if kind is not None:
             raise ValueError("schedule and after both set when the job is due: pass only one of them")
-        schedule.once_after_ms = milliseconds(options["after"], "after", 366 * _DAY_MS)
+        schedule.once_after_ms = milliseconds(options["after"], "after", _YEAR_MS)
     elif kind is None or kind == "manual":
         schedule.manual.SetInParent()
     elif isinstance(kind, str):
         if kind.strip().lower().startswith("every "):
-            schedule.interval.every_ms = milliseconds(kind.strip()[6:].strip(), "schedule", 366 * _DAY_MS)
+            schedule.interval.every_ms = milliseconds(kind.strip()[6:].strip(), "schedule", INTERVAL_MS[1])
         else:
             _set(schedule, "cron", "schedule", kind)
     elif isinstance(kind, timedelta):
@@ -369,8 +341,7 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
     else:
         schedule.once_wall_ms = _time_option("schedule", kind, schedule.zone)
     if "dst_policy" in options:
-        chosen = _choice("dst_policy", options["dst_policy"], job_pb2.DstPolicy, "DST_POLICY_")
-        schedule.dst_policy = job_pb2.DstPolicy.ValueType(chosen)
+        _set_plain(schedule, "schedule.dst_policy", "dst_policy", options["dst_policy"])
     if "start" in options:
         schedule.start_wall_ms = _time_option("start", options["start"], schedule.zone)
     if "end" in options:
@@ -399,8 +370,9 @@ def wall_ms(name: str, time: datetime, zone: str = "") -> int:
     return round((time.astimezone(UTC) - datetime(1970, 1, 1, tzinfo=UTC)) / timedelta(milliseconds=1))
 
 
-def _choice(name: str, value: object, enum: Any, prefix: str) -> int:
-    known = {each.removeprefix(prefix).lower(): int(enum.Value(each)) for each in enum.keys()[1:]}
+def _choice(name: str, value: object, enum: Any) -> int:
+    prefix = enum.values[0].name.removesuffix("UNSPECIFIED")
+    known = {each.name.removeprefix(prefix).lower(): int(each.number) for each in enum.values[1:]}
     if not isinstance(value, str) or value not in known:
         message = f"{name} must be one of {', '.join(known)}, not {format_value(value)}"
         raise ValueError(message) if isinstance(value, str) else errors.UnsupportedType(message, facts={"field": name})

@@ -17,40 +17,16 @@ from tenure._jobs.cron import LEAP_YEAR, minutes_of_day
 from tenure._jobs.messages import format_duration, format_value, option_of, reword
 from tenure._jobs.zones import describe_unknown_zone, is_surely_unknown_zone
 from tenure.v1 import job_pb2
+from tenure.v1._job_ranges import INTERVAL_MS, RANGES, SELECTOR_VALUES_MAX, WALL_MAX_MS
 
 __all__ = ["Problem", "find_problems", "reword_rejection"]
 
 NAME_FIELD, FIELD_PREFIX = "jobs[0].name", "jobs[0].spec."
-HOUR_MS, DAY_MS = 3_600_000, 86_400_000
-WALL_MAX_MS = 253_370_764_799_999  # the end of the year 9998
-
-_RANGES = {
-    "jitter_ms": (0, DAY_MS),
-    "catch_up_max": (0, 1_000),
-    "catch_up_window_ms": (0, 31 * DAY_MS),
-    "starting_deadline_ms": (1_000, 31 * DAY_MS),
-    "buffer_max": (1, 1_000),
-    "concurrent_max": (1, 1_000),
-    "timeout_ms": (1_000, 7 * DAY_MS),
-    "interrupt_grace_ms": (0, 600_000),
-    "priority": (-100, 100),
-    "history_count": (1, 1_000),
-    "history_age_ms": (60_000, 366 * DAY_MS),
-    "pause_after_failures": (0, 1_000),
-    "expected_within_ms": (0, 31 * DAY_MS),
-    "estimated_cost_micros": (0, 2**53),
-    "estimated_tokens": (0, 10**15),
-    "max_cost_micros": (0, 10**15),
-    "max_tokens": (0, 10**15),
-    "retry.attempts_max": (1, 100),
-    "retry.initial_ms": (0, DAY_MS),
-    "retry.max_ms": (0, DAY_MS),
-    "retry.multiplier_percent": (100, 10_000),
-    "retry.jitter_percent": (0, 100),
-    "approval.within_ms": (1_000, 31 * DAY_MS),
-}
-_BYTES_MAX = {"owner": 256, "runbook_url": 1_024, "description": 1_024, "payload": 65_536}
-_ENTRIES_MAX = {"labels": 16, "limits": 8, "selector": 8, "schedule.exclude": 200}
+HOUR_MS = 3_600_000
+_CATCH_UP_MAX, _CONCURRENT_MAX = RANGES["catch_up_max"][1], RANGES["concurrent_max"][1]
+_TARGETS = ("on_failure", "on_missed", "on_recovery")
+# `_check_names` checks these texts, because their form matters more than their size.
+_NAMES = ("expected_by", "budget", *_TARGETS, "approval.notify")
 _JOB_NAME = "1 to 128 bytes of printable text without '/', outer spaces, or '*' at the end"
 
 
@@ -140,9 +116,9 @@ def _check_schedule(schedule: job_pb2.Schedule) -> Iterator[Problem]:
             yield Problem(
                 "schedule.cron", f"schedule {format_value(schedule.cron)} is not valid cron: it needs {error}"
             )
-    if schedule.HasField("interval") and not 1_000 <= schedule.interval.every_ms <= 366 * DAY_MS:
-        every = format_duration(schedule.interval.every_ms)
-        yield _wrong("schedule.interval.every_ms", f"every {every}", "an interval from 1s to 366d")
+    if schedule.HasField("interval") and not INTERVAL_MS[0] <= schedule.interval.every_ms <= INTERVAL_MS[1]:
+        every, least, most = map(format_duration, (schedule.interval.every_ms, *INTERVAL_MS))
+        yield _wrong("schedule.interval.every_ms", f"every {every}", f"an interval from {least} to {most}")
     if is_surely_unknown_zone(schedule.zone):
         yield Problem("schedule.zone", describe_unknown_zone(schedule.zone))
     for text in schedule.exclude:
@@ -167,14 +143,18 @@ def _check_bounds(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     parts: dict[str, Any] = {"": spec, "schedule.": spec.schedule, "retry.": spec.retry, "approval.": spec.approval}
     values = {path + field.name: value for path, part in parts.items() for field, value in part.ListFields()}
     for field, value in values.items():
-        if field in _RANGES and not _RANGES[field][0] <= value <= _RANGES[field][1]:
-            show: Any = format_duration if field.endswith("_ms") else int
-            least, most = map(show, _RANGES[field])
-            yield _wrong(field, show(value), f"from {least!r} to {most!r}", "VALUE_OUT_OF_RANGE")
-        if field in _BYTES_MAX and (size := _size(value)) > _BYTES_MAX[field]:
-            yield Problem(field, f"{field} has {size} bytes, and the limit is {_BYTES_MAX[field]}", "FIELD_TOO_LARGE")
-        if field in _ENTRIES_MAX and len(value) > _ENTRIES_MAX[field]:
-            message = f"{option_of(field)} has {len(value)} entries, and the limit is {_ENTRIES_MAX[field]}"
+        if field not in RANGES or field in _NAMES:
+            continue
+        least, most = RANGES[field]
+        if isinstance(value, int):
+            if not least <= value <= most:
+                show: Any = format_duration if field.endswith("_ms") else int
+                yield _wrong(field, show(value), f"from {show(least)!r} to {show(most)!r}", "VALUE_OUT_OF_RANGE")
+        elif isinstance(value, str | bytes):
+            if (size := _size(value)) > most:
+                yield Problem(field, f"{field} has {size} bytes, and the limit is {most}", "FIELD_TOO_LARGE")
+        elif len(value) > most:
+            message = f"{option_of(field)} has {len(value)} entries, and the limit is {most}"
             yield Problem(field, message, "VALUE_OUT_OF_RANGE")
 
 
@@ -191,7 +171,7 @@ def _check_names(spec: job_pb2.JobSpec) -> Iterator[Problem]:
             yield _wrong(f"limits[{index}]", name, allowed, "NAME_INVALID")
     if spec.budget and not _is_job_name(spec.budget):
         yield _wrong("budget", spec.budget, _JOB_NAME, "NAME_INVALID")
-    targets = {name: getattr(spec, name) for name in ("on_failure", "on_missed", "on_recovery")}
+    targets = {name: getattr(spec, name) for name in _TARGETS}
     for field, target in (targets | {"approval.notify": spec.approval.notify}).items():
         # Accept any target that looks like a URL, because only the sidecar validates URLs.
         if "://" not in target and not _is_job_name(target):
@@ -205,12 +185,13 @@ def _is_job_name(name: str) -> bool:
 
 def _check_routing(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     for index, term in enumerate(spec.selector):
-        if not 1 <= len(term.values) <= 16:
-            message = f"selector must have 1 to 16 values for {format_value(term.key)}, not {len(term.values)}"
+        if not 1 <= (count := len(term.values)) <= SELECTOR_VALUES_MAX:
+            message = f"selector must have 1 to {SELECTOR_VALUES_MAX} values for {format_value(term.key)}, not {count}"
             yield Problem(f"selector[{index}].values", message, "VALUE_OUT_OF_RANGE")
     if spec.HasField("canary"):
-        if not 1 <= spec.canary.percent <= 99:
-            yield _wrong("canary.percent", spec.canary.percent, "from 1 to 99", "VALUE_OUT_OF_RANGE")
+        least, most = RANGES["canary.percent"]
+        if not least <= spec.canary.percent <= most:
+            yield _wrong("canary.percent", spec.canary.percent, f"from {least} to {most}", "VALUE_OUT_OF_RANGE")
         if not spec.canary.label:
             yield Problem("canary.label", "canary needs a 'label' that selects its workers", "FIELD_REQUIRED")
 
@@ -223,13 +204,13 @@ def _check_combinations(spec: job_pb2.JobSpec) -> Iterator[Problem]:
             yield _wrong("retry.attempts_max", spec.retry.attempts_max, "1 with delivery='at_most_once'")
     catches_up_all = spec.misfire_policy == job_pb2.MISFIRE_POLICY_ALL
     if catches_up_all and not spec.catch_up_max:
-        message = "misfire_policy='all' needs catch_up_max, the most due times to catch up (1 to 1000)"
+        message = f"misfire_policy='all' needs catch_up_max, the most due times to catch up (1 to {_CATCH_UP_MAX})"
         yield Problem("catch_up_max", message, "FIELD_REQUIRED")
     if spec.catch_up_max and not catches_up_all:
         yield Problem("catch_up_max", "catch_up_max applies only with misfire_policy='all'")
     allows_overlap = spec.overlap_policy == job_pb2.OVERLAP_POLICY_ALLOW
     if allows_overlap and spec.concurrent_max < 2:
-        message = "overlap_policy='allow' needs concurrent_max, the most runs at once (2 to 1000)"
+        message = f"overlap_policy='allow' needs concurrent_max, the most runs at once (2 to {_CONCURRENT_MAX})"
         yield Problem("concurrent_max", message, "FIELD_REQUIRED")
     if spec.concurrent_max > 1 and not allows_overlap:
         yield Problem("concurrent_max", "concurrent_max applies only with overlap_policy='allow'")
