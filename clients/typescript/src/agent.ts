@@ -1,19 +1,20 @@
 /** The entry point of the client. */
 
-import { jobName } from "./arguments.js";
-import { type ConnectionOptions, createConnection } from "./connection/connection.js";
+import { checkOptions, jobName, type OptionType } from "./arguments.js";
+import { createConnection } from "./connection/connection.js";
+import { CONNECTION_OPTIONS, type ConnectionOptions } from "./connection/options.js";
 import type { Connection } from "./connection/types.js";
 import { type Duration, toMs } from "./durations.js";
 import { finishCalls, type IdempotentOptions, idempotent } from "./effects/idempotent.js";
 import { AgentClosed, InvalidArgument } from "./errors.js";
 import { type Guard, type GuardOptions, openGuard } from "./guards.js";
 import * as calls from "./jobs/calls.js";
-import { type JobOptions, toJobSpec } from "./jobs/definitions.js";
+import { toJobSpec } from "./jobs/definitions.js";
 import * as listing from "./jobs/listing.js";
+import type { JobOptions } from "./jobs/options.js";
 import { acquireLease, type Lease, type LeaseOptions, stopLeases } from "./leases.js";
 import { acquireLimit, type LimitOptions, type LimitSlot } from "./limits.js";
 import { type Logger, neverThrowing, standardError } from "./log.js";
-import { checkOptions, type OptionType } from "./options.js";
 import type { Handler } from "./run.js";
 import { currentRun } from "./worker/current.js";
 import { registered } from "./worker/registry.js";
@@ -25,6 +26,7 @@ import { type Job, Worker } from "./worker/worker.js";
 const SLOTS_MAX = 1_000;
 /** `close` aborts handlers without first letting them finish, so they get longer to clean up than in a shutdown. */
 const CLOSE_CLEAN_UP_MS = 25_000;
+const AGENT_OPTIONS: Record<keyof AgentOptions, OptionType> = { slots: "number", logger: "any", ...CONNECTION_OPTIONS };
 
 /** The options of `new Agent`. */
 export interface AgentOptions extends ConnectionOptions {
@@ -63,10 +65,7 @@ export class Agent implements AsyncDisposable {
   #closed: Promise<void> | undefined;
 
   constructor(name: string, options: AgentOptions = {}) {
-    checkOptions(options, "Agent", {
-      ...{ slots: "number", logger: "any", address: "any", tenant: "any", token: "any" },
-      ...{ tls: "any", ttl: "any", timeout: "any", version: "any", labels: "any" },
-    } satisfies Record<keyof AgentOptions, OptionType>);
+    checkOptions(options, "Agent", AGENT_OPTIONS);
     const { slots = 1, logger = standardError, ...connection } = options;
     if (!Number.isInteger(slots) || slots < 1 || slots > SLOTS_MAX) {
       throw new InvalidArgument(`slots must be a whole number from 1 to ${SLOTS_MAX}, not ${String(slots)}`);

@@ -1,11 +1,45 @@
-/** Checks of arguments, for callers that have no compiler. */
+/** Checks of arguments and options, for callers that have no compiler. */
 
 import { inspect } from "node:util";
 import { InvalidArgument } from "./errors.js";
 
+/** A result of `typeof`, "signal" for an AbortSignal, or "any" for a value that is checked elsewhere. */
+export type OptionType = "string" | "number" | "boolean" | "function" | "object" | "signal" | "any";
+
+export function invalid(field: string, message: string): InvalidArgument {
+  return new InvalidArgument(message, { facts: { field } });
+}
+
 export function wrongValue(field: string, expected: string, value: unknown): InvalidArgument {
   const shown = inspect(value, { breakLength: Number.POSITIVE_INFINITY }).slice(0, 80);
-  return new InvalidArgument(`${field} must be ${expected}, not ${shown}`, { facts: { field } });
+  return invalid(field, `${field} must be ${expected}, not ${shown}`);
+}
+
+export function unknownOption(owner: string, field: string, known: string[], near: string[] = []): InvalidArgument {
+  const remedy = near.length ? `Did you mean ${near.join(" or ")}?` : `Use one of: ${known.join(", ")}`;
+  return invalid(field, `${owner} has no option ${JSON.stringify(field)}. ${remedy}`);
+}
+
+/** Throws `InvalidArgument` unless `options` is an object with only these names and types. Undefined means unset. */
+export function checkOptions(options: unknown, owner: string, types: Readonly<Record<string, OptionType>>): void {
+  const known = Object.keys(types);
+  if (typeof options !== "object" || options === null || Array.isArray(options)) {
+    throw new InvalidArgument(`the options of ${owner} must be an object with any of: ${known.join(", ")}`);
+  }
+  for (const [field, value] of Object.entries(options)) {
+    if (!known.includes(field)) throw unknownOption(owner, field, known);
+    const type = types[field];
+    if (value === undefined || type === "any") continue;
+    if (type === "signal" ? !(value instanceof AbortSignal) : typeof value !== type || value === null) {
+      const wanted = type === "signal" ? "AbortSignal" : type;
+      throw invalid(field, `the option ${field} of ${owner} must be of type ${wanted}`);
+    }
+  }
+}
+
+export function checkChoice(value: unknown, field: string, choices: string[], other = ""): void {
+  if (value === undefined || choices.includes(value as string)) return;
+  throw wrongValue(field, choices.map((each) => `"${each}"`).join(" or ") + other, value);
 }
 
 export function text(value: unknown, field: string): string {

@@ -1,6 +1,6 @@
 /** Durations as users write them. */
 
-import { InvalidArgument } from "./errors.js";
+import { invalid } from "./arguments.js";
 
 /** A number of milliseconds, or text such as `"500ms"`, `"20s"` or `"1h30m"`. */
 export type Duration = number | string;
@@ -17,5 +17,5 @@ export function toMs(value: Duration, field: string): number {
   }
   if (ms >= 0 && ms <= Number.MAX_SAFE_INTEGER) return Math.ceil(ms);
   const message = `${field} must be a number of milliseconds or text such as "20s" or "1h30m", not ${String(value)}`;
-  throw new InvalidArgument(message, { facts: { field } });
+  throw invalid(field, message);
 }

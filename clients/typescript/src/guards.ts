@@ -1,10 +1,9 @@
 /** Guards, which subject work outside of runs to the kill switches. */
 
-import { jobName } from "./arguments.js";
+import { checkOptions, jobName } from "./arguments.js";
 import type { Connection } from "./connection/types.js";
 import { AgentClosed, SwitchedOff } from "./errors.js";
 import { type Switch, SwitchMode, SwitchScope } from "./generated/tenure/v1/switch_pb.js";
-import { checkOptions } from "./options.js";
 
 /** The protection of work outside a run by the kill switches. `agent.guard` creates it. */
 export interface Guard extends AsyncDisposable {

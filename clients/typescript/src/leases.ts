@@ -1,7 +1,7 @@
 /** Acquiring leases. Within one agent, one handle at a time holds a name, and further callers are queued. */
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { text, whole } from "./arguments.js";
+import { checkOptions, text, whole } from "./arguments.js";
 import { now } from "./clock.js";
 import type { Connection } from "./connection/types.js";
 import { type Duration, toMs } from "./durations.js";
@@ -9,7 +9,6 @@ import { Indefinite, LeaseHeld, SessionLost } from "./errors.js";
 import { requestLease, untilUndone } from "./leases/grant.js";
 import { type HeldLease, type Lease, MARGIN_MAX_MS } from "./leases/lease.js";
 import { LocalQueue } from "./leases/queue.js";
-import { checkOptions } from "./options.js";
 
 export type { Lease };
 

@@ -1,10 +1,9 @@
 /** Rate limits that all replicas share, for single requests to a model, an API or a database. */
 
-import { text, whole } from "./arguments.js";
+import { checkOptions, text, whole } from "./arguments.js";
 import type { Connection } from "./connection/types.js";
 import { type Duration, toMs } from "./durations.js";
 import { LimitService } from "./generated/tenure/v1/limit_pb.js";
-import { checkOptions } from "./options.js";
 import { currentRun } from "./worker/current.js";
 
 export interface LimitOptions {

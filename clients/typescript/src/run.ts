@@ -6,12 +6,10 @@ import type { Journal } from "./effects/journal.js";
 import { runKey } from "./effects/keys.js";
 import { type OnceOptions, runOnce } from "./effects/once.js";
 import { runStep, type StepOptions } from "./effects/steps.js";
-import { decodeValue, encodeValue } from "./effects/values.js";
+import { decodeValue, encodeValue, VALUE_BYTES_MAX } from "./effects/values.js";
 import { InvalidArgument, RunEnded, SessionLost } from "./errors.js";
 import type { Attempt } from "./worker/attempt.js";
 import type { Calls } from "./worker/calls.js";
-
-const CHECKPOINT_BYTES_MAX = 900_000;
 
 /** Does the work of one run. Its result is stored: bytes, text or JSON of at most 900,000 bytes. */
 export type Handler<Payload = unknown> = (run: Run<Payload>) => unknown;
@@ -118,8 +116,8 @@ export class Run<Payload = unknown> {
     const { session, label } = this.#attempt;
     const save = async (): Promise<void> => {
       const data = encodeValue(state, "state");
-      if (data.length > CHECKPOINT_BYTES_MAX) {
-        const message = `the state has ${data.length} bytes; at most ${CHECKPOINT_BYTES_MAX} are stored`;
+      if (data.length > VALUE_BYTES_MAX) {
+        const message = `the state has ${data.length} bytes; at most ${VALUE_BYTES_MAX} are stored`;
         throw new InvalidArgument(message, { reason: "TOO_LARGE", facts: { field: "state" } });
       }
       try {

@@ -6,12 +6,12 @@ import { createInterface } from "node:readline";
 import { after, before, type TestContext, test } from "node:test";
 import { promisify } from "node:util";
 import type { Worker } from "node:worker_threads";
-import { type ConnectionOptions, createConnection } from "../src/connection/connection.js";
+import { Agent } from "../src/agent.js";
+import type { ConnectionOptions } from "../src/connection/options.js";
 import type { Connection, Session } from "../src/connection/types.js";
 import { BeginOutcome } from "../src/generated/tenure/v1/dedup_pb.js";
 import { JobService } from "../src/generated/tenure/v1/job_pb.js";
 import { LeaseService } from "../src/generated/tenure/v1/lease_pb.js";
-import { standardError } from "../src/log.js";
 import { connect } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar, tieToThisProcess } from "./support/sidecar.js";
 
@@ -213,6 +213,6 @@ test("bad options are named", () => {
     [{ tls: { cert: "-----BEGIN CERTIFICATE-----" } }, /both cert and key/],
   ];
   for (const [options, message] of cases) {
-    assert.throws(() => createConnection("a", options, standardError), { name: "InvalidArgument", message });
+    assert.throws(() => new Agent("a", options), { name: "InvalidArgument", message });
   }
 });

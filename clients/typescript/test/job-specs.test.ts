@@ -2,10 +2,12 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { test } from "node:test";
-import { type JsonValue, toJson } from "@bufbuild/protobuf";
+import { type DescField, type JsonValue, ScalarType, toJson } from "@bufbuild/protobuf";
 import { JobSpecSchema } from "../src/generated/tenure/v1/job_pb.js";
-import { type JobOptions, toJobSpec } from "../src/jobs/definitions.js";
-import { buildSpec } from "../src/jobs/spec.js";
+import { toJobSpec } from "../src/jobs/definitions.js";
+import { LONGEST_MS } from "../src/jobs/generated/ranges.js";
+import type { JobOptions } from "../src/jobs/options.js";
+import { buildSpec, OPTIONS } from "../src/jobs/spec.js";
 
 const vectors: { name: string; typescript: JobOptions; spec: JsonValue }[] = JSON.parse(
   readFileSync(resolve(__dirname, "../../../conformance/vectors.json"), "utf8"),
@@ -17,6 +19,66 @@ for (const { name, typescript, spec } of vectors) {
     assert.deepEqual(toJson(JobSpecSchema, buildSpec(typescript)), spec);
   });
 }
+
+test("the declared options match the fields of JobSpec", () => {
+  const source = readFileSync(resolve(__dirname, "../../src/jobs/options.ts"), "utf8");
+  const declared = [...source.matchAll(/^ {2}(\w+)\?:/gm)].map(([, name]) => name).filter((name) => name !== "replace");
+  for (const { name } of OPTIONS)
+    assert.ok(declared.includes(name), `add ${name} to SpecOptions in src/jobs/options.ts`);
+  assert.equal(declared.length, OPTIONS.length, "src/jobs/options.ts declares an option that job.proto lacks");
+  for (const field of JobSpecSchema.fields.filter(({ name }) => name === "approval" || name === "canary")) {
+    for (const { localName } of field.message?.fields ?? []) {
+      const name = localName.replace(/(Wall)?Ms$|Micros$/, "");
+      const declaration = new RegExp(`${field.name}\\?: \\{[^}]*\\b${name}\\??:`);
+      assert.match(source, declaration, `add ${name} to ${field.name} in src/jobs/options.ts`);
+    }
+  }
+});
+
+/** Returns a value for a field's option, and the JSON that the field must then have. */
+function example(field: DescField, path: string): [unknown, JsonValue] {
+  if (path === "schedule") return ["@daily", { cron: "@daily" }];
+  if (path === "labels") return [{ a: "b" }, { a: "b" }];
+  if (path === "selector") return [{ host: ["a"] }, [{ key: "host", values: ["a"] }]];
+  if (path === "payload") return ["x", "eA=="];
+  if (field.fieldKind === "message") {
+    const parts = field.message.fields.map((each) => [each, example(each, `${path}.${each.name}`)] as const);
+    return [
+      Object.fromEntries(parts.map(([each, [value]]) => [each.localName.replace(/Ms$/, ""), value])),
+      Object.fromEntries(parts.map(([each, [, json]]) => [each.name, json])),
+    ];
+  }
+  const choice = field.enum?.values.at(-1);
+  if (choice) return [choice.localName.toLowerCase(), choice.name];
+  if (field.fieldKind === "list") return [["x"], ["x"]];
+  if (field.scalar === ScalarType.STRING) return ["x", "x"];
+  if (field.scalar === ScalarType.BOOL) return [true, true];
+  if (path.endsWith("_wall_ms")) return [new Date(7), "7"];
+  if (path === "schedule.once_after_ms") return ["7s", "7000"];
+  if (path.endsWith("_ms")) {
+    assert.ok(LONGEST_MS[path], `give ${path} a Bound in the core's specification.py, and run \`make proto\``);
+    return [Number.POSITIVE_INFINITY, String(LONGEST_MS[path])];
+  }
+  if (path.endsWith("_micros")) return [7, "7000000"];
+  return [7, field.scalar === ScalarType.INT32 ? 7 : "7"];
+}
+
+test("an option sets each field of JobSpec", () => {
+  const setBySchedule = ["cron", "interval", "once_wall_ms", "manual"];
+  for (const outer of JobSpecSchema.fields) {
+    const inner = ["schedule", "retry"].includes(outer.name) ? (outer.message?.fields ?? []) : [];
+    for (const field of outer.name === "retry" ? inner : [outer, ...inner]) {
+      if (field !== outer && setBySchedule.includes(field.name)) continue;
+      const path = field === outer ? field.name : `${outer.name}.${field.name}`;
+      const option = OPTIONS.find((each) => each.path === path);
+      assert.ok(option, `src/jobs/spec.ts has no option for ${path}`);
+      const [value, json] = example(field, path);
+      const spec = toJson(JobSpecSchema, buildSpec({ [option.name]: value }), { useProtoFieldName: true });
+      const found = path.split(".").reduce<unknown>((part, name) => (part as Record<string, unknown>)[name], spec);
+      assert.deepEqual(found, json, path);
+    }
+  }
+});
 
 test("a wrong name or type is reported with its remedy", () => {
   const cases: [unknown, RegExp][] = [

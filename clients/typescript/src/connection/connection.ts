@@ -11,11 +11,9 @@ import { type SessionHost, ThreadSession } from "./session.js";
 import type { CallOptions, Connection, Session } from "./types.js";
 import { UnaryCalls } from "./unary.js";
 
-export type { ConnectionOptions, TlsOptions } from "./options.js";
-
 const CLOSE_TIMEOUT_MS = 2_000;
 
-/** Checks the options. Nothing is dialed before the first call. */
+/** Checks the options' values. `Agent` checks their names and types. Nothing is dialed before the first call. */
 export function createConnection(name: string, options: ConnectionOptions, log: Logger): Connection {
   return new SidecarConnection(toSettings(name, options), log);
 }

@@ -4,9 +4,8 @@ import { readFileSync } from "node:fs";
 import { isIP } from "node:net";
 import { hostname } from "node:os";
 import { createSecureContext } from "node:tls";
+import { invalid } from "../arguments.js";
 import { type Duration, toMs } from "../durations.js";
-import { InvalidArgument } from "../errors.js";
-import { checkOptions } from "../options.js";
 
 const DEFAULT_ADDRESS = "unix:/run/tenure/tenure.sock";
 const TLS_PARTS = ["ca", "cert", "key"] as const;
@@ -33,8 +32,7 @@ export interface ConnectionOptions {
   labels?: Readonly<Record<string, string>>;
 }
 
-/** `Agent` uses the last two itself. They are here so that the message about an unknown option is complete. */
-const OPTION_TYPES = {
+export const CONNECTION_OPTIONS = {
   address: "any",
   tenant: "string",
   token: "string",
@@ -43,26 +41,23 @@ const OPTION_TYPES = {
   timeout: "any",
   version: "string",
   labels: "object",
-  slots: "any",
-  logger: "any",
 } as const;
 
 export type Address = { text: string } & ({ path: string } | { host: string; port: number });
 
 export type Settings = ReturnType<typeof toSettings>;
 
-function invalid(field: string, problem: string): InvalidArgument {
-  return new InvalidArgument(`${field} ${problem}`, { facts: { field } });
-}
+const wrong = (field: string, problem: string) => invalid(field, `${field} ${problem}`);
 
+/** This check and the next never show the value, unlike those in arguments.ts, because it may be a private key. */
 function text(value: unknown, field: string): string {
   if (typeof value === "string") return value;
-  throw invalid(field, `must be a string, not ${typeof value}`);
+  throw wrong(field, `must be a string, not ${typeof value}`);
 }
 
 function entries(value: unknown, field: string): [string, unknown][] {
   if (typeof value === "object" && value !== null && !(Symbol.iterator in value)) return Object.entries(value);
-  throw invalid(field, "must be a plain object");
+  throw wrong(field, "must be a plain object");
 }
 
 function parseAddress(given: string): Address {
@@ -71,13 +66,13 @@ function parseAddress(given: string): Address {
   const [, bracketed, plain, port] = /^(?:\[([\da-f:.]+)\]|([\w.-]+)):(\d{1,5})$/i.exec(given) ?? [];
   const host = bracketed ?? plain;
   if (host && Number(port) > 0 && Number(port) < 65_536) return { text: given, host, port: Number(port) };
-  throw invalid("address", `must be unix:/absolute/path.sock or host:port, not ${JSON.stringify(given)}`);
+  throw wrong("address", `must be unix:/absolute/path.sock or host:port, not ${JSON.stringify(given)}`);
 }
 
 function parseAddresses(given: unknown): Address[] {
   const parts = Array.isArray(given) ? given.map((part) => text(part, "address")) : text(given, "address").split(",");
   const addresses = parts.filter((part) => part.trim()).map((part) => parseAddress(part.trim()));
-  if (!addresses.length) throw invalid("address", "is empty; use unix:/absolute/path.sock or host:port");
+  if (!addresses.length) throw wrong("address", "is empty; use unix:/absolute/path.sock or host:port");
   return addresses;
 }
 
@@ -92,43 +87,42 @@ function readTls(given: TlsOptions | undefined): { ca?: string; cert?: string; k
   if (given === undefined && !parts.length) return undefined;
   const tls: Record<string, string> = {};
   for (const [part, value] of parts) {
-    if (!TLS_PARTS.some((known) => known === part)) throw invalid("tls", `has no option ${part}; use ca, cert and key`);
+    if (!TLS_PARTS.some((known) => known === part)) throw wrong("tls", `has no option ${part}; use ca, cert and key`);
     if (value === undefined) continue;
     const source = value instanceof Uint8Array ? Buffer.from(value).toString() : text(value, `tls.${part}`);
     try {
       tls[part] = source.includes("-----BEGIN") ? source : readFileSync(source, "utf8");
     } catch (error) {
       // The value is left out, because it may be a damaged key.
-      throw invalid(`tls.${part}`, `is neither PEM nor a readable file (${(error as NodeJS.ErrnoException).code})`);
+      throw wrong(`tls.${part}`, `is neither PEM nor a readable file (${(error as NodeJS.ErrnoException).code})`);
     }
-    if (!tls[part].includes("-----BEGIN")) throw invalid(`tls.${part}`, "names a file that is not PEM");
+    if (!tls[part].includes("-----BEGIN")) throw wrong(`tls.${part}`, "names a file that is not PEM");
   }
-  if (!tls.cert !== !tls.key) throw invalid("tls", "needs both cert and key, or neither");
+  if (!tls.cert !== !tls.key) throw wrong("tls", "needs both cert and key, or neither");
   try {
     createSecureContext(tls);
   } catch (error) {
-    throw invalid("tls", `cannot be used; check that the key belongs to the certificate: ${(error as Error).message}`);
+    throw wrong("tls", `cannot be used; check that the key belongs to the certificate: ${(error as Error).message}`);
   }
   return tls;
 }
 
 /** Returns plain data, which can be sent to the session's thread. */
 export function toSettings(name: string, options: ConnectionOptions) {
-  checkOptions(options, "Agent", OPTION_TYPES);
   const addresses = parseAddresses(options.address ?? (process.env.TENURE_ADDRESS || DEFAULT_ADDRESS));
   const usesTcp = addresses.some((address) => "host" in address);
   const tls = options.tls !== false && (usesTcp || options.tls) ? readTls(options.tls) : undefined;
   const token = (options.token ?? process.env.TENURE_TOKEN ?? "").trim();
-  if (!/^[!-~]*$/.test(token)) throw invalid("token", "must be the output of `tenure auth token create`");
+  if (!/^[!-~]*$/.test(token)) throw wrong("token", "must be the output of `tenure auth token create`");
   const exposed = tls ? undefined : addresses.find(isRemote);
   if (exposed && (token || options.tls !== false)) {
     const remedy = token ? "a token is never sent there in plain text" : "or pass tls: false for plain text";
-    throw invalid("address", `${exposed.text} is not on this machine: set tls or TENURE_TLS_CA; ${remedy}`);
+    throw wrong("address", `${exposed.text} is not on this machine: set tls or TENURE_TLS_CA; ${remedy}`);
   }
   const ttlMs = toMs(options.ttl ?? 15_000, "ttl");
-  if (ttlMs < 500 || ttlMs > 3_600_000) throw invalid("ttl", `must be from 500 ms to 1 hour, not ${ttlMs} ms`);
+  if (ttlMs < 500 || ttlMs > 3_600_000) throw wrong("ttl", `must be from 500 ms to 1 hour, not ${ttlMs} ms`);
   const timeoutMs = toMs(options.timeout ?? 10_000, "timeout");
-  if (!timeoutMs) throw invalid("timeout", "must be above 0");
+  if (!timeoutMs) throw wrong("timeout", "must be above 0");
   const labels = entries(options.labels ?? {}, "labels").map(([key, value]) => [key, text(value, `labels.${key}`)]);
   const info = {
     agent: text(name, "name"),
@@ -137,6 +131,6 @@ export function toSettings(name: string, options: ConnectionOptions) {
     labels: Object.fromEntries(labels) as Record<string, string>,
   };
   const tenant = (options.tenant ?? (process.env.TENURE_TENANT || "default")).normalize("NFC");
-  if (!tenant) throw invalid("tenant", "is empty; leave it out to use the default tenant");
+  if (!tenant) throw wrong("tenant", "is empty; leave it out to use the default tenant");
   return { addresses, tls, token, ttlMs, timeoutMs, tenant, info };
 }

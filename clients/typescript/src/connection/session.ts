@@ -23,7 +23,7 @@ import type {
   SessionEvent,
 } from "./types.js";
 
-/** The share of the elapsed time by which this clock may differ from the cluster's. */
+/** The fraction of the elapsed time by which this clock may differ from the cluster's. */
 const DRIFT = 0.01;
 /** The end of the session undoes these operations, so their outcome is not in doubt. */
 const ENDS_WITH_SESSION = ["acquireLease", "releaseLease", "beginRecord", "closeSession"];

@@ -40,7 +40,7 @@ export class Validity {
     this.publish();
   }
 
-  /** Makes the session invalid for good. */
+  /** Makes the session invalid permanently. */
   end(): void {
     this.safeUntil = 0;
     Atomics.store(this.shared, 0, 0n);

@@ -7,24 +7,16 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { create } from "@bufbuild/protobuf";
+import { isUnknownField, supports } from "../compat/sidecars.js";
 import { type Duration, toMs } from "../durations.js";
-import {
-  AgentClosed,
-  Indefinite,
-  InvalidArgument,
-  OverBudget,
-  RunEnded,
-  SessionLost,
-  TenureError,
-  Unavailable,
-} from "../errors.js";
+import { AgentClosed, Indefinite, InvalidArgument, OverBudget, RunEnded, SessionLost, Unavailable } from "../errors.js";
 import { BudgetService, type ExtendShareResponse } from "../generated/tenure/v1/budget_pb.js";
 import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../worker/context.js";
 import { AMOUNT_MAX, type Amount, type Cost, nothingOf, perUnit, toAmount, UNITS } from "./amounts.js";
 
 const REPORT_INTERVAL_MS = 1_000;
-/** Below feature level 2, the cluster rejects every report. */
+/** A cluster without budgets rejects every report. */
 const REJECTED_PAUSE_MS = 60_000;
 /** The cluster may notice the loss of a run later than this process does, so settling takes several tries. */
 const SETTLE_AFTER_MS = [0, 5_000, 30_000];
@@ -63,11 +55,11 @@ export class Account {
   readonly #named = new Set<keyof Amount>();
   /** The cost that the next attempt need not spend again. */
   #saved = perUnit(() => 0);
-  #share: Share;
+  #allowance: Share;
   #confirmed = { spent: perUnit(() => 0), version: 0n };
   /** Set if the last report found a budget exhausted. */
-  #refusal?: { answer: ExtendShareResponse; total: Amount };
-  #asking?: Promise<unknown>;
+  #rejection?: { answer: ExtendShareResponse; total: Amount };
+  #inFlight?: Promise<unknown>;
   #timer?: NodeJS.Timeout;
   #reporting = false;
   #warned = false;
@@ -77,8 +69,8 @@ export class Account {
   constructor(context: RunContext) {
     const { message, session } = context;
     this.#context = context;
-    this.#share = message.share ?? create(ShareSchema);
-    this.#sendsDoubt = message.featureLevel > 0;
+    this.#allowance = message.share ?? create(ShareSchema);
+    this.#sendsDoubt = supports(message, "detailedReports");
     this.#unsubscribe = session.subscribe((event) => {
       const runs = event.case === "attached" ? event.value.runs : event.case === "shareChanged" ? [event.value] : [];
       const share = runs.find((run) => run.runId === message.runId)?.share;
@@ -93,7 +85,7 @@ export class Account {
 
   /** True if a budget or the job's own cap limits dollars, and the job is not declared free. */
   get capsDollars(): boolean {
-    return this.#share.usdMicros !== undefined && !this.#share.free;
+    return this.#allowance.usdMicros !== undefined && !this.#allowance.free;
   }
 
   /** Reserves the highest cost of a call. Rejects with `OverBudget` if it does not fit. */
@@ -114,9 +106,10 @@ export class Account {
   /** Counts a cost that had no reservation. Then throws `OverBudget` if a budget is known to be exhausted. */
   spend(cost: Cost): void {
     this.release({}, toAmount(cost));
-    const [refusal, total] = [this.#refusal, this.#total()];
+    const [rejection, total] = [this.#rejection, this.#total()];
     // A reservation that has since ended below its amount may have left enough of the budget.
-    if (refusal && UNITS.every((unit) => total[unit] >= refusal.total[unit])) throw this.#over(refusal.answer, total);
+    if (rejection && UNITS.every((unit) => total[unit] >= rejection.total[unit]))
+      throw this.#over(rejection.answer, total);
   }
 
   /** Sets `amount` aside, and first asks for a larger allowance if that is necessary. */
@@ -132,12 +125,12 @@ export class Account {
       for (const unit of UNITS) if (amount[unit] !== undefined) this.#named.add(unit);
       const needed = this.#total(amount);
       if (this.#fits(needed)) break;
-      if (this.#asking) {
-        await unlessAborted(this.#asking, signals);
+      if (this.#inFlight) {
+        await unlessAborted(this.#inFlight, signals);
         continue;
       }
       const hasOpenCalls = UNITS.some((unit) => this.#open[unit] > 0);
-      const answer = await unlessAborted(this.#ask(needed, true), signals);
+      const answer = await unlessAborted(this.#request(needed, true), signals);
       if (!answer.refusedBy) continue;
       if (!(hasOpenCalls || answer.heldByOthers) || performance.now() + pauseMs > until) {
         throw this.#over(answer, needed);
@@ -182,9 +175,9 @@ export class Account {
     this.#unsubscribe();
     clearTimeout(this.#timer);
     const [total, inDoubt] = [this.#total(), perUnit((unit) => this.#inDoubt[unit] + this.#open[unit])];
-    const guesses = [this.#share.reserved, this.#share.fallback, message.share?.fallback].map(fromMessage);
+    const guesses = [this.#allowance.reserved, this.#allowance.fallback, message.share?.fallback].map(fromMessage);
     for (const unit of total.micros || total.tokens ? UNITS : []) {
-      const assumed = Math.max(this.#allowance()[unit], ...guesses.map((guess) => guess[unit]));
+      const assumed = Math.max(this.#limit()[unit], ...guesses.map((guess) => guess[unit]));
       if (this.#named.has(unit) || assumed === 0 || assumed === Infinity) continue;
       total[unit] = inDoubt[unit] = assumed;
       const name = unit === "micros" ? "usd" : "tokens";
@@ -198,7 +191,7 @@ export class Account {
   async settleLost(): Promise<void> {
     const { connection, session, message, log } = this.#context;
     const request = { runId: message.runId, sessionId: session.id, ...this.finish() };
-    if (!request.spent || !(message.share || this.#share.version)) return;
+    if (!request.spent || !(message.share || this.#allowance.version)) return;
     for (const pauseMs of SETTLE_AFTER_MS) {
       if (pauseMs) await sleep(pauseMs, undefined, { ref: false });
       try {
@@ -212,8 +205,11 @@ export class Account {
     }
   }
 
-  #allowance(): Amount {
-    return { micros: Number(this.#share.usdMicros ?? Infinity), tokens: Number(this.#share.tokens ?? Infinity) };
+  #limit(): Amount {
+    return {
+      micros: Number(this.#allowance.usdMicros ?? Infinity),
+      tokens: Number(this.#allowance.tokens ?? Infinity),
+    };
   }
 
   #total(more: Partial<Amount> = {}): Amount {
@@ -221,7 +217,7 @@ export class Account {
   }
 
   #fits(total: Amount): boolean {
-    return UNITS.every((unit) => total[unit] <= this.#allowance()[unit]);
+    return UNITS.every((unit) => total[unit] <= this.#limit()[unit]);
   }
 
   #fields(spent: Amount, inDoubt: Amount): CostReport {
@@ -241,24 +237,24 @@ export class Account {
   }
 
   #adopt(share: Share): void {
-    if (share.version < this.#share.version) return;
-    if (share.version > this.#share.version) this.#refusal = undefined;
-    this.#share = share;
+    if (share.version < this.#allowance.version) return;
+    if (share.version > this.#allowance.version) this.#rejection = undefined;
+    this.#allowance = share;
     this.#schedule();
   }
 
-  /** Reports the total, and states the `needed` allowance. Callers first wait until `#asking` is unset. */
-  #ask(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
+  /** Reports the total, and states the `needed` allowance. Callers first wait until `#inFlight` is unset. */
+  #request(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
     const answer = this.#send(needed, extend).finally(() => {
-      this.#asking = undefined;
+      this.#inFlight = undefined;
     });
-    this.#asking = answer.catch(() => {});
+    this.#inFlight = answer.catch(() => {});
     return answer;
   }
 
   async #send(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
     const { message, session } = this.#context;
-    const [spent, total, { version, reserved }] = [{ ...this.#spent }, this.#total(), this.#share];
+    const [spent, total, { version, reserved }] = [{ ...this.#spent }, this.#total(), this.#allowance];
     const inUse = perUnit((unit) => (this.#named.has(unit) ? total : fromMessage(reserved))[unit]);
     const request = {
       runId: message.runId,
@@ -272,7 +268,7 @@ export class Account {
       const answer = await session.call("extendShare", request, { signal: this.#finished.signal });
       this.#confirmed = { spent, version };
       this.#adopt(answer.share ?? create(ShareSchema));
-      if (extend && !answer.refusedBy) this.#refusal = undefined;
+      if (extend && !answer.refusedBy) this.#rejection = undefined;
       return answer;
     } catch (error) {
       if (!(request.inDoubt && isUnknownField(error))) throw error;
@@ -282,7 +278,7 @@ export class Account {
   }
 
   #isUrgent(): boolean {
-    return !this.#fits(this.#total()) || this.#confirmed.version < this.#share.version;
+    return !this.#fits(this.#total()) || this.#confirmed.version < this.#allowance.version;
   }
 
   #needsReport(): boolean {
@@ -304,7 +300,7 @@ export class Account {
     this.#timer = undefined;
     this.#reporting = true;
     for (;;) {
-      while (this.#asking) await this.#asking;
+      while (this.#inFlight) await this.#inFlight;
       if (!this.#needsReport()) break;
       let pauseMs = REPORT_INTERVAL_MS;
       const total = this.#total();
@@ -312,8 +308,8 @@ export class Account {
       // An overdrawn run asks for 1 more, so that a rejection shows that the budget is exhausted.
       const needed = perUnit((unit) => total[unit] + (overdrawn && total[unit] ? 1 : 0));
       try {
-        const answer = await this.#ask(needed, overdrawn);
-        if (answer.refusedBy) this.#refusal = answer.heldByOthers ? undefined : { answer, total };
+        const answer = await this.#request(needed, overdrawn);
+        if (answer.refusedBy) this.#rejection = answer.heldByOthers ? undefined : { answer, total };
       } catch (error) {
         // `#reporting` stays set, because the cluster would reject every further report.
         if ([RunEnded, SessionLost, AgentClosed].some((kind) => error instanceof kind)) return;
@@ -340,10 +336,6 @@ function unlessAborted<T>(work: Promise<T>, signals: AbortSignal[]): Promise<T> 
     signal.addEventListener("abort", abort);
     void work.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
   });
-}
-
-function isUnknownField(error: unknown): boolean {
-  return error instanceof TenureError && error.reason === "UNKNOWN_FIELD";
 }
 
 function toMessage({ micros, tokens }: Amount): CostMessage {

@@ -1,8 +1,6 @@
 /** Costs in dollars and model tokens, and the checks of what users pass for them. */
 
-import { inspect } from "node:util";
-import { InvalidArgument } from "../errors.js";
-import { checkOptions, type OptionType } from "../options.js";
+import { checkOptions, type OptionType, wrongValue } from "../arguments.js";
 
 /** The largest amount that the cluster accepts. It is a safe integer. */
 export const AMOUNT_MAX = 1e15;
@@ -35,26 +33,22 @@ export function roundUp(micros: number): number {
   return Math.min(Math.ceil(micros * (1 - 1e-15)), AMOUNT_MAX);
 }
 
-export function reject(field: string, expected: string, value: unknown): never {
-  const shown = inspect(value, { depth: 0, maxStringLength: 80, breakLength: Infinity });
-  throw new InvalidArgument(`${field} must be ${expected}, not ${shown}`, { facts: { field } });
-}
-
 export function checkDollars(usd: unknown, field: string): number {
   if (typeof usd === "number" && usd >= 0 && usd * 1e6 <= AMOUNT_MAX) return usd;
-  return reject(field, "a number of dollars from 0 to a billion, such as 0.05", usd);
+  throw wrongValue(field, "a number of dollars from 0 to a billion, such as 0.05", usd);
 }
 
 export function checkTokens(tokens: unknown, field: string): number {
   if (typeof tokens === "number" && Number.isInteger(tokens) && tokens >= 0 && tokens <= AMOUNT_MAX) return tokens;
-  return reject(field, "a whole number from 0 to 10^15", tokens);
+  throw wrongValue(field, "a whole number from 0 to 10^15", tokens);
 }
 
 /** Validates a user's cost. `others` are the further options that it may have. */
 export function toAmount(cost: Cost, others: Record<string, OptionType> = {}): Partial<Amount> {
   checkOptions(cost, "a cost", { usd: "number", tokens: "number", ...others });
   const { usd, tokens } = cost;
-  if (usd === undefined && tokens === undefined) reject("the cost", "an object with usd, tokens or both", cost);
+  if (usd === undefined && tokens === undefined)
+    throw wrongValue("the cost", "an object with usd, tokens or both", cost);
   return {
     micros: usd === undefined ? undefined : roundUp(checkDollars(usd, "usd") * 1e6),
     tokens: tokens === undefined ? undefined : checkTokens(tokens, "tokens"),

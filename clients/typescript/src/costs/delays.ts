@@ -9,7 +9,7 @@ const DELAY_IN_TEXT = /(?:retryDelay[\\"':\s]+|(?:try again|retry) in )((?:\d+(?
 const LIMIT_IN_TEXT = /((?:input |output )?tokens|requests) per |"type":"(tokens|requests)"/i;
 
 /** A delay is `guessed` if the provider has not asked for it. */
-export interface Delay {
+interface Delay {
   ms: number;
   guessed: boolean;
 }

@@ -1,15 +1,15 @@
 /** A `fetch` that reserves the highest cost of each model request, and charges its real cost to the current run. */
 
+import { checkChoice, checkOptions, wrongValue } from "../arguments.js";
 import { type Duration, toMs } from "../durations.js";
 import { classifyError, outcomeOfStatus } from "../effects/outcomes.js";
 import { InvalidArgument } from "../errors.js";
 import { acquireLimit, holdLimit } from "../limits.js";
 import { standardError } from "../log.js";
-import { checkOptions } from "../options.js";
 import type { RunContext } from "../worker/context.js";
 import { currentRun } from "../worker/current.js";
 import type { Account } from "./account.js";
-import { AMOUNT_MAX, type Amount, checkTokens, nothingOf, reject, roundUp } from "./amounts.js";
+import { AMOUNT_MAX, type Amount, checkTokens, nothingOf, roundUp } from "./amounts.js";
 import { entries, fields } from "./json.js";
 import { completePrice, costOf, highestCost, type Price } from "./prices.js";
 import { deferralOf, LIMIT_HEADER } from "./providers.js";
@@ -55,8 +55,8 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     fetch: "function",
   });
   const { limit, outsideRun = "throw", fetch: send = globalThis.fetch } = options;
-  if (outsideRun !== "throw" && outsideRun !== "allow") reject("outsideRun", '"throw" or "allow"', outsideRun);
-  if (limit === "") reject("limit", "the name of a shared limit", limit);
+  checkChoice(outsideRun, "outsideRun", ["throw", "allow"]);
+  if (limit === "") throw wrongValue("limit", "the name of a shared limit", limit);
   const price = options.price && completePrice(options.price);
   const waitMs = toMs(options.wait ?? "30s", "wait");
   const assumed = {

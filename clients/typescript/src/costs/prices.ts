@@ -5,7 +5,7 @@
  */
 
 import type * as Library from "@pydantic/genai-prices";
-import { checkOptions } from "../options.js";
+import { checkOptions } from "../arguments.js";
 import { checkDollars } from "./amounts.js";
 import type { ModelRequest } from "./requests.js";
 import type { Usage } from "./usage.js";

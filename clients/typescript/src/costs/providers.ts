@@ -5,10 +5,9 @@
  * `x-should-retry: false` are failures, whatever their status. All causes of an error count.
  */
 
+import { checkOptions, wrongValue } from "../arguments.js";
 import { TenureError } from "../errors.js";
-import { checkOptions } from "../options.js";
 import { NotNow, Permanent, Retry } from "../worker/outcomes.js";
-import { reject } from "./amounts.js";
 import { readDelay } from "./delays.js";
 import { fields, parse } from "./json.js";
 import { causesOf } from "./rejections.js";
@@ -35,7 +34,7 @@ const PROVIDERS: [RegExp, string[]][] = [
   [/\.groq\.com$/, ["groq"]],
 ];
 
-export interface Deferral {
+interface Deferral {
   /** The delay that the provider has named, or 0. */
   afterMs: number;
   /** True if `afterMs` is the reset time of a rate limit, and not a delay that the provider has asked for. */
@@ -61,7 +60,7 @@ export function patient<A extends unknown[], R>(
   handler: (...args: A) => R,
   options: { /** The shared limit to hold for the delay, or null to hold none. */ limit?: string | null } = {},
 ): (...args: A) => Promise<Awaited<R>> {
-  if (typeof handler !== "function") reject("the argument of patient", "a function", handler);
+  if (typeof handler !== "function") throw wrongValue("the argument of patient", "a function", handler);
   checkOptions(options, "patient", { limit: "any" });
   const { limit } = new NotNow(options);
   return async (...args): Promise<Awaited<R>> => {

@@ -1,11 +1,11 @@
 /** `step` and `effect`, which wrap an ordinary function. See docs/guide/steps-and-effects.md. */
 
+import { checkOptions, invalid } from "../arguments.js";
 import { TenureError } from "../errors.js";
 import { warnOnce } from "../log.js";
-import { checkOptions } from "../options.js";
 import { Run } from "../run.js";
 import { activeRuns, currentRun } from "../worker/current.js";
-import { checkFunction, checkName, invalid } from "./checks.js";
+import { checkFunction, checkName } from "./checks.js";
 import { describeCall, quoted } from "./descriptions.js";
 import type { Call, Journal, Maker } from "./journal.js";
 import { isPlainObject, typeName } from "./json.js";
@@ -119,7 +119,7 @@ function wrap<A extends unknown[], T, This>(
       if (keyOf) identify(key, `change the key of ${label}`, "key");
       else identify(values, `pass { key } to identify the calls of ${label}`, "arguments");
     } catch (error) {
-      journal.refuse(Symbol(), error);
+      journal.reject(Symbol(), error);
       throw error;
     }
     const description = describeCall(name, values.length === 1 ? values[0] : values, key);
@@ -129,7 +129,7 @@ function wrap<A extends unknown[], T, This>(
     const reject = (how: string): never => {
       const problem = `${label} was not called, because its arguments identify it and ${how}`;
       const error = invalid("key", `${problem}. Pass a copy, or a key that does not change`);
-      journal.refuse(Symbol(), error);
+      journal.reject(Symbol(), error);
       throw error;
     };
     const check = () => void (current() === identity || reject("have changed since the call"));

@@ -2,13 +2,16 @@
 
 import { escapeAscii, isPlainObject, typeName } from "./json.js";
 
+/** The most that the cluster accepts for an error, and for the reason why a result is not stored. */
+export const ERROR_BYTES_MAX = 4_096;
+export const NOT_STORED_BYTES_MAX = 256;
 const SECRET = /passw|secret|token|auth|credential|cookie|api.?key|private.?key/i;
 const TEXT_SHOWN_MAX = 80;
 const ITEMS_SHOWN_MAX = 12;
 
-/** Truncates a text to at most `size` bytes of UTF-8. */
+/** Truncates a text to at most `size` bytes of UTF-8. Decoding as a stream leaves out a partial character. */
 export function shorten(text: string, size: number): string {
-  return new TextDecoder().decode(Buffer.from(text.slice(0, size)).subarray(0, size), { stream: true });
+  return new TextDecoder().decode(Buffer.from(String(text).slice(0, size)).subarray(0, size), { stream: true });
 }
 
 /** Quotes a user's text for a log line, so that it cannot forge another line. */

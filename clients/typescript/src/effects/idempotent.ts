@@ -1,13 +1,13 @@
 /** Functions that take effect once per key, inside or outside a run. */
 
+import { checkChoice, checkOptions, invalid } from "../arguments.js";
 import type { Connection } from "../connection/types.js";
 import { type Duration, toMs } from "../durations.js";
 import { AgentClosed, SessionLost } from "../errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../log.js";
-import { checkOptions } from "../options.js";
 import { currentRun } from "../worker/current.js";
-import { checkChoice, checkFunction, ERROR_RULES, invalid } from "./checks.js";
+import { checkFunction, ERROR_RULES } from "./checks.js";
 import { isPlainObject } from "./json.js";
 import { identify } from "./keys.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "./records.js";
@@ -94,7 +94,7 @@ function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
   return call.finally(() => calls.delete(call));
 }
 
-/** Refuses new calls, and waits for the running ones. Closing the session under them would give their keys away. */
+/** Rejects new calls, and waits for the running ones. Closing the session under them would give their keys away. */
 export async function finishCalls(connection: Connection, timeoutMs: number): Promise<void> {
   closing.add(connection);
   let timer: NodeJS.Timeout | undefined;

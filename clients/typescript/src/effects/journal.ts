@@ -1,10 +1,10 @@
-/** What one attempt knows about its own steps and effects: how they nest, who has made them, and which were refused. */
+/** What one attempt knows about its own steps and effects: how they nest, who has made them, and which were rejected. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { invalid } from "../arguments.js";
 import { InvalidArgument, RecordFailed } from "../errors.js";
 import { warnOnce } from "../log.js";
 import type { RunContext } from "../worker/context.js";
-import { invalid } from "./checks.js";
 import { quoted } from "./descriptions.js";
 import { callId } from "./keys.js";
 import { Path } from "./path.js";
@@ -52,7 +52,7 @@ export class Journal {
   #worked = false;
   readonly #root: Scope = { journal: this, inside: [], taken: new Map() };
   readonly #makers = new Map<string, Maker>();
-  readonly #refused = new Map<unknown, { error: unknown; inside: readonly string[] }>();
+  readonly #rejected = new Map<unknown, { error: unknown; inside: readonly string[] }>();
 
   constructor(readonly context: RunContext) {
     this.path = new Path(context);
@@ -96,7 +96,7 @@ export class Journal {
     warnOnce(this.context.log, `shared ${name}`, `${problem}. A function wrapped in effect() throws in that case`);
   }
 
-  /** Runs a call, and remembers if it was refused or aborted, until the same call is made again. */
+  /** Runs a call, and remembers if it was rejected or aborted, until the same call is made again. */
   async watch<T>({ decorated }: Call<T>, key: string, work: (own: Own) => Promise<T>): Promise<T> {
     const errors = new Set<unknown>();
     const own: Own = async (code) => {
@@ -107,30 +107,30 @@ export class Journal {
         throw error;
       }
     };
-    this.#refused.delete(key);
+    this.#rejected.delete(key);
     try {
       this.context.throwIfEnded();
       return await this.path.during(key, () => work(own));
     } catch (error) {
-      // A stored failure is the call's answer, and a handler may catch its own mistakes with the methods of a run.
+      // A stored failure is the call's answer, and a handler may catch its own errors with the methods of a run.
       const answered =
         errors.has(error) || error instanceof RecordFailed || (!decorated && error instanceof InvalidArgument);
       try {
         this.context.throwIfEnded();
-        if (!answered) this.refuse(key, error);
+        if (!answered) this.reject(key, error);
       } catch (ended) {
-        this.refuse(key, ended);
+        this.reject(key, ended);
       }
       throw error;
     }
   }
 
-  refuse(key: unknown, error: unknown): void {
-    this.#refused.set(key, { error, inside: this.scope.inside });
+  reject(key: unknown, error: unknown): void {
+    this.#rejected.set(key, { error, inside: this.scope.inside });
   }
 
-  /** Throws the first refusal that still stands: of the whole attempt, or of the calls inside the one with `key`. */
-  throwIfRefused(key?: string): void {
-    for (const { error, inside } of this.#refused.values()) if (!key || inside.includes(callId(key))) throw error;
+  /** Throws the first rejection that still stands: of the whole attempt, or of the calls inside the one with `key`. */
+  throwIfRejected(key?: string): void {
+    for (const { error, inside } of this.#rejected.values()) if (!key || inside.includes(callId(key))) throw error;
   }
 }

@@ -1,14 +1,14 @@
 /** JSON as Python writes and reads it: the same escapes and floats, and integers of any size. */
 
 import { randomUUID } from "node:crypto";
-import { InvalidArgument } from "../errors.js";
+import { invalid } from "../arguments.js";
 
 const DEPTH_MAX = 150;
 /** An object is written again for each reference to it, so without a limit the text could grow exponentially. */
 const VALUES_MAX = 1_000_000;
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 
-export interface Dialect {
+interface Dialect {
   /** Escapes every character outside ASCII. */
   ascii?: boolean;
   /** Sorts keys, and writes equal numbers alike. */
@@ -33,23 +33,23 @@ export function typeName(value: unknown): string {
 export function writeJson(root: unknown, what: string, dialect: Dialect): string {
   const open = new Set<unknown>();
   let count = 0;
-  const refuse = (path: string, problem: string): never => {
-    throw new InvalidArgument(`${path.slice(0, 200)} ${problem}`, { facts: { field: what } });
+  const reject = (path: string, problem: string): never => {
+    throw invalid(what, `${path.slice(0, 200)} ${problem}`);
   };
   const quote = (text: string): string => (dialect.ascii ? escapeAscii(JSON.stringify(text)) : JSON.stringify(text));
 
   function write(original: unknown, path: string): string {
-    if (++count > VALUES_MAX) refuse(what, `contains more than ${VALUES_MAX} values`);
+    if (++count > VALUES_MAX) reject(what, `contains more than ${VALUES_MAX} values`);
     const value = dialect.replace ? dialect.replace(original) : original;
     if (value === undefined || value === null) return "null";
     if (typeof value === "string") return quote(value);
     if (typeof value === "boolean" || typeof value === "bigint") return String(value);
     if (typeof value === "number" && Number.isFinite(value)) return writeNumber(value, dialect.canonical);
     if (!Array.isArray(value) && !isPlainObject(value)) {
-      return refuse(path, `is not plain data (${typeName(value)}). Convert it to text, numbers, arrays and objects`);
+      return reject(path, `is not plain data (${typeName(value)}). Convert it to text, numbers, arrays and objects`);
     }
-    if (open.has(original)) refuse(path, "refers back to an object that contains it. Remove the cycle");
-    if (open.size >= DEPTH_MAX) refuse(what, `is nested more than ${DEPTH_MAX} levels deep`);
+    if (open.has(original)) reject(path, "refers back to an object that contains it. Remove the cycle");
+    if (open.size >= DEPTH_MAX) reject(what, `is nested more than ${DEPTH_MAX} levels deep`);
     open.add(original);
     const text = Array.isArray(value)
       ? `[${Array.from(value, (item, index) => write(item, `${path}[${index}]`)).join(",")}]`

@@ -3,6 +3,8 @@
 import { createHash } from "node:crypto";
 import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { blake2b } from "@noble/hashes/blake2";
+import { invalid } from "../arguments.js";
+import { slashKey } from "../compat/formats.js";
 import { InvalidArgument } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
 import { isPlainObject, typeName, writeJson } from "./json.js";
@@ -12,12 +14,10 @@ const PLAIN_MAX = 64;
 
 /** Returns an idempotency key for one of several effects of an occurrence. */
 export function runKey(message: Pick<RunMessage, "idempotencyKey" | "slashKeys">, suffix: string): string {
-  if (typeof suffix !== "string") {
-    throw new InvalidArgument(`a key must be text, not ${typeName(suffix)}`, { facts: { field: "key" } });
-  }
+  if (typeof suffix !== "string") throw invalid("key", `a key must be text, not ${typeName(suffix)}`);
+  const oldKey = slashKey(message, suffix);
+  if (oldKey) return oldKey;
   const key = message.idempotencyKey;
-  // Release 0.1.0 used a slash, and an occurrence keeps the form that it began with.
-  if (message.slashKeys || key.includes("/")) return `${key}/${suffix}`;
   if (suffix.length <= PLAIN_MAX && PLAIN.test(suffix)) return `${key}-${suffix}`;
   const characters = [...suffix];
   const words = characters
@@ -47,7 +47,7 @@ export function identify(value: unknown, remedy: string, what?: string): Buffer 
     return fingerprint(value, what);
   } catch (cause) {
     if (!(cause instanceof InvalidArgument)) throw cause;
-    throw new InvalidArgument(`${cause.message}, or ${remedy}`, { facts: { field: "key" } });
+    throw invalid("key", `${cause.message}, or ${remedy}`);
   }
 }
 

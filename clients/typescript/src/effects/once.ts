@@ -1,11 +1,11 @@
 /** Effects that happen once across all attempts at an occurrence. See docs/guide/steps-and-effects.md. */
 
-import { TenureError } from "../errors.js";
+import { checkChoice, checkOptions, invalid } from "../arguments.js";
+import { effectsNotEnabled, supports } from "../compat/sidecars.js";
 import { BeginOutcome, type BeginRecordResponse, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
 import { warnOnce } from "../log.js";
-import { checkOptions } from "../options.js";
 import { throwAsRunEnded } from "../worker/context.js";
-import { checkChoice, checkFunction, checkName, ERROR_RULES, invalid } from "./checks.js";
+import { checkFunction, checkName, ERROR_RULES } from "./checks.js";
 import { describeCall, quoted } from "./descriptions.js";
 import type { Call, Journal, Own } from "./journal.js";
 import { callId, effectSuffix, looseFingerprint, runKey } from "./keys.js";
@@ -69,7 +69,7 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
   const { policy, lookup } = rules;
   const key = runKey(message, suffix);
   const { inside } = journal.scope;
-  const hasPaths = message.featureLevel >= 4;
+  const hasPaths = supports(message, "paths");
 
   async function begin(key: string, standsFor = ""): Promise<BeginRecordResponse> {
     const keyDefinition = path.stepNotStored ? "" : rules.keyDefinition;
@@ -77,7 +77,7 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
       key,
       ownerLoss: policy.repeat && !standsFor ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN,
       waitMs: BigInt(WAIT_MS),
-      ...(message.featureLevel >= 3 && call.description),
+      ...(supports(message, "effectNames") && call.description),
       ...(hasPaths && { placement: { decorated: call.decorated, keyDefinition, inside: inside.join("/"), standsFor } }),
     };
     for (;;) {
@@ -90,12 +90,7 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
   }
 
   async function happen(own: Own): Promise<T> {
-    if (call.decorated && !hasPaths) {
-      const problem = `effect ${quoted(call.name)} needs feature level 4, and the cluster has ${message.featureLevel}`;
-      throw new TenureError(`${problem}. \`tenure cluster upgrade\` shows how to finish the upgrade`, {
-        reason: "NOT_ENABLED_YET",
-      });
-    }
+    if (call.decorated && !hasPaths) throw effectsNotEnabled(quoted(call.name), message.featureLevel);
     if (inside.includes(callId(key))) {
       throw invalid(
         "key",

@@ -9,7 +9,7 @@ import { DedupService, OwnerLossPolicy, type Record, RecordState } from "../gene
 import { type GetStepResponse, OccurrenceOrigin } from "../generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../worker/context.js";
 import { callId } from "./keys.js";
-import { ask } from "./records.js";
+import { persistInRun } from "./records.js";
 import { ReplayOrder } from "./replays.js";
 
 /** JavaScript does not show whether other tasks can still make progress, so a new effect waits this long for them. */
@@ -189,7 +189,7 @@ export class Path {
       each.job === message.job && each.dueWallMs === message.dueWallMs && each.sequence === sequence;
     const list = async (pageToken: string): Promise<Record[]> => {
       const request = { prefix: message.idempotencyKey, pageSize: 1_000, pageToken };
-      const page = await ask(this.context, () => connection.unary(DedupService.method.listRecords, request));
+      const page = await persistInRun(this.context, () => connection.unary(DedupService.method.listRecords, request));
       return page.records.filter(isOwn).concat(page.nextPageToken ? await list(page.nextPageToken) : []);
     };
     this.#listing ??= list("").then((records) => {

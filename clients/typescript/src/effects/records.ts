@@ -1,6 +1,9 @@
 /** One attempt at an idempotency key: doing its work, recording the outcome, or replaying an earlier outcome. */
 
 import { setTimeout as delay } from "node:timers/promises";
+import { checkChoice, invalid } from "../arguments.js";
+import { isMarkedAsDoubt, markAsDoubt } from "../compat/formats.js";
+import { sendWithFallback } from "../compat/sidecars.js";
 import type { Session } from "../connection/types.js";
 import {
   Indefinite,
@@ -11,23 +14,18 @@ import {
   RecordInProgress,
   RecordUnknown,
   ResultNotKept,
-  TenureError,
   Unavailable,
 } from "../errors.js";
 import { BeginOutcome, type BeginRecordResponse, RecordState } from "../generated/tenure/v1/dedup_pb.js";
 import { type Logger, warnOnce } from "../log.js";
 import { type RunContext, throwAsRunEnded } from "../worker/context.js";
-import { checkChoice, invalid } from "./checks.js";
-import { errorText, quoted, shorten } from "./descriptions.js";
+import { ERROR_BYTES_MAX, errorText, quoted, shorten } from "./descriptions.js";
 import type { ErrorOutcome } from "./outcomes.js";
 import { RequestLog } from "./requests.js";
 import { isResponse, readResult, storeResult } from "./results.js";
 import { failureIn, lenientOutcome, provesNotDone, ResponseError } from "./verdicts.js";
 
 const RETRY_DELAY_MS = 200;
-const ERROR_BYTES_MAX = 4096;
-/** A cluster below feature level 3 stores a doubt as a permanent failure. Clients recognize it by this prefix. */
-const INTERRUPTED = "interrupted (";
 /** The time that a waiting `beginRecord` gets for its answer, in addition to the wait. */
 export const ANSWER_MS = 10_000;
 
@@ -70,7 +68,7 @@ export async function persist<T>(session: Session, call: () => Promise<T>, hasTi
 }
 
 /** Repeats a call of a run for as long as the run lasts. */
-export function ask<T>(context: RunContext, call: () => Promise<T>): Promise<T> {
+export function persistInRun<T>(context: RunContext, call: () => Promise<T>): Promise<T> {
   return persist(context.session, call, () => context.remainingMs() > 0).catch(throwAsRunEnded);
 }
 
@@ -92,7 +90,7 @@ export function replay(key: string, { outcome, record }: BeginRecordResponse): u
   if (record && outcome === BeginOutcome.FAILED && record.state === RecordState.COMPLETED) {
     throw new ResultNotKept(record.error, { reason: "RESULT_NOT_KEPT", facts });
   }
-  if (record && outcome === BeginOutcome.FAILED && !record.error.startsWith(INTERRUPTED)) {
+  if (record && outcome === BeginOutcome.FAILED && !isMarkedAsDoubt(record.error)) {
     throw new RecordFailed(record.error || `${where} failed permanently`, { reason: "RECORD_FAILED", facts });
   }
   const which = record?.name ? `${record.name}${record.detail && ` (${record.detail})`}, ${where},` : where;
@@ -116,7 +114,8 @@ export class Attempt {
   /** Calls `work` and records its outcome. Returns or throws what `work` did, even if the recording fails. */
   async perform<T>(work: () => T | PromiseLike<T>, policy: Policy): Promise<T> {
     const requests = new RequestLog();
-    const end = (error: unknown): Promise<void> => this.fail(errorText(error), ...this.judge(error, policy, requests));
+    const end = (error: unknown): Promise<void> =>
+      this.fail(errorText(error), ...this.classify(error, policy, requests));
     let value: T;
     let failure: ResponseError | undefined;
     try {
@@ -165,23 +164,18 @@ export class Attempt {
   async fail(text: string, outcome: ErrorOutcome | "final" | "held", certain = true): Promise<void> {
     const inDoubt = outcome === "inDoubt" || outcome === "held";
     if (inDoubt) this.log.warn(`${this} is in doubt, and is not repeated until that is settled: ${quoted(text)}`);
-    const error = shorten(outcome === "inDoubt" ? `${INTERRUPTED}${text})` : text, ERROR_BYTES_MAX);
+    const error = shorten(outcome === "inDoubt" ? markAsDoubt(text) : text, ERROR_BYTES_MAX);
     const request = { ...this.id, error, retryable: outcome === "notDone" };
     const send = (fields: object) => persist(this.session, () => this.session.call("failRecord", fields));
     try {
-      await send({ ...request, inDoubt, rejected: request.retryable && certain && this.untried }).catch(
-        (rejection: unknown) => {
-          if (rejection instanceof TenureError && rejection.reason === "UNKNOWN_FIELD") return send(request);
-          throw rejection;
-        },
-      );
+      await sendWithFallback(send, request, { inDoubt, rejected: request.retryable && certain && this.untried });
     } catch (failure) {
       this.log.warn(`${this} could not be ended: ${failure}`);
     }
   }
 
   /** Returns the outcome, and whether "notDone" is a finding about this try rather than the policy. */
-  private judge(error: unknown, policy: Policy, requests: RequestLog): [ErrorOutcome | "final", boolean?] {
+  private classify(error: unknown, policy: Policy, requests: RequestLog): [ErrorOutcome | "final", boolean?] {
     try {
       const thrown = !(error instanceof ResponseError); // the caller's own rules know only the function's errors
       if (thrown && policy.isFinal?.(error) === true) return ["final"];

@@ -6,15 +6,15 @@
 import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { escapeAscii, isPlainObject, readJson, writeJson } from "./json.js";
 import { nonFiniteName } from "./keys.js";
+import { VALUE_BYTES_MAX } from "./values.js";
 
 const FAMILY = "tenure-value:";
 const PREFIX = `${FAMILY}1:`;
-const RESULT_BYTES_MAX = 900_000;
 const RESPONSE_CLASS = ["tenure._stored_response", "StoredResponse"];
 const STATUSES_WITHOUT_BODY = [204, 205, 304];
 
 /** The value for the caller, and either the bytes to store or the reason why there are none. */
-export type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined; whyNot: string };
+type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined; whyNot: string };
 
 /**
  * Prepares a result for storage. The caller gets a decoded copy, so that the first call and a replay are alike.
@@ -32,8 +32,8 @@ export function storeResult<T>(value: T, kind: "step" | "effect", instances = fa
       return { ...storeResult({ status, statusText, data }, kind, instances), value };
     }
     const bytes = Buffer.from(value === undefined ? "" : writeResult(value, kind === "effect", instances));
-    if (bytes.length <= RESULT_BYTES_MAX) return { value: readResult(bytes) as T, bytes };
-    return { value, whyNot: `it has ${bytes.length} bytes, and the limit is ${RESULT_BYTES_MAX}` };
+    if (bytes.length <= VALUE_BYTES_MAX) return { value: readResult(bytes) as T, bytes };
+    return { value, whyNot: `it has ${bytes.length} bytes, and the limit is ${VALUE_BYTES_MAX}` };
   } catch (error) {
     return { value, whyNot: error instanceof Error ? error.message : "reading it failed" };
   }

@@ -1,21 +1,21 @@
 /** Steps: work that is expensive but safe to repeat, and whose result later attempts reuse. See docs/guide/steps-and-effects.md. */
 
-import { NotFound, RunEnded } from "../errors.js";
-import { BeginOutcome, RecordState } from "../generated/tenure/v1/dedup_pb.js";
+import { checkOptions, invalid } from "../arguments.js";
+import { supports } from "../compat/sidecars.js";
+import { loadFromRecord, saveAsRecord } from "../compat/steps.js";
+import { RunEnded } from "../errors.js";
 import type { GetStepResponse } from "../generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../log.js";
-import { checkOptions } from "../options.js";
 import type { RunContext } from "../worker/context.js";
-import { checkFunction, checkName, invalid } from "./checks.js";
-import { describeCall, errorText, quoted, shorten } from "./descriptions.js";
+import { checkFunction, checkName } from "./checks.js";
+import { describeCall, errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "./descriptions.js";
 import type { Call, Journal, Maker, Own } from "./journal.js";
 import { callId, numberedStepSuffix, runKey, stepSuffix } from "./keys.js";
-import { ask, isUnanswered } from "./records.js";
+import { isUnanswered, persistInRun } from "./records.js";
 import { RequestLog } from "./requests.js";
 import { readResult, storeResult } from "./results.js";
 
 const USAGE = "run.step(name, input, fn)";
-const NOT_STORED_BYTES_MAX = 256;
 
 export interface StepOptions {
   /** Identifies the step in place of its input. Use it when the input may differ or is not plain data. */
@@ -74,8 +74,10 @@ function performStep<T>(journal: Journal, call: Call<T>, key: string, check: (fi
 
   async function loadOrCall(own: Own): Promise<T> {
     check(step.first);
-    const mayBeStored = message.mayHaveSteps || message.featureLevel < 3 || step.first;
-    const { result, savedMs } = mayBeStored ? await path.loadStep(() => ask(context, () => load(context, key))) : {};
+    const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || step.first;
+    const { result, savedMs } = mayBeStored
+      ? await path.loadStep(() => persistInRun(context, () => load(context, key)))
+      : {};
     try {
       if (result) {
         const value = remember(readResult(result) as T);
@@ -89,7 +91,7 @@ function performStep<T>(journal: Journal, call: Call<T>, key: string, check: (fi
     context.throwIfEnded();
     const started = performance.now();
     const value = await own(() => new RequestLog().observe(() => journal.enter(key, call.work)));
-    journal.throwIfRefused(key); // A replay of this step would skip the call that was refused.
+    journal.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
     const stored = storeResult(value, "step", call.decorated);
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(performance.now() - started)) };
     let whyNot = stored.bytes ? "" : stored.whyNot;
@@ -116,31 +118,21 @@ function performStep<T>(journal: Journal, call: Call<T>, key: string, check: (fi
   return result;
 }
 
-/** Returns a step's stored result. A cluster below feature level 3 keeps it as an idempotency record. */
-async function load({ session, message }: RunContext, key: string): Promise<Partial<GetStepResponse>> {
-  if (message.featureLevel >= 3) return session.call("getStep", { runId: message.runId, key });
-  try {
-    const { record } = await session.call("getRecord", { key });
-    return record?.state === RecordState.COMPLETED && !record.error ? { result: record.result } : {};
-  } catch (error) {
-    if (error instanceof NotFound) return {};
-    throw error;
-  }
+function load(context: RunContext, key: string): Promise<Partial<GetStepResponse>> {
+  const { session, message } = context;
+  return supports(message, "steps")
+    ? session.call("getStep", { runId: message.runId, key })
+    : loadFromRecord(context, key);
 }
 
 /** Stores a step. Returns "", or the reason why the cluster has rejected it. */
 async function save(context: RunContext, step: { key: string; result?: Uint8Array; notStored?: string }) {
   const { session, message } = context;
-  const { key, result } = step;
   try {
-    if (message.featureLevel >= 3) {
+    if (supports(message, "steps")) {
       const request = { runId: message.runId, token: message.token, ...step };
-      await context.track(ask(context, () => session.call("saveStep", request)));
-    } else if (result) {
-      const { outcome, record } = await ask(context, () => session.call("beginRecord", { key }));
-      const complete = () => session.call("completeRecord", { key, attempt: record?.attempt, result });
-      if (outcome === BeginOutcome.NEW) await context.track(ask(context, complete));
-    }
+      await context.track(persistInRun(context, () => session.call("saveStep", request)));
+    } else if (step.result) await saveAsRecord(context, step.key, step.result);
     return "";
   } catch (error) {
     if (error instanceof RunEnded || isUnanswered(error)) throw error;

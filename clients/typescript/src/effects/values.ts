@@ -4,6 +4,9 @@ import { isUtf8 } from "node:buffer";
 import { isUint8Array } from "node:util/types";
 import { readJson, writeJson } from "./json.js";
 
+/** The largest result or checkpoint that the cluster stores. */
+export const VALUE_BYTES_MAX = 900_000;
+
 /** Encodes a value as Python does, except that text which would be read back as something else is written as JSON. */
 export function encodeValue(value: unknown, what = "value"): Uint8Array {
   if (value === undefined || value === null) return new Uint8Array();

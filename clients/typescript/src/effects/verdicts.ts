@@ -7,7 +7,7 @@ import type { RequestLog } from "./requests.js";
 
 /** Stands for a result that shows a failure, or that was returned although every request had failed. */
 export class ResponseError extends Error {
-  /** `classifyError` knows this name, and judges the error by its status. */
+  /** `classifyError` knows this name, and classifies the error by its status. */
   override name = "ResponseError";
   readonly status: number | undefined;
   readonly headers: unknown;

@@ -1,18 +1,15 @@
 /** Applying, triggering, retrying and deleting jobs. */
 
-import { entries, jobName, text, time, whole } from "../arguments.js";
+import { checkOptions, entries, jobName, text, time, whole } from "../arguments.js";
 import type { Connection } from "../connection/types.js";
 import { encodeValue } from "../effects/values.js";
 import { InvalidArgument, NotFound, TenureError } from "../errors.js";
 import { JobService, type Occurrence as OccurrenceMessage } from "../generated/tenure/v1/job_pb.js";
 import type { Logger } from "../log.js";
-import { checkOptions } from "../options.js";
 import { applyDefinition, defaultActor } from "./definitions.js";
 import { type Occurrence, occurrences, toOccurrence } from "./listing.js";
 import type { AppliedOptions } from "./options.js";
 import { buildSpec } from "./spec.js";
-
-export { type JobInfo, listJobs, type Occurrence, type OccurrenceFilter, occurrences } from "./listing.js";
 
 export interface ChangeOptions {
   /** The name in the audit log. Defaults to the user of the process. */
@@ -101,7 +98,7 @@ export async function triggerJob(
   return found;
 }
 
-/** If only other occurrences are due at `due`, this returns one of them, so that the sidecar explains the refusal. */
+/** If only other occurrences are due at `due`, this returns one of them, so that the sidecar explains the rejection. */
 async function findUnsuccessful(connection: Connection, job: string, options: RetryOptions): Promise<Occurrence> {
   if (job.endsWith("*")) {
     throw new InvalidArgument("retryJob continues one occurrence: list a pattern with occurrences(), and retry each");

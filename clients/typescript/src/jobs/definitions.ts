@@ -10,9 +10,7 @@ import type { Logger } from "../log.js";
 import type { AppliedOptions, JobOptions } from "./options.js";
 import { buildSpec, inOptionTerms } from "./spec.js";
 
-export type { JobOptions };
-
-export interface Definition {
+interface Definition {
   readonly name: string;
   readonly options: JobOptions;
 }

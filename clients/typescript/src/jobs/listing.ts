@@ -1,10 +1,9 @@
 /** Paged listing of jobs and occurrences. Filters are applied here too, because older sidecars ignore some. */
 
-import { jobName, time, wrongValue } from "../arguments.js";
+import { checkOptions, jobName, time, wrongValue } from "../arguments.js";
 import type { Connection } from "../connection/types.js";
 import { type Duration, toMs } from "../durations.js";
 import * as pb from "../generated/tenure/v1/job_pb.js";
-import { checkOptions } from "../options.js";
 
 /** The state of an occurrence. `Occurrence` lists the values. */
 export type OccurrenceState = Lowercase<Exclude<keyof typeof pb.OccurrenceState, "UNSPECIFIED">>;

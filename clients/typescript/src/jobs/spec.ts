@@ -1,24 +1,44 @@
-/** Converts job options to a JobSpec, and the sidecar's field names back. The sidecar checks the values. */
+/**
+ * Converts job options to a JobSpec, and the sidecar's field names back. The sidecar checks the values.
+ *
+ * The table of options comes from the descriptor of JobSpec, so a plain option needs only its type in options.ts.
+ */
 
-import { type DescEnum, fromJson, type JsonObject, type JsonValue } from "@bufbuild/protobuf";
-import { entries, flag, text, time, whole, wrongValue } from "../arguments.js";
+import {
+  type DescEnum,
+  type DescField,
+  type DescMessage,
+  fromJson,
+  type JsonObject,
+  type JsonValue,
+  ScalarType,
+} from "@bufbuild/protobuf";
+import { entries, flag, text, time, unknownOption, whole, wrongValue } from "../arguments.js";
 import { type Duration, toMs } from "../durations.js";
 import { encodeValue } from "../effects/values.js";
 import { InvalidArgument } from "../errors.js";
-import * as pb from "../generated/tenure/v1/job_pb.js";
+import { type JobSpec, JobSpecSchema } from "../generated/tenure/v1/job_pb.js";
+import { LONGEST_MS } from "./generated/ranges.js";
 import type { AppliedOptions } from "./options.js";
 
 type Convert = (value: unknown, option: string) => JsonValue;
-/** Maps each option to its field and its conversion. */
-type Fields<Options> = { [Name in keyof Options]-?: [field: string, convert: Convert] };
+/** An option, the path of its field within JobSpec, and its conversion. */
+type Option = { name: string; path: string; convert: Convert };
 
-const DAY_MS = 86_400_000;
+const YEAR_MS = 366 * 86_400_000;
+/** The option `schedule` sets one of these fields. */
+const SCHEDULE_KINDS = ["cron", "interval", "once_wall_ms", "manual"].map((kind) => `schedule.${kind}`);
+const RENAMED: Record<string, string> = {
+  timeout_ms: "runTimeout",
+  "retry.attempts_max": "attemptsMax",
+  "schedule.once_after_ms": "after",
+};
 
-/** 366 days or more stand for `mostMs`, as in the Python client. */
-function duration(mostMs: number): Convert {
+/** 366 days or more stand for the field's maximum, as in the Python client. */
+function duration(path: string): Convert {
   return (value, option) => {
     const ms = value === Number.POSITIVE_INFINITY ? value : toMs(value as Duration, option);
-    return ms >= 366 * DAY_MS ? mostMs : ms;
+    return ms >= YEAR_MS ? (LONGEST_MS[path] ?? YEAR_MS) : ms;
   };
 }
 
@@ -49,7 +69,7 @@ const schedule: Convert = (value, option): JsonObject => {
   if (value instanceof Date) return { once_wall_ms: time(value, option) };
   if (typeof value !== "string") throw wrongValue(option, 'a cron expression, "every 10m" or a Date', value);
   const every = /^every +(.*)$/is.exec(value.trim());
-  if (every) return { interval: { every_ms: duration(366 * DAY_MS)(every[1], option) } };
+  if (every) return { interval: { every_ms: duration("schedule.interval.every_ms")(every[1], option) } };
   return value === "manual" ? { manual: {} } : { cron: value };
 };
 
@@ -59,104 +79,75 @@ const labels: Convert = (value, option) =>
 const selector: Convert = (value, option) =>
   entries(value, option).map(([key, each]) => ({ key, values: texts(each, `${option}.${key}`) }));
 
-function unknownOption(owner: string, field: string, known: string[]): InvalidArgument {
-  const plain = field.replaceAll("_", "").toLowerCase();
-  const near = known.filter((each) => each.toLowerCase().endsWith(plain) || plain.startsWith(each.toLowerCase()));
-  const remedy = near.length ? `Did you mean ${near.join(" or ")}?` : `Use one of: ${known.join(", ")}`;
-  return new InvalidArgument(`${owner} has no option ${JSON.stringify(field)}. ${remedy}`, { facts: { field } });
+const payload: Convert = (value) => Buffer.from(encodeValue(value)).toString("base64");
+
+const OWN_CONVERSIONS: Record<string, Convert> = { schedule, labels, selector, payload };
+
+/** Chooses the conversion by the field's type, and for a number by the unit at the end of its name. */
+function conversion(field: DescField, path: string): Convert {
+  if (field.fieldKind === "message") return group([...optionsOf(field.message, `${path}.`)], `${path}.`);
+  if (field.fieldKind === "enum") return choice(field.enum);
+  if (field.fieldKind === "list") return texts;
+  if (field.scalar === ScalarType.STRING) return text;
+  if (field.scalar === ScalarType.BOOL) return flag;
+  if (path.endsWith("_ms")) return path.endsWith("_wall_ms") ? time : duration(path);
+  if (path.endsWith("_micros")) return dollars;
+  return field.scalar === ScalarType.INT32 ? whole : count;
 }
 
-/** Converts an object of options. Null and undefined stand for an option's default. */
-function group<Options>(fields: Fields<Options>): (value: unknown, option: string) => JsonObject {
-  return (value, option) => {
-    for (const [name] of entries(value, option)) {
-      if (!Object.hasOwn(fields, name)) throw unknownOption(option || "a job", name, Object.keys(fields));
+/** Returns the option for a field, such as "retryMax" for "retry.max_ms". */
+function nameOf(path: string): string {
+  const words = path.replace(/^schedule\.|(_wall)?_ms$|_micros$/g, "").replace("retry.", "retry_");
+  return RENAMED[path] ?? words.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
+}
+
+/** The fields of `schedule` and `retry` are options of the job itself. `schedule` precedes the fields inside it. */
+function* optionsOf(schema: DescMessage, at = ""): Generator<Option> {
+  for (const field of schema.fields) {
+    const path = at + field.name;
+    if (path !== "retry" && !SCHEDULE_KINDS.includes(path)) {
+      yield { name: nameOf(path), path, convert: OWN_CONVERSIONS[path] ?? conversion(field, path) };
+    }
+    if (field.message && (path === "schedule" || path === "retry")) yield* optionsOf(field.message, `${path}.`);
+  }
+}
+
+/** Converts an object of options to the message at the path `at`. Null and undefined stand for an option's default. */
+function group(options: Option[], at = ""): (value: unknown, owner: string) => JsonObject {
+  const known = options.map(({ name }) => name.slice(at.length));
+  return (value, owner) => {
+    for (const [name] of entries(value, owner)) {
+      if (!known.includes(name)) throw unknownOption(owner || "a job", name, known, similar(name, known));
     }
     const message: JsonObject = {};
-    for (const [name, [field, convert]] of Object.entries<[string, Convert]>(fields)) {
-      const given = (value as Record<string, unknown>)[name];
+    for (const { name, path, convert } of options) {
+      const given = (value as Record<string, unknown>)[name.slice(at.length)];
       if (given === undefined || given === null) continue;
-      const converted = convert(given, option ? `${option}.${name}` : name);
-      const [outer = "", inner] = field.split(".");
+      const converted = convert(given, name);
+      const [outer = "", inner] = path.slice(at.length).split(".");
       message[outer] = inner ? { ...(message[outer] as JsonObject), [inner]: converted } : converted;
     }
     return message;
   };
 }
 
-const approval = group<NonNullable<AppliedOptions["approval"]>>({
-  required: ["required", choice(pb.ApprovalRequiredSchema)],
-  within: ["within_ms", duration(31 * DAY_MS)],
-  otherwise: ["otherwise", choice(pb.DecisionSchema)],
-  notify: ["notify", text],
-});
+function similar(name: string, known: string[]): string[] {
+  const plain = name.replaceAll("_", "").toLowerCase();
+  return known.filter((each) => each.toLowerCase().endsWith(plain) || plain.startsWith(each.toLowerCase()));
+}
 
-const FIELDS: Fields<AppliedOptions> = {
-  owner: ["owner", text],
-  runbookUrl: ["runbook_url", text],
-  description: ["description", text],
-  schedule: ["schedule", schedule], // This must precede the fields inside it.
-  after: ["schedule.once_after_ms", duration(366 * DAY_MS)],
-  zone: ["schedule.zone", text],
-  exclude: ["schedule.exclude", texts],
-  dstPolicy: ["schedule.dst_policy", choice(pb.DstPolicySchema)],
-  start: ["schedule.start_wall_ms", time],
-  end: ["schedule.end_wall_ms", time],
-  jitter: ["jitter_ms", duration(DAY_MS)],
-  misfirePolicy: ["misfire_policy", choice(pb.MisfirePolicySchema)],
-  catchUpMax: ["catch_up_max", whole],
-  catchUpWindow: ["catch_up_window_ms", duration(31 * DAY_MS)],
-  startingDeadline: ["starting_deadline_ms", duration(31 * DAY_MS)],
-  overlapPolicy: ["overlap_policy", choice(pb.OverlapPolicySchema)],
-  bufferMax: ["buffer_max", whole],
-  concurrentMax: ["concurrent_max", whole],
-  runTimeout: ["timeout_ms", duration(7 * DAY_MS)],
-  interruptGrace: ["interrupt_grace_ms", duration(600_000)],
-  delivery: ["delivery", choice(pb.DeliverySchema)],
-  onHolderLoss: ["on_holder_loss", choice(pb.HolderLossPolicySchema)],
-  attemptsMax: ["retry.attempts_max", whole],
-  retryInitial: ["retry.initial_ms", duration(DAY_MS)],
-  retryMax: ["retry.max_ms", duration(DAY_MS)],
-  retryMultiplierPercent: ["retry.multiplier_percent", whole],
-  retryJitterPercent: ["retry.jitter_percent", whole],
-  retryOnFailure: ["retry.on_failure", flag],
-  retryOnTimeout: ["retry.on_timeout", flag],
-  priority: ["priority", whole],
-  labels: ["labels", labels],
-  selector: ["selector", selector],
-  payload: ["payload", (value) => Buffer.from(encodeValue(value)).toString("base64")],
-  estimatedCost: ["estimated_cost_micros", dollars],
-  estimatedTokens: ["estimated_tokens", count],
-  maxCost: ["max_cost_micros", dollars],
-  maxTokens: ["max_tokens", count],
-  free: ["free", flag],
-  protected: ["protected", flag],
-  budget: ["budget", text],
-  approval: ["approval", approval],
-  mode: ["mode", choice(pb.JobModeSchema)],
-  canary: ["canary", group({ percent: ["percent", whole], label: ["label", text], value: ["value", text] })],
-  historyCount: ["history_count", whole],
-  historyAge: ["history_age_ms", duration(366 * DAY_MS)],
-  pauseAfterFailures: ["pause_after_failures", whole],
-  limits: ["limits", texts],
-  expectedBy: ["expected_by", text],
-  expectedWithin: ["expected_within_ms", duration(31 * DAY_MS)],
-  onFailure: ["on_failure", text],
-  onMissed: ["on_missed", text],
-  onRecovery: ["on_recovery", text],
-  removeWhenOver: ["remove_when_over", flag],
-};
+export const OPTIONS = [...optionsOf(JobSpecSchema)];
 
-export function buildSpec(options: AppliedOptions): pb.JobSpec {
+export function buildSpec(options: AppliedOptions): JobSpec {
   if (options.after != null && options.schedule != null) {
     throw new InvalidArgument("schedule and after both set when the job is due: pass only one of them");
   }
   const given = { ...options, schedule: options.schedule ?? (options.after == null ? "manual" : undefined) };
-  return fromJson(pb.JobSpecSchema, group(FIELDS)(given, ""));
+  return fromJson(JobSpecSchema, group(OPTIONS)(given, ""));
 }
 
 const OPTION_OF_FIELD = new Map([
-  ...Object.entries(FIELDS).map(([option, [field]]) => [field, option] as const),
+  ...OPTIONS.map(({ path, name }) => [path, name] as const),
   ...["cron", "interval.every_ms", "once_wall_ms"].map((kind) => [`schedule.${kind}`, "schedule"] as const),
   ["schedule.dst", "dstPolicy"],
   ["approval.within_ms", "approval.within"],

@@ -28,7 +28,7 @@ const MARGIN_AFTER_CUT_MS = 500;
 const CHECK_MS = 200;
 const RETRY_DELAY_MS = 200;
 
-/** Repeats `call` until it has an answer. Returns undefined after a final refusal, or when the session has ended. */
+/** Repeats `call` until it has an answer. Returns undefined after a final rejection, or when the session has ended. */
 export async function persist<T>(session: Session, call: () => Promise<T>, onDelay?: () => void) {
   while (!session.signal.aborted) {
     try {
@@ -82,7 +82,7 @@ export class HeldLease implements Lease {
     else this.#timer = setTimeout(() => this.#watchExpiry(), Math.min(leftMs, CHECK_MS)).unref();
   }
 
-  /** Tells the holder to stop. The handle never becomes valid again. */
+  /** Signals the holder to stop. The handle never becomes valid again. */
   lose(cause: string): void {
     clearTimeout(this.#timer);
     this.#session.signal.removeEventListener("abort", this.#onSessionEnd);

@@ -4,6 +4,8 @@
 
 import { randomUUID } from "node:crypto";
 import { create } from "@bufbuild/protobuf";
+import { checkOptions } from "../arguments.js";
+import { LATEST_LEVEL } from "../compat/sidecars.js";
 import { type Duration, toMs } from "../durations.js";
 import { decodeValue, encodeValue } from "../effects/values.js";
 import { InvalidArgument } from "../errors.js";
@@ -16,7 +18,6 @@ import {
 } from "../generated/tenure/v1/job_pb.js";
 import { toJobSpec } from "../jobs/definitions.js";
 import type { Logger } from "../log.js";
-import { checkOptions } from "../options.js";
 import type { Handler } from "../run.js";
 import { registered } from "../worker/registry.js";
 import { checkSchema, type Schema } from "../worker/schema.js";
@@ -85,7 +86,7 @@ export async function runHandler<Payload>(
     idempotencyKey: `test-${randomUUID()}`,
     remainingMs: BigInt(timeoutMs),
     deadlineMs: BigInt(timeoutMs),
-    featureLevel: 4,
+    featureLevel: LATEST_LEVEL,
     mayHaveSteps: true,
   };
   for (let attempt = 1; ; attempt++) {

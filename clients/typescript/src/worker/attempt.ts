@@ -121,7 +121,7 @@ export class Attempt implements RunContext {
     this.onChange();
   }
 
-  /** Tells the handler to stop. Only the first cause counts. */
+  /** Aborts the handler. Only the first cause counts. */
   abort(cause: string, reason = ""): void {
     if (this.#over || this.cause !== undefined) return;
     this.cause = cause;

@@ -17,7 +17,7 @@ class Watched<T> extends Promise<T> {
   }
 }
 
-export interface Started {
+interface Started {
   readonly description: string;
   /** "step" and "effect" stand for the wrapped functions. The loss of a checkpoint costs only progress. */
   readonly kind: "step" | "effect" | "method" | "checkpoint";

@@ -87,7 +87,7 @@ async function callHandler(attempt: Attempt, account: Account, served: Served): 
       log.warn(`${label} did not await ${JSON.stringify(description)}${failed}. Write \`await\` before it`);
       if (failed && kind !== "checkpoint") throw error;
     }
-    journal.throwIfRefused();
+    journal.throwIfRejected();
     return value;
   };
   attempt.working = true;

@@ -1,8 +1,8 @@
 /** The errors that a handler throws to decide how its run ends. */
 
+import { checkOptions } from "../arguments.js";
 import { type Duration, toMs } from "../durations.js";
 import { InvalidArgument } from "../errors.js";
-import { checkOptions } from "../options.js";
 
 export interface RetryOptions extends ErrorOptions {
   /** The minimum delay before the next attempt. */

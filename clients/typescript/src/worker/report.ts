@@ -7,9 +7,11 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../clock.js";
+import { isUnknownField, supports, withoutDetails } from "../compat/sidecars.js";
 import type { Account, CostReport } from "../costs/account.js";
 import { deferralOf } from "../costs/providers.js";
-import { encodeValue } from "../effects/values.js";
+import { ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten } from "../effects/descriptions.js";
+import { encodeValue, VALUE_BYTES_MAX } from "../effects/values.js";
 import { Indefinite, InvalidArgument, OverBudget, RunEnded, SessionLost, TenureError, Unavailable } from "../errors.js";
 import { DelaySource } from "../generated/tenure/v1/job_pb.js";
 import { holdLimit } from "../limits.js";
@@ -17,9 +19,6 @@ import type { Attempt } from "./attempt.js";
 import { describe, isDeferral, unwrap, withStack } from "./failures.js";
 import { NotNow, Permanent, Retry } from "./outcomes.js";
 
-const RESULT_BYTES_MAX = 900_000;
-const NOT_KEPT_BYTES_MAX = 256;
-const ERROR_BYTES_MAX = 4_096;
 const RETRY_AFTER_MAX_MS = 86_400_000;
 const RETRY_MS = 200;
 /** A reset time that the handler has read a moment earlier gives a slightly longer delay. */
@@ -57,13 +56,13 @@ export class Report {
     let problem: string;
     try {
       const result = encodeValue(value, "result");
-      if (result.length <= RESULT_BYTES_MAX) return await this.#send("completeRun", { result }, "has succeeded");
-      problem = `it has ${result.length} bytes, at most ${RESULT_BYTES_MAX} are kept`;
+      if (result.length <= VALUE_BYTES_MAX) return await this.#send("completeRun", { result }, "has succeeded");
+      problem = `it has ${result.length} bytes, at most ${VALUE_BYTES_MAX} are kept`;
     } catch (error) {
       problem = error instanceof Error ? error.message : describe(error);
     }
     this.attempt.log.error(`${this.attempt.label} is done, but its result is not stored: ${JSON.stringify(problem)}`);
-    await this.#send("completeRun", { notKept: truncate(problem, NOT_KEPT_BYTES_MAX) }, "has succeeded");
+    await this.#send("completeRun", { notKept: shorten(problem, NOT_STORED_BYTES_MAX) }, "has succeeded");
   }
 
   async failure(error: unknown): Promise<void> {
@@ -129,19 +128,16 @@ export class Report {
   }
 
   #fail(text: string, failure: Failure): Promise<void> {
-    const request = { error: truncate(text, ERROR_BYTES_MAX), retryable: true, ...failure };
-    if (!this.attempt.message.featureLevel) Object.assign(request, { nothingDone: undefined, delaySource: undefined });
+    const request = { error: shorten(text, ERROR_BYTES_MAX), retryable: true, ...failure };
     const ending = failure.notNow ? "is deferred" : failure.workerStopped ? "is handed back" : "has failed";
-    const how = `${ending} (${JSON.stringify(truncate(text, 500))})`;
-    return this.#send("failRun", request, how);
+    const how = `${ending} (${JSON.stringify(shorten(text, 500))})`;
+    const hasDetails = supports(this.attempt.message, "detailedReports");
+    return this.#send("failRun", hasDetails ? request : withoutDetails(request), how);
   }
 
   #acknowledge(detail: string): Promise<void> {
-    return this.#send(
-      "acknowledgeInterrupt",
-      { detail: truncate(detail, ERROR_BYTES_MAX) },
-      "has stopped as requested",
-    );
+    const fields = { detail: shorten(detail, ERROR_BYTES_MAX) };
+    return this.#send("acknowledgeInterrupt", fields, "has stopped as requested");
   }
 
   /** Rejects only if a result is too large for the cluster. */
@@ -160,9 +156,8 @@ export class Report {
           return void this.account.settleLost();
         }
         if (reason.endsWith("TOO_LARGE") && "result" in request) throw error;
-        if (reason === "UNKNOWN_FIELD" && !downgraded) {
-          // The session has moved to an older sidecar.
-          request = { ...request, inDoubt: undefined, nothingDone: undefined, delaySource: undefined };
+        if (isUnknownField(error) && !downgraded) {
+          request = withoutDetails(request);
           downgraded = true;
         } else if (error instanceof Indefinite) uncertain = true;
         else if (error instanceof Unavailable) log.warn(`could not report ${label}, retrying: ${error.message}`);
@@ -171,9 +166,4 @@ export class Report {
       await sleep(RETRY_MS, undefined, { signal: session.signal }).catch(() => {});
     }
   }
-}
-
-function truncate(text: string, bytes: number): string {
-  const encoded = Buffer.from(String(text).slice(0, bytes)).subarray(0, bytes);
-  return new TextDecoder().decode(encoded, { stream: true }); // As a stream, it leaves out a cut character.
 }

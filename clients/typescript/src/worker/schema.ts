@@ -1,6 +1,6 @@
 /** Validation of payloads with any library that implements Standard Schema, such as zod, valibot or arktype. */
 
-import { InvalidArgument } from "../errors.js";
+import { invalid } from "../arguments.js";
 import { Permanent } from "./outcomes.js";
 
 interface Issue {
@@ -22,7 +22,7 @@ const ISSUES_SHOWN = 10;
 export function checkSchema(schema: Schema<unknown> | undefined): void {
   if (schema !== undefined && typeof schema?.["~standard"]?.validate !== "function") {
     const message = "schema must be a Standard Schema, such as z.object({ ... }) of zod 3.24 or later";
-    throw new InvalidArgument(message, { facts: { field: "schema" } });
+    throw invalid("schema", message);
   }
 }
 

@@ -7,10 +7,12 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
+import { supports } from "../compat/sidecars.js";
 import type { Connection, Session, SessionEvent } from "../connection/types.js";
 import { AgentClosed, Indefinite, NotFound, SessionLost, Unavailable } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
-import { deployJobs, type JobOptions } from "../jobs/definitions.js";
+import { deployJobs } from "../jobs/definitions.js";
+import type { JobOptions } from "../jobs/options.js";
 import type { Logger } from "../log.js";
 import { Attempt } from "./attempt.js";
 import { execute, type Served } from "./execution.js";
@@ -72,7 +74,7 @@ export class Worker {
     this.wake();
   }
 
-  /** Stops, and tells the handlers to end within `cleanUpMs`. */
+  /** Stops, and aborts the handlers, which must end within `cleanUpMs`. */
   abortAll(cleanUpMs = CLEAN_UP_MS): void {
     if (!this.#aborted) this.#cleanUpMs = cleanUpMs;
     this.#aborted = true;
@@ -152,7 +154,7 @@ export class Worker {
 
   #onEvent(session: Session, event: SessionEvent): void {
     const switches = event.case === "attached" ? event.value.switches : event.case === "switches" && event.value;
-    if (switches) this.#followsPaths = switches.featureLevel >= 4;
+    if (switches) this.#followsPaths = supports(switches, "paths");
     if (event.case === "attached") {
       const listed = new Set(event.value.runs.map((run) => run.runId));
       for (const [id, attempt] of this.#runs) if (!listed.has(id)) attempt.lose("lost");
