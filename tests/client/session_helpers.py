@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-import tenure
 from tenure._connection.session import Hooks, Session, Timing
+from tenure._effects.state import RunState
 from tenure.clock import Validity
 from tenure.v1 import job_pb2, session_pb2
 
@@ -30,4 +30,4 @@ def attached_session(clock: Clock, **hooks: Any) -> Session:
 
 
 def run_of(connection, remaining_ms=60_000):
-    return tenure.Run(connection, connection.session, job_pb2.Run(job="digest", remaining_ms=remaining_ms))
+    return RunState(connection, connection.session, job_pb2.Run(job="digest", remaining_ms=remaining_ms))

@@ -9,7 +9,8 @@ from unittest.mock import Mock
 import grpc
 import pytest
 import tenure
-from tenure.lease import Lease
+from tenure._leases.state import LeaseState
+from tenure.client import state_of
 
 from tests.client.double import refusal
 from tests.client.timed import connected
@@ -38,17 +39,17 @@ async def test_the_local_line_is_fair_and_survives_cancellations() -> None:
 
 @pytest.fixture
 def lease(connection):
-    return Lease(connection, connection.session, "report", 1, already_held=False, freed=Mock())
+    return LeaseState(connection, connection.session, "report", 1, already_held=False, freed=Mock())
 
 
 @pytest.mark.parametrize("given_back", [False, True])
 def test_a_loss_is_told_once_and_never_to_a_holder_that_is_giving_back(lease, given_back):
     lease._register("lost", told := Mock())
     if given_back:
-        lease._start_release()
+        lease.start_release()
     assert lease.valid != given_back
     for cause in ("revoked", "session_ended"):
-        lease._lose(cause, 0)
+        lease.lose(cause, 0)
     assert told.call_count == (0 if given_back else 1)
 
 
@@ -96,4 +97,4 @@ async def test_an_acquire_right_after_a_rejected_one_reaches_the_cluster(server,
         await client.acquire("report")
         [(undo, nothing)] = late
         undo(nothing)
-        assert not client._queue.try_enter("report")
+        assert not state_of(client).leases._queue.try_enter("report")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import tenure
+from tenure.client import state_of
 
 from tests.client.program import EACH_SECOND
 from tests.client.sidecar_helpers import MANUAL, until_ended, until_served, working
@@ -49,7 +50,7 @@ async def test_a_kill_of_the_fleet_stops_everything_and_lets_what_was_begun_sett
             attempt = await client.begin("key")
             assert isinstance(attempt, tenure.Attempt)
             bodies = [asyncio.create_task(leased()), asyncio.create_task(guarded())]
-            await eventually(lambda: client._worker.guards and client._block_tasks)
+            await eventually(lambda: client._worker.guards and state_of(client).leases.block_tasks)
             token = (await operator.get_lease("held")).holders[0].token
 
             switch = await operator.set_switch("kill", "drill", fleet=True, actor="ops")

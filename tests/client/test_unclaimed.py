@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 import tenure
+from tenure.client import state_of
 
 from tests.client.sidecar_helpers import nothing_left
 from tests.support.sidecars import Process
@@ -39,24 +40,24 @@ async def test_a_lease_that_is_transferred_during_an_acquire_that_fails_is_relea
     async with connect(sidecar) as receiver, connect(sidecar) as giver:
         lease = await giver.acquire("report")
         # Take the turn that an acquire has until its caller has processed the rejection.
-        assert receiver._queue.try_enter("report")
+        assert state_of(receiver).leases._queue.try_enter("report")
         await lease.transfer(receiver.session_id)
-        await eventually(lambda: receiver._unclaimed._waiting)
+        await eventually(lambda: state_of(receiver).leases._unclaimed._waiting)
         assert (await giver.get_lease("report")).held
-        receiver._queue.leave("report")
+        state_of(receiver).leases._queue.leave("report")
         await nothing_left(sidecar.address)
 
 
 async def test_a_transferred_lease_that_an_acquire_receives_is_kept(sidecar: Process) -> None:
     async with connect(sidecar) as receiver, connect(sidecar) as giver:
         lease = await giver.acquire("report")
-        assert receiver._queue.try_enter("report")
+        assert state_of(receiver).leases._queue.try_enter("report")
         waiting = asyncio.ensure_future(receiver.acquire("report", wait=60))
-        await eventually(lambda: receiver._queue._waiting["report"])
+        await eventually(lambda: state_of(receiver).leases._queue._waiting["report"])
         token = await lease.transfer(receiver.session_id)
-        await eventually(lambda: receiver._unclaimed._waiting)
-        receiver._queue.leave("report")
+        await eventually(lambda: state_of(receiver).leases._unclaimed._waiting)
+        state_of(receiver).leases._queue.leave("report")
         held = await waiting
         assert held.token == token
-        assert not receiver._unclaimed._waiting
+        assert not state_of(receiver).leases._unclaimed._waiting
         assert await held.check()

@@ -18,10 +18,11 @@ from tenure._effects.arguments import step_identity
 from tenure._effects.calls import current_call
 from tenure._effects.idempotency import effect_options
 from tenure._effects.serialization import JsonSerializer
+from tenure._effects.state import RunState
 from tenure._effects.unawaited import Unawaited
 from tenure._providers.error_outcomes import NOT_DONE, outcome_of_status
 from tenure.fingerprint import fingerprint
-from tenure.run import Run, encode_value
+from tenure.run import encode_value
 from tenure.v1 import job_pb2
 
 NOTATION: dict[str, Callable[[Any], object]] = {
@@ -36,7 +37,7 @@ VECTORS = json.loads(
     (Path(__file__).resolve().parents[2] / "clients" / "conformance" / "vectors.json").read_text(),
     object_hook=lambda fields: NOTATION[fields["@"]](fields["of"]) if "@" in fields else fields,
 )
-RUN: Any = SimpleNamespace(key=str, _state=SimpleNamespace(unawaited=Unawaited()))
+RUN: Any = SimpleNamespace(key=str, unawaited=Unawaited())
 RAISE = effect_options("raise")
 FORMS: dict[str, Callable[[Any], str]] = {
     "fingerprint": lambda value: fingerprint(value).hex(),
@@ -77,11 +78,8 @@ def test_decorated_calls_have_the_shared_keys(vector: dict[str, Any]) -> None:
 
 def test_keys() -> None:
     for vector in VECTORS["keys"]:
-        run: Any = SimpleNamespace(
-            _message=job_pb2.Run(slash_keys=vector["slash"], idempotency_key=vector["base"]),
-            idempotency_key=vector["base"],
-        )
-        assert Run.key(run, vector["suffix"]) == vector["key"]
+        run: Any = SimpleNamespace(message=job_pb2.Run(slash_keys=vector["slash"], idempotency_key=vector["base"]))
+        assert RunState.key(run, vector["suffix"]) == vector["key"]
 
 
 def test_stored_results_that_a_client_writes_in_its_own_way() -> None:

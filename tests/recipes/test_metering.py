@@ -19,6 +19,7 @@ import pytest
 import tenure
 from tenure import metering, testing
 from tenure._metering import notices, prices
+from tenure.run import state_of
 from tenure.usage import Cost
 
 from tests.client.failing_servers import refusing
@@ -152,8 +153,8 @@ def measure(call: Callable[[Any], object], url: str, retries: int = 0, **options
     def handler(run: tenure.SyncRun) -> None:
         with sync_openai(url, retries, **options) as sdk, suppress(openai.APIError, httpx2.HTTPError):
             call(sdk)
-        doubts.append(run._account._in_doubt)
-        assert run._account._total() == run.spent, "a reservation is still open"
+        doubts.append(state_of(run).account._in_doubt)
+        assert state_of(run).account._total() == run.spent, "a reservation is still open"
 
     ended = testing.run(handler)
     assert ended.state == "succeeded", ended.error
@@ -277,7 +278,7 @@ def test_an_abandoned_stream_is_in_doubt(provider: Provider, how: str) -> None:
             kept.clear()
             gc.collect()
         if how != "kept":
-            wait_until(lambda: covers_the_maximum(run._account._in_doubt))
+            wait_until(lambda: covers_the_maximum(state_of(run).account._in_doubt))
 
     with sync_openai(provider.url) as sdk:
         assert covers_the_maximum(testing.run(handler).spent)
@@ -299,7 +300,7 @@ async def test_a_cancelled_stream_is_in_doubt(provider: Provider) -> None:
         await started.wait()
         task.cancel()
         await asyncio.wait([task])
-        assert covers_the_maximum(run._account._in_doubt)
+        assert covers_the_maximum(state_of(run).account._in_doubt)
 
     async with async_openai(provider.url) as sdk:
         assert (await testing.run(handler)).state == "succeeded"

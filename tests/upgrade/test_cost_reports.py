@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import tenure
+from tenure.run import state_of
 
 from chaos.sim import releases
 from tests.support.waiting import eventually
@@ -29,7 +30,7 @@ async def test_a_run_with_a_cost_in_doubt_succeeds(
         async with run.reserve(tokens=20):
             pass
         if tokens:
-            await eventually(lambda: run._account._reported.tokens == tokens, STOP_S)
+            await eventually(lambda: state_of(run).account._reported.tokens == tokens, STOP_S)
         else:
             await eventually(lambda: "the cost report of run" in caplog.text, STOP_S)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tenure._leases.state import HELD
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -174,7 +175,7 @@ class Client:
             self._checker.on_record_completed(self.name, key, result)
 
     def until_us(self, held: tenure.Lease) -> int:
-        return self._world.now_us + self._clock.until_us(held.safe_until) if held._state == lease.HELD else 0
+        return self._world.now_us + self._clock.until_us(held.safe_until) if lease.state_of(held).phase == HELD else 0
 
     async def _check_leases_released(self, client: tenure.Client) -> None:
         """Check that the client releases abandoned leases in the background within a time limit."""

@@ -18,7 +18,9 @@ from typing import Any, cast
 from unittest import mock
 
 import tenure.client
-from tenure import clock, lease
+from tenure import clock
+from tenure._leases import leases
+from tenure._leases import state as lease_state
 from tenure._connection import addresses, connection, jitter
 from tenure._connection.session import Session
 from tenure._runtime import forks, stalls
@@ -121,8 +123,8 @@ def patch_client_and_api(world: World) -> Iterator[None]:
         put(clock, _read=now, _moved=0.0)
         put(connection, time=time, uuid=name)
         put(jitter, _random=rng)
-        put(tenure.client, time=time)
-        put(lease, time=time)
+        put(leases, time=time)
+        put(lease_state, time=time)
         put(worker, time=time, handle_signals=lambda *_: nullcontext())
         put(Session, on_attach=track_session)
         put(operations, secrets=token)

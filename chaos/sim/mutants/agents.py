@@ -5,10 +5,10 @@ from __future__ import annotations
 from tenure import clock
 from tenure._connection.connection import Connection
 from tenure._connection.switch_cache import Switches
+from tenure._leases.state import LeaseState
 from tenure._worker.leftovers import Leftovers
 from tenure._worker.worker import Worker as Client
 from tenure.clock import Validity
-from tenure.lease import Lease
 
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.jobs.runs import ends
@@ -41,7 +41,7 @@ def count_a_lease_from_the_answer() -> Patches:
 @register_mutant("client", breaks="leak")
 def keep_a_grant_that_nobody_wants() -> Patches:
     """Make the client keep a lease that is granted after the caller has cancelled the acquire."""
-    yield Lease, "_give_up", lambda self: None
+    yield LeaseState, "give_up", lambda self: None
 
 
 @register_mutant("client", breaks="two-runs effect-twice")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from tenure._leases.state import HELD, LeaseState
 from tenure._worker import deadlines
-from tenure.lease import HELD, Lease
 from tenure.v1.session_pb2 import ConnectResponse, KeepAliveAck
 
 from chaos.sim.mutants.registry import Patches, register_mutant
@@ -80,9 +80,9 @@ def count_a_run_from_its_arrival() -> Patches:
 def keep_a_lease_that_was_reported_lost() -> Patches:
     """Make the client report a lease as expired without ending its session, which a late confirmation then revives."""
 
-    def only_report(self: Lease) -> None:
-        if self._state == HELD and (lost := self.lost) is not None:
-            self._lose(lost.cause, 0)
+    def only_report(self: LeaseState) -> None:
+        if self.phase == HELD and (lost := self.lost) is not None:
+            self.lose(lost.cause, 0)
 
-    yield Lease, "_has_expired", lambda self: not self._session.valid
-    yield Lease, "_check_expiry", only_report
+    yield LeaseState, "_has_expired", lambda self: not self.session.valid
+    yield LeaseState, "_check_expiry", only_report

@@ -22,7 +22,9 @@ class CostFollower:
     """Follows the program's cost file for the duration of an ``async with`` block."""
 
     def __init__(self, run: tenure.Run, process: RunProcess) -> None:
-        self._account, self._process, self._file = run._account, process, process.costs
+        from tenure.run import state_of
+
+        self._account, self._process, self._file = state_of(run).account, process, process.costs
         self._stopped_by: tenure.OverBudget | None = None
 
     async def __aenter__(self) -> CostFollower:

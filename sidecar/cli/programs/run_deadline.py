@@ -43,6 +43,7 @@ class RunDeadline:
     async def _read_grace(self) -> None:
         from tenure._connection.session import GET_JOB
         from tenure.errors import TenureError
+        from tenure.run import state_of
         from tenure.v1 import job_pb2
 
         run = self._run
@@ -51,7 +52,7 @@ class RunDeadline:
             await asyncio.sleep(run.remaining() - READ_AHEAD_S)
         while not run.cancelled:
             with contextlib.suppress(TenureError):
-                response = await run._connection.call(GET_JOB, lambda: request, timeout=READ_TIMEOUT_S)
+                response = await state_of(run).connection.call(GET_JOB, lambda: request, timeout=READ_TIMEOUT_S)
                 self._grace_s = response.job.spec.interrupt_grace_ms / 1000
                 return
             await asyncio.sleep(READ_RETRY_S)

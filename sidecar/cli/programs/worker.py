@@ -107,6 +107,7 @@ async def worker(
     with Signals(STOP_SIGNALS) as signals:
         import tenure
         from tenure._worker.undefined_jobs import unknown
+        from tenure.client import state_of
         from tenure.errors import TenureError
 
         with target.notice_if_slow(target.address, CONNECT_S):
@@ -117,7 +118,7 @@ async def worker(
             )  # fmt: skip
         async with client:
             serving = CommandWorker(target, program, command[1:], keep_background=keep_background)
-            client._worker.slot_warning.option = "--slots "
+            state_of(client).worker.slot_warning.option = "--slots "
             for name in names:
                 client.job(name)(serving.run)
             target.print_notice(f"{client.session_id} serves {', '.join(names)} of {tenant}, {slots} at once")
@@ -126,7 +127,7 @@ async def worker(
             logging.getLogger("tenure.unknown").disabled = True
             with contextlib.suppress(TenureError):
                 for name in names if not target.json else []:
-                    if line := await unknown(client._connection, name):
+                    if line := await unknown(state_of(client).connection, name):
                         target.print_notice(f"tenure worker: warning: {line}")
             await serving.until_stopped(client, slots, stop_wait, signals)
 
@@ -146,6 +147,7 @@ class CommandWorker:
 
     async def _run_command(self, run: tenure.Run, deadline: RunDeadline) -> bytes:
         import tenure
+        from tenure.run import state_of
 
         receipt = receipt_of(run)
         command = RunProcess(
@@ -163,7 +165,7 @@ class CommandWorker:
         except NotStarted as error:
             # The guard starts nothing this close to the deadline. Report the run like one whose handler was not called.
             if not run.valid or run.remaining() <= MARGIN_S:
-                run._started = False
+                state_of(run).started = False
                 raise tenure.RunEnded(f"the command was not started: {error}") from error
             raise tenure.Retry(f"the command was not started: {error}") from error
         if ended.succeeded:

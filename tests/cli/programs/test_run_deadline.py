@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest.mock import AsyncMock, Mock
 
 from tenure import errors
+from tenure.run import state_of
 from tenure.v1 import job_pb2
 
 from sidecar.cli.programs import run_deadline
@@ -17,7 +18,7 @@ async def test_the_guard_gets_the_earliest_time_at_which_the_run_can_be_lost(mon
     run = Mock(job="digest", deadline=100, session_safe_until=200, cancelled=False, interrupted_by_sidecar=False)
     run.remaining.return_value = 1
     job = job_pb2.GetJobResponse(job={"spec": {"interrupt_grace_ms": 3_000}})
-    run._connection.call = AsyncMock(side_effect=[errors.Unavailable("no leader"), job])
+    state_of(run).connection.call = AsyncMock(side_effect=[errors.Unavailable("no leader"), job])
     async with RunDeadline(run) as deadline:
         assert deadline.kill_at() == 100  # The grace period is not known yet.
         await eventually(lambda: deadline.kill_at() == 103)

@@ -17,6 +17,7 @@ from tenure._connection import addresses, connection
 from tenure._connection.addresses import parse_addresses
 from tenure._connection.stream import Stream
 from tenure._socket_id import read_socket_id
+from tenure.client import state_of
 from tenure.v1 import dedup_pb2, session_pb2
 
 from tests.client.double import Double, Held, double, refusal
@@ -455,8 +456,8 @@ async def test_random_cancellations_leave_nothing_behind(server: Double) -> None
         await asyncio.gather(*tasks, return_exceptions=True)
         await eventually(lambda: not server.leases, what=f"leases free, seed {seed}")
         assert not any(server.waiting.values()), seed
-        assert not one._queue._waiting
-        assert not two._queue._waiting
+        assert not state_of(one).leases._queue._waiting
+        assert not state_of(two).leases._queue._waiting
 
 
 async def test_one_name_is_held_by_one_task_of_a_client(server: Double) -> None:

@@ -9,6 +9,7 @@ import threading
 import pytest
 import requests
 import tenure
+from tenure.run import state_of
 
 from tests.client.effects.support import fail_first
 from tests.support.waiting import eventually
@@ -184,7 +185,7 @@ async def test_no_effect_starts_after_a_kill(start, style, mail, decorated):
 
     def find(to):
         looking.set()
-        runs[-1]._cancelled.wait(60)
+        state_of(runs[-1]).cancel_event.wait(60)
 
     send = style.effect(mail.send, in_doubt=find)
 
@@ -229,7 +230,7 @@ async def test_a_loop_that_catches_a_shutdown_continues_elsewhere(start, style, 
         calls["run.once"] = lambda to: style.done(run.once("send", to, mail.send))
         for to in ("ann", "bob", "eve"):
             if (to, run.attempt) == ("bob", 1):
-                run._cancel("stopped")  # as a shutdown does when its time is over
+                state_of(run).cancel("stopped")  # as a shutdown does when its time is over
             with contextlib.suppress(Exception, asyncio.CancelledError):
                 await calls[form](to)
 
@@ -265,8 +266,8 @@ async def test_a_late_return_without_a_refusal_succeeds(start, style, mail):
 
     async def handler(run):
         await send("ann")
-        run._stop = None
-        run._cancel("stopped")
+        state_of(run).stop = None
+        state_of(run).cancel("stopped")
 
     async with start(handler) as job:
         assert (await job.reaches("SUCCEEDED")).attempt == 1

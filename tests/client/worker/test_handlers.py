@@ -17,10 +17,10 @@ from tests.support.waiting import eventually
 
 def test_a_handler_is_cancelled_once(connection):
     run = run_of(connection)
-    run._stop = Mock()
-    run._cancel("timeout")
-    run._cancel("stopped")
-    assert (run._stop.call_count, run.interrupt_cause, run.valid) == (1, "timeout", False)
+    run.stop = Mock()
+    run.cancel("timeout")
+    run.cancel("stopped")
+    assert (run.stop.call_count, run.interrupt_cause, run.valid) == (1, "timeout", False)
 
 
 @pytest.mark.parametrize("left_s", [math.inf, 0], ids=["waited for", "named"])

@@ -36,8 +36,8 @@ async def test_a_report_says_whether_the_attempt_counts_and_another_may_follow(c
 @pytest.mark.parametrize("cause", ["timeout", "stopped", "client_closed", "session_in_danger", "switch_state_unknown"])
 async def test_a_cancelled_attempt_counts_only_if_it_was_at_fault(connection, cause):
     connection.call, body, run = AsyncMock(), asyncio.Future(), run_of(connection)
-    run._stop = body.cancel
-    run._cancel(cause)
+    run.stop = body.cancel
+    run.cancel(cause)
     await Reports(connection).report_outcome(run, body)
     assert connection.call.call_args.args[1]().worker_stopped == (cause != "timeout")
 

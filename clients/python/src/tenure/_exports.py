@@ -54,10 +54,10 @@ from tenure.errors import (
 from tenure.fingerprint import fingerprint
 from tenure.jobs import ApprovalOptions, CanaryOptions, JobInfo, JobOptions, OccurrenceInfo
 from tenure.lease import Lease
-from tenure.limits import Limit
+from tenure.limits import Limit, SyncLimit
 from tenure.run import NotNow, Permanent, Retry, Run, SyncRun
 from tenure.switches import SwitchInfo, SwitchMode, SwitchState
-from tenure.sync import SyncAttempt, SyncClient, SyncLease, SyncLimit, connect_sync
+from tenure.sync import SyncAttempt, SyncClient, SyncLease, connect_sync
 from tenure.usage import Cost, Price
 from tenure.values import Event, EventKind, LeaseHolder, LeaseInfo, LeaseWaiter, RecordInfo, RecordState, TokenCheck
 from tenure.watching import Watch

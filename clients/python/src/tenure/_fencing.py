@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar, cast
 
 from tenure import errors
-from tenure.lease import Lease
+from tenure.lease import Lease, state_of
 from tenure.run import Run
-from tenure.sync import SyncLease
+from tenure.sync import SyncLease, unwrap_lease
 
 __all__ = [
     "Right",
@@ -19,15 +19,10 @@ __all__ = [
     "raise_if_over",
     "run_without_loop",
     "stale_token_error",
-    "unwrap_lease",
 ]
 
 T = TypeVar("T")
 Right = Run | Lease | SyncLease
-
-
-def unwrap_lease(lease: Lease | SyncLease) -> Lease:
-    return lease._lease if isinstance(lease, SyncLease) else lease
 
 
 def raise_if_over(right: Right) -> None:
@@ -50,7 +45,7 @@ def fence_name(right: Right) -> str:
     if isinstance(right, Run):
         own = f"/{right.due_wall_ms}.{right.sequence}" if right.may_overlap else ""
         return f"{right.tenant}/{right.job}{own}"
-    return f"{unwrap_lease(right)._connection.options.tenant}/lease/{right.name}"
+    return f"{state_of(unwrap_lease(right)).connection.options.tenant}/lease/{right.name}"
 
 
 def effect_key(right: Right, key: str) -> str:

@@ -22,9 +22,10 @@ from types import TracebackType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
 from tenure import errors
+from tenure._client_state import ClientState
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
-from tenure._connection.connection import Connection
+from tenure._connection.connection import Connection, Options
 from tenure._effects.idempotency import Idempotency, decorate, decorate_sync
 from tenure._jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
 from tenure._jobs.messages import ShortTraceback
@@ -33,7 +34,7 @@ from tenure._runtime.async_with import NeedsAsyncWith
 from tenure._runtime.scopes import wait_uninterrupted
 from tenure._worker.handler_specs import remember_spec
 from tenure._worker.handlers import Handler, Handlers, job_name, returns_awaitable
-from tenure.client import Client, Connecting, ConnectOptions, connect
+from tenure.client import Client, ConnectOptions, read_options, state_of
 from tenure.dedup import (
     BeginResult,
     Classify,
@@ -108,52 +109,52 @@ class IdempotentOptions(TypedDict, total=False):
 class _LazyClient:
     """The client of one event loop, or of all threads without a loop, and the state of its attempt to connect."""
 
-    def __init__(self, connecting: Connecting, loop: asyncio.AbstractEventLoop | None) -> None:
-        self.client = Client(Connection(connecting._options, loop), session=True)
+    def __init__(self, options: Options, loop: asyncio.AbstractEventLoop | None) -> None:
+        self.connection = Connection(options, loop)
+        self.client = Client(self.connection, session=True)
+        self.state = state_of(self.client)
         self.handed_out = False  # user code has a reference to the client and may use it at any time
         self.attached = False
         self._override = addresses.override
-        self.refusal: errors.TenureError | None = None
-        self._timeout = connecting._connect_timeout
+        self.rejection: errors.TenureError | None = None
         self._opening: asyncio.Task[None] | None = None
-        self.client._connection.io_thread.post(self._open)
+        self.connection.io_thread.post(self._open)
 
     def _open(self) -> None:
-        connection = self.client._connection
-        self._opening = connection.spawn(connection.open(FOREVER))
+        self._opening = self.connection.spawn(self.connection.open(FOREVER))
         self._opening.add_done_callback(self._finish_opening)
 
     def _finish_opening(self, opening: asyncio.Task[None]) -> None:
         error = None if opening.cancelled() else opening.exception()
         self.attached = not opening.cancelled() and error is None
         if isinstance(error, errors.TenureError):
-            self.refusal = error
-            self.client._begin_close()  # Close the rejected client, so that the agent's next use opens a new one.
+            self.rejection = error
+            self.state.begin_close()  # Close the rejected client, so that the agent's next use opens a new one.
 
     async def ready(self, timeout: float | None = None) -> None:
         """Wait on the I/O thread until connected. Raises the sidecar's rejection, or ConnectError after the timeout."""
         assert self._opening is not None
-        seconds = self._timeout if timeout is None else timeout
+        seconds = self.connection.options.connect_timeout if timeout is None else timeout
         done, _ = await asyncio.wait({self._opening}, timeout=seconds)
         if not done:
-            raise self.client._connection.not_reached(seconds)
+            raise self.connection.not_reached(seconds)
         if self._opening.cancelled():
             raise errors.ClientClosed("the client was closed before it was connected", reason="CLIENT_CLOSED")
         self._opening.result()
 
     @property
     def usable(self) -> bool:
-        orphaned = self.client._connection.orphaned
-        return self.open and not orphaned and self.refusal is None and self._override is addresses.override
+        orphaned = self.connection.orphaned
+        return self.open and not orphaned and self.rejection is None and self._override is addresses.override
 
     @property
     def open(self) -> bool:
-        return self.client._connection.owner.is_current and self.client._closed is None
+        return self.connection.owner.is_current and self.state.closed is None
 
     @property
     def idle(self) -> bool:
         """True if the client can be closed without disturbing any work."""
-        connection, worker = self.client._connection, self.client._worker
+        connection, worker = self.connection, self.state.worker
         at_work = worker.at_work or any(attempt.at_work for attempt in list(connection.attempts))
         holds = connection.session.leases or connection.session.in_flight
         return not (self.handed_out or at_work or holds)
@@ -194,10 +195,9 @@ class Agent:
             options["agent"] = name
         self.name = name or options.get("agent") or "agent"
         self._address, self._options, self._slots = address, options, slots
-        # `connect` opens nothing until it is awaited. Call it here only to validate the options, so that an error
-        # points to the caller's line. The placeholder address keeps it from reading TENURE_ADDRESS before the first
-        # use.
-        self._tenant = connect(address or "unix:/not/used", **options)._options.tenant
+        # Validate the options now, so that an error points to the caller's line. The placeholder address keeps
+        # TENURE_ADDRESS from being read before the first use.
+        self._tenant = read_options(address or "unix:/not/used", options).tenant
         self._handlers = Handlers()
         self._jobs: dict[str, Callable[[Client], object]] = {}
         self._opened: dict[asyncio.AbstractEventLoop | None, _LazyClient] = {}
@@ -216,7 +216,7 @@ class Agent:
             if opened is None or not opened.usable:
                 forks.mark_used()
                 self._forget_unusable()
-                opened = self._opened[loop] = _LazyClient(connect(self._address, **self._options), loop)
+                opened = self._opened[loop] = _LazyClient(read_options(self._address, self._options), loop)
                 if loop is not None:
                     for register in self._jobs.values():
                         register(opened.client)
@@ -226,12 +226,12 @@ class Agent:
         for loop, opened in [each for each in list(self._opened.items()) if not each[1].usable]:
             del self._opened[loop]
             if opened.open:  # a test has redirected the address, so the old connection must not be used
-                opened.client._connection.io_thread.post(opened.client._begin_close)
+                opened.connection.io_thread.post(opened.state.begin_close)
 
     async def _reach(self) -> _LazyClient:
         opened = self._begin(asyncio.get_running_loop())
         if not opened.attached:
-            await opened.client._connection.io_thread.run_async(opened.ready)
+            await opened.connection.io_thread.run_async(opened.ready)
         return opened
 
     async def connect(self) -> Client:
@@ -246,7 +246,7 @@ class Agent:
     def _reach_sync(self) -> SyncClient:
         opened = self._begin(None)
         if not opened.attached:
-            opened.client._connection.io_thread.run(opened.ready)
+            opened.connection.io_thread.run(opened.ready)
         return SyncClient(opened.client)
 
     def connect_sync(self) -> SyncClient:
@@ -313,12 +313,12 @@ class Agent:
         try:
             await opened.client.work(slots=slots or self._slots, stop=stop, finish_timeout=finish_timeout)
         except errors.ClientClosed:
-            if opened.refusal is None:
+            if opened.rejection is None:
                 raise
         finally:
             waiting.cancel()
-        if opened.refusal is not None:
-            raise opened.refusal
+        if opened.rejection is not None:
+            raise opened.rejection
 
     async def _warn_while_waiting(self, opened: _LazyClient) -> None:
         interval = WARN_AFTER_S
@@ -326,7 +326,7 @@ class Agent:
         with suppress(errors.TenureError):
             while not opened.attached:
                 try:
-                    await opened.client._connection.io_thread.run_async(functools.partial(opened.ready, interval))
+                    await opened.connection.io_thread.run_async(functools.partial(opened.ready, interval))
                 except errors.ConnectError as error:
                     log.warning("the jobs of %s are waiting for a sidecar: %s", self.name, error.message)
                     interval = WARN_AGAIN_S
@@ -402,7 +402,7 @@ class Agent:
         """Return a shared rate limit, for ``async with agent.limit(name):`` around one request. See `Client.limit`."""
 
         async def reach() -> Connection:
-            return (await self._reach()).client._connection
+            return (await self._reach()).connection
 
         return Limit(reach, name, tokens, wait, priority)
 
@@ -429,6 +429,11 @@ class Agent:
             return decorate_sync(idempotency, begin_sync, function)
 
         return apply
+
+
+async def borrow_client(agent: Agent, *, blocking: bool) -> Client | SyncClient:
+    """Return the agent's client for one call. Unlike after `Agent.connect`, a fork may still close it when idle."""
+    return agent._reach_sync() if blocking else (await agent._reach()).client
 
 
 def _split_idempotent_options(
@@ -524,17 +529,17 @@ def _before_fork() -> None:
     """Close idle clients. gRPC shuts down with the last client, so that the child can start it again."""
     for agent in list(_agents):
         for loop, opened in list(agent._opened.items()):
-            if opened.usable and opened.idle and not opened.client._connection.io_thread.is_current:
+            if opened.usable and opened.idle and not opened.connection.io_thread.is_current:
                 agent._opened.pop(loop)
-                _close_in_time(opened.client)
+                _close_in_time(opened.state)
 
 
-def _close_in_time(client: Client) -> None:
+def _close_in_time(client: ClientState) -> None:
     async def close() -> None:
-        await asyncio.shield(client._begin_close())
+        await asyncio.shield(client.begin_close())
 
     with suppress(errors.TenureError, TimeoutError):
-        client._connection.io_thread.start(close).result(FORK_TIMEOUT_S)
+        client.connection.io_thread.start(close).result(FORK_TIMEOUT_S)
 
 
 def _after_fork_in_child() -> None:

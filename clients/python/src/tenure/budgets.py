@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+from contextvars import copy_context
 from types import TracebackType
-from typing import Protocol
 
 from tenure import errors
 from tenure._compat.forwarding import forward_old_names
+from tenure._effects.drivers import Driver
+from tenure._effects.state import RunState
 from tenure._metering.account import Account
 from tenure._metering.request_log import RequestLog
 from tenure.durations import Seconds, seconds
@@ -26,15 +28,6 @@ log = logging.getLogger("tenure")
 WARNINGS_MAX = 100
 
 
-class ReservingRun(Protocol):
-    """The part of a run that a reservation uses."""
-
-    _account: Account
-
-    def remaining(self) -> float: ...
-    def raise_if_cancelled(self) -> None: ...
-
-
 class Reservation:
     """A reservation of the maximum cost of one call. `Run.reserve` creates it, for ``async with`` or ``with``."""
 
@@ -42,7 +35,7 @@ class Reservation:
 
     def __init__(
         self,
-        run: ReservingRun,
+        run: RunState,
         usd: Dollars | None,
         tokens: int | None,
         price: Price | None,
@@ -51,7 +44,7 @@ class Reservation:
     ) -> None:
         if usd is None and tokens is None:
             raise errors.InvalidArgument("pass the maximum cost of the call: run.reserve(usd=..., tokens=...)")
-        self._run, self._account = run, run._account
+        self._run, self._account = run, run.account
         self._price, self._model, self._wait = price, model, wait
         self._usd, self._tokens = amounts(None, usd, tokens, price, model)
         self._open: bool | None = None  # None until the block is entered
@@ -136,6 +129,13 @@ class Reservation:
     ) -> None:
         if self._open:
             self.__exit__(kind, error, trace)
+
+
+async def open_for_request(reservation: Reservation, driver: Driver) -> None:
+    """Open a reservation for a single request. Unlike a plain ``with``, this can also block in an event loop."""
+    # A reservation records the later requests of its context, so this one gets a copy of the context.
+    if not copy_context().run(reservation._fits):
+        await driver.io(reservation._account.connection.io_thread, reservation._take_more, reservation._end)
 
 
 def amounts(

@@ -4,39 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import logging
 import os
 import socket
-import threading
-import time
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 import grpc
 import grpc.aio
 
-from tenure import durations, errors
+from tenure import durations
+from tenure._client_state import ClientState
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
 from tenure._connection.connection import CALL_MAX, Connection, Options
-from tenure._connection.session import ACQUIRE, CHECK, GET_LEASE, GET_RECORD, Kind, Session, Timing
+from tenure._connection.session import CHECK, GET_LEASE, GET_RECORD, Kind, Timing
 from tenure._connection.unary import iterate_pages
-from tenure._effects.attempts import Owner, current_owner
+from tenure._effects.attempts import current_owner
 from tenure._effects.doubts import EffectInDoubt, list_doubts, settle
 from tenure._effects.idempotency import Idempotency, decorate
-from tenure._effects.records import WAIT_MAX, begin_record
+from tenure._effects.records import begin_record
 from tenure._jobs.calls import JobCalls, resolve_actor
 from tenure._names import normalize_name
 from tenure._runtime import forks, loop
 from tenure._runtime.async_with import NeedsAsyncWith
-from tenure._runtime.mailbox import Dispatcher, for_callback
-from tenure._unclaimed import UnclaimedLeases
-from tenure._worker.every_replica import EveryReplica
+from tenure._runtime.mailbox import for_callback
 from tenure._worker.handlers import job_name
-from tenure._worker.worker import Worker
 from tenure.dedup import (
     BeginResult,
     Classify,
@@ -46,15 +41,14 @@ from tenure.dedup import (
     Serializer,
 )
 from tenure.durations import Seconds
-from tenure.lease import Callback, Lease, LeaseContext, LocalQueue
-from tenure.limits import Limit
+from tenure.lease import Callback, Lease, LeaseContext
+from tenure.limits import Limit, limit_of
 from tenure.v1 import dedup_pb2, lease_pb2, lease_pb2_grpc, session_pb2
 from tenure.values import EventKind, LeaseInfo, RecordInfo, TokenCheck, lease_info, record_info, token_check
 from tenure.watching import Watch, observe
 
 __all__ = ["Client", "ConnectOptions", "Connecting", "connect"]
 
-log = logging.getLogger("tenure")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -62,13 +56,6 @@ T = TypeVar("T")
 TTL_DEFAULT_MS = 15_000
 TIMEOUT_DEFAULT = 10.0
 IN_FLIGHT_MAX = 1_000
-LOCK_DELAY_MAX_MS = 3_600_000
-# Seconds that `close` waits for open attempts, and for threads that still run under a lease or an idempotency key.
-# WORK_TIMEOUT_AFTER_WORK applies right after `work` has shut down. It is shorter because `work` has already waited, and
-# the process supervisor may be about to kill the process.
-WORK_TIMEOUT, WORK_TIMEOUT_AFTER_WORK = 20.0, 2.0
-# Seconds between the checks that `close` makes for open attempts.
-ATTEMPTS_POLL_S = 0.02
 PAGE_SIZE = 500
 STALENESS_MIN, STALENESS_MAX = 1.0, 3_600.0
 
@@ -129,6 +116,10 @@ def connect(address: str | Sequence[str] | None = None, **options: Unpack[Connec
 
     Raises ValueError for invalid options, and ConnectError if no sidecar responds within ``connect_timeout`` seconds.
     """
+    return Connecting(read_options(address, options), options.get("session", True))
+
+
+def read_options(address: str | Sequence[str] | None, options: ConnectOptions) -> Options:
     unknown = sorted(options.keys() - ConnectOptions.__annotations__.keys())
     if unknown:
         known = ", ".join(ConnectOptions.__annotations__)
@@ -143,7 +134,7 @@ def connect(address: str | Sequence[str] | None = None, **options: Unpack[Connec
     where, credentials = addresses.parse_addresses(address), options.get("credentials")
     addresses.require_protected(where, credentials, options.get("insecure", False))
     ttl_ms = options.get("ttl_ms", TTL_DEFAULT_MS)
-    settings = Options(
+    return Options(
         addresses=where,
         credentials=credentials,
         tenant=normalize_name(options.get("tenant") or os.environ.get("TENURE_TENANT") or "default", "tenant"),
@@ -154,8 +145,8 @@ def connect(address: str | Sequence[str] | None = None, **options: Unpack[Connec
         in_flight_max=in_flight_max,
         switch_staleness=_staleness(options.get("switch_staleness")),
         fail_open=options.get("fail_open", False),
+        connect_timeout=connect_timeout,
     )
-    return Connecting(settings, connect_timeout, options.get("session", True))
 
 
 def _agent_info(options: ConnectOptions) -> session_pb2.AgentInfo:
@@ -194,9 +185,8 @@ class Connecting(NeedsAsyncWith):
 
     _written = "async with tenure.connect() as client"
 
-    def __init__(self, options: Options, connect_timeout: float, session: bool) -> None:
+    def __init__(self, options: Options, session: bool) -> None:
         self._options = options
-        self._connect_timeout = connect_timeout
         self._session = session
         self._client: Client | None = None
 
@@ -207,15 +197,15 @@ class Connecting(NeedsAsyncWith):
         forks.mark_used()
         io_thread = loop.current()
         opened_in = None if io_thread.is_current else asyncio.get_running_loop()
-        return await io_thread.run_async(lambda: self._open_on_io_thread(opened_in), Client._begin_close)
+        return await io_thread.run_async(lambda: self._open_on_io_thread(opened_in), abandon)
 
     async def _open_on_io_thread(self, opened_in: asyncio.AbstractEventLoop | None) -> Client:
         client = Client(Connection(self._options, opened_in), self._session)
         if self._session:
             try:
-                await client._connection.open(self._connect_timeout)
+                await client._connection.open(self._options.connect_timeout)
             except BaseException:
-                await asyncio.shield(client._begin_close())
+                await asyncio.shield(client._state.begin_close())
                 raise
         return client
 
@@ -243,32 +233,15 @@ class Client(JobCalls):
     """
 
     def __init__(self, connection: Connection, session: bool) -> None:
-        self._connection = connection
-        self._with_session = session
-        self._queue = LocalQueue()
-        # The tasks that are inside a ``with`` block of a lease, and the leases of such blocks.
-        self._block_tasks: set[asyncio.Task[Any]] = set()
-        self._under: set[Lease] = set()
-        self._on_granted: Callback | None = None
-        self._worker = Worker(connection)
-        self._everywhere = EveryReplica(connection)
-        connection.feed(self._worker)
-        self._unclaimed = UnclaimedLeases(connection, self._queue)
-        connection.on_granted, connection.on_unknown_killed = self._accept_transfer, self._unclaimed.add
-        self._closed: asyncio.Task[None] | None = None
-        connection.io_thread.open[self] = functools.partial(self._begin_close, threading.main_thread())
-        connection.on_orphaned = self._begin_close
+        self._state = ClientState(connection, session)
+        self._connection, self._worker = connection, self._state.worker
 
     def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None) -> Limit:
         """Return a shared rate limit, for ``async with client.limit(name):`` around one request. See `Limit`.
 
         ``tokens`` is the number of model tokens that the request uses. ``wait`` is the longest wait, in seconds.
         """
-
-        async def reach() -> Connection:
-            return self._connection
-
-        return Limit(reach, name, tokens, wait, priority)
+        return limit_of(self._connection, name, tokens, wait, priority)
 
     # ---- lifecycle -----------------------------------------------------------------------------------------------
 
@@ -283,42 +256,12 @@ class Client(JobCalls):
         if not self._connection.owner.is_current:
             return  # this is a forked child, and the client belongs to the parent
         task = asyncio.current_task()
-        if task in self._block_tasks:
+        if task in self._state.leases.block_tasks:
             raise RuntimeError("close() was called inside a lease block of this client: exit the block first")
         if self._worker.runs_user_code(task):
             raise RuntimeError("close() was called inside a handler or a guard of this client: leave it first")
         closer = current_owner()
-        await self._connection.io_thread.await_shielded(lambda: self._begin_close(closer))
-
-    def _begin_close(self, closer: Owner | None = None) -> asyncio.Future[None]:
-        """Start closing, on the I/O thread. Closing continues even if the caller stops waiting."""
-        if self._closed is None:
-            self._closed = asyncio.get_running_loop().create_task(self._close(closer))
-            forks.keep_from_child(task=self._closed)
-        return self._closed
-
-    async def _close(self, closer: Owner | None) -> None:
-        self._connection.limit_work(WORK_TIMEOUT_AFTER_WORK if self._worker.recently_cancelled else WORK_TIMEOUT)
-        await self._worker.close()
-        for lease in list(self._under):
-            lease._interrupt()
-        for lease in list(self._under):
-            if lease._block_done is not None:
-                await lease._block_done.wait()
-        await self._wait_for_attempts(closer)
-        await self._connection.close()
-        self._connection.io_thread.open.pop(self, None)
-
-    async def _wait_for_attempts(self, closer: Owner | None) -> None:
-        """Wait until tasks and threads other than ``closer`` have ended their attempts, or until time runs out."""
-        self._connection.closing = True
-        while running := [
-            each for each in list(self._connection.attempts) if each.at_work and not each.begun_by(closer)
-        ]:
-            if self._connection.too_late():
-                log.error("closed while these attempts were still running: %s", ", ".join(map(repr, running)))
-                return
-            await asyncio.sleep(ATTEMPTS_POLL_S)
+        await self._connection.io_thread.await_shielded(lambda: self._state.begin_close(closer))
 
     async def __aenter__(self) -> Client:
         return self
@@ -342,24 +285,6 @@ class Client(JobCalls):
     def tenant(self) -> str:
         return self._connection.options.tenant
 
-    def _timeout(self, timeout: Seconds | None) -> float:
-        return min(durations.resolve_timeout(timeout, self._connection.options.timeout), CALL_MAX)
-
-    def _need_session(self) -> None:
-        if self._connection.orphaned:
-            raise errors.ClientClosed(
-                "the event loop in which this client was opened has ended, and the client with it: open one in each "
-                "event loop, or use a tenure.Agent",
-                reason="CLIENT_CLOSED",
-            )
-        self._connection.check_usable()
-        if not self._with_session:
-            raise errors.InvalidArgument(
-                "this client was opened with session=False, but this call needs a session",
-                reason="NO_SESSION",
-                facts={"field": "session"},
-            )
-
     # ---- leases ------------------------------------------------------------------------------------------------
 
     def lease(
@@ -378,10 +303,9 @@ class Client(JobCalls):
         The lease is released when the block ends. If the lease is about to be lost, the block is cancelled and
         LeaseLost is raised.
         """
-        return LeaseContext(
-            lambda stop: self._acquire(name, wait, priority, capacity, lock_delay_ms, metadata, timeout, stop),
-            self._block_tasks,
-        )
+        state = self._state
+        acquire = functools.partial(state.acquire, name, wait, priority, capacity, lock_delay_ms, metadata, timeout)
+        return LeaseContext(acquire, state.leases.block_tasks)
 
     async def acquire(
         self,
@@ -405,145 +329,22 @@ class Client(JobCalls):
 
         Raises LeaseHeld if another session, or another task of this client, still holds the lease after the wait.
         """
-        return await self._acquire(name, wait, priority, capacity, lock_delay_ms, metadata, timeout, None)
-
-    async def _acquire(
-        self,
-        name: str,
-        wait: Seconds | None,
-        priority: int,
-        capacity: int,
-        lock_delay_ms: int | timedelta,
-        metadata: str,
-        timeout: Seconds | None,
-        stop_block: Callable[[], None] | None,
-    ) -> Lease:
-        """Acquire a lease. For a ``with`` block, ``stop_block`` is the function that stops the block."""
-        self._need_session()
-        response_timeout = self._timeout(timeout)
-        name = normalize_name(name)
-        wait_until = time.monotonic() + durations.seconds(wait, "wait")
-        delay_ms = (
-            durations.parse_milliseconds(lock_delay_ms, "lock_delay_ms", LOCK_DELAY_MAX_MS) if lock_delay_ms else 0
-        )
-
-        def wait_left() -> float:
-            return max(wait_until - time.monotonic(), 0.0)
-
-        def request() -> lease_pb2.AcquireLeaseRequest:
-            return lease_pb2.AcquireLeaseRequest(
-                name=name,
-                capacity=capacity,
-                wait_ms=round(min(wait_left(), WAIT_MAX) * 1000),
-                priority=priority,
-                lock_delay_ms=delay_ms,
-                metadata=metadata,
-            )
-
-        def accept(session: Session, response: lease_pb2.AcquireLeaseResponse) -> Lease:
-            return self._new_lease(
-                session, name, response.token, already_held=response.already_held, stop_block=stop_block
-            )
-
-        def undo(leave: Callable[[], None], lease: Lease | None) -> None:
-            if lease is None:
-                leave()
-            else:
-                lease._give_up()
-
-        while True:
-            if not await self._queue.enter(name, wait_left()):
-                raise self._locally_held_error(name)
-            # One request can wait at most WAIT_MAX in the cluster. If the caller wants to wait longer, the request is
-            # repeated.
-            again = wait_left() > WAIT_MAX
-            time_left = min(wait_left(), WAIT_MAX) + response_timeout
-            leave = self._queue.leave_once(name)
-            try:
-                return cast(
-                    Lease,
-                    await self._connection.call(
-                        ACQUIRE, request, timeout=time_left, accept=accept, undo=functools.partial(undo, leave)
-                    ),
-                )
-            except errors.Definite as error:
-                # `undo` runs later, on the I/O thread. Leave now, or the caller's next acquire could find its own turn.
-                leave()
-                if not (again and isinstance(error, errors.LeaseHeld)):
-                    raise
-
-    def _new_lease(
-        self,
-        session: Session,
-        name: str,
-        token: int,
-        *,
-        already_held: bool,
-        stop_block: Callable[[], None] | None = None,
-    ) -> Lease:
-        self._unclaimed.claim(name, token)
-        lease = Lease(
-            self._connection,
-            session,
-            name,
-            token,
-            already_held=already_held,
-            freed=self._forget_lease,
-            stop_block=stop_block,
-        )
-        if stop_block is not None and lease._freed is not None:
-            self._under.add(lease)
-        return lease
-
-    def _forget_lease(self, lease: Lease) -> None:
-        self._under.discard(lease)
-        self._queue.leave(lease.name)
-
-    def _locally_held_error(self, name: str) -> errors.LeaseHeld:
-        session = self._connection.session
-        token = next((held for held_name, held in list(session.leases) if held_name == name), 0)
-        return errors.LeaseHeld(
-            f"{name!r} is held, or being acquired, by another task of this client",
-            reason="LEASE_HELD",
-            facts={"holder": session.id, "token": str(token), "local": "true"},
-        )
+        return Lease(await self._state.acquire(name, wait, priority, capacity, lock_delay_ms, metadata, timeout))
 
     def on_granted(self, callback: Callback) -> None:
         """Set the function or coroutine function to call with each `Lease` that is transferred to this session.
 
         Without a callback, a transferred lease is released immediately, because no code would ever release it.
         """
-        self._call_on_granted(callback, self._connection.io_thread.mailbox())
-
-    def _call_on_granted(self, callback: Callback, dispatcher: Dispatcher) -> None:
-        self._on_granted = for_callback(callback, dispatcher)
+        mailbox = self._connection.io_thread.mailbox()
+        self._state.leases.on_granted = for_callback(lambda state: callback(Lease(state)), mailbox)
 
     def on_session_lost(self, callback: Callable[[str], object]) -> None:
         """Set the function to call when a session is lost. The function receives the session's ID.
 
         The session's leases and runs are lost with it. The client opens a new session automatically.
         """
-        self._call_on_session_lost(callback, self._connection.io_thread.mailbox())
-
-    def _call_on_session_lost(self, callback: Callable[[str], object], dispatcher: Dispatcher) -> None:
-        self._connection.on_session_lost = for_callback(callback, dispatcher)
-
-    def _accept_transfer(self, session: Session, name: str, token: int) -> None:
-        if (name, token) in session.leases:
-            return
-        if not self._queue.try_enter(name):
-            self._unclaimed.add(session, name, token)  # A pending acquire of this name usually receives the grant.
-            return
-        lease = self._new_lease(session, name, token, already_held=True)
-        # Without a callback, no code would ever release the lease, so release it now (requirement 9 of
-        # docs/guide/other-languages.md).
-        if self._on_granted is None:
-            log.warning(
-                "lease %r (token %d) was transferred here and is released: no on_granted callback is set", name, token
-            )
-            lease._start_release()
-        else:
-            self._on_granted(lease)
+        self._connection.on_session_lost = for_callback(callback, self._connection.io_thread.mailbox())
 
     async def check(self, name: str, token: int, *, timeout: Seconds | None = None) -> TokenCheck:
         """Check whether a fencing token is current, with a linearizable read. The result is true if it is.
@@ -578,15 +379,15 @@ class Client(JobCalls):
         return lease_info(response.lease, response.read.revision)
 
     async def _read_lease(self, kind: Kind[Any, Any], request: Any, timeout: Seconds | None) -> Any:
-        if self._with_session:
-            return await self._connection.call(kind, lambda: request, timeout=self._timeout(timeout))
+        if self._state.with_session:
+            return await self._connection.call(kind, lambda: request, timeout=self._state.timeout(timeout))
         return await self._ask(lease_pb2_grpc.LeaseServiceStub, request, timeout)
 
     async def list_leases(
         self, prefix: str = "", *, page_size: int = PAGE_SIZE, timeout: Seconds | None = None
     ) -> AsyncIterator[LeaseInfo]:
         """Yield the leases whose names start with ``prefix``, sorted by name. ``timeout`` applies to each page."""
-        seconds = self._timeout(timeout)
+        seconds = self._state.timeout(timeout)
         prefix = normalize_name(prefix, "prefix")
         request = lease_pb2.ListLeasesRequest(tenant=self.tenant, prefix=prefix, page_size=page_size)
         async for page in iterate_pages(self._connection, lease_pb2_grpc.LeaseServiceStub, request, seconds):
@@ -650,7 +451,7 @@ class Client(JobCalls):
         * ``wait``: seconds to wait for the outcome of an attempt that is already running.
         * ``fence``: a lease that must still be held when the attempt begins and when it completes.
         """
-        self._need_session()
+        self._state.need_session()
         return await begin_record(
             self._connection,
             key,
@@ -666,15 +467,15 @@ class Client(JobCalls):
 
     async def get_record(self, key: str, *, timeout: Seconds | None = None) -> RecordInfo:
         """Return the record of an idempotency key, with a linearizable read. Raises NotFound if there is none."""
-        self._need_session()
+        self._state.need_session()
         request = dedup_pb2.GetRecordRequest(tenant=self.tenant, key=normalize_name(key, "key"))
-        response = await self._connection.call(GET_RECORD, lambda: request, timeout=self._timeout(timeout))
+        response = await self._connection.call(GET_RECORD, lambda: request, timeout=self._state.timeout(timeout))
         return record_info(response.record)
 
     async def effects_in_doubt(self, job: str | None = None, *, timeout: Seconds | None = None) -> list[EffectInDoubt]:
         """Return the tenant's effects that may or may not have happened, or those of a job or a pattern."""
         name = None if job is None else job_name(job, self.tenant)
-        return await list_doubts(self._connection, self.tenant, name, self._timeout(timeout))
+        return await list_doubts(self._connection, self.tenant, name, self._state.timeout(timeout))
 
     async def settle_effect(
         self,
@@ -699,7 +500,7 @@ class Client(JobCalls):
             result=result,
             reason=reason,
             actor=resolve_actor(actor),
-            timeout=self._timeout(timeout),
+            timeout=self._state.timeout(timeout),
         )
 
     def idempotent(
@@ -736,21 +537,22 @@ class Client(JobCalls):
         If the result cannot be serialized or exceeds 900,000 bytes, the first caller still receives it, and later calls
         raise ResultNotKept.
         """
-
-        def begin(name: str, fingerprint: bytes) -> Awaitable[BeginResult]:
-            return self.begin(
-                name,
-                fingerprint=fingerprint,
-                retention_ms=retention_ms,
-                on_owner_loss=on_owner_loss,
-                wait=wait,
-                timeout=timeout,
-            )
-
+        begin = functools.partial(
+            self.begin, retention_ms=retention_ms, on_owner_loss=on_owner_loss, wait=wait, timeout=timeout
+        )
         idempotency = Idempotency(
             key, payload, serializer or JsonSerializer(), on_owner_loss, final_errors, classify, other_errors
         )
-        return _Decorator(idempotency, begin)
+        return _Decorator(idempotency, lambda name, fingerprint: begin(name, fingerprint=fingerprint))
+
+
+def state_of(client: Client) -> ClientState:
+    return client._state
+
+
+def abandon(client: Client) -> None:
+    """Close a client that was opened but never reached its caller."""
+    client._state.begin_close()
 
 
 class _Decorator:

@@ -18,17 +18,18 @@ from tenure._effects.definitions import Caller, Definition, Identity, Key
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._effects.idempotency import InDoubt, effect_options
-from tenure._effects.state import EffectRun, current, has_active_runs
+from tenure._effects.state import RunState, has_active_runs
 from tenure._effects.steps import Step
 from tenure._effects.unawaited import as_coroutine_function
 from tenure._metering.notices import warn_once
 from tenure.dedup import Classify, ErrorOutcome
+from tenure.run import current, state_of
 
 __all__ = ["InDoubt", "current", "effect", "once", "step"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 # Makes one call of a decorated function, given the run (if any), the driver and the arguments.
-Perform = Callable[[EffectRun | None, Driver, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]
+Perform = Callable[[RunState | None, Driver, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]
 
 _IN_THREADS = "In a handler, use a ThreadPoolExecutor, or start your own thread with contextvars.copy_context().run"
 
@@ -51,21 +52,21 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         return _defer(function, functools.partial(step, name=name, key=key))
     definition = Definition(function, "step", name, key)
 
-    async def perform(run: EffectRun | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def perform(run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if run is None:
             if has_active_runs():
                 warn_once(
                     f"step %r was called outside a run, so its result is not stored. {_IN_THREADS}", definition.name
                 )
             return function(*args, **kwargs) if driver is IN_THREAD else await function(*args, **kwargs)
-        state, identity, parent = run._state, _identify(run, definition, args, kwargs), current_call.get()
+        identity, parent = _identify(run, definition, args, kwargs), current_call.get()
         which = [definition.name, ["key" if definition.has_key else "arguments", identity.which]]
         which.append("" if parent is None else call_id(parent.key))
         same = f"{definition.name}/{identity.digest}/{which[-1]}"
-        if difference := state.callers.setdefault(same, identity.caller).difference(identity.caller, is_step=True):
+        if difference := run.callers.setdefault(same, identity.caller).difference(identity.caller, is_step=True):
             message = f"step {definition.name!r} was not called, because {difference}"
-            raise state.refuse(errors.InvalidArgument(message, facts={"field": "key"}))
-        numbers = (parent or state.root).numbers
+            raise run.refuse(errors.InvalidArgument(message, facts={"field": "key"}))
+        numbers = (parent or run.root).numbers
         number = numbers.take(same)
         try:
             call = Call(run.key(f"step-{digest([*which, number])[:32]}"), definition.name, identity.detail)
@@ -104,17 +105,17 @@ def effect(function: Any = None, /, *, name: str | None = None, key: Key = None,
     definition, options = Definition(function, "effect", name, key), effect_options(in_doubt, strict=True)
     adapted = functools.cache(lambda: options.of(function))  # Annotations may name classes that are defined later.
 
-    async def perform(run: EffectRun | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def perform(run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if run is None:
             raise _outside_a_run(definition.name, "tenure.effect")
-        if not Feature.PATHS.is_in(run._state.message):
-            raise run._state.refuse(effects_not_enabled(definition.name))
-        identity, state = _identify(run, definition, args, kwargs), run._state
+        if not Feature.PATHS.is_in(run.message):
+            raise run.refuse(effects_not_enabled(definition.name))
+        identity = _identify(run, definition, args, kwargs)
         readable = definition.has_key and type(identity.which) in (str, int)
         which = identity.which if readable else identity.digest[:FINGERPRINT_DIGITS]
         call = Call(run.key(f"{definition.name}/{which}"), definition.name, identity.detail, decorated=True)
         call.key_definition = definition.key_definition(identity.which) if definition.has_key else ""
-        if (call.name, identity.digest) in state.mutated:
+        if (call.name, identity.digest) in run.mutated:
             raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")
 
         def digest_now() -> str:
@@ -132,7 +133,7 @@ def effect(function: Any = None, /, *, name: str | None = None, key: Key = None,
             return await made.run(driver, check)
         finally:
             if made.has_started and (after := digest_now()) != identity.digest:
-                state.mutated.add((call.name, after))
+                run.mutated.add((call.name, after))
 
     return _wrap(function, definition.name, perform)
 
@@ -156,7 +157,7 @@ def once(
         return functools.partial(once, key=key, in_doubt=in_doubt, classify=classify, other_errors=other_errors)
     signature, name = inspect.signature(function), getattr(function, "__name__", "")
 
-    async def perform(run: EffectRun | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def perform(run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if run is None:
             raise _outside_a_run(name, "tenure.once")
         given = signature.bind(*args, **kwargs)
@@ -186,29 +187,29 @@ def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable
     def call_async(*args: Any, **kwargs: Any) -> Any:
         coroutine, run = start(args, kwargs), _find_run()
         coroutine.__qualname__ = name  # type: ignore[attr-defined]
-        return coroutine if run is None else run._state.unawaited.track(coroutine, f"{name}(...)")
+        return coroutine if run is None else run.unawaited.track(coroutine, f"{name}(...)")
 
     forms = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
     return as_coroutine_function(call_async) if any(map(inspect.iscoroutinefunction, forms)) else call_sync
 
 
-def _find_run() -> EffectRun | None:
+def _find_run() -> RunState | None:
     """Return the run of this context. A forked child inherits the context, but cannot use its parent's run."""
     run = current.get(None)
-    return run if run is not None and run._state.connection.owner.is_current else None
+    return state_of(run) if run is not None and state_of(run).connection.owner.is_current else None
 
 
-def _identify(run: EffectRun, definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
+def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
     try:
-        run._state.unawaited.reject([args, kwargs])
+        run.unawaited.reject([args, kwargs])
         return definition.identify(args, kwargs)
     except errors.InvalidArgument as error:
-        raise run._state.refuse(error) from None
+        raise run.refuse(error) from None
 
 
-def _changed_arguments(run: EffectRun, call: Call, how: str) -> errors.TenureError:
+def _changed_arguments(run: RunState, call: Call, how: str) -> errors.TenureError:
     message = f"effect {call} was not called, because its arguments identify it and {how}"
-    return run._state.refuse(errors.InvalidArgument(f"{message}. Pass a copy, or a key= that does not change"))
+    return run.refuse(errors.InvalidArgument(f"{message}. Pass a copy, or a key= that does not change"))
 
 
 def _outside_a_run(name: str, decorator: str) -> RuntimeError:

@@ -70,8 +70,6 @@ class TenureError(Exception):
 
     # True for a rejected job option. Its message uses Python's terms, and is shown without the reason code.
     _is_about_option = False
-    # True if a metered HTTP client raised this error instead of sending a request.
-    _stopped_a_request = False
 
     def __init__(
         self, message: str, *, reason: str = "", facts: Mapping[str, str] | None = None, retry_delay: float = 0.0
@@ -87,10 +85,6 @@ class TenureError(Exception):
         # Omit the API's reason code from an error about a job option. The message already names the keyword argument.
         return f"{message} ({self.reason})" if self.reason and not self._is_about_option else message
 
-    def _number(self, fact: str) -> int:
-        text = self.facts.get(fact, "")
-        return int(text) if text.lstrip("-").isdigit() else 0
-
 
 class Definite(TenureError):
     """The call had no effect, and will have none later."""
@@ -103,8 +97,11 @@ class Indefinite(TenureError):
 class NotDone(Exception):
     """Raise this in an effect to state that it has certainly not happened, so that it can be tried again."""
 
-    # True once an effect has relied on this statement. It does not vouch for the effects around that one.
-    _used = False
+
+def read_number(error: TenureError, fact: str) -> int:
+    """Return a fact as a number, or 0 if it is missing or is not a number."""
+    text = error.facts.get(fact, "")
+    return int(text) if text.lstrip("-").isdigit() else 0
 
 
 def flatten_group(error: BaseException) -> list[BaseException]:
@@ -160,7 +157,7 @@ class LeaseHeld(Definite):
     @property
     def token(self) -> int:
         """The holder's fencing token, or 0 if unknown."""
-        return self._number("token")
+        return read_number(self, "token")
 
 
 class StaleToken(Definite):
@@ -168,7 +165,7 @@ class StaleToken(Definite):
 
     @property
     def current_token(self) -> int:
-        return self._number("current_token")
+        return read_number(self, "current_token")
 
 
 class AttemptStale(Definite):
@@ -205,7 +202,7 @@ class OverBudget(Definite):
 
     @property
     def new_window_wall_ms(self) -> int:
-        return self._number("new_window_wall_ms")
+        return read_number(self, "new_window_wall_ms")
 
 
 class Unavailable(Definite):
@@ -229,7 +226,7 @@ class Compacted(Definite):
 
     @property
     def first_revision(self) -> int:
-        return self._number("first_revision")
+        return read_number(self, "first_revision")
 
 
 class RecordInProgress(Definite):

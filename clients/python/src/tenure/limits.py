@@ -10,24 +10,23 @@ import logging
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tenure import errors
 from tenure._compat.forwarding import forward_old_names
+from tenure._connection.connection import Connection
 from tenure._connection.unary import call_unary
+from tenure._effects.arguments import shorten
 from tenure._providers.deferrals import belongs_to_block
 from tenure._providers.errors import mark_left_limit
 from tenure._runtime.async_with import NeedsAsyncWith
+from tenure._runtime.loop import IOThread
 from tenure.durations import Seconds, milliseconds, seconds
-from tenure.effects import current
 from tenure.providers import not_now
-from tenure.run import Retry
+from tenure.run import Retry, current
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
-if TYPE_CHECKING:
-    from tenure._connection.connection import Connection
-
-__all__ = ["Limit"]
+__all__ = ["Limit", "SyncLimit"]
 
 log = logging.getLogger("tenure")
 
@@ -111,7 +110,7 @@ class Limit(NeedsAsyncWith):
         mark_left_limit(error)
         longest = max(filter(None, deferrals), key=lambda each: each.after, default=None)
         if longest is not None and longest.after:
-            await self._try_hold(longest.after, str(longest))
+            await try_hold(self, longest.after, str(longest))
 
     def _own_deferral(self, error: BaseException) -> Retry | None:
         """Return the deferral that an error means for this limit, unless it belongs to another limit."""
@@ -120,13 +119,57 @@ class Limit(NeedsAsyncWith):
             return None
         return deferral if deferral.limit in (..., self.name) else None
 
-    async def _try_hold(self, after: float, reason: str) -> None:
-        """Hold the limit. Only log a failure, so that it does not replace the error that is being handled."""
-        reason = reason.encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")
-        try:
-            await self.hold(min(after, HOLD_MAX_MS / 1_000), " ".join(reason.split()) or TOO_MANY)
-        except errors.TenureError as refusal:
-            log.warning("could not put limit %s on hold: %s", self.name, refusal)
+
+class SyncLimit:
+    """A rate limit that all replicas share, for threads: ``with client.limit(name):``. See `tenure.Limit`."""
+
+    def __init__(self, limit: Limit, io_thread: IOThread) -> None:
+        self._limit, self._io_thread = limit, io_thread
+
+    def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = 60.0) -> None:
+        """Wait until the limit allows this many requests and model tokens. See `Limit.take`."""
+        self._io_thread.run(self._limit._taking(requests, tokens, wait))
+
+    def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
+        """Block the limit on all replicas for ``after`` seconds. See `Limit.hold`."""
+        self._io_thread.run(lambda: self._limit.hold(after, reason))
+
+    def __enter__(self) -> None:
+        self.take(tokens=self._limit._tokens, wait=self._limit._wait)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._io_thread.run(lambda: self._limit.__aexit__(kind, error, trace))
+
+
+def limit_of(
+    connection: Connection, name: str, tokens: int = 0, wait: Seconds = 0, priority: int | None = None
+) -> Limit:
+    async def reach() -> Connection:
+        return connection
+
+    return Limit(reach, name, tokens, wait, priority)
+
+
+def settings_of(limit: Limit | SyncLimit) -> tuple[str, Seconds, int | None]:
+    """Return a limit's name, the longest wait for it, and the priority in its queue."""
+    own = limit._limit if isinstance(limit, SyncLimit) else limit
+    return own.name, own._wait, own._priority
+
+
+async def take_for_run(limit: Limit, run_id: str) -> None:
+    """Wait as the start of the limit's block does, for a run that is not the current one."""
+    await limit._take(1, limit._tokens, limit._wait, run_id if limit._priority is None else "")
+
+
+async def try_hold(limit: Limit, after: float, reason: str) -> None:
+    """Hold the limit. Only log a failure, so that it does not replace the error that is being handled."""
+    reason = " ".join(shorten(reason, REASON_BYTES_MAX).split())
+    try:
+        await limit.hold(min(after, HOLD_MAX_MS / 1_000), reason or TOO_MANY)
+    except errors.TenureError as error:
+        log.warning("could not put limit %s on hold: %s", limit.name, error)
 
 
 forward_old_names(__name__)

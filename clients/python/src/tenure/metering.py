@@ -22,8 +22,7 @@ from tenure._metering.rejections import rejection_in
 from tenure._metering.requests import NUMBER_MAX, Assumptions
 from tenure._metering.transport import AsyncTransport, Transport, bind
 from tenure.durations import Seconds, seconds
-from tenure.limits import Limit
-from tenure.sync import SyncLimit
+from tenure.limits import Limit, SyncLimit, settings_of
 from tenure.usage import Price
 
 __all__ = ["Options", "async_client", "async_transport", "client", "rejection_in", "transport"]
@@ -124,9 +123,8 @@ def _meter(limit: object, price: object, options: Options) -> Meter:
 
 
 def _limit_use(limit: object) -> LimitUse | None:
-    limit = limit._limit if isinstance(limit, SyncLimit) else limit
-    if isinstance(limit, Limit):
-        return limit.name, limit._wait, limit._priority
+    if isinstance(limit, Limit | SyncLimit):
+        return settings_of(limit)
     if isinstance(limit, str) and limit:
         return limit, LIMIT_WAIT_S, None
     if limit is not None:

@@ -22,7 +22,7 @@ from tenure import errors
 from tenure._compat.forwarding import forward_old_names
 from tenure._providers.errors import classify, has_left_limit, retry_after
 from tenure._worker.handlers import is_async
-from tenure.run import NotNow, Permanent, Retry, check_limit
+from tenure.run import NotNow, Permanent, Retry, check_limit, verdict_of
 
 __all__ = ["not_now", "patient", "retry_after"]
 
@@ -90,7 +90,7 @@ class _Patient:
             if len(found) < len(errors.flatten_group(error)):
                 return
             deferral = max(found, key=lambda each: each.after)
-        if deferral.limit is ... and deferral._verdict is not None and not has_left_limit(deferral):
+        if deferral.limit is ... and verdict_of(deferral) is not None and not has_left_limit(deferral):
             deferral.limit = self._limit
         raise deferral from error
 

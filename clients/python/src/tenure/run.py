@@ -12,16 +12,16 @@ from __future__ import annotations
 
 import functools
 import json
-import threading
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 from tenure import durations, errors
 from tenure._compat.effects import bind_arguments, once_effect, run_step
-from tenure._compat.formats import old_key
 from tenure._compat.forwarding import forward_old_names
+from tenure._connection.connection import Connection
 from tenure._connection.session import CHECKPOINT, Session
 from tenure._effects.arguments import captured_by
 from tenure._effects.definitions import Caller
@@ -30,27 +30,24 @@ from tenure._effects.effects import Effect
 from tenure._effects.idempotency import InDoubt, effect_options
 from tenure._effects.serialization import JsonSerializer
 from tenure._effects.state import RunState
-from tenure._effects.unawaited import must_be_awaited
-from tenure._metering.account import Account
+from tenure._effects.unawaited import CHECKPOINT_CALL, as_coroutine_function
 from tenure._metering.notices import warn_once
-from tenure._names import file_name
 from tenure._providers.errors import Verdict, find_delay, has_left_limit, mark_left_limit
 from tenure._providers.retry_after import Answer
+from tenure._runtime.host_process import pass_to_thread_pools
 from tenure.budgets import Reservation, amounts, warn_unreadable
 from tenure.dedup import Classify, ErrorOutcome
 from tenure.durations import Seconds
 from tenure.switches import enum_name
 from tenure.usage import Cost, Dollars, Price
-from tenure.v1 import job_pb2, session_pb2
-
-if TYPE_CHECKING:
-    from tenure._connection.connection import Connection
+from tenure.v1 import job_pb2
 
 __all__ = ["NotNow", "Permanent", "Retry", "Run", "SyncRun"]
 
 CHECKPOINT_BYTES_MAX = 900_000
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 # The default of `Run.spend`. It differs from None, which an SDK returns for a call whose usage it does not know.
 _NO_USAGE = object()
 
@@ -137,32 +134,24 @@ def encode_value(value: object, what: str) -> bytes:
         raise errors.UnsupportedType(message, facts={"field": what}) from error
 
 
+def _must_be_awaited(method: F) -> F:
+    """Decorate an asynchronous method of a run, so that a call without ``await`` is logged and listed."""
+
+    @functools.wraps(method)
+    def call(run: Run, /, *args: Any, **kwargs: Any) -> Any:
+        description = CHECKPOINT_CALL
+        if method.__name__ != "checkpoint":
+            description = f"run.{method.__name__}({repr(args[0]) if args else '...'})"
+        return run._state.unawaited.track(method(run, *args, **kwargs), description)
+
+    return as_coroutine_function(call)  # type: ignore[return-value]
+
+
 class Run:
     """One attempt at one occurrence of a job. The agent creates it and passes it to the job's handler."""
 
     def __init__(self, connection: Connection, session: Session, message: job_pb2.Run) -> None:
-        self._connection, self._session, self._message = connection, session, message
-        self.received_at = session.clock()
-        # The deadline if the message took no time to arrive. The worker makes `_deadline` earlier by its possible age.
-        self._deadline = self._latest_deadline = self.received_at + message.remaining_ms / 1000
-        self._confirmed_at = float("-inf")  # when the last request that confirmed this run was sent
-        self._started = False  # true once the handler has been called
-        self._grace_until: float | None = None
-        self._stop: Callable[[], None] | None = None
-        self._over = False
-        self._checkpoint = message.checkpoint
-        self._account = Account(connection, session, message)
-        self._state = RunState(connection, session, message, self._account)
-        self.interrupt_cause: str | None = None
-        """The cause of the interrupt that cancelled the handler, or None if there was none."""
-        self.interrupt_reason = ""
-        """The reason that the sidecar gave for the interrupt, or ""."""
-        self.interrupted_by_sidecar = False
-        """True once the sidecar has asked for the run to stop."""
-        self.switch_id = ""
-        """The ID of the switch that caused the interrupt, or ""."""
-        # Handlers in threads cannot be cancelled, so they check or wait for this event.
-        self._cancelled = threading.Event()
+        self._state, self._message = RunState(connection, session, message), message
 
     # ---- identity and payload ------------------------------------------------------------------------------------
 
@@ -244,7 +233,7 @@ class Run:
     @property
     def session_id(self) -> str:
         """The ID of the client session that the run was assigned to."""
-        return self._session.id
+        return self._state.session.id
 
     @property
     def payload(self) -> bytes:
@@ -278,7 +267,7 @@ class Run:
 
     def key(self, suffix: str) -> str:
         """Return an idempotency key for one of several effects of this occurrence. See `idempotency_key`."""
-        return old_key(self._message, suffix) or f"{self.idempotency_key}-{file_name(str(suffix))}"
+        return self._state.key(suffix)
 
     @property
     def traceparent(self) -> str:
@@ -309,7 +298,7 @@ class Run:
     @property
     def deadline(self) -> float:
         """The time at which the run times out, in seconds on ``tenure.now()``."""
-        return self._deadline
+        return self._state.deadline
 
     @property
     def safe_until(self) -> float:
@@ -317,8 +306,7 @@ class Run:
 
         Session renewals extend it up to the deadline or, after an interrupt, up to the end of the grace period.
         """
-        own = self._deadline if self._grace_until is None else self._grace_until
-        return min(own, self._session.validity.safe_until)
+        return min(self._state.own_until, self.session_safe_until)
 
     @property
     def session_safe_until(self) -> float:
@@ -327,42 +315,50 @@ class Run:
         The run can be lost earlier: the cluster takes it away when the grace period after its timeout or an interrupt
         ends. Use `safe_until` to decide how long to act.
         """
-        return self._session.validity.safe_until
+        return self._state.session.validity.safe_until
 
     @property
     def valid(self) -> bool:
         """True if the handler may act now. This reads the clock, so it is correct even after a blocked event loop."""
-        # Every reservation checks this property, so read the clock only once.
-        session, switches, now = self._session, self._connection.switches, self._session.clock()
-        return (
-            not self._over
-            and self.interrupt_cause is None
-            and self._connection.owner.is_current
-            and session.ended is None
-            and now < session.validity.safe_until
-            and now < self._deadline
-            and (switches.none_in_force(now) or switches.forbids_continuing(self.job) is None)
-        )
+        return self._state.valid
 
     def remaining(self) -> float:
         """Return the seconds left until the deadline or, after an interrupt, for cleaning up. Never negative."""
-        end = self._deadline if self._grace_until is None else self._grace_until
-        return max(end - self._session.clock(), 0.0) if not self._over else 0.0
+        return self._state.remaining()
 
     @property
     def cancelled(self) -> bool:
         """True if the handler must stop. Handlers in threads must check this; asynchronous handlers are cancelled."""
-        return self._cancelled.is_set()
+        return self._state.cancelled
 
     def raise_if_cancelled(self) -> None:
         """Raise RunEnded if the handler must stop, for example because the run timed out or was interrupted."""
-        if not self.valid:
-            # A handler's thread can find the run invalid before the I/O thread has set `interrupt_cause`. Work out a
-            # fallback cause for the error message.
-            unknown = self._session.clock() < self._deadline and self._connection.switches.stops()
-            noticed = "switch_state_unknown" if unknown else "its time is over"
-            cause = self.interrupt_cause or self._session.ended or noticed
-            raise errors.RunEnded(f"run {self.run_id} of {self.job} must end: {cause}", reason="RUN_INTERRUPTED")
+        self._state.raise_if_cancelled()
+
+    @property
+    def received_at(self) -> float:
+        """The time at which this process received the run, in seconds on ``tenure.now()``."""
+        return self._state.received_at
+
+    @property
+    def interrupt_cause(self) -> str | None:
+        """The cause of the interrupt that cancelled the handler, or None if there was none."""
+        return self._state.interrupt_cause
+
+    @property
+    def interrupt_reason(self) -> str:
+        """The reason that the sidecar gave for the interrupt, or ""."""
+        return self._state.interrupt_reason
+
+    @property
+    def interrupted_by_sidecar(self) -> bool:
+        """True once the sidecar has asked for the run to stop."""
+        return self._state.interrupted_by_sidecar
+
+    @property
+    def switch_id(self) -> str:
+        """The ID of the switch that caused the interrupt, or ""."""
+        return self._state.switch_id
 
     # ---- operations ----------------------------------------------------------------------------------------------
 
@@ -370,9 +366,9 @@ class Run:
     def last_checkpoint(self) -> bytes | None:
         """The last state that this or an earlier attempt stored with `checkpoint`, or None."""
         self._state.path.note_checkpoint_loaded()
-        return self._checkpoint or None
+        return self._state.checkpoint or None
 
-    @must_be_awaited
+    @_must_be_awaited
     async def checkpoint(self, state: object, *, timeout: Seconds | None = None) -> None:
         """Store a state that the next attempt finds in `last_checkpoint`.
 
@@ -385,9 +381,9 @@ class Run:
         await self._save_checkpoint(IN_LOOP, state, timeout)
 
     async def _save_checkpoint(self, driver: Driver, state: object, timeout: Seconds | None) -> None:
-        connection = self._connection
+        connection = self._state.connection
         connection.owner.check()
-        if self._over:
+        if self._state.ended:
             raise errors.RunEnded(f"run {self.run_id} of {self.job} has ended", reason="RUN_NOT_FOUND")
         data = encode_value(state, "state")
         if len(data) > CHECKPOINT_BYTES_MAX:
@@ -395,13 +391,15 @@ class Run:
             raise errors.TooLarge(message, facts={"field": "state", "limit": str(CHECKPOINT_BYTES_MAX)})
         request = job_pb2.CheckpointRunRequest(run_id=self.run_id, token=self.token, state=data)
         time = durations.resolve_timeout(timeout, connection.options.timeout)
-        save = functools.partial(connection.call, CHECKPOINT, lambda: request, timeout=time, session=self._session)
+        save = functools.partial(
+            connection.call, CHECKPOINT, lambda: request, timeout=time, session=self._state.session
+        )
         try:
             await driver.io(connection.io_thread, save)
         except (errors.SessionLost, errors.ClientClosed) as error:
             raise errors.RunEnded(f"run {self.run_id}: {error.message}", reason=error.reason) from error
-        self._checkpoint = data
-        self._account.checkpointed = self.spent
+        self._state.checkpoint = data
+        self._state.account.checkpointed = self.spent
 
     def reserve(
         self,
@@ -425,7 +423,7 @@ class Run:
         Entering raises OverBudget if a budget is exhausted. It raises Unavailable or Indefinite if the run's allowance
         is used up and the cluster cannot be reached.
         """
-        return Reservation(self, usd, tokens, price, wait, model)
+        return Reservation(self._state, usd, tokens, price, wait, model)
 
     def spend(
         self,
@@ -446,17 +444,17 @@ class Run:
                 raise errors.UnsupportedType("pass the cost: a usage object, usd= or tokens=", facts={"field": "usage"})
             if usage is None:
                 warn_unreadable("None", "a stream has usage only with stream_options={'include_usage': True}")
-        if self._account.has_metered and usage is not _NO_USAGE:
+        if self._state.account.has_metered and usage is not _NO_USAGE:
             warn_once(
                 "run.spend was given a usage in a run that also uses a metered client. If that client made the call, "
                 "it now counts twice: remove run.spend"
             )
-        self._account.spend(*amounts(None if usage is _NO_USAGE else usage, usd, tokens, price, model))
+        self._state.account.spend(*amounts(None if usage is _NO_USAGE else usage, usd, tokens, price, model))
 
     @property
     def spent(self) -> Cost:
         """The cost of this attempt so far, excluding open reservations."""
-        return self._account.spent
+        return self._state.account.spent
 
     @overload
     async def step(
@@ -468,7 +466,7 @@ class Run:
         self, name: str, function: Callable[..., T], /, *args: Any, key: object = None, **kwargs: Any
     ) -> T: ...
 
-    @must_be_awaited
+    @_must_be_awaited
     async def step(
         self, name: str, function: Callable[..., Any], /, *args: Any, key: object = None, **kwargs: Any
     ) -> Any:
@@ -481,9 +479,9 @@ class Run:
         An exception is not stored. If a result exceeds 900,000 bytes or cannot be stored, it is still returned and a
         warning is logged. A later attempt then repeats the step.
         """
-        return await run_step(self, IN_LOOP, name, function, args, kwargs, key)
+        return await run_step(self._state, IN_LOOP, name, function, args, kwargs, key)
 
-    @must_be_awaited
+    @_must_be_awaited
     async def once(
         self,
         name: str,
@@ -526,37 +524,7 @@ class Run:
         *rules: Any,
     ) -> Effect:
         bound, caller = bind_arguments(function, arguments), Caller(function, captured_by(function))
-        return once_effect(self, name, arguments, bound, caller, key, in_doubt, effect_options(in_doubt, *rules))
-
-    # ---- notifications from the worker ---------------------------------------------------------------------------
-
-    def _handle_interrupt(self, message: session_pb2.RunInterrupted, until: float = float("inf")) -> None:
-        """Handle an interrupt from the sidecar. The handler gets a grace period, which ends by ``until``."""
-        if self._over or self.interrupted_by_sidecar:
-            return
-        self.interrupted_by_sidecar = True
-        self.interrupt_reason, self.switch_id = message.reason, message.switch_id
-        self._grace_until = min(until, self._session.clock() + message.grace_ms / 1000)
-        if self.interrupt_cause is None:
-            self._cancel(message.cause)
-        else:
-            self.interrupt_cause = message.cause
-
-    def _cancel(self, cause: str) -> None:
-        if self.interrupt_cause is None:
-            self.interrupt_cause = cause
-            self._cancelled.set()
-            if self._stop is not None:
-                self._stop()
-
-    @property
-    def _grace_over(self) -> bool:
-        return self._grace_until is not None and self._session.clock() >= self._grace_until
-
-    def _end(self) -> None:
-        self._over = True
-        self._state.end()
-        self._stop = None  # break the reference cycle, which would keep the payload and result in memory
+        return once_effect(self._state, name, arguments, bound, caller, key, in_doubt, effect_options(in_doubt, *rules))
 
 
 class SyncRun(Run):
@@ -575,7 +543,7 @@ class SyncRun(Run):
 
     def step(self, name: str, function: Callable[..., T], /, *args: Any, key: object = None, **kwargs: Any) -> T:  # type: ignore[override]
         """Call a function in this thread, and store its result for later attempts. See `Run.step`."""
-        value: T = run_blocking(run_step(self, IN_THREAD, name, function, args, kwargs, key))
+        value: T = run_blocking(run_step(self._state, IN_THREAD, name, function, args, kwargs, key))
         return value
 
     def once(
@@ -594,7 +562,35 @@ class SyncRun(Run):
 
     def wait_cancelled(self, seconds: Seconds | None) -> bool:
         """Sleep for ``seconds``, or until the run is cancelled. Return True if the handler must stop."""
-        return self._cancelled.wait(durations.seconds(seconds, "seconds"))
+        return self._state.cancel_event.wait(durations.seconds(seconds, "seconds"))
+
+
+# The run whose handler is executing in this context.
+current: ContextVar[Run] = ContextVar("tenure_run")
+pass_to_thread_pools(current)
+
+
+def state_of(run: Run) -> RunState:
+    return run._state
+
+
+def enter(run: Run) -> None:
+    """Make ``run`` the run of the current context, in which its handler is about to start."""
+    current.set(run)
+    run._state.enter()
+
+
+def make_asynchronous(run: Run) -> None:
+    """Turn a SyncRun into a Run, because its handler has returned a coroutine that will await the run's methods.
+
+    The coroutine already holds this object, and may check its class to decide whether to await.
+    """
+    run.__class__ = Run
+
+
+def verdict_of(retry: Retry) -> Verdict | None:
+    """Return the meaning of the provider's answer that was passed as ``after``, if any."""
+    return retry._verdict
 
 
 forward_old_names(__name__)

@@ -20,15 +20,18 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
 from tenure import errors
 from tenure._compat.forwarding import forward_old_names
+from tenure._connection.session import LeaseEvent
 from tenure._effects.idempotency import Idempotency, decorate_sync
 from tenure._effects.records import begin_in_thread
 from tenure._jobs.calls import FINISH_TIMEOUT, JobDecorator
 from tenure._jobs.messages import ShortTraceback
+from tenure._leases.state import LeaseState
 from tenure._runtime import forks
 from tenure._runtime import loop as io_loop
-from tenure._runtime.loop import IOThread
+from tenure._runtime.mailbox import for_callback
 from tenure._worker.handlers import is_async
-from tenure.client import Client, ConnectOptions, connect
+from tenure.client import Client, ConnectOptions, abandon, connect
+from tenure.client import state_of as client_state_of
 from tenure.dedup import (
     Classify,
     Completed,
@@ -39,13 +42,12 @@ from tenure.dedup import (
     OwnerLoss,
     Serializer,
     SyncAttempt,
-    SyncBeginResult,
     UnknownOutcome,
 )
 from tenure.durations import Seconds, seconds
 from tenure.jobs import HandlerOptions
-from tenure.lease import Lease
-from tenure.limits import TOO_MANY, Limit
+from tenure.lease import Lease, state_of
+from tenure.limits import SyncLimit
 from tenure.switches import SwitchState
 from tenure.values import Event, EventKind, TokenCheck
 
@@ -61,11 +63,7 @@ class SyncLease:
     """A lease held by a synchronous client. The members have the same meaning as those of `tenure.Lease`."""
 
     def __init__(self, lease: Lease) -> None:
-        self._lease = lease
-
-    @property
-    def _io_thread(self) -> IOThread:
-        return self._lease._connection.io_thread
+        self._lease, self._io_thread = lease, state_of(lease).connection.io_thread
 
     @property
     def name(self) -> str:
@@ -108,8 +106,8 @@ class SyncLease:
         """Call ``callback`` once, in a callback thread, when the lease is lost."""
         self._call_back("lost", callback)
 
-    def _call_back(self, event: str, callback: Callable[[SyncLease], object]) -> None:
-        self._lease._call_back(event, lambda _: callback(self), self._io_thread.callbacks)
+    def _call_back(self, event: LeaseEvent, callback: Callable[[SyncLease], object]) -> None:
+        state_of(self._lease).call_back(event, callback, self, self._io_thread.callbacks)
 
     def check(self, *, timeout: Seconds | None = None) -> TokenCheck:
         r"""Ask the cluster whether the fencing token is current. See `Lease.check`."""
@@ -129,29 +127,6 @@ class SyncLease:
 
     def __repr__(self) -> str:
         return f"<Sync{repr(self._lease)[1:]}"
-
-
-class SyncLimit:
-    """A rate limit that all replicas share, for threads: ``with client.limit(name):``. See `tenure.Limit`."""
-
-    def __init__(self, limit: Limit, io_thread: IOThread) -> None:
-        self._limit, self._io_thread = limit, io_thread
-
-    def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = 60.0) -> None:
-        """Wait until the limit allows this many requests and model tokens. See `Limit.take`."""
-        self._io_thread.run(self._limit._taking(requests, tokens, wait))
-
-    def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
-        """Block the limit on all replicas for ``after`` seconds. See `Limit.hold`."""
-        self._io_thread.run(lambda: self._limit.hold(after, reason))
-
-    def __enter__(self) -> None:
-        self.take(tokens=self._limit._tokens, wait=self._limit._wait)
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._io_thread.run(lambda: self._limit.__aexit__(kind, error, trace))
 
 
 def _blocking(
@@ -201,8 +176,8 @@ class SyncClient:
     """
 
     def __init__(self, client: Client) -> None:
-        self._client = client
-        self._io_thread = client._connection.io_thread
+        self._client, self._state = client, client_state_of(client)
+        self._io_thread = self._state.connection.io_thread
         # The thread that runs the ``with`` block of each lease.
         self._block_threads: dict[SyncLease, threading.Thread] = {}
         self._closing = False
@@ -217,7 +192,7 @@ class SyncClient:
         """
         if not self._io_thread.owner.is_current:
             return  # this is a forked child, and the client belongs to the parent
-        if self._client._worker.handlers.in_handler_thread:
+        if self._state.worker.handlers.in_handler_thread:
             raise RuntimeError("close() was called inside a handler of this client: leave it first")
         thread = threading.current_thread()
         if thread in list(self._block_threads.values()):
@@ -226,7 +201,7 @@ class SyncClient:
         self._io_thread.run(lambda: self._close_for_thread(thread))
 
     async def _close_for_thread(self, thread: threading.Thread) -> None:
-        await asyncio.shield(self._client._begin_close(thread))
+        await asyncio.shield(self._state.begin_close(thread))
 
     def __enter__(self) -> SyncClient:
         return self
@@ -275,9 +250,9 @@ class SyncClient:
         `stop_work`, `close` in another thread, or a KeyboardInterrupt starts a graceful shutdown. The KeyboardInterrupt
         is raised again after the shutdown. A second KeyboardInterrupt ends the shutdown immediately.
         """
-        self._client._need_session()
+        self._state.need_session()
         with ShortTraceback(only_rejections=True):
-            self._client._worker.serve_in_thread(slots, seconds(finish_timeout, "finish_timeout"))
+            self._state.worker.serve_in_thread(slots, seconds(finish_timeout, "finish_timeout"))
 
     def stop_work(self) -> None:
         """Shut `work` down gracefully. Any thread or handler can call this. It does nothing unless `work` runs."""
@@ -332,13 +307,7 @@ class SyncClient:
         point, unless the block raised an exception of its own.
         """
         self._io_thread.owner.check()
-        held = self._io_thread.run(
-            lambda: self._client._acquire(
-                name, wait, priority, capacity, lock_delay_ms, metadata, timeout, _no_way_to_stop
-            ),
-            Lease._give_up,
-        )
-        lease = SyncLease(held)
+        lease = self._acquire(name, wait, priority, capacity, lock_delay_ms, metadata, timeout, _no_way_to_stop)
         self._block_threads[lease] = threading.current_thread()
         try:
             yield lease
@@ -353,7 +322,7 @@ class SyncClient:
         if not self._io_thread.owner.is_current:
             return None  # a forked child is leaving its parent's block, and must not release the parent's lease
         try:
-            return self._io_thread.run(lease._lease._leave_block)
+            return self._io_thread.run(state_of(lease._lease).leave_block)
         finally:
             self._block_threads.pop(lease, None)
 
@@ -369,27 +338,19 @@ class SyncClient:
         timeout: Seconds | None = None,
     ) -> SyncLease:
         """Acquire a lease and return it. The caller must release it. `Client.acquire` describes the arguments."""
-        lease = self._io_thread.run(
-            lambda: self._client.acquire(
-                name,
-                wait=wait,
-                priority=priority,
-                capacity=capacity,
-                lock_delay_ms=lock_delay_ms,
-                metadata=metadata,
-                timeout=timeout,
-            ),
-            undo=Lease._give_up,
-        )
-        return SyncLease(lease)
+        return self._acquire(name, wait, priority, capacity, lock_delay_ms, metadata, timeout)
+
+    def _acquire(self, *arguments: Any) -> SyncLease:
+        return SyncLease(Lease(self._io_thread.run(lambda: self._state.acquire(*arguments), LeaseState.give_up)))
 
     def on_granted(self, callback: Callable[[SyncLease], object]) -> None:
         """Set the function to call, in a callback thread, with each transferred lease. See `Client.on_granted`."""
-        self._client._call_on_granted(lambda lease: callback(SyncLease(lease)), self._io_thread.callbacks)
+        callbacks = self._io_thread.callbacks
+        self._state.leases.on_granted = for_callback(lambda state: callback(SyncLease(Lease(state))), callbacks)
 
     def on_session_lost(self, callback: Callable[[str], object]) -> None:
         """Set the function to call, in a callback thread, when a session is lost. See `Client.on_session_lost`."""
-        self._client._call_on_session_lost(callback, self._io_thread.callbacks)
+        self._state.connection.on_session_lost = for_callback(callback, self._io_thread.callbacks)
 
     check = _blocking(Client.check)
     revoke_lease = _blocking(Client.revoke_lease)
@@ -459,20 +420,13 @@ class SyncClient:
         idempotency = Idempotency(
             key, payload, serializer or JsonSerializer(), on_owner_loss, final_errors, classify, other_errors
         )
-
-        def begin(name: str, fingerprint: bytes) -> SyncBeginResult:
-            return self.begin(
-                name,
-                fingerprint=fingerprint,
-                retention_ms=retention_ms,
-                on_owner_loss=on_owner_loss,
-                wait=wait,
-                timeout=timeout,
-            )
+        begin = functools.partial(
+            self.begin, retention_ms=retention_ms, on_owner_loss=on_owner_loss, wait=wait, timeout=timeout
+        )
 
         def decorate(function: Callable[P, T]) -> Callable[P, T]:
             _reject_async(function)
-            return decorate_sync(idempotency, begin, function)
+            return decorate_sync(idempotency, lambda name, fingerprint: begin(name, fingerprint=fingerprint), function)
 
         return decorate
 
@@ -481,7 +435,15 @@ def connect_sync(address: str | Sequence[str] | None = None, **options: Unpack[C
     """Open a synchronous client. Close it, or use it as a context manager. `connect` describes the arguments."""
     forks.mark_used()
     connecting = connect(address, **options)
-    return SyncClient(io_loop.current().run(connecting._open, Client._begin_close))
+
+    async def open_client() -> Client:
+        return await connecting
+
+    return SyncClient(io_loop.current().run(open_client, abandon))
+
+
+def unwrap_lease(lease: Lease | SyncLease) -> Lease:
+    return lease._lease if isinstance(lease, SyncLease) else lease
 
 
 def _reject_async(function: Callable[..., Any]) -> None:

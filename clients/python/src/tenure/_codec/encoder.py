@@ -11,7 +11,7 @@ from typing import Any
 
 from tenure._codec import object_state
 from tenure._codec.loaded_classes import Reference, find_loaded, reference_to
-from tenure._codec.stand_in import StandIn, Stored
+from tenure._codec.stand_in import StandIn, Stored, stored_form_of
 from tenure._codec.standard_types import BY_CLASS
 
 log = logging.getLogger("tenure")
@@ -114,7 +114,7 @@ class Encoder:
             with suppress(_Omitted):
                 content = self._optional("value", value._value_)
             return ["enum", self._index(reference_to(cls)), value._name_, content]
-        stored = value._stored if cls is StandIn else _split_special(value, cls)
+        stored = stored_form_of(value) if cls is StandIn else _split_special(value, cls)
         if stored is None:
             return self._instance(value, cls)
         return [stored.tag, self._index(stored.reference), *[self._encode(each, "", None) for each in stored.parts]]

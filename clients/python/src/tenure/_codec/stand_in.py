@@ -86,3 +86,7 @@ def _dump(value: Any) -> Any:
     if type(value) is dict:
         return {key: _dump(each) for key, each in value.items()}
     return type(value)(map(_dump, value)) if type(value) in (list, tuple) else value
+
+
+def stored_form_of(stand_in: StandIn) -> Stored:
+    return stand_in._stored

@@ -19,7 +19,7 @@ from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver
 from tenure._effects.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._effects.idempotency import Idempotency, InDoubt
-from tenure._effects.state import EffectRun
+from tenure._effects.state import RunState
 from tenure._effects.steps import Step
 from tenure._metering.notices import warn_once
 from tenure.fingerprint import fingerprint
@@ -28,38 +28,38 @@ __all__ = ["bind_arguments", "once_effect", "run_step"]
 
 
 async def run_step(
-    run: EffectRun, driver: Driver, name: str, function: Callable[..., Any], args: Any, kwargs: Any, key: object
+    run: RunState, driver: Driver, name: str, function: Callable[..., Any], args: Any, kwargs: Any, key: object
 ) -> Any:
     require_function(function, "run.step(name, function, *arguments)")
     if not isinstance(name, str) or not name:
         raise errors.InvalidArgument(f"a step's name must be non-empty text, not {name!r}", facts={"field": "name"})
     # If `function` is itself a partial, this merges in its arguments, so that they help to identify the step.
-    bound, state = functools.partial(function, *args, **kwargs), run._state
+    bound = functools.partial(function, *args, **kwargs)
     args, kwargs = bound.args, bound.keywords
-    state.unawaited.reject([args, kwargs])
+    run.unawaited.reject([args, kwargs])
     shown = [*args, kwargs] if args and kwargs else kwargs or (args[0] if len(args) == 1 else args)
     call = Call(run.key(f"step-{step_identity(name, [args, kwargs], key)}"), name, summarize(shown, key))
 
     def check() -> None:
         # An example is ``run.step("draft", lambda: ask(customer))`` in a loop. All would get the first result.
-        first = state.callers.get(call.key)
+        first = run.callers.get(call.key)
         if first is not None and first.difference(Caller(None, captured_by(function))):
             message = (
                 f"step {name!r} was called again with a function that uses other values, and it would return "
                 "the first result. Pass those values as arguments, run.step(name, function, value), or pass key=..."
             )
             raise errors.InvalidArgument(message, facts={"field": "key"})
-        if call.key in state.saved_steps:
+        if call.key in run.saved_steps:
             warn_once("run.step returns the first result of %r again. With @tenure.step, every call counts", name)
 
     value = await Step(run, call, bound).run(driver, check)
-    if key is None and not args and not kwargs and call.key in state.saved_steps:
-        state.callers.setdefault(call.key, Caller(None, captured_by(function)))
+    if key is None and not args and not kwargs and call.key in run.saved_steps:
+        run.callers.setdefault(call.key, Caller(None, captured_by(function)))
     return value
 
 
 def once_effect(
-    run: EffectRun,
+    run: RunState,
     name: str,
     arguments: object,
     function: Callable[[], Any],
@@ -68,7 +68,7 @@ def once_effect(
     in_doubt: InDoubt,
     options: Idempotency,
 ) -> Effect:
-    run._state.unawaited.reject(arguments)
+    run.unawaited.reject(arguments)
     try:
         which = fingerprint(arguments).hex()[:FINGERPRINT_DIGITS] if key is None else key
     except TypeError as error:

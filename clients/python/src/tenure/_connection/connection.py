@@ -90,6 +90,7 @@ class Options:
     in_flight_max: int
     switch_staleness: float | None = None
     fail_open: bool = False
+    connect_timeout: float = 10.0
     clock: clock.Clock = clock.now
 
 

@@ -18,7 +18,7 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
@@ -27,10 +27,11 @@ from tenure._connection.quota_log import log_if_exhausted
 from tenure.clock import Clock, ClusterClock, Validity
 from tenure.v1 import budget_pb2, dedup_pb2, error_pb2, job_pb2, lease_pb2, session_pb2, switch_pb2
 
-__all__ = ["Feed", "HeldLease", "Kind", "Operation", "Session", "Timing"]
+__all__ = ["Feed", "HeldLease", "Kind", "LeaseEvent", "Operation", "Session", "Timing"]
 
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
+LeaseEvent = Literal["jeopardy", "safe", "lost"]
 
 OPERATIONS_PER_MESSAGE_MAX = 512
 MESSAGE_BYTES_TARGET = 1024 * 1024
@@ -116,10 +117,9 @@ class HeldLease(Protocol):
     def name(self) -> str: ...
     @property
     def token(self) -> int: ...
-    def _interrupt(self) -> None: ...
-    def _lose(self, cause: str, current_token: int) -> None: ...
-    def _jeopardy(self) -> None: ...
-    def _safe(self) -> None: ...
+    def interrupt(self) -> None: ...
+    def lose(self, cause: str, current_token: int) -> None: ...
+    def notify(self, event: LeaseEvent) -> None: ...
 
 
 class Feed:
@@ -270,7 +270,7 @@ class Session:
                 del self._pending[operation.id]
         self._outbox = deque(self._pending)
         self._cancelled = [each.id for each in self._pending.values() if each.abandoned and each.kind is ACQUIRE]
-        self._keep_alives.sent_at.clear()
+        self.forget_keepalives()
         self.hooks.wake()
 
     # ---- sending -----------------------------------------------------------------------------------------------
@@ -339,7 +339,7 @@ class Session:
             # its slot. If such a switch is active, report the missing leases as "killed".
             killed = any(_kills_leases(switch) for switch in attached.switches.switches)
             for key in [key for key in self.leases if key not in held]:
-                self.leases.pop(key)._lose("killed" if killed else "lost", 0)
+                self.leases.pop(key).lose("killed" if killed else "lost", 0)
         for lease in attached.held:
             if (lease.name, lease.token) not in self.leases:
                 self.hooks.granted(self, lease.name, lease.token)
@@ -458,7 +458,7 @@ class Session:
         key = (lost.name, lost.token)
         lease = self.leases.pop(key, None)
         if lease is not None:
-            lease._lose(lost.cause or "lost", lost.current_token)
+            lease.lose(lost.cause or "lost", lost.current_token)
             return
         # The notice that a lease is lost can arrive before the response that granted the lease. Remember the loss, so
         # that `hold` can apply it to the new handle.
@@ -473,11 +473,11 @@ class Session:
     def hold(self, lease: HeldLease) -> None:
         """Register a lease for notifications. If the lease is already lost, notify it at once."""
         if self.ended is not None:
-            lease._lose(self.ended, 0)
+            lease.lose(self.ended, 0)
             return
         lost = self._losses.pop((lease.name, lease.token), None)
         if lost is not None:
-            lease._lose(*lost)
+            lease.lose(*lost)
             return
         self.leases[lease.name, lease.token] = lease
         # If the time to cancel lease blocks has already passed, request a tick now, so that this lease's block is
@@ -508,7 +508,7 @@ class Session:
         nearest = self.validity.safe_until
         if now >= self.validity.cancel_at:
             for lease in list(self.leases.values()):
-                lease._interrupt()
+                lease.interrupt()
         else:
             nearest = min(nearest, self.validity.cancel_at)
         nearest = min(nearest, self.hooks.feed.tick(self, now))
@@ -551,6 +551,10 @@ class Session:
             self.hooks.rearm()
         self.keep_alive_within = seconds
 
+    def forget_keepalives(self) -> None:
+        """Stop waiting for the answers to the keepalives that were sent."""
+        self._keep_alives.sent_at.clear()
+
     def renew_now(self) -> None:
         self._keep_alives.due = True
         self.hooks.wake()
@@ -560,13 +564,13 @@ class Session:
         if self.ended is None and self.jeopardy is None:
             self.jeopardy = cause
             for lease in list(self.leases.values()):
-                lease._jeopardy()
+                lease.notify("jeopardy")
 
     def _set_safe(self) -> None:
         if self.ended is None and self.jeopardy is not None:
             self.jeopardy = None
             for lease in list(self.leases.values()):
-                lease._safe()
+                lease.notify("safe")
 
     # ---- ending ------------------------------------------------------------------------------------------------
 
@@ -577,7 +581,7 @@ class Session:
         self.ended = cause
         leases, self.leases = list(self.leases.values()), {}
         for lease in leases:
-            lease._lose(cause, 0)
+            lease.lose(cause, 0)
         self.hooks.feed.on_session_end(self)
         pending, self._pending = list(self._pending.values()), {}
         self._outbox.clear()

@@ -26,7 +26,7 @@ from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver
 from tenure._effects.idempotency import Idempotency, keep, perform
 from tenure._effects.path import Admission
-from tenure._effects.state import EffectRun
+from tenure._effects.state import RunState
 from tenure._metering.notices import warn_once
 from tenure.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
 
@@ -41,14 +41,14 @@ class Effect:
 
     def __init__(
         self,
-        run: EffectRun,
+        run: RunState,
         call: Call,
         caller: Caller,
         idempotency: Idempotency,
         function: Callable[[], Any],
         lookup: Callable[[], Any] | None,
     ) -> None:
-        self._run, self._state, self._call, self._caller = run, run._state, call, caller
+        self._state, self._call, self._caller = run, call, caller
         self._idempotency, self._function, self._lookup = idempotency, function, lookup
         self.has_started = False
 
@@ -58,8 +58,8 @@ class Effect:
         if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
             message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
             raise state.refuse(errors.InvalidArgument(message))
-        with state.calling(self._run, call):
-            admission = await state.admit(self._run, driver, call)
+        with state.calling(call):
+            admission = await state.admit(driver, call)
             beginning = driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
             begun = await state.path.begin(driver, admission.key, beginning)
             if not isinstance(begun, Attempt):
@@ -72,7 +72,7 @@ class Effect:
                 return await keep(driver, self._idempotency, attempt, found)
             try:
                 check()
-                self._run.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
+                state.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
             except errors.TenureError:
                 state.connection.io_thread.post(attempt.give_up)
                 raise
@@ -91,7 +91,7 @@ class Effect:
             state.connection,
             admission.key,
             on_owner_loss=self._idempotency.owner_loss,
-            wait=self._run.remaining(),
+            wait=state.remaining(),
             name=shorten(self._call.name, NAME_BYTES_MAX) if described else "",
             detail=self._call.detail if described else "",
             admission=admission,

@@ -17,6 +17,7 @@ from tenure._effects.attempts import RESULT_BYTES_MAX, AttemptState, Failure, un
 from tenure._effects.calls import Call
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.serialization import JsonSerializer, ResultSerializer, Serializer, yields
+from tenure._marks import Mark
 from tenure._metering.notices import warn_once
 from tenure._providers.error_outcomes import outcome_of
 from tenure._runtime.spawned import SpawnTracker
@@ -217,8 +218,8 @@ def effect_options(
 
 def _is_proof(error: BaseException, handled: BaseException | None, call: Call | None) -> bool:
     """Return whether ``error`` proves that an effect did not happen. ``call`` has the effect's observed requests."""
-    if isinstance(error, errors.NotDone) and not error._used:
-        error._used = True
+    if isinstance(error, errors.NotDone) and not Mark.USED.is_on(error):
+        Mark.USED.put_on(error)
         return True
     if call is not None and call.may_have_acted:
         return False

@@ -101,7 +101,7 @@ async def begin_record(
         kept_ms = parse_milliseconds(retention_ms, "retention_ms", RETENTION_MAX_MS)
 
     if admission is None and (run := owner_of(connection, key)) is not None:
-        admission = await run._state.admit(run, IN_LOOP, Call(key))
+        admission = await run.admit(IN_LOOP, Call(key))
     admitted = admission or Admission(key)
     key = normalize_name(admitted.key, "key")
 

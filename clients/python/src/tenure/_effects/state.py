@@ -1,4 +1,6 @@
-"""The state that the steps and effects of one attempt share, and the rules that apply to all their calls.
+"""The state of one run: until when it may act, and what its steps and effects share.
+
+The worker, the steps, the effects and the meter use this state. `Run` and `SyncRun` are the handler's views of it.
 
 Rules
   * A call belongs to the run whose handler is executing in its context. Tasks inherit that context, and so do the calls
@@ -11,30 +13,28 @@ Rules
 from __future__ import annotations
 
 import asyncio
+import functools
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from tenure import errors
-from tenure._compat.formats import KEY_SEPARATORS
+from tenure._compat.formats import KEY_SEPARATORS, old_key
+from tenure._connection.connection import Connection
+from tenure._connection.session import Kind, Session
 from tenure._effects.calls import Call, current_call
 from tenure._effects.definitions import Caller
 from tenure._effects.doubts import list_records
 from tenure._effects.drivers import Driver
 from tenure._effects.path import Admission, Path
 from tenure._effects.unawaited import Unawaited
-from tenure._runtime.host_process import pass_to_thread_pools
-from tenure.v1 import dedup_pb2, job_pb2
+from tenure._metering.account import Account
+from tenure._names import file_name
+from tenure.v1 import dedup_pb2, job_pb2, session_pb2
 
-if TYPE_CHECKING:
-    from tenure._connection.connection import Connection
-    from tenure._connection.session import Kind, Session
-    from tenure._metering.account import Account
-
-__all__ = ["EffectRun", "RunState", "current", "enter", "has_active_runs", "owner_of"]
+__all__ = ["RunState", "has_active_runs", "owner_of"]
 
 T = TypeVar("T")
 
@@ -42,51 +42,43 @@ T = TypeVar("T")
 UNANSWERED = (errors.Indefinite, errors.Unavailable, errors.Overloaded)
 RETRY_DELAY_S = 0.2
 
-
-class EffectRun(Protocol):
-    """The part of a run that its effects and steps use."""
-
-    _state: RunState
-
-    @property
-    def run_id(self) -> str: ...
-    @property
-    def idempotency_key(self) -> str: ...
-    def key(self, suffix: str) -> str: ...
-    def remaining(self) -> float: ...
-    def raise_if_cancelled(self) -> None: ...
-
-
-# The run whose handler is executing in this context.
-current: ContextVar[EffectRun] = ContextVar("tenure_run")
-pass_to_thread_pools(current)
 # The runs whose handlers have started and not ended, by connection and idempotency key.
-_active: dict[tuple[object, str], EffectRun] = {}
-
-
-def enter(run: EffectRun) -> None:
-    """Make ``run`` the run of the current context, in which its handler is about to start."""
-    current.set(run)
-    current_call.set(None)
-    run._state.path.handler_thread = threading.current_thread()
-    if not run._state.ended:
-        _active[run._state.connection, run.idempotency_key] = run
+_active: dict[tuple[object, str], RunState] = {}
 
 
 def has_active_runs() -> bool:
     return bool(_active)
 
 
-def owner_of(connection: Connection, key: str) -> EffectRun | None:
+def owner_of(connection: Connection, key: str) -> RunState | None:
     """Return the run that the cluster will link a record to. The key starts with that run's idempotency key."""
     prefixes = (key[:end] for end in range(len(key) - 1, 0, -1) if key[end] in KEY_SEPARATORS) if _active else ()
     return next(filter(None, (_active.get((connection, prefix)) for prefix in prefixes)), None)
 
 
 class RunState:
-    def __init__(self, connection: Connection, session: Session, message: job_pb2.Run, account: Account) -> None:
-        self.connection, self.session, self.message, self._account = connection, session, message, account
-        self.path = Path(message, _Lister(connection, session, message), connection.replay_quiet_s)
+    def __init__(self, connection: Connection, session: Session, message: job_pb2.Run) -> None:
+        self.connection, self.session, self.message = connection, session, message
+        self.run_id, self.job, self.token, self.checkpoint = (
+            message.run_id,
+            message.job,
+            message.token,
+            message.checkpoint,
+        )
+        self.received_at = session.clock()
+        # The deadline if the message took no time to arrive. The worker makes `deadline` earlier by its possible age.
+        self.deadline = self.latest_deadline = self.received_at + message.remaining_ms / 1000
+        self.confirmed_at = float("-inf")  # when the last request that confirmed this run was sent
+        self.started = False  # true once the handler has been called
+        self.stop: Callable[[], None] | None = None  # cancels the handler
+        self.interrupt_cause: str | None = None
+        self.interrupt_reason = self.switch_id = ""
+        self._grace_until: float | None = None  # set once the sidecar has interrupted the run
+        # Handlers in threads cannot be cancelled, so they check or wait for this event.
+        self.cancel_event = threading.Event()
+        self.account = Account(connection, session, message)
+        list_effects = functools.partial(_list_effects, connection, session, message)
+        self.path = Path(message, list_effects, connection.replay_quiet_s)
         self.unawaited = Unawaited()
         self.root = Call("")  # stands for the handler, which encloses all calls
         # The first caller of each record and step, to detect a different call that would share it.
@@ -98,6 +90,91 @@ class RunState:
         # The attempts at effects whose outcome the cluster may not know yet.
         self.open_effects: set[Any] = set()
         self.replayed_step = self.did_work = self.ended = False
+
+    # ---- the right to act ------------------------------------------------------------------------------------------
+
+    @property
+    def valid(self) -> bool:
+        # Every reservation checks this property, so read the clock only once.
+        session, switches, now = self.session, self.connection.switches, self.session.clock()
+        return (
+            not self.ended
+            and self.interrupt_cause is None
+            and self.connection.owner.is_current
+            and session.ended is None
+            and now < session.validity.safe_until
+            and now < self.deadline
+            and (switches.none_in_force(now) or switches.forbids_continuing(self.job) is None)
+        )
+
+    @property
+    def own_until(self) -> float:
+        """The deadline or, after an interrupt, the end of the grace period."""
+        return self.deadline if self._grace_until is None else self._grace_until
+
+    @property
+    def interrupted_by_sidecar(self) -> bool:
+        return self._grace_until is not None
+
+    @property
+    def cancelled(self) -> bool:
+        return self.cancel_event.is_set()
+
+    def remaining(self) -> float:
+        return 0.0 if self.ended else max(self.own_until - self.session.clock(), 0.0)
+
+    def raise_if_cancelled(self) -> None:
+        if not self.valid:
+            # A handler's thread can find the run invalid before the I/O thread has set `interrupt_cause`. Work out a
+            # fallback cause for the error message.
+            unknown = self.session.clock() < self.deadline and self.connection.switches.stops()
+            noticed = "switch_state_unknown" if unknown else "its time is over"
+            cause = self.interrupt_cause or self.session.ended or noticed
+            raise errors.RunEnded(f"run {self.run_id} of {self.job} must end: {cause}", reason="RUN_INTERRUPTED")
+
+    def handle_interrupt(self, message: session_pb2.RunInterrupted, until: float = float("inf")) -> None:
+        """Handle an interrupt from the sidecar. The handler gets a grace period, which ends by ``until``."""
+        if self.ended or self.interrupted_by_sidecar:
+            return
+        self.interrupt_reason, self.switch_id = message.reason, message.switch_id
+        self._grace_until = min(until, self.session.clock() + message.grace_ms / 1000)
+        if self.interrupt_cause is None:
+            self.cancel(message.cause)
+        else:
+            self.interrupt_cause = message.cause
+
+    def cancel(self, cause: str) -> None:
+        if self.interrupt_cause is None:
+            self.interrupt_cause = cause
+            self.cancel_event.set()
+            if self.stop is not None:
+                self.stop()
+
+    @property
+    def grace_over(self) -> bool:
+        return self._grace_until is not None and self.session.clock() >= self._grace_until
+
+    def enter(self) -> None:
+        """Record that the handler is about to start in the current context."""
+        current_call.set(None)
+        self.path.handler_thread = threading.current_thread()
+        if not self.ended:
+            _active[self.connection, self.message.idempotency_key] = self
+
+    def end(self) -> None:
+        self.ended = True
+        self.stop = None  # break the reference cycle, which would keep the payload and result in memory
+        key = (self.connection, self.message.idempotency_key)
+        if _active.get(key) is self:
+            del _active[key]
+        self.unawaited.close()
+        for each in (self.callers, self.open_effects, self.root.refusals):
+            each.clear()
+
+    # ---- steps and effects -----------------------------------------------------------------------------------------
+
+    def key(self, suffix: str) -> str:
+        return old_key(self.message, suffix) or f"{self.message.idempotency_key}-{file_name(str(suffix))}"
 
     async def ask(self, kind: Kind[Any, Any], request: Any) -> Any:
         """Send a request in the run's own session."""
@@ -114,18 +191,18 @@ class RunState:
         return [self.root, *(() if innermost is None else innermost.with_parents())]
 
     @contextmanager
-    def calling(self, run: EffectRun, call: Call) -> Iterator[None]:
+    def calling(self, call: Call) -> Iterator[None]:
         """Enclose all the work of one call, including its replay."""
         token = current_call.set(call)
         self.path.open(call)
         for each in self._enclosing(call.parent):
             each.refusals.pop(call.key, None)
         try:
-            run.raise_if_cancelled()
-            with self._account.saving():
+            self.raise_if_cancelled()
+            with self.account.saving():
                 yield
         except BaseException as error:
-            self._judge(run, call, error)
+            self._record_rejection(call, error)
             raise
         finally:
             call.own_error = None
@@ -133,9 +210,9 @@ class RunState:
             self.path.close(call)
             current_call.reset(token)
 
-    def _judge(self, run: EffectRun, call: Call, error: BaseException) -> None:
+    def _record_rejection(self, call: Call, error: BaseException) -> None:
         try:
-            run.raise_if_cancelled()
+            self.raise_if_cancelled()
         except errors.RunEnded as ended:
             self.refuse(ended)
             return
@@ -145,21 +222,12 @@ class RunState:
             for each in self._enclosing(call.parent):
                 each.refusals[call.key] = error
 
-    async def admit(self, run: EffectRun, driver: Driver, call: Call) -> Admission:
+    async def admit(self, driver: Driver, call: Call) -> Admission:
         def remaining() -> float:
-            run.raise_if_cancelled()
-            return run.remaining()
+            self.raise_if_cancelled()
+            return self.remaining()
 
         return await self.path.admit(driver, call, remaining)
-
-    def end(self) -> None:
-        self.ended = True
-        key = (self.connection, self.message.idempotency_key)
-        if (run := _active.get(key)) is not None and run._state is self:
-            del _active[key]
-        self.unawaited.close()
-        for each in (self.callers, self.open_effects, self.root.refusals):
-            each.clear()
 
 
 async def persist(message: job_pb2.Run, has_time: Callable[[], object], request: Callable[[], Awaitable[T]]) -> T:
@@ -175,23 +243,13 @@ async def persist(message: job_pb2.Run, has_time: Callable[[], object], request:
         await asyncio.sleep(RETRY_DELAY_S)
 
 
-class _Lister:
-    """Lists the effects of a run's occurrence."""
-
-    def __init__(self, connection: Connection, session: Session, message: job_pb2.Run) -> None:
-        self._connection, self._session, self._message = connection, session, message
-
-    async def __call__(self, driver: Driver) -> list[dedup_pb2.Record]:
-        connection, run = self._connection, self._message
-        request = dedup_pb2.ListRecordsRequest(tenant=run.tenant, prefix=run.idempotency_key)
-        records = await driver.io(
-            connection.io_thread,
-            lambda: persist(
-                run,
-                lambda: self._session.ended is None,
-                lambda: list_records(connection, request, connection.options.timeout),
-            ),
-        )
-        sequence = run.sequence if run.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER else 0
-        own = (run.job, run.due_wall_ms, sequence)
-        return [each for each in records if (each.job, each.due_wall_ms, each.sequence) == own]
+async def _list_effects(
+    connection: Connection, session: Session, run: job_pb2.Run, driver: Driver
+) -> list[dedup_pb2.Record]:
+    """List the effects of a run's occurrence. This is no method, because the path would then form a reference cycle."""
+    request = dedup_pb2.ListRecordsRequest(tenant=run.tenant, prefix=run.idempotency_key)
+    fetch = functools.partial(list_records, connection, request, connection.options.timeout)
+    records = await driver.io(connection.io_thread, lambda: persist(run, lambda: session.ended is None, fetch))
+    sequence = run.sequence if run.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER else 0
+    own = (run.job, run.due_wall_ms, sequence)
+    return [each for each in records if (each.job, each.due_wall_ms, each.sequence) == own]

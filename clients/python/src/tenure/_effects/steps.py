@@ -25,7 +25,7 @@ from tenure._effects.attempts import RESULT_BYTES_MAX
 from tenure._effects.calls import Call
 from tenure._effects.drivers import Driver
 from tenure._effects.serialization import return_hint
-from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, EffectRun, persist
+from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, RunState, persist
 from tenure.v1 import job_pb2
 
 __all__ = ["Step"]
@@ -40,9 +40,9 @@ _MISSING = object()
 class Step:
     """One call of a step. ``function`` is bound to its arguments."""
 
-    def __init__(self, run: EffectRun, call: Call, function: functools.partial[Any]) -> None:
-        self._run, self._state, self._call, self._function = run, run._state, call, function
-        self._key, self._message = call.key, run._state.message
+    def __init__(self, run: RunState, call: Call, function: functools.partial[Any]) -> None:
+        self._state, self._call, self._function = run, call, function
+        self._key, self._message = call.key, run.message
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
         """Return the stored result, or call the function and store its result.
@@ -50,10 +50,10 @@ class Step:
         ``check`` is called once the earlier calls with this key have ended.
         """
         running, turn = self._state.running_steps, Future[None]()
-        with self._state.calling(self._run, self._call):
+        with self._state.calling(self._call):
             while (other := running.setdefault(self._key, turn)) is not turn:
                 await driver.wait(other, RETRY_DELAY_S)
-                self._run.raise_if_cancelled()
+                self._state.raise_if_cancelled()
             try:
                 check()
                 value = await self._replay(driver)
@@ -83,7 +83,7 @@ class Step:
         return _MISSING
 
     async def _perform(self, driver: Driver) -> Any:
-        self._run.raise_if_cancelled()
+        self._state.raise_if_cancelled()
         self._state.did_work, started = True, time.monotonic()
         value, self._call.own_error, cancelled = await driver.call(self._function)
         if failure := self._call.own_error or self._call.refusal:
@@ -138,4 +138,4 @@ class Step:
     async def _persist(self, kind: Kind[Any, Any], request: Any, fallback: Callable[..., Awaitable[T]]) -> T:
         state, supported = self._state, Feature.STEPS.is_in(self._message)
         send = functools.partial(state.ask, kind) if supported else functools.partial(fallback, state)
-        return await persist(self._message, self._run.remaining, lambda: send(request))
+        return await persist(self._message, self._state.remaining, lambda: send(request))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
 import logging
 import sys
@@ -11,7 +10,7 @@ from typing import Any, TypeVar
 
 from tenure import errors
 
-__all__ = ["CHECKPOINT_CALL", "Unawaited", "as_coroutine_function", "must_be_awaited"]
+__all__ = ["CHECKPOINT_CALL", "Unawaited", "as_coroutine_function"]
 
 log = logging.getLogger("tenure")
 
@@ -82,16 +81,3 @@ def as_coroutine_function(function: F) -> F:
     # Python 3.11 only reports this flag. Whether a call makes a coroutine is decided by the function's instructions.
     function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
     return function
-
-
-def must_be_awaited(method: F) -> F:
-    """Decorate an asynchronous method of a run, so that a call without ``await`` is logged and listed."""
-
-    @functools.wraps(method)
-    def call(run: Any, /, *args: Any, **kwargs: Any) -> Any:
-        description = CHECKPOINT_CALL
-        if method.__name__ != "checkpoint":
-            description = f"run.{method.__name__}({repr(args[0]) if args else '...'})"
-        return run._state.unawaited.track(method(run, *args, **kwargs), description)
-
-    return as_coroutine_function(call)  # type: ignore[return-value]

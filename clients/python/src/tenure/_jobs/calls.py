@@ -14,6 +14,7 @@ from typing import Any, TypeVar, Unpack
 from google.protobuf.message import Message
 
 from tenure import errors
+from tenure._client_state import ClientState
 from tenure._compat.sidecars import retry_if_supported
 from tenure._connection.connection import Connection
 from tenure._connection.session import APPLY_JOBS, GET_JOB, TRIGGER
@@ -29,7 +30,6 @@ from tenure._jobs.listing import (
     parse_states,
 )
 from tenure._jobs.messages import ShortTraceback
-from tenure._worker.every_replica import EveryReplica
 from tenure._worker.handler_specs import remember_spec
 from tenure._worker.handlers import job_name
 from tenure._worker.tracing import current_traceparent
@@ -96,9 +96,8 @@ def handler_spec(name: str, options: JobOptions) -> job_pb2.JobSpec:
 
 class JobCalls:
     _connection: Connection
-    _everywhere: EveryReplica
+    _state: ClientState
     _worker: Worker
-    _with_session: bool
 
     # ---- serving jobs --------------------------------------------------------------------------------------------
 
@@ -149,8 +148,8 @@ class JobCalls:
 
         def register(function: Callable[[datetime], Any]) -> None:
             decorator = self.job(name, replace=replace, **define)
-            self._everywhere.add(job_name(name, self._connection.options.tenant), function)
-            decorator(self._everywhere.handle)
+            self._state.every_replica.add(job_name(name, self._connection.options.tenant), function)
+            decorator(self._state.every_replica.handle)
 
         return JobDecorator(register)
 
@@ -165,7 +164,7 @@ class JobCalls:
 
         Raises ValueError if there is no handler, and InvalidArgument if the sidecar rejects a job definition.
         """
-        self._need_session()
+        self._state.need_session()
         with ShortTraceback(only_rejections=True):
             await self._worker.serve(slots, stop, seconds(finish_timeout, "finish_timeout"))
 
@@ -182,7 +181,7 @@ class JobCalls:
         Each confirmed keepalive refreshes the state. If the last one is more than ``switch_staleness`` seconds old, the
         state is UNKNOWN. The client keeps the state fresh while `work` or a `guard` block is running.
         """
-        self._need_session()
+        self._state.need_session()
         name = None if job is None else job_name(job, self._connection.options.tenant)
         return self._connection.switches.state(name)
 
@@ -201,7 +200,7 @@ class JobCalls:
         also cancels a running block, which then raises SwitchedOff. If the switch state stays unknown for too long,
         SwitchStateUnknown is raised in the same way.
         """
-        self._need_session()
+        self._state.need_session()
         name = None if job is None else job_name(job, self._connection.options.tenant)
         return Guard(self._connection.io_thread, self._connection.switches, name, self._worker)
 
@@ -325,21 +324,21 @@ class JobCalls:
         actor: str | None = None,
         timeout: Seconds | None = None,
     ) -> Any:
-        self._need_session()
+        self._state.need_session()
         definition = job_pb2.JobDefinition(
             tenant=self._connection.options.tenant, name=name, spec=spec, expected_revision=expected_revision
         )
         request = job_pb2.ApplyJobsRequest(jobs=[definition], actor=resolve_actor(actor), from_code=from_code)
         try:
-            return await self._connection.call(APPLY_JOBS, lambda: request, timeout=self._timeout(timeout))
+            return await self._connection.call(APPLY_JOBS, lambda: request, timeout=self._state.timeout(timeout))
         except errors.InvalidArgument as error:
             raise reword_rejection(error, name, spec, options) from None
 
     async def get_job(self, name: str, *, timeout: Seconds | None = None) -> JobInfo:
         """Return the current state of a job, with a linearizable read. Raises NotFound if there is no such job."""
-        self._need_session()
+        self._state.need_session()
         request = job_pb2.GetJobRequest(name=job_name(name, self._connection.options.tenant))
-        response = await self._connection.call(GET_JOB, lambda: request, timeout=self._timeout(timeout))
+        response = await self._connection.call(GET_JOB, lambda: request, timeout=self._state.timeout(timeout))
         return job_info(response.job)
 
     async def list_jobs(
@@ -350,7 +349,7 @@ class JobCalls:
         ``timeout`` applies to each page.
         """
         own = job_name(pattern or "*", self._connection.options.tenant)
-        async for job in iterate_jobs(self._connection, own, page_size, self._timeout(timeout)):
+        async for job in iterate_jobs(self._connection, own, page_size, self._state.timeout(timeout)):
             yield job_info(job)
 
     async def trigger_job(
@@ -373,7 +372,7 @@ class JobCalls:
         The new occurrence has new idempotency keys, so it repeats any effects that a failed occurrence had already
         completed. To avoid that, use `retry_job`.
         """
-        self._need_session()
+        self._state.need_session()
         own = None if payload is None else encode_value(payload, "payload")
         request = job_pb2.TriggerJobRequest(
             name=job_name(name, self._connection.options.tenant),
@@ -383,7 +382,7 @@ class JobCalls:
             despite_pause=despite_pause,
             traceparent=current_traceparent(),
         )
-        response = await self._connection.call(TRIGGER, lambda: request, timeout=self._timeout(timeout))
+        response = await self._connection.call(TRIGGER, lambda: request, timeout=self._state.timeout(timeout))
         found = occurrence_info(response.occurrence)
         if found.state in NOT_RUN_STATES:
             message = f"job {found.job!r} was triggered, but will not run: {found.state} ({found.reason})"
@@ -424,7 +423,9 @@ class JobCalls:
         """
         tenant = self._connection.options.tenant
         if not isinstance(job, OccurrenceInfo):
-            job = await find_occurrence_to_retry(self._connection, job_name(job, tenant), due, self._timeout(timeout))
+            job = await find_occurrence_to_retry(
+                self._connection, job_name(job, tenant), due, self._state.timeout(timeout)
+            )
         elif due is not None:
             raise ValueError("an occurrence has its own due time: pass due only with the name of a job")
         request = job_pb2.RetryOccurrenceRequest(
@@ -440,7 +441,7 @@ class JobCalls:
             repeat_at_most_once=repeat_at_most_once,
             nothing_since_backup=nothing_since_backup,
         )
-        time = self._timeout(timeout)
+        time = self._state.timeout(timeout)
         response = await self._connection.unary(
             lambda channel: retry_if_supported(channel, request, time), timeout=time, read_only=dry_run
         )
@@ -502,7 +503,7 @@ class JobCalls:
         wanted = OccurrenceFilter(own, parse_states(state), parse_since(since), held_only)
         found: list[OccurrenceInfo] = []
         page_size = PAGE_SIZE_MAX if limit is None or "*" in own else limit
-        async for occurrence in iterate_occurrences(self._connection, wanted, page_size, self._timeout(timeout)):
+        async for occurrence in iterate_occurrences(self._connection, wanted, page_size, self._state.timeout(timeout)):
             found.append(occurrence)
             if limit is not None and len(found) >= limit:
                 break
@@ -526,13 +527,7 @@ class JobCalls:
     # ---- helpers -------------------------------------------------------------------------------------------------
 
     async def _ask(self, stub: Stub, request: Message, timeout: Seconds | None, *, read_only: bool = True) -> Any:
-        return await call_unary(self._connection, stub, request, self._timeout(timeout), read_only=read_only)
-
-    def _need_session(self) -> None:
-        raise NotImplementedError
-
-    def _timeout(self, timeout: Seconds | None) -> float:
-        raise NotImplementedError
+        return await call_unary(self._connection, stub, request, self._state.timeout(timeout), read_only=read_only)
 
 
 def resolve_actor(actor: str | None) -> str:

@@ -7,23 +7,21 @@ import threading
 from collections import OrderedDict
 from collections.abc import Mapping
 from contextlib import suppress
-from contextvars import copy_context
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 from tenure import errors
+from tenure._effects.drivers import Driver
+from tenure._effects.state import RunState
 from tenure._metering.request_log import current_logs
 from tenure._metering.requests import Assumptions, ModelRequest, read_request
 from tenure._metering.responses import stored_sizes
 from tenure._providers.errors import classify_response
+from tenure.budgets import Reservation, open_for_request
 from tenure.durations import Seconds, seconds
-from tenure.effects import current
-from tenure.limits import Limit
+from tenure.limits import Limit, limit_of, take_for_run, try_hold
+from tenure.run import current, state_of
 from tenure.usage import AMOUNT_MAX, Price, max_cost, read_usage
-
-if TYPE_CHECKING:
-    from tenure._connection.connection import Connection
-    from tenure.run import Run
 
 __all__ = ["Call", "LimitUse", "Meter"]
 
@@ -65,7 +63,7 @@ class Meter:
                     "so the request was not sent. Remove the reservation, or move this call out of its block"
                 )
             request = read_request(path, content, self._assumed, self._sizes.get)
-            return Call(self, cast("Run", run), request, self._provider or url)
+            return Call(self, state_of(run), request, self._provider or url)
         if self._strict:
             raise errors.InvalidArgument(
                 f"a metered client was asked to call {path} outside a run, so no budget could be charged and the "
@@ -97,58 +95,38 @@ class Meter:
 class Call:
     """One paid request of one run. The first of `free` and `finish` ends it, and later calls do nothing."""
 
-    def __init__(self, meter: Meter, run: Run, request: ModelRequest, provider: str) -> None:
-        self.request, self.io_thread = request, run._connection.io_thread
+    def __init__(self, meter: Meter, run: RunState, request: ModelRequest, provider: str) -> None:
+        self.request, self.io_thread = request, run.connection.io_thread
         self._meter, self._run, self._provider = meter, run, provider
         usd = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
         self._usd = None if usd is None else min(usd, AMOUNT_MAX)
         self._tokens = min(request.input + request.output, AMOUNT_MAX)
-        self._reservation = run.reserve(usd=_dollars(self._usd), tokens=self._tokens, wait=meter.wait)
-        run._account.has_metered = True
+        self._reservation = Reservation(run, _dollars(self._usd), self._tokens, None, meter.wait)
+        run.account.has_metered = True
         self._ended = threading.Lock()
         self._limit: Limit | None = None
         if meter.limit is not None:
             name, wait, priority = meter.limit
             # The wait must end before the run times out, because a timeout would use up an attempt.
             wait = min(seconds(wait, "wait"), run.remaining() / 2)
-            self._limit = Limit(self._reach, name, request.typical, wait, priority)
-
-    async def _reach(self) -> Connection:
-        return self._run._connection
+            self._limit = limit_of(run.connection, name, request.typical, wait, priority)
 
     # ---- before the request --------------------------------------------------------------------------------------
 
-    async def admit(self) -> None:
+    async def admit(self, driver: Driver) -> None:
         """Reserve the request's highest cost, and wait for the shared limit."""
-        if not self._fits():
-            await self.io_thread.run_async(self._reservation._take_more, self._reservation._end)
+        await open_for_request(self._reservation, driver)
         self._require_price()
-        if self._limit is not None:
+        if (limit := self._limit) is not None:
             try:
-                await self.io_thread.run_async(self._take_from_limit)
+                await driver.io(self.io_thread, lambda: self._take_from(limit))
             except BaseException:
                 self.free()
                 raise
-
-    def admit_blocking(self) -> None:
-        """Block until the request is admitted. Unlike `with run.reserve()`, this also works in an event loop."""
-        if not self._fits():
-            self.io_thread.run(self._reservation._take_more, self._reservation._end)
-        self._require_price()
-        if self._limit is not None:
-            try:
-                self.io_thread.run(self._take_from_limit)
-            except BaseException:
-                self.free()
-                raise
-
-    def _fits(self) -> bool:
-        # A reservation records the later requests of its context. This one covers a single request, so it gets a copy.
-        return copy_context().run(self._reservation._fits)
 
     def _require_price(self) -> None:
         """Reject a request that a cap in dollars could not bound. Only an admitted run knows which units are capped."""
-        if self._usd is None and self._run._account.caps_dollars:
+        if self._usd is None and self._run.account.caps_dollars:
             self.free()
             raise errors.InvalidArgument(
                 f"job {self._run.job} has a cap in dollars, but the price of model {self.request.model!r} is unknown, "
@@ -156,10 +134,8 @@ class Call:
                 "price=tenure.Price(input=..., output=...). For a model that costs nothing, both prices are 0"
             )
 
-    async def _take_from_limit(self) -> None:
-        limit = self._limit
-        assert limit is not None
-        await limit._take(1, limit._tokens, limit._wait, self._run.run_id if limit._priority is None else "")
+    async def _take_from(self, limit: Limit) -> None:
+        await take_for_run(limit, self._run.run_id)
         self._run.raise_if_cancelled()
 
     # ---- after the request ---------------------------------------------------------------------------------------
@@ -168,7 +144,7 @@ class Call:
         """Hold the shared limit on all replicas, if the provider's error response asks for a pause."""
         verdict = classify_response(status, headers, body)
         if self._limit is not None and verdict.defer and verdict.after:
-            await self._limit._try_hold(verdict.after, verdict.reason)
+            await try_hold(self._limit, verdict.after, verdict.reason)
 
     def free(self) -> None:
         """Free the reservation, because the provider is known not to have processed the request."""
@@ -187,7 +163,7 @@ class Call:
         self._reservation.doubt()
         more_usd = None if usd is None else max(usd - (self._usd or 0), 0)
         if more_usd or tokens > self._tokens:
-            self._run._account.charge(more_usd, max(tokens - self._tokens, 0), in_doubt=True)
+            self._run.account.charge(more_usd, max(tokens - self._tokens, 0), in_doubt=True)
 
     def _read(self, answer: dict[str, Any] | None) -> tuple[int | None, int]:
         if answer is None:

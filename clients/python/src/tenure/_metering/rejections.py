@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tenure import errors
+from tenure._marks import Mark
 
 __all__ = ["carried", "rejection_in"]
 
@@ -20,7 +21,7 @@ def carried(*, through_anthropic: bool) -> Iterator[None]:
     try:
         yield
     except errors.TenureError as error:
-        error._stopped_a_request = True
+        Mark.STOPPED_A_REQUEST.put_on(error)
         # Anthropic's SDK wraps every other exception in APIConnectionError, and retries the request.
         base = getattr(sys.modules.get("anthropic"), "AnthropicError", None)
         if through_anthropic and base is not None and not isinstance(error, base):
@@ -42,7 +43,7 @@ def rejection_in(error: BaseException) -> errors.TenureError | None:
     seen: BaseException | None = error
     for _ in range(WRAPPERS_MAX):
         if seen is None or isinstance(seen, errors.TenureError):
-            return seen if seen is not None and seen._stopped_a_request else None
+            return seen if seen is not None and Mark.STOPPED_A_REQUEST.is_on(seen) else None
         # LiteLLM wraps errors without `from`. Elsewhere, a context is an earlier error that was already handled.
         by_litellm = type(seen).__module__.startswith("litellm.")
         seen = seen.__cause__ or (seen.__context__ if by_litellm else None)

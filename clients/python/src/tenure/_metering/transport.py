@@ -13,6 +13,7 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, Self
 
+from tenure._effects.drivers import IN_LOOP, IN_THREAD, run_blocking
 from tenure._metering.meter import Call, Meter
 from tenure._metering.rejections import carried
 from tenure._metering.requests import kind_of
@@ -249,7 +250,7 @@ class Transport(BaseTransport):
             return self._inner.handle_request(request)
         with exchange.guard():
             if (call := exchange.prepare(request.read())) is not None:
-                call.admit_blocking()
+                run_blocking(call.admit(IN_THREAD))
         if call is None:
             return self._inner.handle_request(request)
         try:
@@ -281,7 +282,7 @@ class AsyncTransport(BaseTransport):
             return await self._inner.handle_async_request(request)
         with exchange.guard():
             if (call := exchange.prepare(await request.aread())) is not None:
-                await call.admit()
+                await call.admit(IN_LOOP)
         if call is None:
             return await self._inner.handle_async_request(request)
         try:

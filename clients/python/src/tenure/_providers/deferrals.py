@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tenure._providers.errors import Verdict, classify, has_left_limit
-from tenure.run import Retry
+from tenure.run import Retry, verdict_of
 from tenure.v1 import job_pb2
 
 __all__ = ["belongs_to_block", "delay_source", "find_hold"]
@@ -54,10 +54,10 @@ def find_hold(deferral: Retry, limits: Sequence[str]) -> tuple[str, float] | Non
 
 def _handled_error(deferral: Retry) -> BaseException | None:
     """Return the error that the handler was handling, unless it has passed a provider's answer as ``after``."""
-    return deferral.__cause__ or deferral.__context__ if deferral._verdict is None else None
+    return deferral.__cause__ or deferral.__context__ if verdict_of(deferral) is None else None
 
 
 def _verdict(deferral: Retry) -> Verdict | None:
     handled = _handled_error(deferral)
-    verdict = deferral._verdict if handled is None else classify(handled)
+    verdict = verdict_of(deferral) if handled is None else classify(handled)
     return verdict if verdict is not None and verdict.defer else None

@@ -14,6 +14,7 @@ from traceback import walk_tb
 from types import FrameType
 from typing import Any, Final, Literal
 
+from tenure._marks import Mark
 from tenure._stored_response import ErrorResponse
 from tenure.errors import NotDone
 
@@ -308,7 +309,7 @@ def _classify(
 
 
 def _states_not_done(error: BaseException) -> bool:
-    return isinstance(error, NotDone) and not error._used
+    return isinstance(error, NotDone) and not Mark.USED.is_on(error)
 
 
 def _failed_to_connect(error: BaseException) -> bool:

@@ -24,7 +24,7 @@ import logging
 import grpc.aio
 
 from tenure import errors
-from tenure.run import Run
+from tenure._effects.state import RunState
 from tenure.v1 import job_pb2, job_pb2_grpc, session_pb2
 
 __all__ = ["check_start", "confirm", "interrupt", "interrupt_of", "needs_confirmation", "set_deadline"]
@@ -38,17 +38,17 @@ CONFIRM_TIMEOUT_S = 2.0
 CONFIRM_RETRY_S = 0.1
 
 
-def set_deadline(run: Run) -> None:
+def set_deadline(run: RunState) -> None:
     """Set the deadline of a run whose handler has not started."""
-    run._deadline = min(run._latest_deadline, _to_local(run, run._message.deadline_ms, run._message.remaining_ms))
+    run.deadline = min(run.latest_deadline, _to_local(run, run.message.deadline_ms, run.message.remaining_ms))
 
 
-def interrupt(run: Run, message: session_pb2.RunInterrupted) -> None:
+def interrupt(run: RunState, message: session_pb2.RunInterrupted) -> None:
     """Interrupt a run. Its grace period ends no later than it does in the cluster."""
     until = _to_local(run, message.deadline_ms, message.grace_ms)
     if message.cause == "timeout":  # the grace period of a timeout cannot start before the run's deadline
         until = max(until, run.deadline + message.grace_ms / 1000)
-    run._handle_interrupt(message, until)
+    run.handle_interrupt(message, until)
 
 
 def interrupt_of(message: job_pb2.Run) -> session_pb2.RunInterrupted:
@@ -62,42 +62,42 @@ def interrupt_of(message: job_pb2.Run) -> session_pb2.RunInterrupted:
     )
 
 
-def _to_local(run: Run, deadline_ms: int, remaining_ms: int) -> float:
+def _to_local(run: RunState, deadline_ms: int, remaining_ms: int) -> float:
     """Return the earliest time at which a message's deadline can pass. ``deadline_ms`` is 0 if the message has none."""
-    session = run._session
+    session = run.session
     if deadline_ms and session.cluster_clock.known:
         return session.cluster_clock.earliest(deadline_ms, session.clock())
-    paused = session.confirmed_at < run._connection.woke_at
+    paused = session.confirmed_at < run.connection.woke_at
     return (session.confirmed_at if paused else session.clock()) + remaining_ms / 1000
 
 
-def needs_confirmation(run: Run) -> bool:
+def needs_confirmation(run: RunState) -> bool:
     """Return whether the handler must wait for `confirm`. Any thread may call this."""
-    if run.cancelled or run._session.ended is not None:
+    if run.cancelled or run.session.ended is not None:
         return False
-    return _is_imprecise(run) or _slept_since_confirmation(run) or run._connection.switches.stops()
+    return _is_imprecise(run) or _slept_since_confirmation(run) or run.connection.switches.stops()
 
 
-def _is_imprecise(run: Run) -> bool:
-    if run._confirmed_at >= run.received_at:
+def _is_imprecise(run: RunState) -> bool:
+    if run.confirmed_at >= run.received_at:
         return False
-    tolerance = min(max(run._message.remaining_ms / 1000 * TOLERANCE_FRACTION, TOLERANCE_MIN_S), TOLERANCE_MAX_S)
-    return run._latest_deadline - run.deadline > tolerance
+    tolerance = min(max(run.message.remaining_ms / 1000 * TOLERANCE_FRACTION, TOLERANCE_MIN_S), TOLERANCE_MAX_S)
+    return run.latest_deadline - run.deadline > tolerance
 
 
-def _slept_since_confirmation(run: Run) -> bool:
-    return max(run._confirmed_at, run._session.confirmed_at) < run._connection.woke_at
+def _slept_since_confirmation(run: RunState) -> bool:
+    return max(run.confirmed_at, run.session.confirmed_at) < run.connection.woke_at
 
 
-async def confirm(run: Run) -> None:
+async def confirm(run: RunState) -> None:
     """Wait until the cluster has confirmed the run, or the run is cancelled. Runs on the I/O thread."""
-    session = run._session
+    session = run.session
     # Until the overdue timer is replaced, a pause seems to last, and no confirmation would be recent enough.
     session.hooks.rearm()
     began_at = session.clock()
     while needs_confirmation(run):
         # An unknown switch state needs no GetRun, because only a keepalive can refresh it.
-        if run._confirmed_at < began_at or _slept_since_confirmation(run):
+        if run.confirmed_at < began_at or _slept_since_confirmation(run):
             try:
                 async with session.confirming:
                     if needs_confirmation(run):
@@ -105,8 +105,8 @@ async def confirm(run: Run) -> None:
                 continue
             except errors.TenureError as error:
                 log.debug("run %s of %s is not confirmed yet: %s", run.run_id, run.job, error)
-                run._connection.check_usable()
-                run._connection.next_channel()
+                run.connection.check_usable()
+                run.connection.next_channel()
         if session.confirmed_at >= began_at:
             # GetRun has failed, but the stream works. Its keepalive confirms the run too, with a less precise deadline.
             _record_confirmation(run, session.confirmed_at)
@@ -115,9 +115,9 @@ async def confirm(run: Run) -> None:
         await asyncio.sleep(CONFIRM_RETRY_S)
 
 
-async def _fetch_run(run: Run) -> None:
+async def _fetch_run(run: RunState) -> None:
     """Read the run's state from the cluster, and apply it."""
-    connection, session = run._connection, run._session
+    connection, session = run.connection, run.session
     request = job_pb2.GetRunRequest(tenant=connection.options.tenant, run_id=run.run_id)
     sent_at = session.clock()
 
@@ -129,23 +129,23 @@ async def _fetch_run(run: Run) -> None:
     try:
         found = (await connection.unary(get_run, timeout=0)).run
     except errors.RunEnded:
-        run._cancel("lost")
+        run.cancel("lost")
         return
     if found.remaining_ms:  # Once the deadline has passed, the two fields no longer give the cluster time.
         session.cluster_clock.observe(sent_at, found.deadline_ms - found.remaining_ms if found.deadline_ms else 0)
     _record_confirmation(run, sent_at)
     if found.interrupted:
         interrupt(run, interrupt_of(found))
-    elif not run._started:
-        run._deadline = min(run._latest_deadline, sent_at + found.remaining_ms / 1000)
+    elif not run.started:
+        run.deadline = min(run.latest_deadline, sent_at + found.remaining_ms / 1000)
 
 
-def _record_confirmation(run: Run, sent_at: float) -> None:
-    run._confirmed_at = sent_at
-    if run._message.deadline_ms and not run._started:
+def _record_confirmation(run: RunState, sent_at: float) -> None:
+    run.confirmed_at = sent_at
+    if run.message.deadline_ms and not run.started:
         set_deadline(run)
 
 
-def check_start(run: Run) -> None:
+def check_start(run: RunState) -> None:
     """Raise RunEnded unless the run is valid. Call this immediately before the handler."""
     run.raise_if_cancelled()

@@ -15,14 +15,14 @@ from typing import Any
 
 from tenure import errors
 from tenure._effects.serialization import yields
-from tenure._effects.state import enter
+from tenure._effects.state import RunState
 from tenure._names import normalize_name
 from tenure._runtime import forks
 from tenure._runtime.mailbox import Mailbox
 from tenure._runtime.spawned import SpawnTracker
 from tenure._worker import deadlines
 from tenure._worker.tracing import in_span
-from tenure.run import Permanent, Run, SyncRun
+from tenure.run import Permanent, Run, SyncRun, enter, make_asynchronous, state_of
 
 __all__ = ["Handler", "Handlers", "check_handler", "is_async", "job_name", "returns_awaitable"]
 
@@ -141,7 +141,7 @@ class Handlers:
         self._by_name: dict[str, Handler] = {}
         # The threads of running synchronous handlers. They are daemons, so a stuck one does not block process exit.
         self._threads: set[threading.Thread] = set()
-        self._unstarted: deque[tuple[threading.Thread, Run, HandlerCall]] = deque()
+        self._unstarted: deque[tuple[threading.Thread, RunState, HandlerCall]] = deque()
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -180,9 +180,7 @@ class Handlers:
                 if inspect.isawaitable(value):
                     if mailbox is None:
                         raise _reject_awaitable(value)
-                    # The handler returned a coroutine, which holds this SyncRun and will await its methods. There is no
-                    # way to pass a new Run to the coroutine, so change the class of the existing object.
-                    run.__class__ = Run  # type: ignore[assignment]
+                    make_asynchronous(run)
                     if mailbox.post(_start_in_loop, lambda _: value, run, call, value):
                         return
                     raise RuntimeError("the event loop of this handler is closed")
@@ -191,17 +189,17 @@ class Handlers:
             finally:
                 self._threads.discard(threading.current_thread())
             with suppress(errors.ClientClosed):  # the process is exiting, so the result is not needed
-                run._connection.io_thread.post(call.settle, value, failure)
+                state_of(run).connection.io_thread.post(call.settle, value, failure)
 
         thread = threading.Thread(target=work, name=f"tenure-run-{run.run_id}", daemon=True)
-        self._queue_thread(thread, run, call)
+        self._queue_thread(thread, state_of(run), call)
 
-    def _queue_thread(self, thread: threading.Thread, run: Run, call: HandlerCall) -> None:
+    def _queue_thread(self, thread: threading.Thread, run: RunState, call: HandlerCall) -> None:
         if not self._unstarted:
             asyncio.get_running_loop().call_soon(self._start_threads)
         self._unstarted.append((thread, run, call))
 
-    async def _queue_confirmed(self, thread: threading.Thread, run: Run, call: HandlerCall) -> None:
+    async def _queue_confirmed(self, thread: threading.Thread, run: RunState, call: HandlerCall) -> None:
         """Confirm a run before its thread exists. Hundreds of waiting threads would starve the I/O thread."""
         try:
             await deadlines.confirm(run)
@@ -216,7 +214,7 @@ class Handlers:
         while self._unstarted:
             thread, run, call = self._unstarted.popleft()
             if deadlines.needs_confirmation(run):
-                run._connection.spawn(self._queue_confirmed(thread, run, call))
+                run.connection.spawn(self._queue_confirmed(thread, run, call))
                 continue
             self._threads.add(thread)
             try:
@@ -252,17 +250,18 @@ def _is_redefinition(old: Handler, new: Handler) -> bool:
 
 
 async def _run_async(handler: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
+    state = state_of(run)
     try:
         enter(run)
-        while deadlines.needs_confirmation(run):
-            await run._connection.io_thread.run_async(lambda: deadlines.confirm(run))
+        while deadlines.needs_confirmation(state):
+            await state.connection.io_thread.run_async(lambda: deadlines.confirm(state))
         with in_span(run):
-            deadlines.check_start(run)
-            run._started = True
+            deadlines.check_start(state)
+            state.started = True
             return await handler(run)
     # Convert `sys.exit` into a result or an error, because SystemExit would stop the user's event loop.
     except SystemExit as end:
-        if not run._connection.owner.is_current:
+        if not state.connection.owner.is_current:
             raise  # This is a child process that the handler forked, so let it exit.
         if end.code in SUCCESS:
             return None
@@ -270,13 +269,14 @@ async def _run_async(handler: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
 
 
 def _run_sync(handler: Handler, run: SyncRun) -> Any:
+    state = state_of(run)
     try:
         enter(run)
-        while deadlines.needs_confirmation(run):
-            run._connection.io_thread.run(lambda: deadlines.confirm(run))
+        while deadlines.needs_confirmation(state):
+            state.connection.io_thread.run(lambda: deadlines.confirm(state))
         with in_span(run):
-            deadlines.check_start(run)
-            run._started = True
+            deadlines.check_start(state)
+            state.started = True
             return handler(run)
     except SystemExit as end:  # Scripts often finish with `sys.exit(0)`, so treat that as success.
         if end.code in SUCCESS:
@@ -302,7 +302,7 @@ def _start_in_loop(handler: Handler, run: Run, call: HandlerCall, awaitable: obj
     mailbox = call.caller.mailbox
     assert mailbox is not None
     mailbox.active_scopes += 1
-    run._connection.io_thread.watch_for_stalls()
+    state_of(run).connection.io_thread.watch_for_stalls()
 
     def on_done(task: asyncio.Task[Any]) -> None:
         mailbox.active_scopes -= 1
@@ -314,7 +314,7 @@ def _start_in_loop(handler: Handler, run: Run, call: HandlerCall, awaitable: obj
         except BaseException as error:  # noqa: BLE001  becomes the run's outcome
             value, failure = None, error
         with suppress(errors.ClientClosed):  # the process is exiting, so the result is not needed
-            run._connection.io_thread.post(call.settle, value, failure, task.cancelled())
+            state_of(run).connection.io_thread.post(call.settle, value, failure, task.cancelled())
 
     task.add_done_callback(on_done)
     call.set_task(task)

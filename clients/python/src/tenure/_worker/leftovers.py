@@ -19,8 +19,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from tenure import errors
+from tenure._effects.state import RunState
 from tenure._worker.handlers import HandlerCall
-from tenure.run import Permanent, Run
+from tenure.run import Permanent
 
 __all__ = ["Leftovers"]
 
@@ -35,7 +36,7 @@ POLL_S, POLL_MAX_S = 0.02, 0.5
 class Leftovers:
     """The tasks and executor calls that one handler leaves running. Used on the I/O thread only."""
 
-    def __init__(self, run: Run, call: HandlerCall) -> None:
+    def __init__(self, run: RunState, call: HandlerCall) -> None:
         self._run, self._call = run, call
         self._changed = asyncio.Event()
         self._shutting_down = False
@@ -80,7 +81,7 @@ class Leftovers:
         # After an interrupt, keep waiting while calls are running. A report would tell the cluster that the work has
         # stopped.
         if run.interrupted_by_sidecar:
-            return has_calls or not run._grace_over
+            return has_calls or not run.grace_over
         return has_calls or (tasks_have_time and (has_time or run.cancelled))
 
     def _is_last_attempt(self) -> bool:

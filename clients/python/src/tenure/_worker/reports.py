@@ -37,12 +37,13 @@ from tenure._compat.sidecars import Feature
 from tenure._connection.connection import Connection
 from tenure._connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
 from tenure._effects.arguments import shorten
+from tenure._effects.state import RunState
 from tenure._effects.unawaited import CHECKPOINT_CALL
 from tenure._metering.notices import warn_once
 from tenure._providers.deferrals import delay_source, find_hold
 from tenure._worker.handler_errors import is_deferral, unwrap
-from tenure.limits import Limit
-from tenure.run import Permanent, Retry, Run, encode_value
+from tenure.limits import limit_of, try_hold
+from tenure.run import Permanent, Retry, encode_value
 from tenure.v1 import job_pb2
 
 __all__ = ["Reports"]
@@ -67,6 +68,7 @@ ONLY_REPLAYED = (
     "an attempt at job %s only replayed stored steps, and was deferred again. If it polls with a step, it will get the "
     "same result forever: poll with a plain function"
 )
+NEEDED_FACTS = ("needed_usd_micros", "needed_tokens")
 NOT_ANSWERED = (errors.Unavailable, errors.Indefinite, errors.SessionLost, errors.SwitchStateUnknown)
 
 
@@ -76,7 +78,7 @@ class Reports:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    async def report_outcome(self, run: Run, outcome: asyncio.Future[Any], left: Sequence[str] = ()) -> None:
+    async def report_outcome(self, run: RunState, outcome: asyncio.Future[Any], left: Sequence[str] = ()) -> None:
         """Report a finished handler. ``left`` names the tasks and calls that it has left running."""
         suffix = f"; still at work: {', '.join(left)}" if left else ""
         await self._wait_for_effects(run)
@@ -84,11 +86,10 @@ class Reports:
             cause = run.interrupt_cause or "by its own code"
             await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
             return
-        state = run._state
-        error = outcome.exception() or state.root.refusal
+        error = outcome.exception() or run.root.refusal
         # A call that was never awaited fails the run, because its work did not happen. `run.checkpoint` is exempt,
         # because it only saves progress.
-        skipped = [call for call in state.unawaited.list().values() if call != CHECKPOINT_CALL]
+        skipped = [call for call in run.unawaited.list().values() if call != CHECKPOINT_CALL]
         if error is None and skipped:
             error = Permanent(f"{skipped[0]} was never awaited, so it did not run. Write `await` before it")
             log.error("the handler of run %s of %s failed: %s", run.run_id, run.job, error)
@@ -122,7 +123,7 @@ class Reports:
             if not_now and retries:
                 source = delay_source(max(retries, key=lambda each: each.after))
                 await self._hold_limits(run, retries)
-                if state.replayed_step and not state.did_work:
+                if run.replayed_step and not run.did_work:
                     warn_once(ONLY_REPLAYED, run.job)
             await self.report_failure(
                 run,
@@ -139,22 +140,19 @@ class Reports:
                 log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
             await self.report_failure(run, errors.format_error(error) + suffix, disturbed=disturbed)
 
-    async def _hold_limits(self, run: Run, deferrals: Sequence[Retry]) -> None:
-        async def reach() -> Connection:
-            return self._connection
-
-        found = [(*hold, str(each)) for each in deferrals if (hold := find_hold(each, run._message.limits))]
+    async def _hold_limits(self, run: RunState, deferrals: Sequence[Retry]) -> None:
+        found = [(*hold, str(each)) for each in deferrals if (hold := find_hold(each, run.message.limits))]
         longest = {name: (after, reason) for name, after, reason in sorted(found)}
         for name, (after, reason) in longest.items():
-            await Limit(reach, name, 0, 0, None)._try_hold(after, reason)
+            await try_hold(limit_of(self._connection, name), after, reason)
 
-    async def _wait_for_effects(self, run: Run) -> None:
-        while any(effect in self._connection.attempts and effect.at_work for effect in list(run._state.open_effects)):
-            if run.remaining() < EFFECTS_MARGIN_S or run._session.ended is not None:
+    async def _wait_for_effects(self, run: RunState) -> None:
+        while any(effect in self._connection.attempts and effect.at_work for effect in list(run.open_effects)):
+            if run.remaining() < EFFECTS_MARGIN_S or run.session.ended is not None:
                 return
             await asyncio.sleep(EFFECTS_POLL_S)
 
-    async def report_not_started(self, run: Run) -> None:
+    async def report_not_started(self, run: RunState) -> None:
         """Report a run that was interrupted, or became invalid, before its handler started."""
         if run.interrupted_by_sidecar and run.interrupt_cause != "timeout":
             await self._acknowledge(run, "not started")
@@ -164,7 +162,7 @@ class Reports:
 
     async def report_failure(
         self,
-        run: Run,
+        run: RunState,
         text: str,
         *,
         after: float = 0.0,
@@ -185,17 +183,17 @@ class Reports:
             not_now=not_now,
             needed=needed,
         )
-        if Feature.DETAILED_REPORTS.is_in(run._message):
+        if Feature.DETAILED_REPORTS.is_in(run.message):
             request.nothing_done, request.delay_source = nothing_done, source
         await self._send(run, FAIL_RUN, request)
 
-    async def _report_stopped(self, run: Run, acknowledgement: str, failure: str) -> None:
+    async def _report_stopped(self, run: RunState, acknowledgement: str, failure: str) -> None:
         if run.interrupted_by_sidecar:
             await self._acknowledge(run, acknowledgement)
         else:
             await self.report_failure(run, failure, disturbed=run.interrupt_cause in EXTERNAL_CAUSES)
 
-    async def _report_success(self, run: Run, value: object) -> None:
+    async def _report_success(self, run: RunState, value: object) -> None:
         result, problem = b"", ""
         try:
             result = encode_value(value, "result")
@@ -215,33 +213,33 @@ class Reports:
         request.result, request.not_kept = b"", shorten(problem, NOT_KEPT_BYTES_MAX)
         await self._send(run, COMPLETE_RUN, request)
 
-    async def _acknowledge(self, run: Run, detail: str) -> None:
+    async def _acknowledge(self, run: RunState, detail: str) -> None:
         request = job_pb2.AcknowledgeInterruptRequest(
             run_id=run.run_id, token=run.token, detail=shorten(detail, ERROR_BYTES_MAX)
         )
         await self._send(run, ACKNOWLEDGE, request)
 
-    async def _send(self, run: Run, kind: Kind[Any, Any], request: Any) -> None:
-        run._account.close(request)
+    async def _send(self, run: RunState, kind: Kind[Any, Any], request: Any) -> None:
+        run.account.close(request)
         uncertain = False
         while True:
             try:
                 await self._connection.call(
-                    kind, lambda: request, timeout=self._connection.options.timeout, session=run._session
+                    kind, lambda: request, timeout=self._connection.options.timeout, session=run.session
                 )
-                took = run._session.clock() - run.received_at
+                took = run.session.clock() - run.received_at
                 how = "is deferred" if getattr(request, "not_now", False) else OUTCOME_TEXTS[kind.field]
                 log.info("run %s of %s %s after %.1f s", run.run_id, run.job, how, took)
                 return
             except (errors.SessionLost, errors.ClientClosed) as error:
                 log.warning("run %s of %s has ended (%s), and so has the session", run.run_id, run.job, kind.field)
                 if isinstance(error, errors.SessionLost):
-                    run._account.settle_lost()
+                    run.account.settle_lost()
                 return
             except errors.RunEnded as error:
                 if not uncertain:
                     log.warning("run %s of %s was over before it was reported: %s", run.run_id, run.job, error)
-                run._account.settle_lost()
+                run.account.settle_lost()
                 return
             except errors.Indefinite:
                 uncertain = True
@@ -250,7 +248,7 @@ class Reports:
             except (errors.Unavailable, errors.Overloaded) as error:
                 log.warning("could not report run %s of %s, retrying: %s", run.run_id, run.job, error)
             except errors.TenureError as error:
-                if run._account.fall_back(request, error):
+                if run.account.fall_back(request, error):
                     continue
                 log.error("the report of run %s of %s was rejected: %s", run.run_id, run.job, error)
                 return
@@ -262,7 +260,7 @@ def _compute_needed(found: Sequence[BaseException]) -> job_pb2.Cost | None:
     rejections = [each for each in found if isinstance(each, errors.OverBudget)]
     if not rejections:
         return None
-    usd, tokens = (max(each._number(fact) for each in rejections) for fact in ("needed_usd_micros", "needed_tokens"))
+    usd, tokens = (max(errors.read_number(each, fact) for each in rejections) for fact in NEEDED_FACTS)
     return job_pb2.Cost(usd_micros=usd, tokens=tokens)
 
 

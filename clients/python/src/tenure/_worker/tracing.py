@@ -9,7 +9,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._worker.handler_errors import is_deferred
-from tenure.run import Retry, Run
+from tenure.run import Retry, Run, state_of
 from tenure.version import __version__
 
 __all__ = ["current_traceparent", "in_span"]
@@ -37,7 +37,7 @@ def _parent(trace: Any, run: Run, name: str, attributes: dict[str, Any]) -> Any:
     # A parent-based sampler would follow the sidecars, and never apply its own ratio. So if no caller has decided, ask
     # it as for a new trace. Ratio samplers decide by the trace id, so all attempts and all agents agree.
     sampler = getattr(trace.get_tracer_provider(), "sampler", None)
-    if sampler is not None and run._message.sidecar_started_trace:
+    if sampler is not None and state_of(run).message.sidecar_started_trace:
         result = sampler.should_sample(no_parent, trace_id, name, trace.SpanKind.CONSUMER, attributes)
         if not result.decision.is_sampled():
             flags &= ~trace.TraceFlags.SAMPLED

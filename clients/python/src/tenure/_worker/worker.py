@@ -30,6 +30,7 @@ from tenure import errors
 from tenure._compat.sidecars import Feature
 from tenure._connection.connection import Connection
 from tenure._connection.session import SERVE, Feed, Session
+from tenure._effects.state import RunState
 from tenure._runtime import host_process
 from tenure._runtime.loop import wait
 from tenure._runtime.scopes import wait_uninterrupted
@@ -40,7 +41,7 @@ from tenure._worker.leftovers import Leftovers
 from tenure._worker.reports import Reports
 from tenure._worker.slot_warning import Load, SlotWarning
 from tenure._worker.undefined_jobs import log_unknown
-from tenure.run import Permanent, Retry, Run
+from tenure.run import Permanent, Retry, Run, state_of
 from tenure.switches import Guard
 from tenure.v1 import job_pb2, session_pb2
 
@@ -74,7 +75,7 @@ Define = Callable[[], Awaitable[None]]
 
 @dataclass(eq=False)
 class _Running:
-    run: Run
+    run: RunState
     call: HandlerCall
     leftovers: Leftovers
     # Waits for the handler and reports its outcome.
@@ -474,7 +475,7 @@ class Worker(Feed):
         elif kind == "share_changed":
             running = self._runs.get(push.share_changed.run_id)
             if running is not None:
-                running.run._account.apply_share(push.share_changed.share)
+                running.run.account.apply_share(push.share_changed.share)
         elif kind == "run_lost":
             running = self._runs.get(push.run_lost.run_id)
             if running is not None:
@@ -485,7 +486,7 @@ class Worker(Feed):
 
         Return the time of the next check.
         """
-        mine = [each.run for each in self._runs.values() if each.run._session is session]
+        mine = [each.run for each in self._runs.values() if each.run.session is session]
         nearest = float("inf")
         if mine or self.guards:
             if self._switches.stops():
@@ -493,27 +494,27 @@ class Worker(Feed):
                     # Do not cancel a run that has just arrived for an unknown switch state. The cluster checked the
                     # switches before it assigned the run.
                     if now >= run.received_at + JUST_ASSIGNED_S:
-                        run._cancel("switch_state_unknown")
+                        run.cancel("switch_state_unknown")
                 self._check_guards()
             elif not self._switches.fail_open:
                 nearest = self._switches.stops_at()
         in_danger = now >= session.validity.cancel_at
         for run in mine:
             if in_danger:
-                run._cancel("session_in_danger")
-            elif now >= run._latest_deadline + DEADLINE_SLACK:
-                run._cancel("timeout")
+                run.cancel("session_in_danger")
+            elif now >= run.latest_deadline + DEADLINE_SLACK:
+                run.cancel("timeout")
             elif run.interrupt_cause is None:
-                nearest = min(nearest, run._latest_deadline + DEADLINE_SLACK)
+                nearest = min(nearest, run.latest_deadline + DEADLINE_SLACK)
         for running in self._runs.values():
             running.call.check_loop_closed()
-            if running.run._grace_over:
+            if running.run.grace_over:
                 self._log_stuck(running)
         return nearest
 
     def on_session_end(self, session: Session) -> None:
         for running in list(self._runs.values()):
-            if running.run._session is session:
+            if running.run.session is session:
                 self._lose(running, session.ended or "session_ended")
 
     def _check_guards(self) -> None:
@@ -536,7 +537,7 @@ class Worker(Feed):
     def _on_assigned(self, session: Session, message: job_pb2.Run) -> None:
         known = self._runs.get(message.run_id)
         if known is not None and message.share.version:
-            known.run._account.apply_share(message.share)
+            known.run.account.apply_share(message.share)
         if known is not None and message.interrupted:
             deadlines.interrupt(known.run, deadlines.interrupt_of(message))
         if known is not None or message.run_id in self._started:
@@ -549,12 +550,13 @@ class Worker(Feed):
         self._start_run(session, message)
 
     def _start_run(self, session: Session, message: job_pb2.Run) -> None:
-        run = Run(self._connection, session, message)
+        view = Run(self._connection, session, message)
+        run = state_of(view)
         deadlines.set_deadline(run)
         handler = self.handlers.of(message.job)
         if message.interrupted or handler is None or not self._taking:
             # The handler will not run. Report a cost of zero, or the run's whole budget allowance would count as spent.
-            run.spend(usd=0, tokens=0)
+            run.account.spend(0, 0)
         if message.interrupted:
             deadlines.interrupt(run, deadlines.interrupt_of(message))
             self._spawn(self._reports.report_not_started(run))
@@ -563,11 +565,11 @@ class Worker(Feed):
             text = f"not started: this agent {why}"
             self._spawn(self._reports.report_failure(run, text, disturbed=handler is not None, nothing_done=True))
         else:
-            log.info("run %s of %s begins: attempt %d, due %s", run.run_id, run.job, run.attempt, run.due.isoformat())
-            call = self.handlers.start(handler, run, self._caller)
+            log.info("run %s of %s begins: attempt %d, due %s", run.run_id, run.job, view.attempt, view.due.isoformat())
+            call = self.handlers.start(handler, view, self._caller)
             running = self._runs[run.run_id] = _Running(run, call, Leftovers(run, call))
             running.leftovers.wake(shutting_down=not self._slots)
-            run._stop = lambda: self._stop(running)
+            run.stop = lambda: self._stop(running)
             running.task = self._spawn(self._supervise(running))
             self.slot_warning.schedule_check()
             session.hooks.rearm()
@@ -587,7 +589,7 @@ class Worker(Feed):
             running.over.set()
             refused = _was_refused(run, call.outcome)
             if refused:
-                run.spend(usd=0, tokens=0)
+                run.account.spend(0, 0)
             elif _ran_out_of_time(run, call.outcome):
                 # The local deadline is slightly earlier than the cluster's. Wait for the interrupt, so that the attempt
                 # counts as a timeout and not as a failure. `tick` cancels the run if no interrupt arrives.
@@ -598,7 +600,7 @@ class Worker(Feed):
                 log.warning(
                     "run %s of %s %s; it had already been lost: %s", run.run_id, run.job, how, run.interrupt_cause
                 )
-                run._account.settle_lost()
+                run.account.settle_lost()
             elif refused:
                 await self._reports.report_not_started(run)
             else:
@@ -606,7 +608,7 @@ class Worker(Feed):
         finally:
             if not call.outcome.done():
                 call.cancel()
-            run._end()
+            run.end()
             del self._runs[run.run_id]
             self._adjust_keepalives(self._connection.session)
             if running.lost and self._slots:
@@ -623,17 +625,17 @@ class Worker(Feed):
         """Cancel a run that has already ended in the cluster. Its outcome will not be reported."""
         if not running.lost:
             running.lost = True
-            running.run._cancel(cause)
+            running.run.cancel(cause)
             if self._slots:
                 self._announce()
 
     def _cancel_all(self, cause: str) -> None:
         for running in list(self._runs.values()):
-            running.run._cancel(cause)
+            running.run.cancel(cause)
 
     @staticmethod
     def _log_stuck(running: _Running) -> None:
-        if running.active and running.run._started and not running.stuck_logged:
+        if running.active and running.run.started and not running.stuck_logged:
             running.stuck_logged = True
             log.error(
                 "the handler of run %s of %s has not stopped (%s); it keeps its slot",
@@ -641,12 +643,12 @@ class Worker(Feed):
             )  # fmt: skip
 
 
-def _was_refused(run: Run, outcome: asyncio.Future[Any]) -> bool:
+def _was_refused(run: RunState, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler was never called, because its run was cancelled or invalid by then."""
-    return not run._started and (outcome.cancelled() or isinstance(outcome.exception(), errors.TenureError))
+    return not run.started and (outcome.cancelled() or isinstance(outcome.exception(), errors.TenureError))
 
 
-def _ran_out_of_time(run: Run, outcome: asyncio.Future[Any]) -> bool:
+def _ran_out_of_time(run: RunState, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler failed after its deadline, without choosing an outcome itself."""
-    error = None if outcome.cancelled() else outcome.exception() or run._state.root.refusal
+    error = None if outcome.cancelled() else outcome.exception() or run.root.refusal
     return error is not None and not isinstance(error, (Retry, Permanent)) and not run.cancelled and not run.remaining()

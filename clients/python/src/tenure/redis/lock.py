@@ -20,14 +20,14 @@ from typing import Any, ClassVar, Generic, Self, TypeVar, cast
 from redis.exceptions import LockError, LockNotOwnedError, RedisError
 
 from tenure import errors
-from tenure._fencing import await_if_needed, run_without_loop, unwrap_lease
-from tenure.agent import Agent
+from tenure._fencing import await_if_needed, run_without_loop
+from tenure.agent import Agent, borrow_client
 from tenure.client import Client
 from tenure.durations import seconds
-from tenure.lease import Lease
+from tenure.lease import Lease, state_of
 from tenure.redis.change_over import LOCKS, ChangeOver, note
 from tenure.redis.clients import require_client, script, text
-from tenure.sync import SyncClient, SyncLease
+from tenure.sync import SyncClient, SyncLease, unwrap_lease
 
 __all__ = ["AsyncLock", "Lock"]
 
@@ -56,7 +56,7 @@ class _Hold:
     """One grant of the lease and, during a migration, the matching redis-py lock."""
 
     def __init__(self, lease: Lease | SyncLease) -> None:
-        self.lease = lease
+        self.lease, self.state = lease, state_of(unwrap_lease(lease))
         self.old: Any = None
         self.until = math.inf
 
@@ -66,13 +66,12 @@ class _Hold:
 
     def expire_at(self, until: float) -> None:
         """Have the I/O thread release the lease at ``until``, even if the holder hangs or never releases it."""
-        self.until, lease = until, unwrap_lease(self.lease)
-        io_thread = lease._connection.io_thread
-        io_thread.post(io_thread.deadlines.add, self, until, lease._start_release)
+        self.until, io_thread = until, self.state.connection.io_thread
+        io_thread.post(io_thread.deadlines.add, self, until, self.state.start_release)
 
     async def release(self) -> bool:
         """Release the Redis lock and the lease. Return whether both were still held."""
-        valid, io_thread = self.valid, unwrap_lease(self.lease)._connection.io_thread
+        valid, io_thread = self.valid, self.state.connection.io_thread
         io_thread.post(io_thread.deadlines.discard, self)
         try:
             if self.old is not None:
@@ -139,7 +138,7 @@ class _Lock(Generic[L]):
     async def _client(self) -> Any:
         if not isinstance(self._tenure, Agent):
             return self._tenure
-        return self._tenure._reach_sync() if self._threads else (await self._tenure._reach()).client
+        return await borrow_client(self._tenure, blocking=self._threads)
 
     async def _acquire(self, sleep: float, blocking: bool | None, wait: float | None, token: str | bytes) -> bool:
         wait = self.blocking_timeout if wait is None else wait
@@ -171,7 +170,7 @@ class _Lock(Generic[L]):
     async def _take_old(self, hold: _Hold, sleep: float, deadline: float) -> float | None:
         """Take the lock in Redis, and return when it was taken. Return None after a timeout or if the lease is lost."""
         assert self.redis is not None
-        ours, token = f"tenure:{unwrap_lease(hold.lease)._connection.options.tenant}:", hold.lease.token
+        ours, token = f"tenure:{hold.state.connection.options.tenant}:", hold.lease.token
         await note(self.redis, "used", self._pattern)
         hold.old = self.redis.lock(self.name, timeout=self.timeout, thread_local=False)
         hold.old.local.token = f"{ours}{token}".encode()

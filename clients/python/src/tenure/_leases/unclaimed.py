@@ -16,7 +16,8 @@ import asyncio
 
 from tenure._connection.connection import Connection
 from tenure._connection.session import Session
-from tenure.lease import Lease, LocalQueue
+from tenure._leases.local_queue import LocalQueue
+from tenure._leases.state import LeaseState
 
 __all__ = ["UnclaimedLeases"]
 
@@ -46,7 +47,7 @@ class UnclaimedLeases:
             entered = await self._queue.enter(name, SESSION_CHECK_S)
         del self._waiting[name, token]
         if entered:
-            lease = Lease(
+            lease = LeaseState(
                 self._connection, session, name, token, already_held=True, freed=lambda _: self._queue.leave(name)
             )
-            lease._start_release()
+            lease.start_release()

@@ -1,0 +1,82 @@
+"""The queue in which a client's own tasks wait for a lease, before they queue in the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+
+__all__ = ["LocalQueue"]
+
+
+class LocalQueue:
+    """A first-in, first-out queue of this client's tasks for each lease name. Any thread can use it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
+
+    async def enter(self, name: str, wait: float) -> bool:
+        """Wait for the caller's turn at ``name``. Return False if the turn does not come within ``wait`` seconds."""
+        with self._lock:
+            queue = self._waiting.get(name)
+            if queue is None:
+                self._waiting[name] = deque()
+                return True
+            if wait <= 0:
+                return False
+            turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            queue.append(turn)
+        try:
+            async with asyncio.timeout(None if wait == math.inf else wait):
+                await turn
+        except (TimeoutError, asyncio.CancelledError) as error:
+            with self._lock:
+                waited = turn in queue
+                if waited:
+                    queue.remove(turn)
+            if not waited:
+                # The turn arrived just as the caller gave up, so pass it on.
+                self.leave(name)
+            if isinstance(error, TimeoutError):
+                return False
+            raise
+        return True
+
+    def try_enter(self, name: str) -> bool:
+        with self._lock:
+            return name not in self._waiting and self._waiting.setdefault(name, deque()) is not None
+
+    def leave_once(self, name: str) -> Callable[[], None]:
+        """Return a function that ends the caller's turn at ``name``. Only its first call has an effect."""
+        lock, left = threading.Lock(), False
+
+        def leave() -> None:
+            # Hold the lock while leaving, so that a second caller returns only after the turn has ended.
+            nonlocal left
+            with lock:
+                if not left:
+                    left = True
+                    self.leave(name)
+
+        return leave
+
+    def leave(self, name: str) -> None:
+        while True:
+            with self._lock:
+                queue = self._waiting[name]
+                if not queue:
+                    del self._waiting[name]
+                    return
+                turn = queue.popleft()
+            with suppress(RuntimeError):  # the waiter's event loop is closed
+                turn.get_loop().call_soon_threadsafe(_grant_turn, turn)
+                return
+
+
+def _grant_turn(turn: asyncio.Future[None]) -> None:
+    if not turn.done():
+        turn.set_result(None)

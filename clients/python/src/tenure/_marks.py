@@ -1,0 +1,22 @@
+"""The marks that one part of the client leaves on an exception for another part."""
+
+from enum import Enum
+
+__all__ = ["Mark"]
+
+
+class Mark(Enum):
+    """A flag on an exception. The value names the attribute, which is pickled with the exception."""
+
+    # A rejected job option. Its message uses Python's terms, and is shown without the reason code.
+    ABOUT_OPTION = "_is_about_option"
+    # A metered HTTP client raised this error instead of sending a request.
+    STOPPED_A_REQUEST = "_stopped_a_request"
+    # An effect has relied on this `NotDone`. It does not vouch for the effects around that one.
+    USED = "_used"
+
+    def put_on(self, error: BaseException) -> None:
+        setattr(error, self.value, True)
+
+    def is_on(self, error: BaseException) -> bool:
+        return vars(error).get(self.value) is True
