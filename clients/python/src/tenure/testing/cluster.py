@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import TypeVar
 
 from tenure import clock, durations
+from tenure._client_state import ClientState
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
 from tenure._connection.connection import Connection
 from tenure._runtime import forks, loop
-from tenure.client import Client
 from tenure.durations import Seconds
 from tenure.testing._fake.checks import Rejected
 from tenure.testing.pretend import PretendSidecar, until
@@ -93,10 +93,10 @@ class Cluster:
             for session in (connection.session for connection in connections):
                 session.confirmed_at = clock.now() + seconds
                 session.validity.renewed(session.confirmed_at, session.validity.ttl_ms)
-                session._keep_alives.sent_at.clear()
+                session.forget_keepalives()
             clock.move(seconds)
             for connection in connections:
-                connection._rearm()
+                connection.session.hooks.rearm()
             self.sidecar.advance(round(seconds * 1000))
 
         try:
@@ -106,7 +106,7 @@ class Cluster:
 
 
 def _connections() -> dict[Client, Connection]:
-    return {client: client._connection for client in list(loop.current().open) if isinstance(client, Client)}
+    return {client: client.connection for client in list(loop.current().open) if isinstance(client, ClientState)}
 
 
 async def _wait_for_delivery() -> None:
@@ -156,7 +156,7 @@ def cluster() -> Iterator[Cluster]:
 
 async def _shut_down(sidecar: PretendSidecar, fake_addresses: tuple[addresses.Address, ...]) -> None:
     closing = [
-        client._begin_close() for client, each in _connections().items() if each.options.addresses == fake_addresses
+        client.begin_close() for client, each in _connections().items() if each.options.addresses == fake_addresses
     ]
     if closing:
         await asyncio.wait(closing)

@@ -17,7 +17,7 @@ from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 from tenure import errors
 from tenure._worker.handler_specs import specs_of
 from tenure._worker.handlers import check_handler, is_async, returns_awaitable
-from tenure.client import Client, connect
+from tenure.client import Client, connect, state_of
 from tenure.durations import Seconds, seconds
 from tenure.jobs import job_spec, wall_ms
 from tenure.run import Run, SyncRun, encode_value
@@ -172,7 +172,7 @@ class _Case:
         async with AsyncExitStack() as stack:
             cluster = present() or stack.enter_context(new_cluster())
             client = await stack.enter_async_context(connect(agent="test"))
-            sidecar, connection = cluster.sidecar, client._connection
+            sidecar, connection = cluster.sidecar, state_of(client).connection
             connection.replay_quiet_s = (ALONE_QUIET_S, connection.replay_quiet_s[1])
             client.job(self.job)(self._wrap_handler())
             sidecar.manual_sessions.add(client.session_id)
@@ -249,7 +249,7 @@ class _Case:
             sidecar.on_checkpoint[run.run_id] = functools.partial(self._after_checkpoint, sidecar)
             sidecar.on_step[run.run_id] = functools.partial(self._after_save, sidecar)
             sidecar.on_effect[run.run_id] = functools.partial(self._after_effect, sidecar)
-            await until(functools.partial(client._worker.has_ended, run.run_id))
+            await until(functools.partial(state_of(client).worker.has_ended, run.run_id))
             if run.run_id in sidecar.runs:  # the client has given up on its report
                 sidecar.lose(run, "holder_lost")
             if history.outcome.state != RETRYING or self._test_is_broken():

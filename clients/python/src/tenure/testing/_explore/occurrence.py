@@ -18,11 +18,11 @@ from typing import Any, cast
 
 from tenure import errors
 from tenure._effects.definitions import Caller
-from tenure._effects.state import current, enter
+from tenure._effects.state import RunState
 from tenure._runtime.spawned import SpawnTracker
 from tenure._worker.handlers import is_async
 from tenure._worker.reports import Reports
-from tenure.run import Run, SyncRun
+from tenure.run import Run, SyncRun, current, enter, make_asynchronous
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
@@ -141,12 +141,12 @@ class Occurrence:
         scenario, store, message = self._scenario, self._store, self._history.start_attempt(number)
         connection = MemoryConnection(store, scenario, message, self._quiet_s)
         run = Run(cast("Any", connection), connection.session, copy.deepcopy(message))
-        run._stop = lambda: self._in_loop(self._cancel_handler)
+        run.stop = lambda: self._in_loop(self._cancel_handler)
         scenario.stop, self._task = lambda fault: self._stop(run, fault), None
-        run._state.callers = _Callers(store, scenario)
+        run.callers = _Callers(store, scenario)
         wall_clock.ahead_s.set((number - 1) * wall_clock.BETWEEN_ATTEMPTS_S)
         SpawnTracker().enter()
-        enter(run if is_async(self._job.handler) else SyncRun.of(run))
+        enter(view if is_async(self._job.handler) else SyncRun.of(view))
         try:
             outcome: Any = self._run_handler(run)
             if run.interrupt_cause == TIMEOUT and not message.interrupted:
@@ -156,10 +156,10 @@ class Occurrence:
             with suppress(Crash):
                 connection.io_thread.run(lambda: Reports(cast("Any", connection)).report_outcome(run, outcome))
         finally:
-            run._end()
+            run.end()
         return connection.report
 
-    def _run_handler(self, run: Run) -> Future[Any]:
+    def _run_handler(self, run: RunState) -> Future[Any]:
         """Return the handler's result or error. Raise a failed assertion, which ends the exploration."""
         outcome: Future[Any] = Future()
         try:
@@ -179,19 +179,17 @@ class Occurrence:
                     raise
         return outcome
 
-    def _call_handler(self, run: Run) -> Any:
+    def _call_handler(self, run: RunState) -> Any:
         seen: Any = current.get()
         value = self._job.handler(seen)
         if not inspect.isawaitable(value):
             return value
-        # A plain function received a SyncRun but returned a coroutine. Turn the object into a Run, so that the
-        # coroutine can await its methods.
-        seen.__class__ = Run
+        make_asynchronous(seen)
         return self._run_in_loop(run, value)
 
-    def _run_in_loop(self, run: Run, work: Awaitable[Any]) -> Any:
+    def _run_in_loop(self, run: RunState, work: Awaitable[Any]) -> Any:
         self._task = asyncio.ensure_future(work, loop=self._loop)
-        deadline = self._loop.call_later(run.remaining(), run._cancel, TIMEOUT)
+        deadline = self._loop.call_later(run.remaining(), run.cancel, TIMEOUT)
         try:
             return self._loop.run_until_complete(self._task)
         finally:
@@ -209,14 +207,14 @@ class Occurrence:
         with self._scenario.tripwire.watch_thread():
             return work()
 
-    def _stop(self, run: Run, fault: Fault) -> None:
+    def _stop(self, run: RunState, fault: Fault) -> None:
         if fault == "kill":
             self._history.run.interrupted, self._history.run.interrupt_cause = True, KILLED
-            run._handle_interrupt(session_pb2.RunInterrupted(cause=KILLED, grace_ms=GRACE_MS))
+            run.handle_interrupt(session_pb2.RunInterrupted(cause=KILLED, grace_ms=GRACE_MS))
         elif fault == "shutdown":
-            run._cancel("stopped")
+            run.cancel("stopped")
         else:
-            run._cancel("lost")
+            run.cancel("lost")
             self._in_loop(self._loop.cancel_tasks)
 
     def _cancel_handler(self) -> None:
