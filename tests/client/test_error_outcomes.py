@@ -18,6 +18,7 @@ from typing import Any
 import grpc
 import pytest
 from tenure import errors
+from tenure._marks import Mark
 from tenure._providers.error_outcomes import ERRORS_MAX, outcome_of, outcome_of_response
 from tenure._stored_response import ErrorResponse, StoredResponse
 
@@ -91,7 +92,7 @@ def test_errors_and_their_chains(error: BaseException, expected: str | None) -> 
 
 def test_a_stopped_request_is_a_strict_rejection() -> None:
     stopped = errors.Definite("over budget")
-    stopped._stopped_a_request = True
+    Mark.STOPPED_A_REQUEST.put_on(stopped)
     for error in (stopped, linked(ValueError(), cause=stopped)):
         assert (outcome_of(error), outcome_of(error, strict=True)) == (None, "not_done")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tenure._leases.state import HELD
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -11,6 +10,7 @@ from typing import Any, cast
 
 import tenure
 from tenure import lease
+from tenure._leases.state import HELD
 
 from chaos.sim.actors.programs import Program
 from chaos.sim.checkers.jobs import PARTS, STALENESS_US, JobChecker, RunBelief

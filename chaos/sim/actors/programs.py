@@ -17,12 +17,11 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
-import tenure.client
 from tenure import clock
-from tenure._leases import leases
-from tenure._leases import state as lease_state
 from tenure._connection import addresses, connection, jitter
 from tenure._connection.session import Session
+from tenure._leases import leases
+from tenure._leases import state as lease_state
 from tenure._runtime import forks, stalls
 from tenure._runtime import loop as io_loop
 from tenure._runtime.mailbox import CallbackThread, Mailbox

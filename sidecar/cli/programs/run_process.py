@@ -275,10 +275,6 @@ class RunProcess:
             await asyncio.wait({over}, timeout=min(ABANDON_S, time_left() / 2))
             self.child.abandon()
 
-    async def wait_until_gone(self) -> None:
-        """Wait until all processes have exited, including those that survived SIGKILL."""
-        await self.child.wait_until_gone()
-
     def stop(self, within_s: float) -> None:
         """Send SIGTERM to the program, and SIGKILL to any processes left after ``within_s`` seconds."""
         self._kill_at = min(self._kill_at, time.monotonic() + within_s)

@@ -40,7 +40,6 @@ ACKNOWLEDGE_S, ACKNOWLEDGE_SHARE = 1.0, 0.25
 # Time between SIGTERM and SIGKILL when the worker itself stops a run. A run that the cluster has already ended is
 # killed immediately, because the next attempt may have started.
 OWN_GRACE_S = 5.0
-WITH_GRACE = ("stopped", "client_closed", "timeout", "session_in_danger", "switch_state_unknown")
 CHECKPOINT_S = 2.0
 # When a machine or service shuts down, the command may get SIGTERM slightly before the worker does. So if the command
 # ends with SIGTERM_STATUS, the worker waits up to STOPPING_TOO_S for its own signal before it reports a failure.
@@ -159,9 +158,8 @@ class CommandWorker:
                     ended, cancelled = await self._until_ended(run, process)
                 self._print_outcome(receipt, ended, process.costs.problem)
                 if cancelled and ended.still_running and run.interrupted_by_sidecar and not ended.succeeded:
-                    await (
-                        process.wait_until_gone()
-                    )  # Do not report the run as stopped while its processes are still running.
+                    # Do not report the run as stopped while its processes are still running.
+                    await process.child.wait_until_gone()
         except NotStarted as error:
             # The guard starts nothing this close to the deadline. Report the run like one whose handler was not called.
             if not run.valid or run.remaining() <= MARGIN_S:
@@ -190,14 +188,10 @@ class CommandWorker:
 
         If this task is cancelled, stop the command but keep waiting, because its exit status decides the outcome.
         """
-        cancelled: asyncio.CancelledError | None = None
+        from tenure._runtime.scopes import wait_uninterrupted
+
         ending = asyncio.ensure_future(process.wait(run.remaining))
-        while not ending.done():
-            try:
-                await asyncio.wait({ending})
-            except asyncio.CancelledError as error:
-                cancelled = error
-                process.stop(self._grace_s(run))
+        cancelled = await wait_uninterrupted(ending, lambda: process.stop(self._grace_s(run)))
         if cancelled and isinstance(ending.exception(), NotStarted):
             raise cancelled
         return ending.result(), cancelled
@@ -206,8 +200,10 @@ class CommandWorker:
     def _grace_s(run: tenure.Run) -> float:
         """Return the delay between SIGTERM and SIGKILL, leaving enough time to report the outcome."""
         import tenure
+        from tenure._connection import causes
+        from tenure._worker.reports import EXTERNAL_CAUSES
 
-        own_s = OWN_GRACE_S if run.interrupt_cause in WITH_GRACE else 0.0
+        own_s = OWN_GRACE_S if run.interrupt_cause in (*EXTERNAL_CAUSES, causes.TIMEOUT) else 0.0
         grace_s = run.remaining() if run.interrupted_by_sidecar else own_s
         left_s = max(0.0, min(grace_s, run.session_safe_until - tenure.now()))
         return left_s - min(ACKNOWLEDGE_S, left_s * ACKNOWLEDGE_SHARE)
@@ -218,16 +214,18 @@ class CommandWorker:
         There are two such cases. In the first, the worker stalled for so long that the guard killed the command. In the
         second, a system-wide shutdown sent SIGTERM to both the worker and the command.
         """
+        from tenure._connection import causes
+
         if ended.overdue and run.remaining() <= MARGIN_S and not run.cancelled:
             # The guard has enforced the run's timeout. Wait for the interrupt, so that it is reported as a timeout.
             await asyncio.Event().wait()
         if ended.overdue:
-            return "session_in_danger"
+            return causes.SESSION_IN_DANGER
         if ended.status == SIGTERM_STATUS:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(STOPPING_TOO_S):
                     await self._stopping.wait()
-        return "stopped" if ended.retryable and self._stopping.is_set() else ""
+        return causes.STOPPED if ended.retryable and self._stopping.is_set() else ""
 
     def _print_outcome(self, receipt: Receipt, ended: Outcome, cost_problem: str) -> None:
         # Log an error if processes are still running. --json suppresses notices, and this message must always appear.

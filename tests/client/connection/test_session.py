@@ -93,17 +93,14 @@ class FakeLease:
         self.name, self.token = name, token
         self.told: list[str] = []
 
-    def _interrupt(self) -> None:
+    def interrupt(self) -> None:
         self.told.append("interrupt")
 
-    def _lose(self, cause: str, current_token: int) -> None:
+    def lose(self, cause: str, current_token: int) -> None:
         self.told.append(f"lost {cause} {current_token}")
 
-    def _jeopardy(self) -> None:
-        self.told.append("jeopardy")
-
-    def _safe(self) -> None:
-        self.told.append("safe")
+    def notify(self, event: str) -> None:
+        self.told.append(event)
 
 
 def acknowledge(session: Session, number: int) -> None:

@@ -207,7 +207,9 @@ async def test_no_effect_starts_in_a_run_lost_during_begin(start, style, mail, m
     async def begin_and_freeze(*args, **options):
         begun = await begin(*args, **options)
         if len(runs) == 1:
-            runs[0].interrupt_cause = "stopped"  # as after a freeze, before anything has cancelled the handler
+            state_of(
+                runs[0]
+            ).interrupt_cause = "stopped"  # as after a freeze, before anything has cancelled the handler
         return begun
 
     async def handler(run):
@@ -246,7 +248,7 @@ async def test_a_call_that_caught_a_refusal_is_not_stored(start, style, mail, ki
     async def send_all():
         for to in ("ann", "bob"):
             if (to, len(runs)) == ("bob", 1):
-                runs[0].interrupt_cause = "stopped"
+                state_of(runs[0]).interrupt_cause = "stopped"
             with contextlib.suppress(Exception):
                 await send(to)
 

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar, cast
 
 from tenure import errors
+from tenure._connection import causes
 from tenure.lease import Lease, state_of
 from tenure.run import Run
 from tenure.sync import SyncLease, unwrap_lease
@@ -33,7 +34,7 @@ def raise_if_over(right: Right) -> None:
         right.raise_if_cancelled()
     elif not right.valid:
         right.raise_if_lost()
-        raise errors.LeaseLost(right.name, right.token, "released")
+        raise errors.LeaseLost(right.name, right.token, causes.RELEASED)
 
 
 def fence_name(right: Right) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 from tenure import errors
 from tenure._compat.forwarding import forward_old_names
 from tenure._compat.sidecars import metadata_not_changed
+from tenure._connection import causes
 from tenure._connection.session import ACQUIRE, CHECK, GET_LEASE, RELEASE, LeaseEvent
 from tenure._leases.local_queue import LocalQueue
 from tenure._leases.state import LeaseState
@@ -221,7 +222,7 @@ class LeaseContext(NeedsAsyncWith):
             self._block_tasks.discard(scope.task)
         if lost is None and not scope.stopped:
             return
-        lost = lost or errors.LeaseLost(lease.name, lease.token, "interrupted")
+        lost = lost or errors.LeaseLost(lease.name, lease.token, causes.INTERRUPTED)
         if error is None or cut:
             raise lost from error
         error.add_note(str(lost))

@@ -20,6 +20,7 @@ from typing import Any, Unpack
 from urllib.parse import quote
 
 from tenure import errors
+from tenure._connection import causes
 from tenure._fencing import effect_key
 from tenure.agent import Agent, LeaseOptions
 from tenure.client import Client
@@ -43,7 +44,7 @@ log = logging.getLogger("tenure")
 START_TIMEOUT, CANCEL_TIMEOUT = timedelta(seconds=30), timedelta(seconds=5)
 HEARTBEAT_MAX_S = 1.0
 # Interrupt causes that cancel the workflow. After any other cause, the next attempt can wait for the same workflow.
-UNWANTED = ("killed", "operator", "overlap", "job_deleted")
+UNWANTED = (causes.KILLED, causes.OPERATOR, causes.OVERLAP, causes.JOB_DELETED)
 # The memo field that records which backfill or manual retry started a workflow, as "<sequence>.<manual retries>".
 STARTED_BY = "tenure_started_by"
 

@@ -32,7 +32,7 @@ import grpc
 import grpc.aio
 
 from tenure import clock, errors
-from tenure._connection import addresses
+from tenure._connection import addresses, causes
 from tenure._connection.jitter import negative_jitter, positive_jitter
 from tenure._connection.quota_log import log_if_exhausted
 from tenure._connection.session import CLOSE, Feed, Hooks, Kind, Operation, Request, Response, Session, Timing
@@ -188,7 +188,7 @@ class Connection:
             with suppress(errors.TenureError):
                 await self.call(CLOSE, session_pb2.CloseSessionRequest, timeout=CLOSE_TIMEOUT, session=self.session)
         self._closed = True
-        self.session.end("client_closed")
+        self.session.end(causes.CLIENT_CLOSED)
         if self._timer is not None:
             self._timer.cancel()
         tasks = [task for task in self._background if task is not asyncio.current_task()]
@@ -222,7 +222,7 @@ class Connection:
         if not isinstance(task.exception(), errors.TenureError):
             if task is self._supervisor:
                 self._failed = True
-                self.session.end("client_failed")
+                self.session.end(causes.CLIENT_FAILED)
             context = {"message": "a tenure task failed", "exception": task.exception(), "task": task}
             task.get_loop().call_exception_handler(context)
 
@@ -456,7 +456,7 @@ class Connection:
             self._carried = None
             self.last_error = stream.error
             if isinstance(stream.error, errors.SessionLost):
-                session.end("session_ended")
+                session.end(causes.SESSION_ENDED)
             elif stream.error is not None and stream.error.reason == TAKEN_OVER:
                 if not self._replacing:  # An abandoned attach has taken the session, and its rule is unknown.
                     self._mark_disconnected(None, session)
@@ -600,7 +600,7 @@ class Connection:
         if not isinstance(error, errors.SessionLost):
             return
         if session.id:
-            session.end("session_ended")
+            session.end(causes.SESSION_ENDED)
         else:
             # An earlier, unanswered request opened a session that has since ended. Open a new session.
             self._opening_id = uuid.uuid4().hex

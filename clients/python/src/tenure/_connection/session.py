@@ -23,6 +23,7 @@ from typing import Any, Generic, Literal, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from tenure import errors
+from tenure._connection import causes
 from tenure._connection.quota_log import log_if_exhausted
 from tenure.clock import Clock, ClusterClock, Validity
 from tenure.v1 import budget_pb2, dedup_pb2, error_pb2, job_pb2, lease_pb2, session_pb2, switch_pb2
@@ -339,7 +340,7 @@ class Session:
             # its slot. If such a switch is active, report the missing leases as "killed".
             killed = any(_kills_leases(switch) for switch in attached.switches.switches)
             for key in [key for key in self.leases if key not in held]:
-                self.leases.pop(key).lose("killed" if killed else "lost", 0)
+                self.leases.pop(key).lose(causes.KILLED if killed else causes.LOST, 0)
         for lease in attached.held:
             if (lease.name, lease.token) not in self.leases:
                 self.hooks.granted(self, lease.name, lease.token)
@@ -418,12 +419,12 @@ class Session:
         if isinstance(error, errors.SessionLost) and operation.sent > 1:
             # This operation was sent before, and that try may have taken effect. The sidecar kept the try's outcome in
             # the session, which is now gone. Leave the operation pending, so that `end` chooses the right error for it.
-            self.end("session_ended")
+            self.end(causes.SESSION_ENDED)
             return
         del self._pending[operation.id]
         operation.settle(None, error)
         if isinstance(error, errors.SessionLost) and operation.kind is not CLOSE:
-            self.end("session_ended")
+            self.end(causes.SESSION_ENDED)
 
     def _may_repeat(self, operation: Operation[Any], delay: float) -> bool:
         if operation.abandoned:
@@ -446,7 +447,7 @@ class Session:
         elif kind == "lease_lost":
             self._on_lease_lost(push.lease_lost)
         elif kind == "session_lost":
-            self.end("session_ended")
+            self.end(causes.SESSION_ENDED)
         elif kind == "draining":
             self.hooks.draining(push.draining.stops_in_ms / 1000)
         else:
@@ -458,14 +459,14 @@ class Session:
         key = (lost.name, lost.token)
         lease = self.leases.pop(key, None)
         if lease is not None:
-            lease.lose(lost.cause or "lost", lost.current_token)
+            lease.lose(lost.cause or causes.LOST, lost.current_token)
             return
         # The notice that a lease is lost can arrive before the response that granted the lease. Remember the loss, so
         # that `hold` can apply it to the new handle.
-        self._losses[key] = (lost.cause or "lost", lost.current_token)
+        self._losses[key] = (lost.cause or causes.LOST, lost.current_token)
         while len(self._losses) > LOSSES_REMEMBERED_MAX:
             self._losses.popitem(last=False)
-        if lost.cause == "killed":
+        if lost.cause == causes.KILLED:
             self.hooks.unknown_killed(self, *key)
 
     # ---- leases ------------------------------------------------------------------------------------------------
@@ -503,7 +504,7 @@ class Session:
         if not self.id:
             return max(self.hooks.feed.tick(self, now) - now, 0.001)
         if now >= self.validity.safe_until:
-            self.end("expired")
+            self.end(causes.EXPIRED)
             return 3600.0
         nearest = self.validity.safe_until
         if now >= self.validity.cancel_at:
@@ -604,7 +605,7 @@ class Session:
         )
 
     def lost_error(self) -> errors.TenureError:
-        if self.ended == "client_closed":
+        if self.ended == causes.CLIENT_CLOSED:
             return errors.ClientClosed("the client has been closed", reason="CLIENT_CLOSED")
         return errors.SessionLost(f"session {self.id or '(new)'} has ended: {self.ended}", reason="SESSION_NOT_FOUND")
 

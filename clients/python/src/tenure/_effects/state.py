@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 
 from tenure import errors
 from tenure._compat.formats import KEY_SEPARATORS, old_key
+from tenure._connection import causes
 from tenure._connection.connection import Connection
 from tenure._connection.session import Kind, Session
 from tenure._effects.calls import Call, current_call
@@ -128,7 +129,7 @@ class RunState:
             # A handler's thread can find the run invalid before the I/O thread has set `interrupt_cause`. Work out a
             # fallback cause for the error message.
             unknown = self.session.clock() < self.deadline and self.connection.switches.stops()
-            noticed = "switch_state_unknown" if unknown else "its time is over"
+            noticed = causes.SWITCH_STATE_UNKNOWN if unknown else "its time is over"
             cause = self.interrupt_cause or self.session.ended or noticed
             raise errors.RunEnded(f"run {self.run_id} of {self.job} must end: {cause}", reason="RUN_INTERRUPTED")
 

@@ -23,6 +23,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from tenure import errors
+from tenure._connection import causes
 from tenure._connection.connection import Connection
 from tenure._connection.session import RELEASE, TRANSFER, LeaseEvent, Operation, Session
 from tenure._runtime.mailbox import Dispatcher, for_callback
@@ -41,7 +42,7 @@ RELEASE_RETRY_DELAY = 0.2
 # After a lease is lost for one of these causes, the cluster may keep the holder's slot reserved until the client
 # releases the lease. "killed" means that a kill switch ended the lease. "lost" means that the lease ended while the
 # client was disconnected, possibly because of a kill switch.
-SLOT_MAY_BE_RESERVED = ("killed", "lost")
+SLOT_MAY_BE_RESERVED = (causes.KILLED, causes.LOST)
 
 
 class LeaseState:
@@ -83,7 +84,7 @@ class LeaseState:
     def lost(self) -> errors.LeaseLost | None:
         if self._lost is None and self.phase == HELD and self.connection.owner.is_current and self._has_expired():
             # `safe_until` has passed, but the I/O thread has not handled the expiry yet.
-            return errors.LeaseLost(self.name, self.token, self.session.ended or "expired")
+            return errors.LeaseLost(self.name, self.token, self.session.ended or causes.EXPIRED)
         return self._lost
 
     def _has_expired(self) -> bool:
@@ -91,7 +92,7 @@ class LeaseState:
         if not self._expired and not self.session.valid:
             self._expired = True
             with suppress(errors.ClientClosed):  # the process is exiting
-                self.connection.io_thread.post(self.session.end, "expired")
+                self.connection.io_thread.post(self.session.end, causes.EXPIRED)
         return self._expired
 
     # ---- callbacks ---------------------------------------------------------------------------------------------

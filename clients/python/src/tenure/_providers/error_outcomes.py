@@ -235,7 +235,7 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
         if not connecting:
             outcome = _classify(error, handled, strict)
             # A budget or a limit can stop the retry of a request whose first try was processed.
-            rejected = outcome == NOT_DONE or _get(error, "_stopped_a_request")
+            rejected = outcome == NOT_DONE or Mark.STOPPED_A_REQUEST.is_on(error)
             if outcome == IN_DOUBT or (rejected and not retries_known and _may_hide_earlier_request(error, strict)):
                 return True
             if _states_not_done(error):  # The function's statement overrides the errors behind it.
@@ -272,7 +272,7 @@ def _classify(
     packages = {name.partition(".")[0] for name in classes}
     if functions & AFTER_RESPONSE_FUNCTIONS:
         return IN_DOUBT
-    if _failed_to_connect(error) or _states_not_done(error) or (strict and _get(error, "_stopped_a_request")):
+    if _failed_to_connect(error) or _states_not_done(error) or (strict and Mark.STOPPED_A_REQUEST.is_on(error)):
         return NOT_DONE
     if "grpc.RpcError" in classes:
         return _classify_grpc(error)

@@ -24,6 +24,7 @@ import logging
 import grpc.aio
 
 from tenure import errors
+from tenure._connection import causes
 from tenure._effects.state import RunState
 from tenure.v1 import job_pb2, job_pb2_grpc, session_pb2
 
@@ -46,7 +47,7 @@ def set_deadline(run: RunState) -> None:
 def interrupt(run: RunState, message: session_pb2.RunInterrupted) -> None:
     """Interrupt a run. Its grace period ends no later than it does in the cluster."""
     until = _to_local(run, message.deadline_ms, message.grace_ms)
-    if message.cause == "timeout":  # the grace period of a timeout cannot start before the run's deadline
+    if message.cause == causes.TIMEOUT:  # the grace period of a timeout cannot start before the run's deadline
         until = max(until, run.deadline + message.grace_ms / 1000)
     run.handle_interrupt(message, until)
 
@@ -129,7 +130,7 @@ async def _fetch_run(run: RunState) -> None:
     try:
         found = (await connection.unary(get_run, timeout=0)).run
     except errors.RunEnded:
-        run.cancel("lost")
+        run.cancel(causes.LOST)
         return
     if found.remaining_ms:  # Once the deadline has passed, the two fields no longer give the cluster time.
         session.cluster_clock.observe(sent_at, found.deadline_ms - found.remaining_ms if found.deadline_ms else 0)

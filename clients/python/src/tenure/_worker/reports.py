@@ -34,6 +34,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._compat.sidecars import Feature
+from tenure._connection import causes
 from tenure._connection.connection import Connection
 from tenure._connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
 from tenure._effects.arguments import shorten
@@ -63,7 +64,7 @@ OUTCOME_TEXTS = {
     "acknowledge_interrupt": "has stopped as requested",
 }
 # Cancellation causes that are not the handler's fault.
-EXTERNAL_CAUSES = ("stopped", "client_closed", "session_in_danger", "switch_state_unknown")
+EXTERNAL_CAUSES = (causes.STOPPED, causes.CLIENT_CLOSED, causes.SESSION_IN_DANGER, causes.SWITCH_STATE_UNKNOWN)
 ONLY_REPLAYED = (
     "an attempt at job %s only replayed stored steps, and was deferred again. If it polls with a step, it will get the "
     "same result forever: poll with a plain function"
@@ -154,7 +155,7 @@ class Reports:
 
     async def report_not_started(self, run: RunState) -> None:
         """Report a run that was interrupted, or became invalid, before its handler started."""
-        if run.interrupted_by_sidecar and run.interrupt_cause != "timeout":
+        if run.interrupted_by_sidecar and run.interrupt_cause != causes.TIMEOUT:
             await self._acknowledge(run, "not started")
         else:
             text = f"not started: {run.interrupt_cause or 'the run was no longer valid'}"

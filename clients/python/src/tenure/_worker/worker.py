@@ -28,6 +28,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._compat.sidecars import Feature
+from tenure._connection import causes
 from tenure._connection.connection import Connection
 from tenure._connection.session import SERVE, Feed, Session
 from tenure._effects.state import RunState
@@ -308,7 +309,7 @@ class Worker(Feed):
                 each.cancel()
         self._taking = False
         self._cancel_deadline = self._cancel_deadline or time.monotonic() + CANCEL_TIMEOUT_S
-        self._cancel_all("stopped")
+        self._cancel_all(causes.STOPPED)
         await self._wait_for_final_reports()
         self._stopping = None
         self._adjust_keepalives(self._connection.session)
@@ -361,7 +362,7 @@ class Worker(Feed):
         self._closing, self._taking = True, False
         self._cancel_deadline = self._cancel_deadline or time.monotonic() + 5 * CANCEL_TIMEOUT_S
         self.stop()
-        self._cancel_all("client_closed")
+        self._cancel_all(causes.CLIENT_CLOSED)
         for guard in list(self.guards):
             guard.cut(errors.ClientClosed("the client is being closed", reason="CLIENT_CLOSED"))
 
@@ -447,7 +448,7 @@ class Worker(Feed):
             if run_id not in listed:
                 # The cluster no longer lists this run, so cancel it. Runs of an older session are already marked as
                 # lost, and this call does not change them.
-                self._lose(running, "lost")
+                self._lose(running, causes.LOST)
         for message in attached.runs:
             self._on_assigned(session, message)
         if self._stopping is not None:
@@ -458,7 +459,7 @@ class Worker(Feed):
         if kind == "run_assigned" and not session.valid:
             # The session has already expired by the local clock, for example because this process was frozen. Do not
             # start the run, because another agent may have the job by now.
-            session.end("expired")
+            session.end(causes.EXPIRED)
         elif kind == "run_assigned":
             self._on_assigned(session, push.run_assigned.run)
         elif kind == "switches":
@@ -479,7 +480,7 @@ class Worker(Feed):
         elif kind == "run_lost":
             running = self._runs.get(push.run_lost.run_id)
             if running is not None:
-                self._lose(running, push.run_lost.cause or "lost")
+                self._lose(running, push.run_lost.cause or causes.LOST)
 
     def tick(self, session: Session, now: float) -> float:
         """Cancel runs that are out of time, whose session is about to expire, or whose switch state is unknown.
@@ -494,16 +495,16 @@ class Worker(Feed):
                     # Do not cancel a run that has just arrived for an unknown switch state. The cluster checked the
                     # switches before it assigned the run.
                     if now >= run.received_at + JUST_ASSIGNED_S:
-                        run.cancel("switch_state_unknown")
+                        run.cancel(causes.SWITCH_STATE_UNKNOWN)
                 self._check_guards()
             elif not self._switches.fail_open:
                 nearest = self._switches.stops_at()
         in_danger = now >= session.validity.cancel_at
         for run in mine:
             if in_danger:
-                run.cancel("session_in_danger")
+                run.cancel(causes.SESSION_IN_DANGER)
             elif now >= run.latest_deadline + DEADLINE_SLACK:
-                run.cancel("timeout")
+                run.cancel(causes.TIMEOUT)
             elif run.interrupt_cause is None:
                 nearest = min(nearest, run.latest_deadline + DEADLINE_SLACK)
         for running in self._runs.values():
@@ -515,7 +516,7 @@ class Worker(Feed):
     def on_session_end(self, session: Session) -> None:
         for running in list(self._runs.values()):
             if running.run.session is session:
-                self._lose(running, session.ended or "session_ended")
+                self._lose(running, session.ended or causes.SESSION_ENDED)
 
     def _check_guards(self) -> None:
         for guard in list(self.guards):
