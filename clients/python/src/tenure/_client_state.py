@@ -40,7 +40,7 @@ class ClientState:
         self.leases, self.worker, self.every_replica = Leases(connection), Worker(connection), EveryReplica(connection)
         connection.feed(self.worker)
         self.closed: asyncio.Task[None] | None = None  # exists once closing has started
-        connection.io_thread.open[self] = functools.partial(self.begin_close, threading.main_thread())
+        connection.io_thread.open[self] = functools.partial(self.close, threading.main_thread())
         connection.on_orphaned = self.begin_close
 
     def timeout(self, timeout: Seconds | None) -> float:
@@ -86,6 +86,10 @@ class ClientState:
             self.closed = asyncio.get_running_loop().create_task(self._close(closer))
             forks.keep_from_child(task=self.closed)
         return self.closed
+
+    async def close(self, closer: Owner | None = None) -> None:
+        """Start closing, and wait until that has finished. Runs on the I/O thread."""
+        await asyncio.shield(self.begin_close(closer))
 
     async def _close(self, closer: Owner | None) -> None:
         self.connection.limit_work(WORK_TIMEOUT_AFTER_WORK if self.worker.recently_cancelled else WORK_TIMEOUT)

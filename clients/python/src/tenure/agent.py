@@ -22,7 +22,6 @@ from types import TracebackType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
 from tenure import errors
-from tenure._client_state import ClientState
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
 from tenure._connection.connection import Connection, Options
@@ -531,15 +530,8 @@ def _before_fork() -> None:
         for loop, opened in list(agent._opened.items()):
             if opened.usable and opened.idle and not opened.connection.io_thread.is_current:
                 agent._opened.pop(loop)
-                _close_in_time(opened.state)
-
-
-def _close_in_time(client: ClientState) -> None:
-    async def close() -> None:
-        await asyncio.shield(client.begin_close())
-
-    with suppress(errors.TenureError, TimeoutError):
-        client.connection.io_thread.start(close).result(FORK_TIMEOUT_S)
+                with suppress(errors.TenureError, TimeoutError):
+                    opened.connection.io_thread.start(opened.state.close).result(FORK_TIMEOUT_S)
 
 
 def _after_fork_in_child() -> None:

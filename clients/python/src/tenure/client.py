@@ -17,13 +17,14 @@ import grpc.aio
 
 from tenure import durations
 from tenure._client_state import ClientState
+from tenure._codec import codec
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
 from tenure._connection.connection import CALL_MAX, Connection, Options
 from tenure._connection.session import CHECK, GET_LEASE, GET_RECORD, Kind, Timing
 from tenure._connection.unary import iterate_pages
 from tenure._effects.attempts import current_owner
-from tenure._effects.doubts import EffectInDoubt, list_doubts, settle
+from tenure._effects.doubts import EffectInDoubt, list_doubts
 from tenure._effects.idempotency import Idempotency, decorate
 from tenure._effects.records import begin_record
 from tenure._jobs.calls import JobCalls, resolve_actor
@@ -43,7 +44,7 @@ from tenure.dedup import (
 from tenure.durations import Seconds
 from tenure.lease import Callback, Lease, LeaseContext
 from tenure.limits import Limit, limit_of
-from tenure.v1 import dedup_pb2, lease_pb2, lease_pb2_grpc, session_pb2
+from tenure.v1 import dedup_pb2, dedup_pb2_grpc, lease_pb2, lease_pb2_grpc, session_pb2
 from tenure.values import EventKind, LeaseInfo, RecordInfo, TokenCheck, lease_info, record_info, token_check
 from tenure.watching import Watch, observe
 
@@ -205,7 +206,7 @@ class Connecting(NeedsAsyncWith):
             try:
                 await client._connection.open(self._options.connect_timeout)
             except BaseException:
-                await asyncio.shield(client._state.begin_close())
+                await client._state.close()
                 raise
         return client
 
@@ -492,16 +493,24 @@ class Client(JobCalls):
         If the effect happened, later calls of the effect return ``result``. If it did not, the next call runs the
         effect again. An occurrence that is held for review continues once none of its effects is in doubt.
         """
-        await settle(
-            self._connection,
-            self.tenant,
-            effect,
-            happened=happened,
-            result=result,
-            reason=reason,
+        # Reject values such as None, so that an unknown outcome is not recorded as "did not happen".
+        if not isinstance(happened, bool):
+            raise errors.InvalidArgument(
+                f"happened must be True or False, not {happened!r}", facts={"field": "happened"}
+            )
+        if result is not None and not happened:
+            raise errors.InvalidArgument("an effect that did not happen has no result", facts={"field": "result"})
+        request = dedup_pb2.ResolveRecordRequest(
+            tenant=self.tenant,
+            key=effect.key,
+            attempt=effect.attempt,
+            resolution=dedup_pb2.RESOLUTION_COMPLETED if happened else dedup_pb2.RESOLUTION_RETRY,
+            result=b"" if result is None else codec.encode(result),
             actor=resolve_actor(actor),
-            timeout=self._state.timeout(timeout),
+            reason=reason,
+            request_id=uuid.uuid4().hex,
         )
+        await self._ask(dedup_pb2_grpc.DedupServiceStub, request, timeout, read_only=False)
 
     def idempotent(
         self,

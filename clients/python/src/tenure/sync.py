@@ -7,7 +7,6 @@ fencing token along. If the lease was lost, LeaseLost is raised when the ``with`
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
 import logging
@@ -198,10 +197,7 @@ class SyncClient:
         if thread in list(self._block_threads.values()):
             raise RuntimeError("close() was called inside a lease block of this client: exit the block first")
         self._closing = True
-        self._io_thread.run(lambda: self._close_for_thread(thread))
-
-    async def _close_for_thread(self, thread: threading.Thread) -> None:
-        await asyncio.shield(self._state.begin_close(thread))
+        self._io_thread.run(lambda: self._state.close(thread))
 
     def __enter__(self) -> SyncClient:
         return self

@@ -42,6 +42,14 @@ class _Backoff:
         await asyncio.sleep(max(delay, error.retry_delay))
 
 
+def _require_resumable(failure: grpc.aio.AioRpcError) -> errors.TenureError:
+    """Return the error that ended a stream, or raise it if a new stream would not help."""
+    error = errors.from_rpc_error(failure, failure.trailing_metadata(), read_only=True)
+    if not isinstance(error, RESUMABLE):
+        raise error from None
+    return error
+
+
 class Watch(AsyncIterator[Event]):
     """An iterator over events in revision order, each exactly once. Stop it with `aclose`, or cancel its reader."""
 
@@ -77,10 +85,7 @@ class Watch(AsyncIterator[Event]):
                 await self._more()
             except grpc.aio.AioRpcError as failure:
                 self._drop()
-                error = errors.from_rpc_error(failure, failure.trailing_metadata(), read_only=True)
-                if not isinstance(error, RESUMABLE):
-                    raise error from None
-                await self._backoff.after(error)
+                await self._backoff.after(_require_resumable(failure))
             except asyncio.CancelledError:
                 self._drop()
                 if is_task_cancelled():
@@ -144,9 +149,7 @@ async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterat
                 backoff.failures = 0
                 yield lease_info(response.lease, response.revision)
         except grpc.aio.AioRpcError as failure:
-            error = errors.from_rpc_error(failure, failure.trailing_metadata(), read_only=True)
-            if not isinstance(error, RESUMABLE):
-                raise error from None
+            error = _require_resumable(failure)
         except asyncio.CancelledError:
             if is_task_cancelled():
                 raise

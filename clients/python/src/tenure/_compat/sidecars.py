@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Protocol
 
 import grpc.aio
 from google.protobuf.message import Message
 
 from tenure import errors
-from tenure.v1 import job_pb2, job_pb2_grpc
+from tenure.v1 import job_pb2, job_pb2_grpc, session_pb2
 
 __all__ = ["Feature", "drop_new_fields", "effects_not_enabled", "metadata_not_changed", "retry_if_supported"]
 
 # The fields of reports that sidecars before 0.3.0 reject. A report is resent without one group at a time.
 NEW_FIELDS = ({"in_doubt"}, {"nothing_done", "delay_source"})
-
-
-class HasLevel(Protocol):
-    @property
-    def feature_level(self) -> int: ...
 
 
 class Feature(IntEnum):
@@ -30,7 +24,7 @@ class Feature(IntEnum):
     STEPS = EFFECT_NAMES = 3
     PATHS = 4
 
-    def is_in(self, message: HasLevel) -> bool:
+    def is_in(self, message: job_pb2.Run | session_pb2.SwitchesChanged) -> bool:
         """Return whether the cluster had this feature when it sent ``message``."""
         return message.feature_level >= self
 

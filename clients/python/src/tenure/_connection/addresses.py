@@ -151,10 +151,9 @@ def open_channel(address: Address, credentials: grpc.ChannelCredentials | None) 
     target = address.target if address.path is None else f"unix:{quote(address.path)}"
     if address.path is not None:
         options += SOCKET_OPTIONS
+        credentials = None
     elif found_at:
         options.append(("grpc.default_authority", address.target))
-    if address.path is not None:
-        credentials = None
     if token := os.environ.get(TOKEN_VARIABLE, ""):
         # gRPC refuses to send an access token over an insecure channel. Without TLS, use its credentials for local
         # connections.
@@ -292,11 +291,8 @@ def advice(address: Address, error: OSError) -> str:
             return f"{address}: nothing listens there; is the sidecar running, with TENURE_GRPC_LISTEN set?"
         return f"{address}: {error.strerror or error}"
     if error.errno == errno.ENOENT:
-        hint = (
-            ""
-            if Path(path).parent.is_dir()
-            else f" (there is no directory {Path(path).parent}: is the volume mounted?)"
-        )
+        directory = Path(path).parent
+        hint = "" if directory.is_dir() else f" (there is no directory {directory}: is the volume mounted?)"
         return (
             f"{address}: there is no such socket{hint}; start the sidecar (tenure serve), or set its address "
             f"with {ADDRESS_VARIABLE} or connect(address)"

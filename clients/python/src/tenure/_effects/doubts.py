@@ -1,19 +1,16 @@
-"""Lists effects that may or may not have happened, and records their real outcome. See `Client.effects_in_doubt`."""
+"""Lists the effects that may or may not have happened. See `Client.effects_in_doubt`."""
 
 from __future__ import annotations
 
-import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 
-from tenure import errors
-from tenure._codec import codec
 from tenure._connection.connection import Connection
-from tenure._connection.unary import call_unary, iterate_pages
+from tenure._connection.unary import iterate_pages
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc
 
-__all__ = ["EffectInDoubt", "list_doubts", "list_records", "settle"]
+__all__ = ["EffectInDoubt", "list_doubts", "list_records"]
 
 PAGE_SIZE = 1_000
 
@@ -60,32 +57,3 @@ def _effect(record: dedup_pb2.Record) -> EffectInDoubt:
     due = datetime.fromtimestamp(record.due_wall_ms / 1000, UTC) if record.job else None
     described = (record.name, record.detail, record.error, record.placement.stands_for)
     return EffectInDoubt(record.key, record.attempt, record.job, due, *described)
-
-
-async def settle(
-    connection: Connection,
-    tenant: str,
-    effect: EffectInDoubt,
-    *,
-    happened: bool,
-    result: object,
-    reason: str,
-    actor: str,
-    timeout: float,
-) -> None:
-    # Reject values such as None, so that an unknown outcome is not recorded as "did not happen".
-    if not isinstance(happened, bool):
-        raise errors.InvalidArgument(f"happened must be True or False, not {happened!r}", facts={"field": "happened"})
-    if result is not None and not happened:
-        raise errors.InvalidArgument("an effect that did not happen has no result", facts={"field": "result"})
-    request = dedup_pb2.ResolveRecordRequest(
-        tenant=tenant,
-        key=effect.key,
-        attempt=effect.attempt,
-        resolution=dedup_pb2.RESOLUTION_COMPLETED if happened else dedup_pb2.RESOLUTION_RETRY,
-        result=b"" if result is None else codec.encode(result),
-        actor=actor,
-        reason=reason,
-        request_id=uuid.uuid4().hex,
-    )
-    await call_unary(connection, dedup_pb2_grpc.DedupServiceStub, request, timeout, read_only=False)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import base64
-import json
 import struct
 from collections.abc import Iterator
 from typing import Any
+
+from tenure._metering.requests import as_object, parse_json
 
 __all__ = ["EventStream"]
 
@@ -43,10 +44,9 @@ class EventStream:
 
 
 def _parse(payload: bytearray) -> dict[str, Any]:
+    event = as_object(parse_json(payload))
     try:
-        event = json.loads(payload)
-        if isinstance(event, dict) and isinstance(event.get("bytes"), str):  # InvokeModel wraps the model's own event
-            event = json.loads(base64.b64decode(event["bytes"]))
-    except (ValueError, RecursionError):
+        # InvokeModel wraps the model's own event.
+        return as_object(parse_json(base64.b64decode(inner))) if isinstance(inner := event.get("bytes"), str) else event
+    except ValueError:
         return {}
-    return event if isinstance(event, dict) else {}

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
-__all__ = ["Assumptions", "ModelRequest", "kind_of", "read_request"]
+__all__ = ["Assumptions", "ModelRequest", "as_object", "kind_of", "parse_json", "read_request"]
 
 # Model tokens that a provider adds: its chat template, and its instructions for calling tools.
 TEMPLATE_TOKENS, TOOLS_TOKENS = 100, 1_000
@@ -85,7 +85,7 @@ def kind_of(method: str, path: str) -> Kind:
 
 def read_request(path: str, content: bytes, assumed: Assumptions, size_of: Callable[[str], int | None]) -> ModelRequest:
     """Bound a model request. ``size_of`` returns the model tokens that an ID stands for, if they are known."""
-    path, body = path.rstrip("/"), _parse(content)
+    path, body = path.rstrip("/"), as_object(parse_json(content))
     in_path = MODEL_IN_PATH.search(path)
     model = body.get("model")
     if not isinstance(model, str):
@@ -124,12 +124,16 @@ def read_request(path: str, content: bytes, assumed: Assumptions, size_of: Calla
     return ModelRequest(model, most, output, typical + generated * stated, choices, _ask_for_usage(path, body))
 
 
-def _parse(content: bytes) -> dict[str, Any]:
+def parse_json(content: bytes | bytearray) -> Any:
+    """Return the value of a JSON document, or None if it is malformed."""
     try:
-        body = json.loads(content)
+        return json.loads(content)
     except (ValueError, RecursionError):
-        return {}
-    return body if isinstance(body, dict) else {}
+        return None
+
+
+def as_object(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
 
 
 def _object(holder: dict[str, Any], *names: str) -> dict[str, Any]:

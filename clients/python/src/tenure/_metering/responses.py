@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tenure._metering.event_stream import EventStream
+from tenure._metering.requests import as_object
 
 __all__ = ["ResponseReader", "stored_sizes"]
 
@@ -211,7 +212,7 @@ class ResponseReader:
         elif kind == "message_delta" and isinstance(event.get("usage"), dict):
             answer = self.answer or {}
             counts = {name: value for name, value in event["usage"].items() if value is not None}
-            usage = {**_object(answer.get("usage")), **counts}
+            usage = {**as_object(answer.get("usage")), **counts}
             self.complete = self._take({**answer, "usage": usage}) and "input_tokens" in usage
         elif kind == "message_stop":
             self.final = self.complete
@@ -242,14 +243,10 @@ class ResponseReader:
 
 def stored_sizes(answer: dict[str, Any], tokens: int) -> Iterator[tuple[str, int]]:
     """Yield the IDs of a response and of its output items, each with the most model tokens that it stands for."""
-    output, items = _object(answer.get("usage")).get("output_tokens"), answer.get("output")
+    output, items = as_object(answer.get("usage")).get("output_tokens"), answer.get("output")
     sizes = [(answer, tokens)]
     if isinstance(items, list):
-        sizes += [(_object(item), output if isinstance(output, int) and output > 0 else tokens) for item in items]
+        sizes += [(as_object(item), output if isinstance(output, int) and output > 0 else tokens) for item in items]
     for holder, size in sizes:
         if isinstance(name := holder.get("id"), str) and len(name) <= ID_LENGTH_MAX:
             yield name, size
-
-
-def _object(value: object) -> dict[str, Any]:
-    return value if isinstance(value, dict) else {}

@@ -7,7 +7,6 @@ adds the library's base class to the classes here.
 from __future__ import annotations
 
 import functools
-import json
 import re
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -16,9 +15,9 @@ from typing import Any, Self
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, run_blocking
 from tenure._metering.meter import Call, Meter
 from tenure._metering.rejections import carried
-from tenure._metering.requests import kind_of
+from tenure._metering.requests import kind_of, parse_json
 from tenure._metering.responses import ResponseReader
-from tenure._providers.error_outcomes import outcome_of, outcome_of_status
+from tenure._providers.error_outcomes import NOT_DONE, Outcome, outcome_of, outcome_of_status
 from tenure._providers.errors import LEFT_LIMIT
 
 __all__ = ["AsyncTransport", "Transport", "bind"]
@@ -70,10 +69,7 @@ class Exchange:
 
     def fail(self, call: Call, error: BaseException) -> None:
         """End the call after the transport has raised ``error``."""
-        if outcome_of(error, handled=self._handled) == "not_done":
-            call.free()
-        else:
-            call.finish()
+        _end(call, outcome_of(error, handled=self._handled))
 
     def receive(self, call: Call, response: Any) -> bool:
         """Read the response's status and headers. Return whether it is an error whose body must be examined."""
@@ -81,10 +77,7 @@ class Exchange:
         if response.is_success:
             self._reader = ResponseReader(choices=call.request.choices, hide_usage=self._asked_for_usage)
             return False
-        if outcome_of_status(status) == "not_done":
-            call.free()
-        else:
-            call.finish()
+        _end(call, outcome_of_status(status))
         return (self._asked_for_usage and status in (400, 422)) or (self._meter.limit is not None and status >= 429)
 
     def must_resend(self, status: int, body: bytes) -> bool:
@@ -126,16 +119,18 @@ class Exchange:
             self._call.abandon(self._reader.answer, complete=self._reader.complete)
 
 
+def _end(call: Call, outcome: Outcome | None) -> None:
+    """End a call that has no usage. Only a clear rejection frees its reservation."""
+    (call.free if outcome == NOT_DONE else call.finish)()
+
+
 def _is_from_anthropic(request: Any) -> bool:
     # The SDK's clients for Bedrock and Vertex send no version header.
     return "anthropic-version" in request.headers or "Anthropic" in request.headers.get("user-agent", "")
 
 
 def _parse_error(body: bytes) -> dict[str, Any] | None:
-    try:
-        value = json.loads(body)
-    except (ValueError, RecursionError):
-        return None
+    value = parse_json(body)
     value = value[0] if isinstance(value, list) and value else value  # Gemini wraps the error of a stream in a list
     return value if isinstance(value, dict) else None
 

@@ -152,7 +152,7 @@ class IOThread:
         # Threads for synchronous callbacks and for log output.
         self.callbacks, self.writer = CallbackThread("tenure-callbacks"), CallbackThread("tenure-log")
         # Maps each open client to the function that closes it at process exit.
-        self.open: dict[object, Callable[[], asyncio.Future[None]]] = {}
+        self.open: dict[object, Work[None]] = {}
         self._pinging = False
         self._thread = threading.Thread(target=self._run, name="tenure-client", daemon=True)
         self._thread.start()
@@ -321,7 +321,7 @@ class IOThread:
         """Close all open clients and stop the I/O thread. Called at process exit."""
         if not self.owner.is_current or not self._thread.is_alive():
             return
-        closing = [self.start(functools.partial(_await_future, close)) for close in list(self.open.values())]
+        closing = [self.start(close) for close in list(self.open.values())]
         concurrent.futures.wait(closing, EXIT_TIMEOUT_S)
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
@@ -363,10 +363,6 @@ def wait(outcome: concurrent.futures.Future[T]) -> T:
             return outcome.result()
 
 
-async def _await_future(begin: Callable[[], asyncio.Future[T]]) -> T:
-    return await begin()
-
-
 class _LogOffloader(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         io_thread = _current
@@ -399,7 +395,6 @@ def current() -> IOThread:
 
 class _Connection(Protocol):
     io_thread: IOThread
-    owner: forks.Owner
 
 
 class _HasConnection(Protocol):
@@ -419,11 +414,7 @@ def on_io_thread(
 
     @functools.wraps(method)
     async def wrapper(self: R, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        connection = self._connection
-        if connection.io_thread.is_current:
-            return await method(self, *args, **kwargs)
-        connection.owner.check()
-        return await connection.io_thread.run_async(functools.partial(method, self, *args, **kwargs))
+        return await self._connection.io_thread.run_async(functools.partial(method, self, *args, **kwargs))
 
     return wrapper
 

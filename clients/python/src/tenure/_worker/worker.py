@@ -212,7 +212,15 @@ class Worker(Feed):
         ended.result()
 
     def _begin_serving(self, slots: int, finish_timeout: float, caller: CallerContext) -> None:
-        self._check(slots, finish_timeout)
+        self._connection.check_usable()
+        if not 1 <= slots <= SLOTS_MAX:
+            raise ValueError(f"slots must be 1 to {SLOTS_MAX}, not {slots}")
+        if not finish_timeout >= 0:
+            raise ValueError(f"finish_timeout must be 0 or more seconds, not {finish_timeout}")
+        if not self.handlers.names:
+            raise ValueError("no handler: decorate a function with client.job(...) first")
+        if self._serving:
+            raise RuntimeError("work() is already running on this client")
         self._serving, self._caller, self._stop_requests, self._stop_pending = True, caller, 0, False
         self._signal, self._finish_timeout = None, finish_timeout
         self._cancel_now.clear()
@@ -228,10 +236,8 @@ class Worker(Feed):
         """
         self._stop_requests += 1
         if number is not None and self._signal is None:
-            self._signal, self._exit_deadline = (
-                number,
-                time.monotonic() + self._finish_timeout + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S,
-            )
+            self._exit_deadline = time.monotonic() + self._finish_timeout + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S
+            self._signal = number
         self._connection.io_thread.post(self.stop if self._stop_requests == 1 else self._stop_now)
 
     async def work(self, slots: int, finish_timeout: float) -> None:
@@ -277,17 +283,6 @@ class Worker(Feed):
         log.error("shutdown after signal %d timed out because %s; exiting now", self._signal, what)
         self._connection.io_thread.writer.flush(FLUSH_TIMEOUT_S)
         host_process.exit_now(self._signal)
-
-    def _check(self, slots: int, finish_timeout: float) -> None:
-        self._connection.check_usable()
-        if not 1 <= slots <= SLOTS_MAX:
-            raise ValueError(f"slots must be 1 to {SLOTS_MAX}, not {slots}")
-        if not finish_timeout >= 0:
-            raise ValueError(f"finish_timeout must be 0 or more seconds, not {finish_timeout}")
-        if not self.handlers.names:
-            raise ValueError("no handler: decorate a function with client.job(...) first")
-        if self._serving:
-            raise RuntimeError("work() is already running on this client")
 
     def stop(self) -> None:
         self._stop_pending = True
@@ -467,20 +462,14 @@ class Worker(Feed):
             self._follows_paths = Feature.PATHS.is_in(push.switches)
             if self._slots:
                 self._announce()
-        elif kind == "run_interrupted":
-            running = self._runs.get(push.run_interrupted.run_id)
-            if running is not None:
-                deadlines.interrupt(running.run, push.run_interrupted)
-                running.leftovers.wake()
-                session.hooks.rearm()  # schedule a check for the end of the grace period
-        elif kind == "share_changed":
-            running = self._runs.get(push.share_changed.run_id)
-            if running is not None:
-                running.run.account.apply_share(push.share_changed.share)
-        elif kind == "run_lost":
-            running = self._runs.get(push.run_lost.run_id)
-            if running is not None:
-                self._lose(running, push.run_lost.cause or causes.LOST)
+        elif kind == "run_interrupted" and (running := self._runs.get(push.run_interrupted.run_id)):
+            deadlines.interrupt(running.run, push.run_interrupted)
+            running.leftovers.wake()
+            session.hooks.rearm()  # schedule a check for the end of the grace period
+        elif kind == "share_changed" and (running := self._runs.get(push.share_changed.run_id)):
+            running.run.account.apply_share(push.share_changed.share)
+        elif kind == "run_lost" and (running := self._runs.get(push.run_lost.run_id)):
+            self._lose(running, push.run_lost.cause or causes.LOST)
 
     def tick(self, session: Session, now: float) -> float:
         """Cancel runs that are out of time, whose session is about to expire, or whose switch state is unknown.

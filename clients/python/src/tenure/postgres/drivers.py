@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import count
@@ -90,21 +91,16 @@ class Database:
             return cast("list[Any]", await await_if_needed(cursor.fetchall()))
         if self._driver == "asyncpg":
             numbers = count(1)
-            numbered = "".join(f"${next(numbers)}" if part == "%s" else part for part in _parts(statement))
+            numbered = re.sub("%s", lambda _: f"${next(numbers)}", statement)
             return cast("list[Any]", await self._connection.fetch(numbered, *values))
         from sqlalchemy import text
 
         names = (f":v{number}" for number in count())
-        named = "".join(next(names) if part == "%s" else part for part in _parts(statement))
+        named = re.sub("%s", lambda _: next(names), statement)
         result = await await_if_needed(
             self._connection.execute(text(named), {f"v{i}": value for i, value in enumerate(values)})
         )
         return list(result.all())
-
-
-def _parts(statement: str) -> list[str]:
-    head, *rest = statement.split("%s")
-    return [head, *(part for each in rest for part in ("%s", each))]
 
 
 def sqlstate_of(error: BaseException | None) -> str:
