@@ -101,7 +101,7 @@ async def lock(
                 connect_timeout=CONNECT_S, cancel_margin_ms=int(min(grace + KILL_MARGIN_S, ttl / 2) * 1_000),
             )  # fmt: skip
         async with client:
-            under = UnderLease(target, signals, [program, *command[1:]], stop_wait, keep_background=keep_background)
+            under = LeasedCommand(target, signals, [program, *command[1:]], stop_wait, keep_background=keep_background)
             context = client.lease(name, wait=wait, capacity=capacity, priority=priority)
             status = await run_under_lease(context, under, wait)
     sys.exit(status)
@@ -117,7 +117,7 @@ def find(program: str) -> str:
     raise CliError(f"{program}: no such command", reason="NOT_FOUND", status=NOT_FOUND)
 
 
-async def run_under_lease(context: LeaseContext, under: UnderLease, wait: float) -> int:
+async def run_under_lease(context: LeaseContext, under: LeasedCommand, wait: float) -> int:
     from tenure import errors
 
     try:
@@ -143,7 +143,7 @@ def not_acquired(error: tenure.LeaseHeld, wait: float) -> NoReturn:
     raise CliError(f"not acquired{within}: {error.message}", reason=error.reason, status=NOT_ACQUIRED) from error
 
 
-class UnderLease:
+class LeasedCommand:
     """Runs the command while the lease is held."""
 
     def __init__(
@@ -182,7 +182,7 @@ class UnderLease:
                 child.stop(lease.remaining() - KILL_MARGIN_S)
                 await child.wait_descendants()
                 if child.stuck:
-                    log.error("may still be at work without the lease: %s", "; ".join(child.stuck))
+                    log.error("these processes may still be running without the lease: %s", "; ".join(child.stuck))
                 raise
             return status
 

@@ -52,7 +52,7 @@ REPORT_S, ABANDON_S, LEFTOVERS_POLL_S = 1.0, 0.25, 0.02
 
 
 @dataclass(frozen=True, kw_only=True)
-class Receipt:
+class RunDetails:
     """The details of a run that the program receives. ``deadline_wall_ms`` uses this machine's wall clock."""
 
     tenant: str
@@ -190,7 +190,7 @@ class RunProcess:
         self,
         program: str,
         arguments: list[str],
-        receipt: Receipt,
+        details: RunDetails,
         safe_until: Callable[[], float],
         onward: Outlet,
         *,
@@ -201,7 +201,7 @@ class RunProcess:
         ``safe_until`` returns the time until which this worker is sure to own the run, on the clock of ``tenure.now``.
         The program's standard error is forwarded to ``onward``.
         """
-        self._command, self._receipt, self._safe_until = [program, *arguments], receipt, safe_until
+        self._command, self._details, self._safe_until = [program, *arguments], details, safe_until
         self._onward, self._keep = onward, keep_background
         self._kill_at = math.inf
         self.is_running = True  # until the program itself has exited. Its descendants may run for longer.
@@ -215,14 +215,14 @@ class RunProcess:
             self._later = Path(self._directory.name) / "not_now"
             self._nothing_done = Path(self._directory.name) / "nothing_done"
             self.costs = CostFile(Path(self._directory.name) / "cost")
-            if self._receipt.checkpoint:
-                self._state.write_bytes(self._receipt.checkpoint)
+            if self._details.checkpoint:
+                self._state.write_bytes(self._details.checkpoint)
             files = {
                 "TENURE_CHECKPOINT_FILE": str(self._state), "TENURE_RESULT_FILE": str(self._result),
                 "TENURE_NOT_NOW_FILE": str(self._later), "TENURE_COST_FILE": str(self.costs.path),
                 "TENURE_NOTHING_DONE_FILE": str(self._nothing_done),
             }  # fmt: skip
-            self._start(self._receipt.environment() | files)
+            self._start(self._details.environment() | files)
         except BaseException:
             self._directory.cleanup()
             raise
@@ -232,7 +232,7 @@ class RunProcess:
         stderr_read, stderr_write = os.pipe()
         try:
             with tempfile.TemporaryFile() as stdin:  # Unlike a pipe, a file cannot block if the program never reads it.
-                stdin.write(self._receipt.as_json())
+                stdin.write(self._details.as_json())
                 stdin.seek(0)
                 self.child = GuardedChild(
                     self._command, environment, self._safe_until, directory=self._directory.name, stdin=stdin.fileno(),
@@ -294,7 +294,7 @@ class RunProcess:
             result = result or problem.encode()
         else:
             found, problem = read_bounded(self._state, CHECKPOINT_BYTES_MAX)
-            state = found if found and found != self._receipt.checkpoint else None
+            state = found if found and found != self._details.checkpoint else None
         remark = "; ".join(filter(None, [*remarks, problem]))
         error, still_running = self._error(code) if status else "", bool(self.child.stuck)
         later = None

@@ -18,7 +18,7 @@ from sidecar.cli.programs.cost_follower import CostFollower
 from sidecar.cli.programs.guard import MARGIN_S
 from sidecar.cli.programs.lock import CONNECT_S, find
 from sidecar.cli.programs.run_deadline import RunDeadline
-from sidecar.cli.programs.run_process import Outcome, Receipt, RunProcess
+from sidecar.cli.programs.run_process import Outcome, RunDetails, RunProcess
 from sidecar.cli.terminal import job_helpers
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
@@ -148,15 +148,15 @@ class CommandWorker:
         import tenure
         from tenure.run import state_of
 
-        receipt = receipt_of(run)
+        details = details_of(run)
         command = RunProcess(
-            self._program, self._arguments, receipt, deadline.kill_at, standard_error(), keep_background=self._keep
+            self._program, self._arguments, details, deadline.kill_at, standard_error(), keep_background=self._keep
         )
         try:
             async with command as process:
                 async with CostFollower(run, process) as costs:
                     ended, cancelled = await self._until_ended(run, process)
-                self._print_outcome(receipt, ended, process.costs.problem)
+                self._print_outcome(details, ended, process.costs.problem)
                 if cancelled and ended.still_running and run.interrupted_by_sidecar and not ended.succeeded:
                     # Do not report the run as stopped while its processes are still running.
                     await process.child.wait_until_gone()
@@ -227,11 +227,11 @@ class CommandWorker:
                     await self._stopping.wait()
         return causes.STOPPED if ended.retryable and self._stopping.is_set() else ""
 
-    def _print_outcome(self, receipt: Receipt, ended: Outcome, cost_problem: str) -> None:
+    def _print_outcome(self, details: RunDetails, ended: Outcome, cost_problem: str) -> None:
         # Log an error if processes are still running. --json suppresses notices, and this message must always appear.
         emit = log.error if ended.still_running else self._target.print_notice
         for words in filter(None, (ended.remark, cost_problem, ended.error.partition("\n")[0])):
-            emit(f"tenure worker: {receipt.job} {receipt.run_id}: {words}")
+            emit(f"tenure worker: {details.job} {details.run_id}: {words}")
 
     async def until_stopped(self, client: tenure.Client, slots: int, wait_s: float, signals: Signals) -> None:
         """Serve jobs until a signal arrives, then wait for active runs until ``wait_s`` or a second signal."""
@@ -274,8 +274,8 @@ def failure(ended: Outcome) -> Exception:
         return tenure.NotNow(f"{reason} (TENURE_NOT_NOW_FILE: {error.message})", nothing_done=ended.nothing_done)
 
 
-def receipt_of(run: tenure.Run) -> Receipt:
-    return Receipt(
+def details_of(run: tenure.Run) -> RunDetails:
+    return RunDetails(
         tenant=run.tenant, job=run.job, run_id=run.run_id, due_wall_ms=run.due_wall_ms, sequence=run.sequence,
         attempt=run.attempt, token=run.token, idempotency_key=run.idempotency_key,
         deadline_wall_ms=times.now_ms() + round(run.remaining() * 1_000),

@@ -16,14 +16,14 @@ from pathlib import Path
 import pytest
 import tenure
 
-from sidecar.cli.programs.run_process import Outcome, Receipt, RunProcess
+from sidecar.cli.programs.run_process import Outcome, RunDetails, RunProcess
 from sidecar.cli.programs.worker import failure
 from sidecar.cli.terminal.outlet import FULL_BYTES, Outlet, standard_error
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.process
 
-RECEIPT = Receipt(
+DETAILS = RunDetails(
     tenant="acme", job="digest", run_id="r7", due_wall_ms=1_774_767_600_000, sequence=0, attempt=2, token=7,
     idempotency_key="job/digest/1", deadline_wall_ms=1_774_767_660_000, traceparent="00-aa-bb-01",
     payload=b'{"a": 1}', checkpoint=b"page 3",
@@ -34,12 +34,12 @@ def safe() -> float:
     return tenure.now() + 60
 
 
-def process(script: str, receipt: Receipt = RECEIPT, onward: Outlet | None = None) -> RunProcess:
-    return RunProcess("/bin/sh", ["-c", script], receipt, safe, onward or standard_error())
+def process(script: str, details: RunDetails = DETAILS, onward: Outlet | None = None) -> RunProcess:
+    return RunProcess("/bin/sh", ["-c", script], details, safe, onward or standard_error())
 
 
-async def ended(script: str, receipt: Receipt = RECEIPT) -> Outcome:
-    async with process(script, receipt) as run:
+async def ended(script: str, details: RunDetails = DETAILS) -> Outcome:
+    async with process(script, details) as run:
         return await run.wait()
 
 
@@ -144,7 +144,7 @@ async def test_the_last_words_are_the_error() -> None:
 
 
 async def test_it_need_not_read_its_input() -> None:
-    large = replace(RECEIPT, payload=bytes(65_536))
+    large = replace(DETAILS, payload=bytes(65_536))
     assert (await ended("exit 0", large)).succeeded
     assert (await ended("exec <&-; sleep 0.1", large)).succeeded
 
@@ -264,7 +264,7 @@ async def test_it_ends_when_the_run_is_no_longer_ours(tmp_path: Path) -> None:
     """By the guard alone, as when the worker is stopped."""
     until, begun = safe(), tmp_path / "begun"
     command = ["-c", f"touch {begun}; sleep 600"]
-    async with RunProcess("/bin/sh", command, RECEIPT, lambda: until, standard_error()) as run:
+    async with RunProcess("/bin/sh", command, DETAILS, lambda: until, standard_error()) as run:
         await eventually(begun.exists)
         until = tenure.now()
         over = await run.wait()

@@ -798,7 +798,7 @@ async def test_the_deadline_is_kept_by_the_clock_where_no_interrupt_comes(server
             assert handler.runs[0].valid
             await passes(client, server, clock, 0.25)
             assert not handler.runs[0].valid  # by the clock
-            with pytest.raises(tenure.RunEnded, match="its time is over"):
+            with pytest.raises(tenure.RunEnded, match="its deadline has passed"):
                 handler.runs[0].raise_if_cancelled()
             assert not handler.ended  # and cancelled by the sidecar's interrupt, if it comes
             await passes(client, server, clock, 0.5)

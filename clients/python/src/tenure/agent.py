@@ -154,9 +154,9 @@ class _LazyClient:
     def idle(self) -> bool:
         """True if the client can be closed without disturbing any work."""
         connection, worker = self.connection, self.state.worker
-        at_work = worker.at_work or any(attempt.at_work for attempt in list(connection.attempts))
+        busy = worker.busy or any(attempt.at_work for attempt in list(connection.attempts))
         holds = connection.session.leases or connection.session.in_flight
-        return not (self.handed_out or at_work or holds)
+        return not (self.handed_out or busy or holds)
 
 
 class _Lifespan:

@@ -65,7 +65,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         same = f"{definition.name}/{identity.digest}/{which[-1]}"
         if difference := run.callers.setdefault(same, identity.caller).difference(identity.caller, is_step=True):
             message = f"step {definition.name!r} was not called, because {difference}"
-            raise run.refuse(errors.InvalidArgument(message, facts={"field": "key"}))
+            raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
         numbers = (parent or run.root).numbers
         number = numbers.take(same)
         try:
@@ -109,7 +109,7 @@ def effect(function: Any = None, /, *, name: str | None = None, key: Key = None,
         if run is None:
             raise _outside_a_run(definition.name, "tenure.effect")
         if not Feature.PATHS.is_in(run.message):
-            raise run.refuse(effects_not_enabled(definition.name))
+            raise run.reject(effects_not_enabled(definition.name))
         identity = _identify(run, definition, args, kwargs)
         readable = definition.has_key and type(identity.which) in (str, int)
         which = identity.which if readable else identity.digest[:FINGERPRINT_DIGITS]
@@ -204,12 +204,12 @@ def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwar
         run.unawaited.reject([args, kwargs])
         return definition.identify(args, kwargs)
     except errors.InvalidArgument as error:
-        raise run.refuse(error) from None
+        raise run.reject(error) from None
 
 
 def _changed_arguments(run: RunState, call: Call, how: str) -> errors.TenureError:
     message = f"effect {call} was not called, because its arguments identify it and {how}"
-    return run.refuse(errors.InvalidArgument(f"{message}. Pass a copy, or a key= that does not change"))
+    return run.reject(errors.InvalidArgument(f"{message}. Pass a copy, or a key= that does not change"))
 
 
 def _outside_a_run(name: str, decorator: str) -> RuntimeError:

@@ -99,7 +99,7 @@ class Guard(NeedsAsyncWith):
     _written = "async with client.guard(job)"
 
     def __init__(self, io_thread: IOThread, switches: SwitchChecks, job: str | None, keeper: GuardMonitor) -> None:
-        self._io_thread, self._switches, self._job, self._keeper = io_thread, switches, job, keeper
+        self._io_thread, self._switches, self._job, self._monitor = io_thread, switches, job, keeper
         self._why: errors.TenureError | None = None
         self._scope: BlockScope | None = None
 
@@ -116,21 +116,21 @@ class Guard(NeedsAsyncWith):
         scope.enter()
 
     async def _enter(self) -> None:
-        refusal = self._switches.forbids_starting(self._job)
-        if refusal is not None:
-            raise refusal
-        self._keeper.guards.add(self)
-        self._keeper.watch_switches()
+        rejection = self._switches.forbids_starting(self._job)
+        if rejection is not None:
+            raise rejection
+        self._monitor.guards.add(self)
+        self._monitor.watch_switches()
 
     def _leave(self) -> None:
-        self._keeper.guards.discard(self)
-        self._keeper.watch_switches()
+        self._monitor.guards.discard(self)
+        self._monitor.watch_switches()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         assert self._scope is not None
-        if not self._keeper.in_owner_process:
+        if not self._monitor.in_owner_process:
             return  # a forked child is leaving its parent's block
         cut = self._scope.exit(error)
         self._io_thread.post(self._leave)
@@ -142,9 +142,9 @@ class Guard(NeedsAsyncWith):
 
     def check_switches(self) -> None:
         """Cancel the block if a switch forbids it to continue."""
-        refusal = self._switches.forbids_continuing(self._job)
-        if refusal is not None:
-            self.cut(refusal)
+        rejection = self._switches.forbids_continuing(self._job)
+        if rejection is not None:
+            self.cut(rejection)
 
     def cut(self, why: errors.TenureError) -> None:
         """Cancel the block because of ``why``. Only the first call has an effect."""

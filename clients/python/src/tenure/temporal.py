@@ -63,7 +63,7 @@ async def start(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: st
         "id_reuse_policy": WorkflowIDReusePolicy.REJECT_DUPLICATE,
     }
     if taken := sorted(once.keys() & options.keys()):
-        message = f"Tenure sets {taken[0]}, so that a due time starts one workflow; for several, use key="
+        message = f"Tenure sets {taken[0]}, so that an occurrence starts one workflow; for several, use key="
         raise errors.InvalidArgument(message, facts={"field": taken[0]})
     options = {"args": arguments, "rpc_timeout": START_TIMEOUT, **options, **once}
     options["memo"] = {"tenure_job": f"{run.tenant}/{run.job}", **(options.get("memo") or {})}

@@ -601,7 +601,8 @@ class Session:
         if certain:
             return self.lost_error()
         return errors.Indefinite(
-            f"the session ended ({self.ended}) before the answer came; it may have happened", reason="SESSION_NOT_FOUND"
+            f"the session ended ({self.ended}) before the response arrived; it may have happened",
+            reason="SESSION_NOT_FOUND",
         )
 
     def lost_error(self) -> errors.TenureError:

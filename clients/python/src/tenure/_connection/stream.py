@@ -91,7 +91,7 @@ class Stream:
             raise await self._failure()
         if not answer.HasField("attached") or not answer.attached.session.session_id:
             raise errors.ConnectError(
-                f"{self.address}: the first answer was not an attached session", reason="PROTOCOL"
+                f"{self.address}: the first response was not an attached session", reason="PROTOCOL"
             )
         self.node_id = answer.attached.node_id
         self.first = answer

@@ -116,7 +116,7 @@ class Switches:
         what = f"job {job}" if job else "this tenant"
         if self.stops():
             unknown_s = self.staleness + max(self.stops_at() - self.stale_at(), 0)
-            message = f"whether {what} is switched off could not be learnt for {round(unknown_s, 1):g} s"
+            message = f"the switch state of {what} has been unknown for {round(unknown_s, 1):g} s"
             return errors.SwitchStateUnknown(message, reason="SWITCH_STATE_UNKNOWN")
         if switch is None:
             return None

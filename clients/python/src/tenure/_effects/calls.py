@@ -56,8 +56,8 @@ class Call:
         self.numbers = Numbers()
         # The exception that the user's own function has raised, as opposed to an error of Tenure about this call.
         self.own_error: BaseException | None = None
-        # The errors with which Tenure has refused calls inside this one, by their keys.
-        self.refusals: dict[str, BaseException] = {}
+        # The errors with which Tenure has rejected calls inside this one, by their keys.
+        self.rejections: dict[str, BaseException] = {}
         self.is_open, self.blocked = True, 0  # ``blocked`` counts the effects at or below it that wait in path.py
         # The numbers of observed requests: all, those that were clearly rejected, and those that were accepted.
         self.observed, self.requests, self._rejected, self._accepted = False, 0, 0, 0
@@ -74,8 +74,8 @@ class Call:
         return "/".join(call_id(each.key) for each in list(self.with_parents())[:0:-1][:DEPTH_MAX])
 
     @property
-    def refusal(self) -> BaseException | None:
-        return next(iter(list(self.refusals.values())), None)
+    def rejection(self) -> BaseException | None:
+        return next(iter(list(self.rejections.values())), None)
 
     def __str__(self) -> str:
         return f"{self.name or self.key} ({self.detail})" if self.detail else self.name or self.key

@@ -57,7 +57,7 @@ class Effect:
         state, call = self._state, self._call
         if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
             message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
-            raise state.refuse(errors.InvalidArgument(message))
+            raise state.reject(errors.InvalidArgument(message))
         with state.calling(call):
             admission = await state.admit(driver, call)
             beginning = driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
@@ -127,7 +127,7 @@ class Effect:
         if finished and (difference := state.callers.setdefault(call.key, self._caller).difference(self._caller)):
             if call.decorated:
                 message = f"effect {call} was not called, because {difference}"
-                raise state.refuse(errors.InvalidArgument(message, facts={"field": "key"}))
+                raise state.reject(errors.InvalidArgument(message, facts={"field": "key"}))
             warn_once(
                 "different calls of the effect %r share one record, so only the first one was made. @tenure.effect "
                 "distinguishes them, or raises an error",

@@ -179,8 +179,8 @@ class Idempotency:
     def error_in(self, value: object, call: Call | None) -> BaseException | None:
         """Return the error that a function has returned, or has ignored, instead of raising it."""
         status = status_of(value)
-        if self.strict and call is not None and call.refusal is not None:
-            return call.refusal
+        if self.strict and call is not None and call.rejection is not None:
+            return call.rejection
         if self.strict and (status >= 400 or status in (307, 308)):
             return error_for(value)
         if self.strict and call is not None and call.all_requests_failed:

@@ -5,9 +5,9 @@ The worker, the steps, the effects and the meter use this state. `Run` and `Sync
 Rules
   * A call belongs to the run whose handler is executing in its context. Tasks inherit that context, and so do the calls
     that are submitted to a thread pool. The run is never guessed.
-  * A run has not succeeded if Tenure refused or aborted one of its calls, unless that call was made again later. The
+  * A run has not succeeded if Tenure rejected or aborted one of its calls, unless that call was made again later. The
     handler may have caught the error, but its work is not done. Nor is that of an enclosing call, whose replay would
-    skip the refused call forever.
+    skip the rejected call forever.
 """
 
 from __future__ import annotations
@@ -129,9 +129,9 @@ class RunState:
             # A handler's thread can find the run invalid before the I/O thread has set `interrupt_cause`. Work out a
             # fallback cause for the error message.
             unknown = self.session.clock() < self.deadline and self.connection.switches.stops()
-            noticed = causes.SWITCH_STATE_UNKNOWN if unknown else "its time is over"
+            noticed = causes.SWITCH_STATE_UNKNOWN if unknown else "its deadline has passed"
             cause = self.interrupt_cause or self.session.ended or noticed
-            raise errors.RunEnded(f"run {self.run_id} of {self.job} must end: {cause}", reason="RUN_INTERRUPTED")
+            raise errors.RunEnded(f"run {self.run_id} of {self.job} must stop: {cause}", reason="RUN_INTERRUPTED")
 
     def handle_interrupt(self, message: session_pb2.RunInterrupted, until: float = float("inf")) -> None:
         """Handle an interrupt from the sidecar. The handler gets a grace period, which ends by ``until``."""
@@ -169,7 +169,7 @@ class RunState:
         if _active.get(key) is self:
             del _active[key]
         self.unawaited.close()
-        for each in (self.callers, self.open_effects, self.root.refusals):
+        for each in (self.callers, self.open_effects, self.root.rejections):
             each.clear()
 
     # ---- steps and effects -----------------------------------------------------------------------------------------
@@ -182,10 +182,10 @@ class RunState:
         connection = self.connection
         return await connection.call(kind, lambda: request, timeout=connection.options.timeout, session=self.session)
 
-    def refuse(self, error: errors.TenureError) -> errors.TenureError:
+    def reject(self, error: errors.TenureError) -> errors.TenureError:
         """Keep the run from succeeding because of a mistake in a call. Return the error, for the caller to raise."""
         for each in self._enclosing(current_call.get()):
-            each.refusals.setdefault("", error)
+            each.rejections.setdefault("", error)
         return error
 
     def _enclosing(self, innermost: Call | None) -> list[Call]:
@@ -197,7 +197,7 @@ class RunState:
         token = current_call.set(call)
         self.path.open(call)
         for each in self._enclosing(call.parent):
-            each.refusals.pop(call.key, None)
+            each.rejections.pop(call.key, None)
         try:
             self.raise_if_cancelled()
             with self.account.saving():
@@ -207,7 +207,7 @@ class RunState:
             raise
         finally:
             call.own_error = None
-            call.refusals.clear()
+            call.rejections.clear()
             self.path.close(call)
             current_call.reset(token)
 
@@ -215,13 +215,13 @@ class RunState:
         try:
             self.raise_if_cancelled()
         except errors.RunEnded as ended:
-            self.refuse(ended)
+            self.reject(ended)
             return
         # A stored failure is the call's answer. The released forms have always let a handler catch its own mistakes.
         answered = error is call.own_error or isinstance(error, errors.RecordFailed | errors.InvalidArgument)
         if isinstance(error, errors.TenureError) and not answered:
             for each in self._enclosing(call.parent):
-                each.refusals[call.key] = error
+                each.rejections[call.key] = error
 
     async def admit(self, driver: Driver, call: Call) -> Admission:
         def remaining() -> float:

@@ -86,7 +86,7 @@ class Step:
         self._state.raise_if_cancelled()
         self._state.did_work, started = True, time.monotonic()
         value, self._call.own_error, cancelled = await driver.call(self._function)
-        if failure := self._call.own_error or self._call.refusal:
+        if failure := self._call.own_error or self._call.rejection:
             raise cancelled or failure
         request = self._request(value, started)
         # Finish saving even if the caller is cancelled, because the result was expensive to compute.

@@ -50,15 +50,15 @@ class Account:
     def __init__(self, connection: Connection, session: Session, run: job_pb2.Run) -> None:
         self.connection, self._session, self._run = connection, session, run
         self._lock, self._asking = threading.Lock(), asyncio.Lock()
-        self._share, self._granted = _bounds(run.share), run.share
+        self._allowance, self._granted = _bounds(run.share), run.share
         self._confirmed_version = 0  # the last version of the allowance that a report has confirmed
         self._usd = self._tokens = self._open_usd = self._open_tokens = 0
         self._usd_named = self._tokens_named = self._closed = self._reporting = self._urgent = False
         self._in_doubt = self._reported = Cost()  # `_reported` is the last total that the cluster has confirmed
         self._wake = asyncio.Event()  # ends the delay before the first report
         self._sends_doubt = Feature.DETAILED_REPORTS.is_in(run)
-        self._refusal: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
-        self._refused_total = Cost()  # the total in that report, including open reservations
+        self._rejection: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
+        self._rejected_total = Cost()  # the total in that report, including open reservations
         # The cost up to the last checkpoint, and of later steps and effects. The next attempt need not spend it again.
         self.checkpointed = Cost()
         self.has_metered = False  # whether a metered client has charged this run
@@ -72,7 +72,7 @@ class Account:
     @property
     def caps_dollars(self) -> bool:
         """True if a budget or the job's own cap limits dollars, and the job is not declared free."""
-        return self._share[0] < math.inf and not self._granted.free
+        return self._allowance[0] < math.inf and not self._granted.free
 
     @contextmanager
     def saving(self) -> Iterator[None]:
@@ -93,7 +93,7 @@ class Account:
             if tokens is not None:
                 self._tokens_named = True
             usd, tokens = self._open_usd + (usd or 0), self._open_tokens + (tokens or 0)
-            if self._usd + usd > self._share[0] or self._tokens + tokens > self._share[1]:
+            if self._usd + usd > self._allowance[0] or self._tokens + tokens > self._allowance[1]:
                 return False
             self._open_usd, self._open_tokens = usd, tokens
             return True
@@ -116,12 +116,12 @@ class Account:
 
     def spend(self, usd: int | None, tokens: int | None) -> None:
         """Record a cost that had no reservation. Then raise OverBudget if a budget is known to be exhausted."""
-        refusal = self._refusal
+        rejection = self._rejection
         self.charge(usd, tokens)
-        total, refused = self._total(), self._refused_total
+        total, rejected = self._total(), self._rejected_total
         # A reservation that has since ended below its amount may have left enough of the budget.
-        if refusal is not None and total.usd_micros >= refused.usd_micros and total.tokens >= refused.tokens:
-            raise self._over_budget(refusal, total)
+        if rejection is not None and total.usd_micros >= rejected.usd_micros and total.tokens >= rejected.tokens:
+            raise self._over_budget(rejection, total)
 
     def apply_share(self, share: job_pb2.Share) -> None:
         """Adopt an allowance from the cluster, unless a newer one has already arrived (requirement 16)."""
@@ -129,15 +129,15 @@ class Account:
             if share.version < self._granted.version:
                 return
             changed = share.version > self._granted.version
-            self._share, self._granted = _bounds(share), share
+            self._allowance, self._granted = _bounds(share), share
         if changed:
-            self._refusal = None  # the budget that was exhausted may be gone
+            self._rejection = None  # the budget that was exhausted may be gone
             self._schedule_report()
 
     def _unconfirmed(self) -> bool:
         return self._confirmed_version < self._granted.version and not self._closed
 
-    def _confirm_share(self, request: budget_pb2.ExtendShareRequest) -> None:
+    def _confirm_allowance(self, request: budget_pb2.ExtendShareRequest) -> None:
         """State the allowance's version and the amount in use. A unit that was never reported keeps its estimate."""
         if self._granted.version:
             kept = self._granted.reserved
@@ -163,7 +163,7 @@ class Account:
         return self._overdrawn() or self._unconfirmed() or (self.spent != self._reported and not self._closed)
 
     def _overdrawn(self) -> bool:
-        usd, tokens = self._share
+        usd, tokens = self._allowance
         return (self._usd + self._open_usd > usd or self._tokens + self._open_tokens > tokens) and not self._closed
 
     def _total(self, usd: int = 0, tokens: int = 0) -> Cost:
@@ -213,7 +213,7 @@ class Account:
         with self._lock:
             spent = self.spent
             self._write(request, spent, self._in_doubt)
-            self._confirm_share(request)
+            self._confirm_allowance(request)
         answer: budget_pb2.ExtendShareResponse
         while True:
             try:
@@ -228,7 +228,7 @@ class Account:
             self._reported, self._confirmed_version = spent, request.share_version
         self.apply_share(answer.share)
         if extend and not answer.refused_by:
-            self._refusal = None
+            self._rejection = None
         return answer
 
     async def _report(self) -> None:
@@ -276,7 +276,7 @@ class Account:
             needed = Cost(*(amount + 1 if amount and overdrawn else amount for amount in total))
             answer = await self._ask(needed, extend=overdrawn)
         if answer.refused_by:
-            self._refused_total, self._refusal = total, None if answer.held_by_others else answer
+            self._rejected_total, self._rejection = total, None if answer.held_by_others else answer
 
     def _write(self, request: Any, spent: Cost, in_doubt: Cost) -> None:
         request.spent.CopyFrom(_message(*spent))
@@ -296,7 +296,7 @@ class Account:
             first, self._closed = not self._closed, True
             total = [self._usd + self._open_usd, self._tokens + self._open_tokens]
             in_doubt = [self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens]
-            named, share = (self._usd_named, self._tokens_named), self._share
+            named, share = (self._usd_named, self._tokens_named), self._allowance
             # The amounts that may stand in for a unit that the handler has not reported.
             guesses = (self._granted.reserved, self._granted.fallback, self._run.share.fallback)
         guess = (max(each.usd_micros for each in guesses), max(each.tokens for each in guesses))

@@ -4,7 +4,7 @@ Rules:
 
 * A handler that returns is reported as successful, even after an interrupt, because its work is done. If its result
   cannot be stored, the run still succeeds and the report gives the reason.
-* If Tenure refused one of the handler's steps or effects, the work is not done. The handler is then reported as if it
+* If Tenure rejected one of the handler's steps or effects, the work is not done. The handler is then reported as if it
   had not caught that error.
 * An error that every attempt would repeat, such as an exceeded size limit or an invalid argument, fails the run
   permanently.
@@ -87,7 +87,7 @@ class Reports:
             cause = run.interrupt_cause or "by its own code"
             await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
             return
-        error = outcome.exception() or run.root.refusal
+        error = outcome.exception() or run.root.rejection
         # A call that was never awaited fails the run, because its work did not happen. `run.checkpoint` is exempt,
         # because it only saves progress.
         skipped = [call for call in run.unawaited.list().values() if call != CHECKPOINT_CALL]
@@ -239,7 +239,7 @@ class Reports:
                 return
             except errors.RunEnded as error:
                 if not uncertain:
-                    log.warning("run %s of %s was over before it was reported: %s", run.run_id, run.job, error)
+                    log.warning("run %s of %s had ended before it was reported: %s", run.run_id, run.job, error)
                 run.account.settle_lost()
                 return
             except errors.Indefinite:

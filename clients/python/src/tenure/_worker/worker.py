@@ -138,7 +138,7 @@ class Worker(Feed):
         return self._connection.owner.is_current
 
     @property
-    def at_work(self) -> bool:
+    def busy(self) -> bool:
         return self._serving or bool(self._runs) or bool(self.guards)
 
     def _get_load(self) -> Load:
@@ -555,7 +555,7 @@ class Worker(Feed):
             text = f"not started: this agent {why}"
             self._spawn(self._reports.report_failure(run, text, disturbed=handler is not None, nothing_done=True))
         else:
-            log.info("run %s of %s begins: attempt %d, due %s", run.run_id, run.job, view.attempt, view.due.isoformat())
+            log.info("run %s of %s starts: attempt %d, due %s", run.run_id, run.job, view.attempt, view.due.isoformat())
             call = self.handlers.start(handler, view, self._caller)
             running = self._runs[run.run_id] = _Running(run, call, Leftovers(run, call))
             running.leftovers.wake(shutting_down=not self._slots)
@@ -577,8 +577,8 @@ class Worker(Feed):
             await asyncio.wait({call.outcome})
             left = await running.leftovers.wait(lambda: running.lost)
             running.over.set()
-            refused = _was_refused(run, call.outcome)
-            if refused:
+            not_started = _never_started(run, call.outcome)
+            if not_started:
                 run.account.spend(0, 0)
             elif _ran_out_of_time(run, call.outcome):
                 # The local deadline is slightly earlier than the cluster's. Wait for the interrupt, so that the attempt
@@ -586,12 +586,12 @@ class Worker(Feed):
                 await running.cancelled.wait()
             if running.lost:
                 done = not call.outcome.cancelled() and call.outcome.exception() is None
-                how = "finished anyway" if done else "was not started" if refused else "has stopped"
+                how = "finished anyway" if done else "was not started" if not_started else "has stopped"
                 log.warning(
                     "run %s of %s %s; it had already been lost: %s", run.run_id, run.job, how, run.interrupt_cause
                 )
                 run.account.settle_lost()
-            elif refused:
+            elif not_started:
                 await self._reports.report_not_started(run)
             else:
                 await self._reports.report_outcome(run, call.outcome, left)
@@ -607,7 +607,7 @@ class Worker(Feed):
     def _stop(self, running: _Running) -> None:
         running.cancelled.set()
         if running.active:
-            log.info("run %s of %s must end: %s", running.run.run_id, running.run.job, running.run.interrupt_cause)
+            log.info("run %s of %s must stop: %s", running.run.run_id, running.run.job, running.run.interrupt_cause)
             running.call.cancel()
             running.leftovers.wake()
 
@@ -633,12 +633,12 @@ class Worker(Feed):
             )  # fmt: skip
 
 
-def _was_refused(run: RunState, outcome: asyncio.Future[Any]) -> bool:
+def _never_started(run: RunState, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler was never called, because its run was cancelled or invalid by then."""
     return not run.started and (outcome.cancelled() or isinstance(outcome.exception(), errors.TenureError))
 
 
 def _ran_out_of_time(run: RunState, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler failed after its deadline, without choosing an outcome itself."""
-    error = None if outcome.cancelled() else outcome.exception() or run.root.refusal
+    error = None if outcome.cancelled() else outcome.exception() or run.root.rejection
     return error is not None and not isinstance(error, (Retry, Permanent)) and not run.cancelled and not run.remaining()

@@ -21,7 +21,7 @@ def require_client(client: Any, *, blocking: bool, otherwise: str) -> Any:
         other = "an asynchronous" if blocking else "a blocking"
         raise TypeError(f"this needs a {module.__name__}.Redis, not {what}; for {other} client use {otherwise}")
     if hasattr(client, "execute"):
-        raise TypeError("this needs the client, not a pipeline: a pipeline would hide the answer of the fence")
+        raise TypeError("this needs the client, not a pipeline: a pipeline would hide the result of the fencing check")
     return client
 
 
