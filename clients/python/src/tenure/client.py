@@ -15,7 +15,7 @@ from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
 import grpc
 import grpc.aio
 
-from tenure import durations
+from tenure import durations, errors
 from tenure._client_state import ClientState
 from tenure._codec import codec
 from tenure._compat.forwarding import forward_old_names

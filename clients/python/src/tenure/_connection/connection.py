@@ -266,14 +266,20 @@ class Connection:
         options = self.options
         hooks = Hooks(
             rearm=self._rearm,
-            granted=lambda *lease: self.on_granted(*lease),
-            unknown_killed=lambda *lease: self.on_unknown_killed(*lease),
+            granted=self._on_granted,
+            unknown_killed=self._on_unknown_killed,
             draining=lambda stops_in: log.info("sidecar %s stops in at most %g s", self.node_id, stops_in),
             ended=self._on_session_end,
             feed=self._feed,
         )
         grace_ms = 1_000 if options.grace_ms is None else options.grace_ms
         return Session(options.timing, options.clock, hooks, grace_ms=grace_ms, in_flight_max=options.in_flight_max)
+
+    def _on_granted(self, session: Session, name: str, token: int) -> None:
+        self.on_granted(session, name, token)
+
+    def _on_unknown_killed(self, session: Session, name: str, token: int) -> None:
+        self.on_unknown_killed(session, name, token)
 
     def _on_session_end(self, session: Session) -> None:
         if session is not self.session or self._closed:

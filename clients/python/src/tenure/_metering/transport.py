@@ -9,10 +9,11 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Self
 
-from tenure._effects.drivers import IN_LOOP, IN_THREAD, run_blocking
+from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
+from tenure._fencing import await_if_needed
 from tenure._metering.meter import Call, Meter
 from tenure._metering.rejections import carried
 from tenure._metering.requests import kind_of, parse_json
@@ -237,34 +238,41 @@ class BaseTransport:
             self._meter.warn_once(f"POST {path} is not metered. If it costs money, record that with run.spend(usd=...)")
         return Exchange(self._library, self._meter, request) if kind == "model" else None
 
-
-class Transport(BaseTransport):
-    def handle_request(self, request: Any) -> Any:
-        exchange = self._exchange(request)
-        if exchange is None:
-            return self._inner.handle_request(request)
-        with exchange.guard():
-            if (call := exchange.prepare(request.read())) is not None:
-                run_blocking(call.admit(IN_THREAD))
-        if call is None:
-            return self._inner.handle_request(request)
+    async def _handle(
+        self, request: Any, driver: Driver, read: Callable[[], Any], send: Callable[[Any], Any], make_body: Any
+    ) -> Any:
+        """Meter and send a request. With a blocking ``driver``, ``read`` and ``send`` block too."""
+        exchange, call = self._exchange(request), None
+        if exchange is not None:
+            with exchange.guard():
+                if (call := exchange.prepare(await await_if_needed(read()))) is not None:
+                    await call.admit(driver)
+        if exchange is None or call is None:
+            return await await_if_needed(send(request))
         try:
-            response = self._inner.handle_request(exchange.outgoing(call))
+            response = await await_if_needed(send(exchange.outgoing(call)))
         except BaseException as error:
             exchange.fail(call, error)
             raise
-        body = bind(SyncBody, self._library.SyncByteStream)(exchange, response)
+        body, status = make_body(exchange, response), response.status_code
         if exchange.receive(call, response):
+            close = body.close if driver is IN_THREAD else body.aclose
             try:
-                text, status = body.read_ahead(), response.status_code
+                text = await await_if_needed(body.read_ahead())
                 if exchange.must_resend(status, text):
-                    body.close()
-                    return self.handle_request(request)
-                call.io_thread.run(lambda: call.hold_limit(status, response.headers, _parse_error(text)))
+                    await await_if_needed(close())
+                    return await self._handle(request, driver, read, send, make_body)
+                await driver.io(call.io_thread, lambda: call.hold_limit(status, response.headers, _parse_error(text)))
             except BaseException:
-                body.close()
+                await await_if_needed(close())
                 raise
         return exchange.wrap(response, body)
+
+
+class Transport(BaseTransport):
+    def handle_request(self, request: Any) -> Any:
+        body = bind(SyncBody, self._library.SyncByteStream)
+        return run_blocking(self._handle(request, IN_THREAD, request.read, self._inner.handle_request, body))
 
     def close(self) -> None:
         self._inner.close()
@@ -272,31 +280,8 @@ class Transport(BaseTransport):
 
 class AsyncTransport(BaseTransport):
     async def handle_async_request(self, request: Any) -> Any:
-        exchange = self._exchange(request)
-        if exchange is None:
-            return await self._inner.handle_async_request(request)
-        with exchange.guard():
-            if (call := exchange.prepare(await request.aread())) is not None:
-                await call.admit(IN_LOOP)
-        if call is None:
-            return await self._inner.handle_async_request(request)
-        try:
-            response = await self._inner.handle_async_request(exchange.outgoing(call))
-        except BaseException as error:
-            exchange.fail(call, error)
-            raise
-        body = bind(AsyncBody, self._library.AsyncByteStream)(exchange, response)
-        if exchange.receive(call, response):
-            try:
-                text, status = await body.read_ahead(), response.status_code
-                if exchange.must_resend(status, text):
-                    await body.aclose()
-                    return await self.handle_async_request(request)
-                await call.io_thread.run_async(lambda: call.hold_limit(status, response.headers, _parse_error(text)))
-            except BaseException:
-                await body.aclose()
-                raise
-        return exchange.wrap(response, body)
+        body = bind(AsyncBody, self._library.AsyncByteStream)
+        return await self._handle(request, IN_LOOP, request.aread, self._inner.handle_async_request, body)
 
     async def aclose(self) -> None:
         await self._inner.aclose()
