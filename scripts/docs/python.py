@@ -20,8 +20,8 @@ FIRST = {"Agent": ("job", "run", "lifespan", "work"), "Run": ("step", "once"), "
 # The types and constants that are not exported, but that a reader of the signatures needs. Each is MODULE.NAME.
 SUPPORTING = """
     jobs.HandlerOptions testing.runs.Given durations.Seconds usage.Dollars jobs.Schedule effects.InDoubt dedup.Classify
-    dedup.ErrorOutcome dedup.OwnerLoss _fencing.Right _retry_after.Answer redis.fence.Command lease.Callback
-    testing._explore.scenario.Fault testing._explore.checker.Keys _job_calls.FINISH_TIMEOUT
+    dedup.ErrorOutcome dedup.OwnerLoss _fencing.Right _providers.retry_after.Answer redis.fence.Command
+    lease.Callback testing._explore.scenario.Fault testing._explore.checker.Keys _jobs.calls.FINISH_TIMEOUT
 """
 COLUMNS = 100
 INTRODUCTION = """\

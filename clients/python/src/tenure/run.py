@@ -337,7 +337,6 @@ class Run:
 
     @property
     def received_at(self) -> float:
-        """The time at which this process received the run, in seconds on ``tenure.now()``."""
         return self._state.received_at
 
     @property
