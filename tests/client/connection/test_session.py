@@ -79,7 +79,7 @@ def test_a_session_that_the_cluster_has_ended_ends_once_and_holds_nothing_again(
     session.renew_now()
     assert session.outgoing(0) is None
     session.hooks.ended.assert_called_once()
-    lease._lose.assert_called_once_with("session_ended", 0)
+    lease.lose.assert_called_once_with("session_ended", 0)
 
 
 def test_default_timing_fits_the_ttl() -> None:

@@ -530,8 +530,12 @@ def _before_fork() -> None:
         for loop, opened in list(agent._opened.items()):
             if opened.usable and opened.idle and not opened.connection.io_thread.is_current:
                 agent._opened.pop(loop)
-                with suppress(errors.TenureError, TimeoutError):
-                    opened.connection.io_thread.start(opened.state.close).result(FORK_TIMEOUT_S)
+                _close_in_time(opened)
+
+
+def _close_in_time(opened: _LazyClient) -> None:
+    with suppress(errors.TenureError, TimeoutError):
+        opened.connection.io_thread.start(opened.state.close).result(FORK_TIMEOUT_S)
 
 
 def _after_fork_in_child() -> None:

@@ -13,7 +13,6 @@ from tenure import clock, durations
 from tenure._client_state import ClientState
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
-from tenure._connection.connection import Connection
 from tenure._runtime import forks, loop
 from tenure.durations import Seconds
 from tenure.testing._fake.checks import Rejected
@@ -89,14 +88,14 @@ class Cluster:
 
         def advance() -> None:
             self.sidecar.check_advance(round(seconds * 1000))
-            connections = _connections().values()
-            for session in (connection.session for connection in connections):
+            sessions = [client.connection.session for client in _clients()]
+            for session in sessions:
                 session.confirmed_at = clock.now() + seconds
                 session.validity.renewed(session.confirmed_at, session.validity.ttl_ms)
                 session.forget_keepalives()
             clock.move(seconds)
-            for connection in connections:
-                connection.session.hooks.rearm()
+            for session in sessions:
+                session.hooks.rearm()
             self.sidecar.advance(round(seconds * 1000))
 
         try:
@@ -105,8 +104,8 @@ class Cluster:
             raise rejected.for_caller() from None
 
 
-def _connections() -> dict[Client, Connection]:
-    return {client: client.connection for client in list(loop.current().open) if isinstance(client, ClientState)}
+def _clients() -> list[ClientState]:
+    return [client for client in list(loop.current().open) if isinstance(client, ClientState)]
 
 
 async def _wait_for_delivery() -> None:
@@ -115,7 +114,7 @@ async def _wait_for_delivery() -> None:
     Messages arrive in order, so it is enough to wait for the confirmation of a new keepalive.
     """
     sent_at = clock.now()
-    sessions = [each.session for each in _connections().values() if each.session.valid]
+    sessions = [session for client in _clients() if (session := client.connection.session).valid]
     for session in sessions:
         session.renew_now()
     with suppress(TimeoutError):  # a test may have muted the sidecar
@@ -155,9 +154,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 async def _shut_down(sidecar: PretendSidecar, fake_addresses: tuple[addresses.Address, ...]) -> None:
-    closing = [
-        client.begin_close() for client, each in _connections().items() if each.options.addresses == fake_addresses
-    ]
+    closing = [client.begin_close() for client in _clients() if client.connection.options.addresses == fake_addresses]
     if closing:
         await asyncio.wait(closing)
     await sidecar.stop(STOP_S)

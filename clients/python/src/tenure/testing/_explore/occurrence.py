@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from tenure import errors
+from tenure._connection import causes
 from tenure._effects.definitions import Caller
 from tenure._effects.state import RunState
 from tenure._runtime.spawned import SpawnTracker
@@ -36,7 +37,6 @@ from tenure.v1 import dedup_pb2, job_pb2, session_pb2
 # handler that always defers would run forever.
 RUNS_MAX = 100
 GRACE_MS = 10_000
-KILLED = "killed"
 
 
 @dataclass(frozen=True)
@@ -97,7 +97,7 @@ class Occurrence:
             history.continue_if_resolved()
             if history.outcome.state != RETRYING:
                 break
-        if last.cause == KILLED:
+        if last.cause == causes.KILLED:
             scenario.ending = "killed"
         elif history.outcome.state == SUCCEEDED:
             scenario.ending = "succeeded"
@@ -140,7 +140,8 @@ class Occurrence:
         """Run one attempt. Return the report that the client sends to the cluster, or None after a crash."""
         scenario, store, message = self._scenario, self._store, self._history.start_attempt(number)
         connection = MemoryConnection(store, scenario, message, self._quiet_s)
-        run = Run(cast("Any", connection), connection.session, copy.deepcopy(message))
+        view = Run(cast("Any", connection), connection.session, copy.deepcopy(message))
+        run = state_of(view)
         run.stop = lambda: self._in_loop(self._cancel_handler)
         scenario.stop, self._task = lambda fault: self._stop(run, fault), None
         run.callers = _Callers(store, scenario)
@@ -209,12 +210,12 @@ class Occurrence:
 
     def _stop(self, run: RunState, fault: Fault) -> None:
         if fault == "kill":
-            self._history.run.interrupted, self._history.run.interrupt_cause = True, KILLED
-            run.handle_interrupt(session_pb2.RunInterrupted(cause=KILLED, grace_ms=GRACE_MS))
+            self._history.run.interrupted, self._history.run.interrupt_cause = True, causes.KILLED
+            run.handle_interrupt(session_pb2.RunInterrupted(cause=causes.KILLED, grace_ms=GRACE_MS))
         elif fault == "shutdown":
-            run.cancel("stopped")
+            run.cancel(causes.STOPPED)
         else:
-            run.cancel("lost")
+            run.cancel(causes.LOST)
             self._in_loop(self._loop.cancel_tasks)
 
     def _cancel_handler(self) -> None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tenure._connection import causes
 from tenure.testing._fake.checks import (
     Code,
     check_lease_name,
@@ -168,7 +169,7 @@ class FakeLeases(FakeSwitches):
         check_reason(request)
         held = self._holder(request.name, request.token)
         self._release(request.name, held)
-        self._notify_lost(request.name, held, "operator")
+        self._notify_lost(request.name, held, causes.OPERATOR)
         return lease_pb2.ReleaseLeaseResponse()
 
     def _transfer_lease(self, session: Session, number: int, request: lease_pb2.TransferLeaseRequest) -> Any:
@@ -248,7 +249,7 @@ class FakeLeases(FakeSwitches):
         for name in () if job else self.leases:
             for held in self.holders(name):
                 held.killed = True
-                self._notify_lost(name, held, "killed")
+                self._notify_lost(name, held, causes.KILLED)
 
     def _replace_switches(self, active: list[Any]) -> None:
         super()._replace_switches(active)
@@ -263,7 +264,7 @@ class FakeLeases(FakeSwitches):
         self._set_holders(name, [])
         token = self._grant(name, session_id)
         for held in before:
-            self._notify_lost(name, held, "expired")
+            self._notify_lost(name, held, causes.EXPIRED)
         return token
 
     def free(self, name: str) -> None:
