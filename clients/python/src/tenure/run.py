@@ -152,6 +152,7 @@ class Run:
 
     def __init__(self, connection: Connection, session: Session, message: job_pb2.Run) -> None:
         self._state, self._message = RunState(connection, session, message), message
+        self.received_at = self._state.received_at
 
     # ---- identity and payload ------------------------------------------------------------------------------------
 
@@ -334,10 +335,6 @@ class Run:
     def raise_if_cancelled(self) -> None:
         """Raise RunEnded if the handler must stop, for example because the run timed out or was interrupted."""
         self._state.raise_if_cancelled()
-
-    @property
-    def received_at(self) -> float:
-        return self._state.received_at
 
     @property
     def interrupt_cause(self) -> str | None:

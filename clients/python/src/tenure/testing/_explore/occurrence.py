@@ -23,7 +23,7 @@ from tenure._effects.state import RunState
 from tenure._runtime.spawned import SpawnTracker
 from tenure._worker.handlers import is_async
 from tenure._worker.reports import Reports
-from tenure.run import Run, SyncRun, current, enter, make_asynchronous
+from tenure.run import Run, SyncRun, current, enter, make_asynchronous, state_of
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
