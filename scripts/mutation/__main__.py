@@ -37,7 +37,7 @@ TESTS = [
     *("tests/consensus", "tests/core", "tests/proposer", "tests/services/sessions", "tests/services/test_members.py"),
     *("tests/client", "--ignore=tests/client/testing", "--ignore=tests/client/codec"),
     # These need the repository's history, and a listener beyond loopback.
-    "--ignore=tests/client/test_aliases.py",
+    "--ignore=tests/client/compat/test_aliases.py",
     "--deselect=tests/consensus/test_transport.py::test_all_addresses_of_ipv6_include_those_of_ipv4",
     *("-m", "not (process or slow or sim)"),
 ]

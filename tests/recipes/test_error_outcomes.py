@@ -18,6 +18,7 @@ import tenure
 from tenure import testing
 from tenure._providers.error_outcomes import outcome_of, outcome_of_response
 
+from tests.client.effects.test_once_and_steps import triggered
 from tests.client.failing_servers import (
     PATIENCE,
     TIMEOUT,
@@ -31,8 +32,7 @@ from tests.client.failing_servers import (
     serving,
     timeout_for,
 )
-from tests.client.test_error_outcomes import post
-from tests.client.test_once_and_steps import triggered
+from tests.client.providers.test_error_outcomes import post
 
 
 def package(name: str) -> Any:
