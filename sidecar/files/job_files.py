@@ -57,11 +57,6 @@ BESIDE_RETRY = (
     "retry_on_failure", "retry_on_timeout",
 )  # fmt: skip
 KINDS = ("cron", "interval", "once", "once_wall_ms", "once_after", "once_after_ms", "manual")
-# Maps the field names in a schedule's validation errors to their paths in a file.
-SCHEDULE_FIELDS = {
-    "interval_ms": "interval.every_ms", "anchor_ms": "interval.anchor_wall_ms", "at_ms": "once_wall_ms",
-    "after_ms": "once_after_ms", "start_ms": "start_wall_ms", "end_ms": "end_wall_ms",
-}  # fmt: skip
 # Fields whose validity depends on another field. If part of a job could not be parsed, that other field may be missing,
 # so errors about these fields are reported only if the value is out of range.
 DEPENDENT_FIELDS = ("catch_up_max", "concurrent_max", "jitter_ms", "on_holder_loss", "retry.attempts_max")
@@ -435,6 +430,8 @@ class Reader:
                 clear(tried, path)
 
     def _report_schedule_problem(self, job: Located, wrong: ScheduleProblem, known: Sequence[Problem]) -> None:
+        from sidecar.services.translate.job_specs import SCHEDULE_FIELDS
+
         first, _, part = wrong.field.partition(" ")
         field = f"schedule.{SCHEDULE_FIELDS.get(first, first)}"
         value = wrong.value if first.endswith("_ms") else repr(wrong.value)

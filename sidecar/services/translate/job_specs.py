@@ -185,7 +185,7 @@ def _selector(terms: Sequence[job_pb2.SelectorTerm], field: str) -> tuple[tuple[
 
 
 # Maps field names of the core's Schedule to field names of the API message.
-_SCHEDULE_FIELDS = {
+SCHEDULE_FIELDS = {
     "interval_ms": "interval.every_ms",
     "anchor_ms": "interval.anchor_wall_ms",
     "at_ms": "once_wall_ms",
@@ -239,7 +239,7 @@ _KINDS = {
 def _schedule_error(schedule: Schedule, wrong: schedules.Problem, at: str) -> ApiError:
     allowed = wrong.allowed  # empty if no other value would fix the problem
     if not wrong.field.startswith("cron"):
-        field = f"{at}.{_SCHEDULE_FIELDS.get(wrong.field, wrong.field)}"
+        field = f"{at}.{SCHEDULE_FIELDS.get(wrong.field, wrong.field)}"
         shown = wrong.value if wrong.field.endswith("_ms") else shorten(repr(wrong.value), 64)
         return problem(
             Problem.FIELD_INVALID, f"{field} is {shown}{wrong.explanation}", field=field, value=shown, allowed=allowed
