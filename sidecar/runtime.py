@@ -124,7 +124,7 @@ class Runtime:
     def clock_warnings(self) -> list[str]:
         """Return a warning for each peer whose wall clock differs too much. Only the leader measures this."""
         return [
-            f"the clock of {peer} differs by {offset_ms} ms from that of {self.settings.node_id}, which leads"
+            f"the clock of {peer} differs by {offset_ms} ms from that of the leader, {self.settings.node_id}"
             for peer, offset_ms in self.node.clock_offsets_ms()
             if abs(offset_ms) > CLOCK_OFFSET_MAX_MS
         ]

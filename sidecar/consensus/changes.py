@@ -163,7 +163,7 @@ class Changes:
                 pending, Verdict.LATER, f"{raft.settings.node_id} is the leader and has not transferred leadership yet"
             )
         else:
-            logger.info("members: %s %s", pending.change.action.name.lower(), pending.change.node)
+            logger.info("membership change: %s %s", pending.change.action.name.lower(), pending.change.node)
             raft.append_roster(roster)
             self._end(pending, Verdict.APPENDED, "")
 

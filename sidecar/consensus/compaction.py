@@ -133,7 +133,7 @@ class Compaction:
     def _on_written(self, result: object | BaseException, replacements: int) -> None:
         self._writing = False
         if isinstance(result, StoreError | OSError):
-            logger.error("the snapshot was not written: %s", result)
+            logger.error("cannot write the snapshot: %s", result)
             self._retry_s = self._clock.monotonic_s() + self._raft.settings.election_max_s
             self._end(0, 0, str(result))
             return

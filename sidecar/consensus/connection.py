@@ -174,7 +174,7 @@ class Connection(asyncio.Protocol):
         while not self.dead and end - start >= LENGTH_BYTES:
             length = int.from_bytes(data[start : start + LENGTH_BYTES], "big")
             if length > self._limit:
-                self.owner.reject(self, "oversized", f"a frame of {length} bytes, {self._limit} are allowed")
+                self.owner.reject(self, "oversized", f"a frame of {length} bytes exceeds the limit of {self._limit}")
                 break
             stop = start + LENGTH_BYTES + length
             if stop > end:

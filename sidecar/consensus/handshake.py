@@ -314,7 +314,7 @@ class Handshake:
     def _authenticate(self, connection: Connection, hello: _Hello) -> tuple[str, str] | None:
         """Return an objection unless the Hello comes from the node that it names, and that node was meant."""
         if connection.dialed is not None and connection.dialed.peer != hello.node_id:
-            return "other", f"the address of {connection.dialed.peer!r} leads to {hello.node_id!r}: check addresses"
+            return "other", f"{hello.node_id!r} responded at the address of {connection.dialed.peer!r}: check peers"
         if connection.dialed is None and hello.nonce != connection.nonce:
             return "garbage", "its handshake does not repeat our nonce"
         if not self._has_valid_certificate(connection, hello):

@@ -77,8 +77,8 @@ class Listening:
         """Return what a node that has no entries and no leader is waiting for."""
         if self.called_by:
             return (
-                f"the cluster already exists ({self.called_by} has called), so this node waits for its leader. What to "
-                "do: start a majority of the other voters, and check that peers lists the bootstrap nodes"
+                f"the cluster already exists ({self.called_by} has connected), so this node waits for its leader. "
+                "What to do: start a majority of the other voters, and check that peers lists the bootstrap nodes"
             )
         if not bootstrap:
             return (

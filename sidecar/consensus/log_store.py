@@ -272,7 +272,7 @@ class SqliteLogStore:
         (application,) = connection.execute("PRAGMA application_id").fetchone()
         (version,) = connection.execute("PRAGMA user_version").fetchone()
         if application != _APPLICATION_ID:
-            raise corruption_error(self._path, "it is an SQLite file, but not a log store of Tenure")
+            raise corruption_error(self._path, "it is an SQLite file, but not a Tenure log store")
         if version > FORMAT:
             raise StoreError(
                 f"{self._path}: the store has format {version}, written by a newer version; this version supports up "

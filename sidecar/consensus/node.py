@@ -338,7 +338,7 @@ class Node:
 
         Return the monotonic time at which the next turn is due.
         """
-        assert turn is self._turn, "not the turn that began"
+        assert turn is self._turn, "this is not the current turn"
         self._turn = None
         if turn.durable is not None:
             self._raft.writes.record(self._clock.monotonic_s() - self._writes_since_s)
@@ -706,7 +706,7 @@ class Node:
                 return ""
             writes_s = now - self._writes_since_s if self._turn is not None else raft.writes.usual_s or 0.0
             slow = is_slow(writes_s, raft)
-            return f"the disk needs {writes_s:.1f} s for a write" if slow else "a quorum has not responded recently"
+            return f"a disk write takes {writes_s:.1f} s" if slow else "a quorum has not responded recently"
         seen_s = raft.leader_seen_s()
         silent = seen_s is None or now - seen_s > self.settings.election_max_ms / 1000
         if silent:

@@ -215,7 +215,7 @@ class FileSnapshotStore:
         """Append a chunk. A chunk that is out of order aborts the transfer."""
         receiving = self._receiving
         if receiving is None:
-            raise SnapshotRefused("a chunk of a snapshot whose reception has not begun")
+            raise SnapshotRefused("a chunk arrived before the start of its snapshot")
         if offset != receiving.received_bytes or offset + len(data) > receiving.meta.size_bytes:
             self.receive_abort()
             raise SnapshotRefused(
@@ -231,7 +231,7 @@ class FileSnapshotStore:
     def receive_end(self) -> SnapshotMeta:
         receiving = self._receiving
         if receiving is None:
-            raise SnapshotRefused("the end of a snapshot whose reception has not begun")
+            raise SnapshotRefused("the end of a snapshot arrived before its start")
         try:
             meta = self._verify_received(receiving)
             self._publish(receiving.path, receiving.descriptor, meta.file)
@@ -337,7 +337,7 @@ def _parse_head(head: bytes, path: Path) -> tuple[Header, int]:
         raise corruption_error(path, "it is too short for a snapshot")
     magic, length = _PREFIX.unpack_from(head)
     if magic != _MAGIC or length > _HEADER_BYTES_MAX:
-        raise corruption_error(path, "it is not a snapshot of Tenure")
+        raise corruption_error(path, "it is not a Tenure snapshot")
     body = head[_PREFIX.size : _PREFIX.size + length]
     try:
         version = msgspec.msgpack.decode(body, type=_FormatOnly).format

@@ -156,7 +156,9 @@ class Observer:
                     # A new cluster reaches its feature level only once all nodes are connected.
                     if from_rpc_error(error, error.trailing_metadata()).reason == "NOT_ENABLED_YET":
                         if not is_noted:
-                            self.seen.note(f"{JOBS} is applied once the cluster has reached its feature level")
+                            self.seen.note(
+                                f"{JOBS} will be applied when the cluster has enabled the features that it needs"
+                            )
                         is_noted = True
                     elif error.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION):
                         raise DevError(f"{JOBS}: {error.details()}") from error

@@ -96,7 +96,7 @@ async def run(options: Options) -> int:
         print_line(console, "stopping: agents release their leases, then the nodes shut down")
     if failure:
         raise DevError(f"{failure}\nThe logs are in {dev.folder.root / 'logs'}.")
-    left = f"the data is kept in {dev.folder.root}" if options.keep else "nothing is left behind"
+    left = f"the data is kept in {dev.folder.root}" if options.keep else "all data was removed"
     print_line(console, f"stopped; {left}")
     return 0
 

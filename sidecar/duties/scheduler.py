@@ -187,7 +187,7 @@ class Scheduler:
     def _watch_clock(self, now_s: float, wall_ms: int) -> None:
         drift_ms = wall_ms - int(now_s * 1000)
         if self._drift_ms is not None and abs(drift_ms - self._drift_ms) > STEP_MS and self.voters() > 1:
-            log.warning("the wall clock stepped by %d ms", drift_ms - self._drift_ms)
+            log.warning("the wall clock jumped by %d ms", drift_ms - self._drift_ms)
             self._measure_until_s = now_s + MEASURE_S
         self._drift_ms = drift_ms
 
@@ -196,13 +196,13 @@ class Scheduler:
         self.held_reason = self._check_clock(now_s)
         if self.held_reason and self.held_reason != before:
             level = logging.INFO if self.held_reason == MEASURING else logging.WARNING
-            log.log(level, "schedules are held back: %s", self.held_reason)
+            log.log(level, "scheduling is paused: %s", self.held_reason)
         elif before and not self.held_reason:
             log.info("scheduling has resumed")
 
     def _check_clock(self, now_s: float) -> str:
         if now_s < self._measure_until_s:
-            return f"the wall clock stepped; {MEASURING}"
+            return f"the wall clock jumped; {MEASURING}"
         offsets = dict(self._node.clock_offsets_ms())
         skewed = self._find_skewed(offsets)
         quorum = self.voters() // 2 + 1
@@ -216,7 +216,7 @@ class Scheduler:
             return MEASURING if now_s < self._unconfirmed_since_s + UNMEASURED_WAIT_S else ""
         self._transfer_to_median(offsets)
         differences = ", ".join(f"{peer} {offset_ms:+d} ms" for peer, offset_ms in sorted(skewed.items()))
-        return f"this node's wall clock differs from most others': {differences}"
+        return f"this node's wall clock differs from the majority's: {differences}"
 
     def _transfer_to_median(self, offsets: dict[str, int]) -> None:
         """Transfer leadership to the peer whose clock is closest to the median."""
@@ -295,7 +295,7 @@ class Scheduler:
                 self._propose([each])
             return
         (refused,) = settlements
-        log.error("the due times of job %s/%s cannot be settled: %s", refused.tenant, refused.name, why)
+        log.error("cannot schedule the occurrences of job %s/%s: %s", refused.tenant, refused.name, why)
         self._refused.add((refused.tenant, refused.name))
         self._poll_soon()
 
@@ -307,15 +307,13 @@ class Scheduler:
         """Return the scheduler's warnings for the operator of this node."""
         found = []
         if self.other_rules():
-            rules = f"{tzdata_version()}, due times are computed by {self._machine.tzdata}"
+            rules = f"{tzdata_version()}, but the cluster computes due times with {self._machine.tzdata}"
             found.append(f"this node has time-zone rules {rules}")
         if self.held_reason:
-            found.append(f"schedules are held back: {self.held_reason}")
+            found.append(f"scheduling is paused: {self.held_reason}")
         if self._refused:
             tenant, name = min(self._refused)
-            found.append(
-                f"due times of {len(self._refused)} jobs (such as {tenant}/{name}) cannot be settled: see the log"
-            )
+            found.append(f"{len(self._refused)} jobs (such as {tenant}/{name}) cannot be scheduled: see the log")
         return found
 
 
@@ -347,5 +345,5 @@ def _plan(job: Job, wall_ms: int, capacity: int) -> Plan | None:
     try:
         return plan(compile_schedule(job.spec.schedule), job.spec, job.settled_ms, now_ms, capacity)
     except (ValueError, ArithmeticError, LookupError) as error:
-        log.error("the schedule of job %s/%s cannot be computed here: %s", job.tenant, job.name, error)
+        log.error("this node cannot evaluate the schedule of job %s/%s: %s", job.tenant, job.name, error)
         return None

@@ -158,7 +158,7 @@ def decode_snapshot(payload: bytes | memoryview) -> _Snapshot:
     try:
         return msgspec.msgpack.decode(payload, type=_Snapshot)
     except msgspec.MsgspecError as error:
-        raise MalformedBatch(f"a snapshot of {len(payload)} bytes is not one of this application: {error}") from error
+        raise MalformedBatch(f"cannot decode a snapshot of {len(payload)} bytes: {error}") from error
 
 
 class Captured:
@@ -484,9 +484,7 @@ class Proposer:
         self._pending_of[tenant] = self._pending_of.get(tenant, 0) + 1
         self._assign_sequence(pending)
         if len(pending.encoded) > self.settings.entry_bytes_max - BATCH_OVERHEAD_BYTES:
-            message = (
-                f"{len(pending.encoded)} bytes; at most {self.settings.entry_bytes_max} fit into an entry of the log"
-            )
+            message = f"{len(pending.encoded)} bytes exceed the log entry limit of {self.settings.entry_bytes_max}"
             self._fail(pending, Failed(failure=Failure.TOO_LARGE, definite=True, message=message))
             return pending
         self._deadlines.add(pending)
@@ -1024,7 +1022,7 @@ def _tenant_of(command: Command) -> str:
 
 
 def _why_not_enabled(level: int) -> str:
-    return f"this needs feature level {level}, and the cluster is below it: it is being upgraded"
+    return f"this needs feature level {level}, which the cluster reaches when its upgrade finishes"
 
 
 def _item_id(item: Item) -> tuple[str, int]:

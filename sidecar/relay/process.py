@@ -61,7 +61,7 @@ class Relay:
             await self._open_socket(cleanup)
             await self._open_http(cleanup)
             log.info(
-                "serving without a vote",
+                "serving as a relay",
                 version=VERSION,
                 join=settings.join,
                 tenant=self._identity.tenant,
@@ -148,7 +148,7 @@ async def serve(settings: Settings) -> int:
         log.critical("cannot start", error=str(error))
         return CANNOT_LISTEN
     except Exception as error:
-        log.critical("the sidecar failed; this process stops", error=repr(error), exc_info=True)
+        log.critical("the relay failed; exiting", error=repr(error), exc_info=True)
         return FAILED
     log.info("stopped")
     return STOPPED

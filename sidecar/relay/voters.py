@@ -281,7 +281,7 @@ class Voters:
         self._available.set()
         if voter is not previous:
             self._checks = itertools.count()  # Fetch the status again soon, because a new cluster has no identity yet.
-            log.info("passing calls on", voter=voter.status.node_id, address=voter.address)
+            log.info("forwarding calls to a voter", voter=voter.status.node_id, address=voter.address)
         self._learn(voter, voter.status)
 
     def _learn(self, voter: Voter, status: GetStatusResponse) -> None:

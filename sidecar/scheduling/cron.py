@@ -55,7 +55,7 @@ ALLOWED = (
     "1-12 or JAN-DEC",
     "0-7 or SUN-SAT (0 and 7 are Sunday), 5L (last Friday of the month) or 5#2 (its second Friday)",
 )
-ONE_VALUE = "a range of one value takes no step"
+ONE_VALUE = "a range of one value cannot have a step"
 FORMS = "also *, lists (1,2), ranges (1-5) and steps (*/5)"
 
 
@@ -250,14 +250,14 @@ def misread_terms(expression: str) -> list[CronError]:
 
 
 def never_fires_error(expression: str) -> CronError:
-    return CronError("cron", expression, "", "it never fires: no month that it names has such a day")
+    return CronError("cron", expression, "", "it never fires: none of its months has such a day")
 
 
 def _explain_alias(alias: str) -> tuple[str, str]:
     """Return the ``allowed`` and ``why`` texts for an unknown @alias."""
     known = f"one of {', '.join(ALIASES)}"
     if alias == "@reboot":
-        return f"{known}, or a manual schedule and a trigger", "a cluster has no boot to run at"
+        return f"{known}, or a manual schedule and a trigger", "a cluster has no boot event"
     if alias.startswith("@every"):
         return f"{known}; or an interval", "an interval is a separate kind of schedule, not a cron expression"
     return known, ""
@@ -274,7 +274,7 @@ def _explain_field_count(text: str, count: int) -> str:
     if re.match(r"every\b|\d+\s*[a-z]+$", text, re.IGNORECASE):
         return "an interval is a separate kind of schedule, not a cron expression"
     if count > len(FIELDS):
-        return f"it has {count}: finer than one minute, or with a year"
+        return f"it has {count} fields, but seconds and years are not supported"
     return f"it has {count} field{'s' if count > 1 else ''}"
 
 
@@ -310,7 +310,7 @@ def _check_term(index: int, term: str) -> str:
     if step.isdecimal() and int(step) > SIZES[index]:
         return f"a step larger than the field's {SIZES[index]} values matches only the first; use an interval instead"
     if step and ("L" in value and index == 2):
-        return "a last day takes no step"
+        return "a last day (L) cannot have a step"
     if step and "-" in value and len(set(value.split("-"))) == 1:
         # Reject a term such as 5-5/10, because cronsim would read it as 5/10, whereas cron reads it as 5.
         return ONE_VALUE

@@ -231,7 +231,7 @@ class Assembly:
         try:
             self.store.close()
         except StoreError as error:
-            log.error("the store could not be closed in order", error=str(error))
+            log.error("cannot close the log store cleanly", error=str(error))
 
 
 def node_settings(settings: Settings) -> NodeSettings:

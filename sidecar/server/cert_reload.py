@@ -59,7 +59,7 @@ class CertReload:
         if warnings and (self._logged is None or now - self._logged >= LOGGED_EVERY):
             self._logged = now
             for warning in warnings:
-                log.warning("a certificate ends", of=self._of, what=warning)
+                log.warning("a certificate expires soon or has expired", of=self._of, what=warning)
 
     def _renew(self) -> None:
         seen = self._stat_files()
@@ -69,9 +69,7 @@ class CertReload:
             validities = self._read_validities()
             self._reload()
         except CertificateError as error:
-            log.warning(
-                "changed certificates cannot be used, the ones before stay in use", of=self._of, error=str(error)
-            )
+            log.warning("cannot load the new certificates; keeping the old ones", of=self._of, error=str(error))
             return
         self._seen, self.validities = seen, validities
         log.info("certificates were renewed", of=self._of)

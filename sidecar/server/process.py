@@ -227,12 +227,12 @@ class Sidecar:
             await page.start(*split_address(settings.page_listen))
         except OSError as error:
             why = error.strerror or str(error)
-            log.warning("the page is not served", page_listen=settings.page_listen, error=why)
+            log.warning("cannot start the dashboard", page_listen=settings.page_listen, error=why)
             self.runtime.dashboard_problem = f"it could not listen on {settings.page_listen} (page_listen): {why}"
             return
         self.runtime.dashboard_url, self.runtime.dashboard_problem = page.locate()
         self._cleanup.push_async_callback(page.stop)
-        log.info("the page for people on call", port=page.port)
+        log.info("serving the dashboard", port=page.port)
 
     def _tcp_certificates(self) -> TcpCertificates | None:
         if not self.settings.grpc_listen or self.settings.grpc_tls_cert is None:
@@ -284,7 +284,7 @@ class Sidecar:
     def signal(self, name: str) -> None:
         """Handle a termination signal. The first starts a graceful shutdown, and the second cuts the drain short."""
         self._signals += 1
-        log.info("stopping" if self._signals == 1 else "stopping at once", signal=name)
+        log.info("stopping" if self._signals == 1 else "stopping immediately", signal=name)
         self._ending.set()
 
     async def _exit_when_idle(self) -> None:
@@ -308,14 +308,14 @@ class Sidecar:
             if idle_exit.due(self._clock.monotonic_s(), idle=idle, awaited=awaited, useless=useless):
                 break
         if unserved:
-            log.warning("no agent has ever come to some nodes, and they are not waited for any longer", nodes=unserved)
+            log.warning("stopped waiting for nodes that never had an agent", nodes=unserved)
         log.info("stopping: the last agent has left", after_ms=self.settings.exit_after_clients_ms)
         self._ending.set()
 
     def fail(self, error: BaseException) -> None:
         """Stop the process because of a fatal error. Only the first error is recorded."""
         if not self._failure.done():
-            log.critical("the node failed; this process stops", error=repr(error), exc_info=error)
+            log.critical("the node failed; exiting", error=repr(error), exc_info=error)
             self._failure.set_exception(error)
             self._ending.set()
 
@@ -325,7 +325,7 @@ class Sidecar:
         No drain is needed: the peers never accepted this process, so it has not served any agent.
         """
         if not self._ending.is_set():
-            log.critical("the other nodes refuse this process; it stops", error=reason)
+            log.critical("the other nodes rejected this process; exiting", error=reason)
             self._displaced_by_peer = True
             self._ending.set()
 
@@ -349,7 +349,7 @@ class Sidecar:
         ):
             self.fail(error)
         else:
-            log.error("unhandled in the event loop", what=message, error=repr(error), exc_info=error)
+            log.error("unhandled exception in the event loop", what=message, error=repr(error), exc_info=error)
 
     def _observe_request(self, service: str, method: str, code: str, seconds: float | None) -> None:
         if method in ("OpenSession", "RenewSession"):
@@ -437,7 +437,9 @@ class Sidecar:
         self._node.transfer_leadership(None, on_done)
         await self._wait_until(done.done, HANDOVER_S)
         if not done.done() or done.result() is not None:
-            log.warning("leadership was not handed over", error=done.result() if done.done() else "not in time")
+            log.warning(
+                "cannot transfer leadership before shutdown", error=done.result() if done.done() else "timed out"
+            )
 
     def _agents_gone(self) -> bool:
         quiet = self._clock.monotonic_s() - self._session_call_s > UNARY_QUIET_S

@@ -138,7 +138,7 @@ class Sampler:
         settings = runtime.settings
         if not space.low:
             if self._disk_full:
-                log.info("the disk has room again", free_bytes=space.free_bytes)
+                log.info("the disk has enough free space again", free_bytes=space.free_bytes)
             self._disk_full = ""
         else:
             self._disk_full = f"the disk of {settings.data_dir} has {space.free_bytes} bytes left"
@@ -152,7 +152,7 @@ class Sampler:
     @staticmethod
     def _handed_over(error: str | None) -> None:
         if error is not None:
-            log.warning("leadership could not be handed over", error=error)
+            log.warning("the disk is nearly full, and the leadership transfer failed", error=error)
 
     def check_certificates(self) -> None:
         for reload in self._cert_reloads:

@@ -44,8 +44,8 @@ class ScheduledBackups:
                     await self._save()
                 self._problem = ""
             except (OSError, StoreError) as error:
-                self._problem = f"no backup could be made in {self._directory}: {error}"
-                log.error("no backup could be made", folder=str(self._directory), error=str(error))
+                self._problem = f"cannot write a scheduled backup in {self._directory}: {error}"
+                log.error("cannot write a scheduled backup", folder=str(self._directory), error=str(error))
                 await asyncio.sleep(RETRY_S)
 
     def _list_backups(self) -> list[Path]:
@@ -77,7 +77,7 @@ class ScheduledBackups:
             rest.unlink(missing_ok=True)  # Left behind by a killed process.
         pieces = await self._runtime.backup()
         await asyncio.to_thread(_write, path, pieces)
-        log.info("a backup was made", file=str(path), size_bytes=sum(map(len, pieces)))
+        log.info("wrote a scheduled backup", file=str(path), size_bytes=sum(map(len, pieces)))
         for old in self._list_backups()[: -self._runtime.settings.backups_kept]:
             old.unlink(missing_ok=True)
 

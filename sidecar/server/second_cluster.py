@@ -48,7 +48,7 @@ class SecondClusterGuard:
         if self._others.is_confirmed:
             return
         if self._listening.allows_bootstrap():
-            log.warning("no member of the other cluster has called, so this node serves again")
+            log.warning("no member of the other cluster has connected, so this node resumes serving")
             self._others.suspect("")
         else:
             self._timer = asyncio.get_running_loop().call_later(POLL_S, self._listen)
@@ -62,4 +62,4 @@ class SecondClusterGuard:
                 self._marker.unlink(missing_ok=True)
             sync_folder(self._marker.parent)
         except OSError as error:
-            log.error("the marker of a second cluster could not be updated", path=str(self._marker), error=str(error))
+            log.error("cannot update the second-cluster marker file", path=str(self._marker), error=str(error))

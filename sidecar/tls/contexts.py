@@ -151,7 +151,7 @@ def _run_handshake(server: ssl.SSLContext, client: ssl.SSLContext, certificate: 
             except ssl.SSLWantReadError:
                 continue
             except ssl.SSLCertVerificationError as error:
-                message = f"{certificate}: no peer would accept it from a {role}: {error.verify_message}"
+                message = f"{certificate}: peers would reject it as a {role} certificate: {error.verify_message}"
                 if error.verify_code == UNSUITABLE_PURPOSE:
                     message += ". What to do: issue one with the extended key usages serverAuth and clientAuth"
                 raise CertificateError(message) from error

@@ -66,7 +66,7 @@ def test_one_call_prevents_the_bootstrap_even_if_the_caller_has_no_leader_and_le
     cluster.connect_all()
     cluster.crash("n2")
     cluster.run(2 * LISTEN_MS)
-    assert "the cluster already exists (n2 has called)" in node.status().reason
+    assert "the cluster already exists (n2 has connected)" in node.status().reason
 
 
 def test_a_call_from_an_empty_node_does_not_prevent_the_bootstrap():

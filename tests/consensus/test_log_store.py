@@ -578,7 +578,7 @@ def test_another_sqlite_database_is_refused(image: Path) -> None:
     connection = sqlite3.connect(image / "log.sqlite3")
     connection.execute("CREATE TABLE entries (log_index)")
     connection.close()
-    refuses(image, "not a log store of Tenure")
+    refuses(image, "not a Tenure log store")
 
 
 @pytest.mark.slow

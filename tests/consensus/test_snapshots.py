@@ -209,13 +209,13 @@ def test_chunks_out_of_order_end_the_reception(tmp_path: Path) -> None:
         target.receive_chunk(0, source.chunk(meta, 0, 200))
         with pytest.raises(SnapshotRefused, match="expected one at 200"):
             target.receive_chunk(offset, source.chunk(meta, 0, length).ljust(length, b"\0"))
-        with pytest.raises(SnapshotRefused, match="has not begun"):
+        with pytest.raises(SnapshotRefused, match="arrived before"):
             target.receive_end()
     target.receive_begin(meta)
     target.receive_chunk(0, source.chunk(meta, 0, 200))
     with pytest.raises(SnapshotRefused, match="ended at 200 of"):
         target.receive_end()
-    with pytest.raises(SnapshotRefused, match="has not begun"):
+    with pytest.raises(SnapshotRefused, match="arrived before"):
         target.receive_chunk(0, b"")
     assert names(tmp_path / "n2") == []
     assert transfer(source, meta, target) == meta

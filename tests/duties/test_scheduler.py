@@ -147,7 +147,7 @@ def test_a_leader_whose_clock_is_alone_and_who_stays_leader_fires_nothing(
     cluster.run(5_000)
     assert cluster.leading() is wrong
     assert due_times(cluster) == []
-    assert "differs from most others'" in wrong.scheduler.held_reason
+    assert "differs from the majority's" in wrong.scheduler.held_reason
     assert wrong.scheduler.lag_ms() > 9 * MINUTE_MS
     assert wrong.scheduler.warnings()
     wrong.clock.wall_ahead_ms = 0

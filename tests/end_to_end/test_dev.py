@@ -122,7 +122,7 @@ async def test_it_works_takes_orders_and_leaves_nothing_behind(dev: Dev, tmp_pat
     await dev.ended()
     assert dev.process.returncode == 0
     assert (status["work"]["twice"], status["work"]["never"]) == (0, 0)
-    assert "nothing is left behind" in dev.output.read_text()
+    assert "all data was removed" in dev.output.read_text()
     assert os.listdir(tmp_path) == [dev.output.name]
 
 

@@ -19,7 +19,12 @@ from tests.scheduling.times import DAY, N, cron, every, ms, once
         ("", "cron", "", "five fields"),
         ("   ", "cron", "   ", "five fields"),
         ("0 0 * *", "cron", "0 0 * *", "it has 4 fields; allowed: five fields"),
-        ("* * * * * *", "cron", "* * * * * *", "it has 6: finer than one minute, or with a year; allowed: five"),
+        (
+            "* * * * * *",
+            "cron",
+            "* * * * * *",
+            "it has 6 fields, but seconds and years are not supported; allowed: five",
+        ),
         ("0 0 0 * * * 2026", "cron", "0 0 0 * * * 2026", "five fields"),
         ("60 * * * *", "cron minute", "60", "0-59"),
         ("0 24 * * *", "cron hour", "24", "0-23"),
@@ -65,7 +70,7 @@ from tests.scheduling.times import DAY, N, cron, every, ms, once
         ("@never", "cron", "@never", "@hourly"),
         ("TZ=Europe/Berlin 0 0 * * *", "cron", "TZ=Europe/Berlin 0 0 * * *", "separate field"),
         ("CRON_TZ=UTC 0 0 * * *", "cron", "CRON_TZ=UTC 0 0 * * *", "separate field"),
-        ("0 0 30 2 *", "cron", "0 0 30 2 *", ": it never fires: no month that it names has such a day"),
+        ("0 0 30 2 *", "cron", "0 0 30 2 *", ": it never fires: none of its months has such a day"),
         ("0 0 31 4,6 *", "cron", "0 0 31 4,6 *", "never fires"),
         ("0 0 */20 * 1L", "cron", "0 0 */20 * 1L", "never fires"),
     ],
@@ -198,7 +203,7 @@ def test_what_is_taken_is_what_cronsim_takes(expression: str) -> None:
 @pytest.mark.parametrize("expression", ["5-05/10 * * * *", "0 1,005-5/2 * * *", "0 0 * feb-2/3 *", "0 0 * * 1-MON/2"])
 def test_a_range_of_one_value_in_two_spellings_is_rejected_but_a_stored_one_still_runs(expression: str) -> None:
     (problem,) = problems(cron(expression))
-    assert "a range of one value takes no step" in problem.explanation
+    assert "a range of one value cannot have a step" in problem.explanation
     assert compile_schedule(cron(expression)).next_after(0) is not None
 
 

@@ -78,7 +78,7 @@ def test_due_times_are_those_of_the_walk(case: tuple[Expression, str, DstPolicy,
 
 def compiled_or_none(expression: str, name: str, policy: DstPolicy) -> Compiled | None:
     schedule = cron(expression, name, policy)
-    if any(problem.why.startswith("it never fires: no month") for problem in problems(schedule)):
+    if any(problem.why.startswith("it never fires: none of its months") for problem in problems(schedule)):
         return None
     return compile_schedule(schedule)
 

@@ -373,7 +373,7 @@ async def test_three_nodes_lose_their_leader_twice(folder: Path, started: list[P
         request = lease_pb2.GetLeaseRequest(tenant="default", name="job")
         (holder,) = (await leases(channel).GetLease(request, timeout=10)).lease.holders
         assert holder.token == token
-    assert not [event for event in second.events() if event["event"] == "leadership was not handed over"]
+    assert not [event for event in second.events() if event["event"] == "cannot transfer leadership before shutdown"]
 
 
 @pytest.mark.process

@@ -103,7 +103,7 @@ def test_an_old_authority_beside_the_new_one_does_no_harm(names: tuple[str, str]
 def test_a_certificate_for_one_side_only_is_refused(usage: x509.ObjectIdentifier, role: str, tmp_path: Path) -> None:
     root = sign("root", authority=True)
     accepted(tmp_path, (sign("n1", root),), (root,))
-    with pytest.raises(CertificateError, match=f"accept it from a {role}: .*serverAuth and clientAuth"):
+    with pytest.raises(CertificateError, match=f"reject it as a {role} certificate: .*serverAuth and clientAuth"):
         accepted(tmp_path, (sign("n1", root, usages=(usage,)),), (root,))
 
 

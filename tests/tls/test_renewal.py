@@ -85,7 +85,7 @@ def test_what_ends_soon_is_told(tmp_path: Path, caplog: pytest.LogCaptureFixture
     def told(days: float) -> int:
         clock[0] = made + days * DAY
         reload.check()
-        return sum(record.message == "a certificate ends" for record in caplog.records)
+        return sum(record.message == "a certificate expires soon or has expired" for record in caplog.records)
 
     assert [told(days) for days in (59, 61, 61.5, 62, 62.5)] == [0, 1, 1, 2, 2]
     (warning,) = reload.warnings()

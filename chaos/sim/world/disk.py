@@ -340,7 +340,7 @@ class SimSnapshotStore:
     def receive_chunk(self, offset: int, data: bytes) -> None:
         self._disk.step("snapshot: receive a chunk")
         if self._incoming is None:
-            raise SnapshotRefused("a chunk of a snapshot whose reception has not begun")
+            raise SnapshotRefused("a chunk arrived before the start of its snapshot")
         content = self._volume.files[_INCOMING]
         if offset != len(content) or offset + len(data) > self._incoming.size_bytes:
             self.receive_abort()
@@ -350,7 +350,7 @@ class SimSnapshotStore:
     def receive_end(self) -> SnapshotMeta:
         meta = self._incoming
         if meta is None:
-            raise SnapshotRefused("the end of a snapshot whose reception has not begun")
+            raise SnapshotRefused("the end of a snapshot arrived before its start")
         content = self._volume.files[_INCOMING]
         self.receive_abort()
         if len(content) != meta.size_bytes or self._checksum(content) != meta.checksum:

@@ -144,7 +144,7 @@ def test_the_new_cluster_has_an_id_of_its_own(tmp_path: Path, capsys: pytest.Cap
         (lambda content: content[:-1], "was written with another size"),
         (lambda content: content[:9_000] + b"?" + content[9_001:], "its checksum is wrong"),
         (lambda content: b"", "too short"),
-        (lambda content: b"jobs:\n- name: digest\n" * 9, "not a snapshot of Tenure"),
+        (lambda content: b"jobs:\n- name: digest\n" * 9, "not a Tenure snapshot"),
         (None, "No such file"),
     ],
     ids=["cut off", "a changed byte", "empty", "another file", "missing"],
