@@ -26,7 +26,7 @@ from typing import Any
 from tenure.v1 import session_pb2, switch_pb2
 from tenure.v1.session_pb2 import Attached, ConnectRequest, ConnectResponse, Operation, Push
 
-from sidecar.relay.refusals import Code, refusal
+from sidecar.relay.errors import Code, refusal
 from sidecar.services.calls.rejection import number_of
 
 # The timeout with which the relay resends an operation that the agent has cancelled. The operation needs a fresh

@@ -29,7 +29,7 @@ from tenure.v1 import session_pb2
 from tenure.v1.session_pb2 import ConnectRequest, ConnectResponse, Push
 
 from sidecar.relay.conversation import Conversation
-from sidecar.relay.refusals import Code, Context, details_of, refusal
+from sidecar.relay.errors import Code, Context, details_of, refusal
 from sidecar.relay.voters import Voter, Voters
 from sidecar.services.calls import disconnects
 from sidecar.services.calls.rejection import ApiError

@@ -27,8 +27,8 @@ from tenure.v1.cluster_pb2 import GetStatusResponse
 
 from sidecar.config.values import is_loopback
 from sidecar.observability.logs import Log
+from sidecar.relay.errors import Code, Context, details_of, refusal
 from sidecar.relay.identity import Identity
-from sidecar.relay.refusals import Code, Context, details_of, refusal
 from sidecar.services.calls.wire import RELAY_CHECKS_SOCKET, RELAYED, RELAYED_CLUSTER, RELAYED_TENANT
 
 log = Log("tenure.relay")

@@ -24,8 +24,8 @@ from sidecar.consensus.snapshots import FileSnapshotStore
 from sidecar.consensus.transport import TcpPeerTransport, TransportError
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.machine import Machine
-from sidecar.duties.hooks import Hooks
 from sidecar.duties.levels import Levels
+from sidecar.duties.notifier import Hooks
 from sidecar.duties.presence import Presence
 from sidecar.duties.scheduler import Scheduler, SchedulerSettings
 from sidecar.duties.timer import BeatTimer, DutyTimer

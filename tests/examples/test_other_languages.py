@@ -16,12 +16,12 @@ from tenure.v1 import job_pb2, lease_pb2, switch_pb2
 
 from sidecar.dev.ports import free_ports
 from sidecar.dev.processes import Process
-from sidecar.dev.proxy import DroppingProxy
 from tests.conformance.test_conformance import PATIENCE_S, conformance, often
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Stubs
 from tests.services.work import apply, clear_switch, definition, last, set_switch, trigger
 from tests.support import sidecars
+from tests.support.proxy import DroppingProxy
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process

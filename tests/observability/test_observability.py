@@ -15,9 +15,9 @@ from prometheus_client import Counter, Histogram
 from prometheus_client.parser import text_string_to_metric_families
 
 from sidecar.observability import logs
+from sidecar.observability.lock_free import METHODS_MAX, Calls
 from sidecar.observability.logs import BURST, WINDOW_S, Log, RateLimit
 from sidecar.observability.metrics import FAST_SECONDS, Metrics
-from sidecar.observability.unlocked import METHODS_MAX, Calls
 from sidecar.web.health import Health, HealthServer
 from tests.support.waiting import eventually
 

@@ -7,13 +7,13 @@ import sys
 
 import pytest
 
-from sidecar.relay import process, refusals
+from sidecar.relay import errors, process
 from sidecar.server.process import Status
 from sidecar.services.calls import errors
 
 
 def test_it_refuses_and_ends_as_a_voter_does():
-    assert refusals.ROWS.items() <= {(reason, row._replace(meaning="")) for reason, row in errors.table()}
+    assert errors.ROWS.items() <= {(reason, row._replace(meaning="")) for reason, row in errors.table()}
     assert (process.STOPPED, process.CANNOT_LISTEN, process.FAILED) == (Status.STOPPED, Status.LISTEN, Status.FAILED)
 
 

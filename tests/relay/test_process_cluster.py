@@ -29,7 +29,6 @@ from tenure.v1 import (
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.ports import free_ports
-from sidecar.dev.proxy import DroppingProxy
 from sidecar.dev.relays import CERTIFICATE, relay_environment, voter_environment
 from sidecar.dev.state_dir import StateDir
 from sidecar.services.calls.access.roles import NEEDED
@@ -38,6 +37,7 @@ from sidecar.tls.issue import write_certificates
 from tests.client.test_budgets_sidecar import set_budget
 from tests.services.api import Agent, AttachRefused, acquire, agent, get_lease, open_session, refused, refused_stream
 from tests.services.cluster import Stubs
+from tests.support.proxy import DroppingProxy
 from tests.support.sidecars import running_relay, start_tls_voter
 from tests.support.waiting import eventually
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sidecar.core import commands as c
 from sidecar.core.kernel.results import Rejected
-from sidecar.duties.hooks import Hooks
+from sidecar.duties.notifier import Hooks
 from sidecar.duties.webhooks import Attempt
 from tests.core.derived import check_derived, restored
 from tests.core.job_world import EPOCH_MS, WHO, World

@@ -12,9 +12,9 @@ import pytest
 import tenure
 from tenure.v1 import session_pb2
 
-from sidecar.dev.proxy import DroppingProxy
 from tests.services.api import Agent
 from tests.services.cluster import Cluster, Stubs, running_cluster
+from tests.support.proxy import DroppingProxy
 from tests.support.waiting import eventually
 
 TTL_MS = 2_400

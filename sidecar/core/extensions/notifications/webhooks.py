@@ -6,7 +6,7 @@ approval, or that a budget is running out (budget_alerts.py).
 Rules
   * A job can name a target for each kind of event. A target is a webhook URL or another job of the same tenant. If the
     job names none, the tenant's default applies, and then the fleet's.
-  * A notification is queued in the same apply as its event. The leader delivers it (duties/hooks.py) and reports the
+  * A notification is queued in the same apply as its event. The leader delivers it (duties/notifier.py) and reports the
     outcome of each attempt. Delivery is at-least-once: a leader change loses nothing, but may repeat a notification
     with the same id.
   * Delivery is retried for a day. Undelivered notifications stay visible for a week.

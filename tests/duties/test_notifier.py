@@ -14,7 +14,7 @@ from sidecar.core.extensions.notifications.webhooks import BY_HOOK
 from sidecar.core.jobs.specification import Approval, JobSpec, Schedule, ScheduleKind
 from sidecar.core.machine import Machine
 from sidecar.duties.formats.generic import encode_payload, message_id
-from sidecar.duties.hooks import IN_FLIGHT_MAX, Hooks
+from sidecar.duties.notifier import IN_FLIGHT_MAX, Hooks
 from sidecar.duties.webhooks import Attempt, Message
 from tests.support.proposing import ProposingCluster
 
@@ -173,7 +173,7 @@ def test_a_tenant_whose_receivers_all_hang_holds_up_no_other_tenant_even_at_the_
 
 
 def test_each_late_check_covers_every_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sidecar.duties.hooks.LATE_CHECK_BATCH", 4)
+    monkeypatch.setattr("sidecar.duties.notifier.LATE_CHECK_BATCH", 4)
     checked: list[tuple[str, str]] = []
     monkeypatch.setattr(Hooks, "_check_late", lambda _, *key: checked.append(key))
     telling = Telling()
