@@ -114,11 +114,11 @@ class Runtime:
 
     async def backup(self) -> list[bytes]:
         """Return a backup of this node's applied state, as the chunks of a file. Raise StoreError on failure."""
-        picture = self.node.capture_state()
-        if isinstance(picture, str):
-            raise StoreError(picture)
+        capture = self.node.capture_state()
+        if isinstance(capture, str):
+            raise StoreError(capture)
         identity = StoreIdentity(self.settings.cluster_id, self.settings.node_id)
-        made = (picture, identity, VERSION, self.clock.wall_ms())
+        made = (capture, identity, VERSION, self.clock.wall_ms())
         return await asyncio.get_running_loop().run_in_executor(None, backup.encode_backup, *made)
 
     def clock_warnings(self) -> list[str]:

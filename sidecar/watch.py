@@ -90,7 +90,7 @@ class History(Protocol):
     def share(self, tenant: str, kind: str) -> int | None: ...
 
 
-class Changes(Protocol):
+class EventSource(Protocol):
     """The part of the proposer that the hub uses."""
 
     def subscribe(self, subscriber: Subscriber, on_gap: Callable[[], None] | None = None) -> Callable[[], None]: ...
@@ -125,7 +125,7 @@ class WatchHub:
     def __init__(
         self,
         machine: History,
-        changes: Changes,
+        changes: EventSource,
         barrier: Callable[[int], Awaitable[Failed | None]],
         *,
         watchers_max: int = 1_000,

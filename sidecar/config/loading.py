@@ -102,7 +102,7 @@ class Loaded:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Effective:
+class EffectiveSetting:
     """One row in the output of ``tenure config check``."""
 
     setting: str
@@ -113,10 +113,10 @@ class Effective:
     description: str
 
 
-def effective(loaded: Loaded) -> list[Effective]:
+def effective(loaded: Loaded) -> list[EffectiveSetting]:
     """Return the effective value and the source of every setting. No setting is a secret."""
     return [
-        Effective(
+        EffectiveSetting(
             setting=name,
             value=format_setting(name, getattr(loaded.settings, name)),
             source=loaded.sources.get(name, DEFAULT),

@@ -13,13 +13,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from sidecar.consensus.log_store import SqliteLogStore
-from sidecar.consensus.node import Picture
+from sidecar.consensus.node import StateCapture
 from sidecar.consensus.ports import LogStore, Origin, SnapshotMeta, StoreError, StoreIdentity
 from sidecar.consensus.raft import sentinels
 from sidecar.consensus.snapshots import FORMAT, FileSnapshotStore, Header, encode_header, give_way, new_hash
 
 
-def encode_backup(capture: Picture, identity: StoreIdentity, release: str, wall_ms: int) -> list[bytes]:
+def encode_backup(capture: StateCapture, identity: StoreIdentity, release: str, wall_ms: int) -> list[bytes]:
     """Encode a backup file as a list of chunks. This is slow for a large state, so run it outside the event loop."""
     payload = capture.state.encode(give_way)
     header = Header(

@@ -34,7 +34,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 
-from sidecar.consensus.messages import Admit, Body, Hello, Standing
+from sidecar.consensus.messages import Admit, Body, Hello, VotingStatus
 from sidecar.consensus.ports import Clock, LogStore, Origin
 from sidecar.consensus.restored import RestoredStart
 
@@ -98,10 +98,10 @@ class Bootstrap:
         mark = self._store.amnesiac_term
         return mark is None or 0 < mark < term
 
-    def standing(self) -> Standing:
+    def standing(self) -> VotingStatus:
         if self.is_voter():
-            return Standing.VOTER
-        return Standing.ASKING if self._clock.monotonic_s() >= self._forgotten_after_s else Standing.EMPTY
+            return VotingStatus.VOTER
+        return VotingStatus.ASKING if self._clock.monotonic_s() >= self._forgotten_after_s else VotingStatus.EMPTY
 
     def on_new_term(self, term: int) -> None:
         """Allow an admitted node to vote once a term starts that is later than the term of its admission."""

@@ -21,7 +21,7 @@ from collections.abc import Callable
 import msgspec
 
 from sidecar.consensus.handover import Handover
-from sidecar.consensus.messages import MEMBERS_MAX, Action, Change, ChangeAnswer, Roster, Standing, Verdict
+from sidecar.consensus.messages import MEMBERS_MAX, Action, Change, ChangeReply, Roster, Verdict, VotingStatus
 from sidecar.consensus.ports import Clock
 from sidecar.consensus.raft import Outgoing, Raft
 
@@ -112,12 +112,12 @@ class Changes:
 
     def on_request(self, peer: str, change: Change) -> None:
         def respond(verdict: Verdict, reason: str) -> None:
-            self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, ChangeAnswer(change, verdict, reason)))
+            self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, ChangeReply(change, verdict, reason)))
             self._wake()
 
         self._begin(change, respond)
 
-    def on_response(self, answer: ChangeAnswer) -> None:
+    def on_response(self, answer: ChangeReply) -> None:
         if self._asked is not None and self._asked[0] == answer.change:
             done, self._asked = self._asked[1], None
             self._complete(lambda: done(answer.verdict, answer.reason))
@@ -189,7 +189,7 @@ class Changes:
         progress = self._raft.progress[node]
         if progress.match < pending.commit_index:
             return f"it has {progress.match} of {pending.commit_index} entries"
-        if progress.standing is not Standing.VOTER:
+        if progress.standing is not VotingStatus.VOTER:
             return "it has all entries, but a node that started empty must wait a few seconds before it may vote"
         return "it has all entries, but has not responded to the leader in time"
 
@@ -197,7 +197,7 @@ class Changes:
         if node == self._raft.settings.node_id:
             return True
         progress = self._raft.progress[node]
-        responded = progress.standing is Standing.VOTER and progress.echoed_round >= pending.round
+        responded = progress.standing is VotingStatus.VOTER and progress.echoed_round >= pending.round
         return responded and progress.match >= pending.commit_index
 
     def _end(self, pending: _Pending, verdict: Verdict, reason: str) -> None:

@@ -123,20 +123,20 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
 # ---- error messages --------------------------------------------------------------------------------------------------
 
 
-class Corrupt(StoreError):
+class CorruptStore(StoreError):
     def __init__(self, message: str, reason: str) -> None:
         super().__init__(message)
         self.reason = reason
 
 
-def corruption_error(path: Path, reason: str) -> Corrupt:
+def corruption_error(path: Path, reason: str) -> CorruptStore:
     """Return the error for a damaged file. All such errors give the same recovery instructions."""
     message = (
         f"{path}: the store is corrupt ({reason}). It was not changed. What to do: check the disk. If a majority of "
         "the cluster is running without this node, move its data directory elsewhere and start it with an empty one "
         "and without bootstrap; it then copies all data from the other nodes"
     )
-    return Corrupt(message, reason)
+    return CorruptStore(message, reason)
 
 
 def wrong_owner_error(path: Path, found: StoreIdentity, expected: StoreIdentity) -> StoreError:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from sidecar.consensus.messages import HandOver, HandOverRefused, Standing
+from sidecar.consensus.messages import HandOver, HandOverRejected, VotingStatus
 from sidecar.consensus.ports import Clock
 from sidecar.consensus.raft import Outgoing, Raft
 
@@ -31,7 +31,7 @@ SLOW, FASTER, COOLDOWN = 0.25, 0.25, 10
 
 def may_lead(raft: Raft, peer: str) -> bool:
     """Return True if ``peer`` is a connected voter to which this leader can transfer leadership."""
-    return peer in raft.members and peer in raft.connected_peers and raft.progress[peer].standing is Standing.VOTER
+    return peer in raft.members and peer in raft.connected_peers and raft.progress[peer].standing is VotingStatus.VOTER
 
 
 def _log_failure(reason: str | None) -> None:
@@ -117,7 +117,7 @@ class Handover:
     def on_request(self, peer: str, request: HandOver) -> None:
         def respond(reason: str | None) -> None:
             if reason is not None:
-                refusal = HandOverRefused(request.number, reason)
+                refusal = HandOverRejected(request.number, reason)
                 self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, refusal))
                 self._wake()
 
@@ -126,7 +126,7 @@ class Handover:
         else:  # the sender already forwarded this request, so do not forward it again
             respond(f"{self._raft.settings.node_id} is not the leader")
 
-    def on_rejection(self, peer: str, refusal: HandOverRefused) -> None:
+    def on_rejection(self, peer: str, refusal: HandOverRejected) -> None:
         if self._request is not None and (self._request.leader, self._number) == (peer, refusal.number):
             self._end(refusal.reason)
 

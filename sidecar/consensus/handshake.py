@@ -103,7 +103,7 @@ class _Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     pass
 
 
-class _Refused(msgspec.Struct, frozen=True, tag="refused"):
+class _Rejected(msgspec.Struct, frozen=True, tag="refused"):
     """The message that rejects a peer because of its identity.
 
     If no flag is set, the reason is that another process with the same node id is already connected. Releases that send
@@ -114,7 +114,7 @@ class _Refused(msgspec.Struct, frozen=True, tag="refused"):
     no_member: bool = False  # the receiver's node id is not in the roster
 
 
-_decode = msgspec.msgpack.Decoder(_Hello | _Welcome | _Refused).decode
+_decode = msgspec.msgpack.Decoder(_Hello | _Welcome | _Rejected).decode
 
 
 def identity_uri(cluster_id: str, node_id: str) -> str:
@@ -150,7 +150,7 @@ class Handshake:
         self._owner = owner
         self._life = os.urandom(NONCE_BYTES)  # identifies this process
         self._ever_accepted = False
-        self._refusals: dict[str, _Refused] = defaultdict(_Refused)  # the last rejection from each peer
+        self._rejections: dict[str, _Rejected] = defaultdict(_Rejected)  # the last rejection from each peer
 
     def is_senior_to(self, peer: str) -> bool:
         return self._owner.settings.node_id < peer
@@ -181,9 +181,9 @@ class Handshake:
             self._on_message(connection, frame)
             return True
         if not connection.accepted:
-            refusal = _decode_refusal(frame)
-            if refusal is not None:
-                self._on_rejection(connection, refusal)
+            rejection = _decode_rejection(frame)
+            if rejection is not None:
+                self._on_rejection(connection, rejection)
                 return True
             self.mark_accepted(connection)
         return False
@@ -198,7 +198,7 @@ class Handshake:
             self._on_hello(connection, message)
         elif isinstance(message, _Welcome) and connection.introduced:
             self._on_welcome(connection)
-        elif isinstance(message, _Refused) and connection.introduced:
+        elif isinstance(message, _Rejected) and connection.introduced:
             self._on_rejection(connection, message)
         else:
             self._owner.reject(connection, "garbage", "it sent handshake messages in the wrong order")
@@ -210,7 +210,7 @@ class Handshake:
                 objection[0] == "unknown" and self._owner.contacts.committed_index > 0 and connection.dialed is None
             )
             if notify:
-                connection.put(msgspec.msgpack.encode(_Refused(no_member=True)))
+                connection.put(msgspec.msgpack.encode(_Rejected(no_member=True)))
             introduce = objection[0] in ("history", "voters") and connection.dialed is not None
             if introduce:
                 connection.nonce = hello.nonce
@@ -253,7 +253,7 @@ class Handshake:
         else:
             return False
         if notify:
-            connection.put(msgspec.msgpack.encode(_Refused(reason == "outdated")))
+            connection.put(msgspec.msgpack.encode(_Rejected(reason == "outdated")))
         self._owner.reject(connection, reason, f"{detail}: {advice}", gracefully=True)
         return True
 
@@ -365,7 +365,7 @@ class Handshake:
         if not by:
             return ""
         node_id = self._owner.settings.node_id
-        if all(self._refusals[peer].no_member for peer in by):
+        if all(self._rejections[peer].no_member for peer in by):
             if any(link.current is not None and link.current.accepted for link in self._owner.links.values()):
                 # Another peer accepts this node as a member, so report nothing. The rejecting peers may have an old
                 # member list, or may have been removed themselves.
@@ -374,7 +374,7 @@ class Handshake:
                 f"{', '.join(by)} rejected this process: {node_id} is not a member of the cluster. What to do: if it "
                 "was removed, stop it; if it is new, run 'tenure cluster add' on a member"
             )
-        if any(self._refusals[peer].outdated for peer in by):
+        if any(self._rejections[peer].outdated for peer in by):
             return (
                 f"{', '.join(by)} rejected this process: its data directory is an older copy for node {node_id}, and "
                 "lacks data that the node has acknowledged since. What to do: restore the newer directory. Or, if a "
@@ -386,27 +386,27 @@ class Handshake:
             "a different data directory. What to do: stop the wrong process, or give each its own node_id"
         )
 
-    def _on_rejection(self, connection: Connection, refusal: _Refused) -> None:
+    def _on_rejection(self, connection: Connection, rejection: _Rejected) -> None:
         link, now = connection.link, self._owner.loop.time()
         assert link is not None
-        if now - link.displaced_at > self._owner.settings.silence_s or self._refusals[link.peer].no_member:
+        if now - link.displaced_at > self._owner.settings.silence_s or self._rejections[link.peer].no_member:
             link.displaced_since = now
-        link.displaced_at, self._refusals[link.peer] = now, refusal
+        link.displaced_at, self._rejections[link.peer] = now, rejection
         if detail := self.describe_rejection():
             self._owner.warn("displaced", link.peer, detail)
         self._owner.count_rejection("displaced")
         self._owner.drop(connection, "displaced", reset=False)
         useless = not self._ever_accepted and now - link.displaced_since >= self._owner.settings.displaced_after_s
-        if refusal.outdated or (useless and not refusal.no_member):
+        if rejection.outdated or (useless and not rejection.no_member):
             self._owner.on_displaced(self.describe_rejection())
 
 
-def _decode_refusal(frame: bytes) -> _Refused | None:
+def _decode_rejection(frame: bytes) -> _Rejected | None:
     try:
         message = _decode(frame)
     except msgspec.DecodeError:
         return None
-    return message if isinstance(message, _Refused) else None
+    return message if isinstance(message, _Rejected) else None
 
 
 def _describe_version_mismatch(node_id: str, about: Introduction, hello: _Hello) -> str:

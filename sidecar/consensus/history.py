@@ -51,7 +51,7 @@ def are_different_clusters(one: Introduction, other: Introduction) -> bool:
     )
 
 
-class Listening:
+class ListenPeriod:
     """The period before a bootstrap in which a node waits for calls from an existing cluster."""
 
     def __init__(self, clock: Clock, peers: Iterable[str], listen_s: float, step_max_s: float) -> None:

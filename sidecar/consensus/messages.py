@@ -39,7 +39,7 @@ class MalformedFrame(ValueError):
 
 
 @unique
-class Standing(IntEnum):
+class VotingStatus(IntEnum):
     """The voting status that a node reports in its responses. Only responses with VOTER count towards a quorum."""
 
     VOTER = 1
@@ -86,7 +86,7 @@ class Appended(msgspec.Struct, frozen=True, array_like=True, tag=2):
     accepted: bool
     match: Count
     retry_from: Count  # in a rejection, the index from which the leader should resend
-    standing: Standing
+    standing: VotingStatus
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -137,7 +137,7 @@ class SnapshotReceived(msgspec.Struct, frozen=True, array_like=True, tag=10):
     index: Count
     checksum: Checksum
     offset: Count
-    standing: Standing
+    standing: VotingStatus
 
 
 class ReadRequest(msgspec.Struct, frozen=True, array_like=True, tag=11):
@@ -178,7 +178,7 @@ class HandOver(msgspec.Struct, frozen=True, array_like=True, tag=16):
     to: str | None
 
 
-class HandOverRefused(msgspec.Struct, frozen=True, array_like=True, tag=17):
+class HandOverRejected(msgspec.Struct, frozen=True, array_like=True, tag=17):
     """The response to a ``HandOver`` that failed. Success needs no response, because the follower sees a new leader."""
 
     number: Count
@@ -202,7 +202,7 @@ class StateRequest(msgspec.Struct, frozen=True, array_like=True, tag=19):
     digest: Digest
 
 
-class Aside(msgspec.Struct, frozen=True, array_like=True, tag=20):
+class Broadcast(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """Information about the sender that is sent outside the log. Delivery is not guaranteed."""
 
     payload: Annotated[bytes, msgspec.Meta(max_length=ASIDE_BYTES_MAX)]
@@ -232,7 +232,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, tag=21):
     address: str = ""
 
 
-class ChangeAnswer(msgspec.Struct, frozen=True, array_like=True, tag=22):
+class ChangeReply(msgspec.Struct, frozen=True, array_like=True, tag=22):
     change: Change
     verdict: Verdict
     reason: str
@@ -255,15 +255,15 @@ Body = (
     | Hello
     | Admit
     | HandOver
-    | HandOverRefused
+    | HandOverRejected
     | StateDigest
     | StateRequest
-    | Aside
+    | Broadcast
     | Change
-    | ChangeAnswer
+    | ChangeReply
 )
 
-_FIRST_PROTOCOL: dict[type, int] = {StateDigest: 2, StateRequest: 2, Aside: 2, Change: 2, ChangeAnswer: 2}
+_FIRST_PROTOCOL: dict[type, int] = {StateDigest: 2, StateRequest: 2, Broadcast: 2, Change: 2, ChangeReply: 2}
 
 
 def first_protocol(kind: type) -> int:

@@ -37,21 +37,21 @@ from sidecar.consensus.changes import Changes, Decided
 from sidecar.consensus.compaction import Compaction, CompactionSettings
 from sidecar.consensus.digests import Digests
 from sidecar.consensus.handover import Handover, is_slow
-from sidecar.consensus.history import LISTENING, Listening, OtherClusters
+from sidecar.consensus.history import LISTENING, ListenPeriod, OtherClusters
 from sidecar.consensus.members import Contacts
 from sidecar.consensus.messages import (
     ENVELOPE_BYTES_MAX,
     PROTOCOLS,
     Append,
     Appended,
-    Aside,
     Body,
+    Broadcast,
     Change,
-    ChangeAnswer,
+    ChangeReply,
     Envelope,
     Forward,
     HandOver,
-    HandOverRefused,
+    HandOverRejected,
     MalformedFrame,
     ReadReply,
     ReadRequest,
@@ -153,7 +153,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     differs: str  # message that describes how this node's state has diverged from its peers'; empty if it has not
 
 
-class Picture(msgspec.Struct, frozen=True):
+class StateCapture(msgspec.Struct, frozen=True):
     """A capture of the state right after entry ``index``, with the terms of that entry and the previous one."""
 
     index: int
@@ -218,7 +218,9 @@ class Node:
         self._background = background
         self._raft = Raft(_raft_settings(settings), application, store, snapshots, clock, rng)
         self.began_empty = self._raft.last_index() <= 1
-        self._listening = Listening(clock, settings.peers, settings.listen_ms / 1000, settings.election_min_ms / 2000)
+        self._listening = ListenPeriod(
+            clock, settings.peers, settings.listen_ms / 1000, settings.election_min_ms / 2000
+        )
         self._raft.bootstrap_only_if(self._listening.allows_bootstrap)
         self.other_clusters = OtherClusters(settings.node_id, clock)
         self._raft.on_role_checked = self._announce_role
@@ -228,7 +230,7 @@ class Node:
 
         self._inbox: list[_Message | _Connected | _Disconnected | _Silent] = []
         self._inbox_bytes = 0
-        self.on_aside: Callable[[str, bytes], None] = lambda peer, payload: None
+        self.on_broadcast: Callable[[str, bytes], None] = lambda peer, payload: None
         self.frames_malformed = 0
         self.frames_dropped = 0
 
@@ -467,17 +469,17 @@ class Node:
             self._reads.on_response(body)
         elif isinstance(body, HandOver):
             self._handover.on_request(peer, body)
-        elif isinstance(body, HandOverRefused):
+        elif isinstance(body, HandOverRejected):
             self._handover.on_rejection(peer, body)
         elif isinstance(body, StateDigest):
             self._digests.on_digest(peer, body)
         elif isinstance(body, StateRequest):
             self._digests.on_request(peer, body)
-        elif isinstance(body, Aside):
-            self.on_aside(peer, body.payload)
+        elif isinstance(body, Broadcast):
+            self.on_broadcast(peer, body.payload)
         elif isinstance(body, Change):
             self._changes.on_request(peer, body)
-        elif isinstance(body, ChangeAnswer):
+        elif isinstance(body, ChangeReply):
             self._changes.on_response(body)
 
     def _send_early(self) -> None:
@@ -752,7 +754,7 @@ class Node:
     def broadcast(self, payload: bytes) -> None:
         """Send a best-effort message, outside the log, to all connected peers in the next turn."""
         for peer in sorted(self._raft.connected_peers):
-            self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, Aside(payload)))
+            self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, Broadcast(payload)))
 
     def write_s(self) -> float:
         """Return the median duration of this node's recent disk writes, or 0 if there were too few."""
@@ -808,7 +810,7 @@ class Node:
         """
         self._digests.compare(index, captured)
 
-    def capture_state(self) -> Picture | str:
+    def capture_state(self) -> StateCapture | str:
         """Capture the current state, or return the reason why that is not possible. Call this between turns."""
         raft = self._raft
         index = raft.applied_index()
@@ -817,7 +819,7 @@ class Node:
             return self._digests.differs or "the state of this node is being replaced"
         if term is None or previous_term is None:
             return "this node has no state yet"
-        return Picture(index, term, previous_term, self._application.capture())
+        return StateCapture(index, term, previous_term, self._application.capture())
 
     def take_snapshot(self, done: Callable[[int, int, str | None], None]) -> None:
         """Take a snapshot now, and call ``done(index, size_bytes, error)`` at the end of a turn."""

@@ -124,7 +124,10 @@ class StoreError(Exception):
 
 
 class SnapshotRefused(StoreError):
-    """A snapshot from a peer has a wrong size, chunk order, checksum or cluster id. The local store is unaffected."""
+    """A snapshot from a peer has a wrong size, chunk order, checksum or cluster id. The local store is unaffected.
+
+    The simulator runs old releases against this module, and they import the class by this name.
+    """
 
 
 class LogStore(Protocol):

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 
 from sidecar.consensus.bootstrap import Admission
-from sidecar.consensus.messages import Standing
+from sidecar.consensus.messages import VotingStatus
 from sidecar.consensus.ports import SnapshotMeta
 
 MESSAGES_IN_FLIGHT_MAX = 64
@@ -25,7 +25,7 @@ WRITES_REMEMBERED = 5
 FIRST_NEXT_INDEX = 2  # the first index that a leader ever has to send, because entry 1 is the same in every log
 
 
-class Writes:
+class WriteDurations:
     """The durations of a node's most recent disk writes."""
 
     def __init__(self) -> None:
@@ -100,12 +100,12 @@ class Progress:
         # True if the follower forwarded a request. Its agents wait for the result, so the leader sends this follower
         # the next commit index without delay.
         self.awaits_commit = False
-        self.standing: Standing | None = None  # from the follower's last response in this term; None before the first
+        self.standing: VotingStatus | None = None  # from the follower's last response in this term, if any
         self.echoed_round = 0
         self.answered_s: float | None = None
         self.offset_ms: int | None = None
         # The durations of the follower's disk writes. The leader measures them, so they include the network round trip.
-        self.writes = Writes()
+        self.writes = WriteDurations()
         self.probing = True
         self.transfer: Transfer | None = None
         # The transfer of a snapshot that replaces the follower's diverged state. Log replication continues during that
@@ -120,7 +120,7 @@ class Progress:
         """Restart probing on a new connection. Messages in flight were lost with the old connection."""
         self._forget_in_flight()
         self.next_index = max(self.match + 1, FIRST_NEXT_INDEX) if self.match else self.next_index
-        if self.standing in (Standing.EMPTY, Standing.ASKING):
+        if self.standing in (VotingStatus.EMPTY, VotingStatus.ASKING):
             # The follower may have lost its store again, and its status would not show that.
             self._forget_store()
         self.probing = True
@@ -128,14 +128,14 @@ class Progress:
             if transfer is not None:
                 transfer.restart(now_s)
 
-    def set_standing(self, standing: Standing) -> None:
+    def set_standing(self, standing: VotingStatus) -> None:
         """Record the voting status that the follower reported.
 
         If the status shows that the follower has lost its store during this term, its earlier acknowledgements no
         longer count.
         """
-        emptied = standing is Standing.EMPTY and self.standing is not Standing.EMPTY
-        if emptied or (standing is Standing.ASKING and self.standing is Standing.VOTER):
+        emptied = standing is VotingStatus.EMPTY and self.standing is not VotingStatus.EMPTY
+        if emptied or (standing is VotingStatus.ASKING and self.standing is VotingStatus.VOTER):
             self._forget_store()
         self.standing = standing
 
@@ -145,7 +145,7 @@ class Progress:
 
     def is_caught_up(self, last_index: int) -> bool:
         """Return True if the follower is a voter and needs nothing from the leader."""
-        return self.match == last_index and self.standing is Standing.VOTER and not (self.probing or self.repair)
+        return self.match == last_index and self.standing is VotingStatus.VOTER and not (self.probing or self.repair)
 
     def has_capacity(self, bytes_max: int) -> bool:
         if self.probing:

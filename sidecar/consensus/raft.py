@@ -69,10 +69,10 @@ from sidecar.consensus.messages import (
     SnapshotChunk,
     SnapshotReceived,
     StaleTerm,
-    Standing,
     TimeoutNow,
     Vote,
     VoteRequest,
+    VotingStatus,
 )
 from sidecar.consensus.ports import (
     Application,
@@ -84,7 +84,7 @@ from sidecar.consensus.ports import (
     SnapshotStore,
     StoreError,
 )
-from sidecar.consensus.progress import FIRST_NEXT_INDEX, Progress, Transfer, Writes
+from sidecar.consensus.progress import FIRST_NEXT_INDEX, Progress, Transfer, WriteDurations
 from sidecar.consensus.restored import Lineage
 
 logger = logging.getLogger("tenure.consensus")
@@ -191,7 +191,7 @@ class Raft(Library):
         self._fast_until_s = 0.0
 
         self.progress: dict[str, Progress] = {}
-        self.writes = Writes()  # latency of this node's own disk
+        self.writes = WriteDurations()  # latency of this node's own disk
         self.round = 0
         self._rounds_sent_s: deque[tuple[int, float]] = deque(maxlen=ROUNDS_REMEMBERED)
         self._heartbeat_due = False
@@ -971,10 +971,12 @@ class Raft(Library):
         """
         return (
             answer.accepted
-            and answer.standing is Standing.VOTER
+            and answer.standing is VotingStatus.VOTER
             and answer.match == self.commit_index() == self.last_index()
             and peer in self.progress
-            and all(progress.standing is Standing.VOTER and not progress.probing for progress in self.progress.values())
+            and all(
+                progress.standing is VotingStatus.VOTER and not progress.probing for progress in self.progress.values()
+            )
         )
 
     def _append_from(self, index: int, *, empty: bool = False) -> Append:
@@ -1021,8 +1023,8 @@ class Raft(Library):
         else:
             progress.on_rejected(envelope.round, body.match, body.retry_from, self.round)
         if peer in self.members:
-            self.match_indexes[self.members[peer]] = progress.match if progress.standing is Standing.VOTER else 0
-        if progress.standing is not Standing.VOTER:
+            self.match_indexes[self.members[peer]] = progress.match if progress.standing is VotingStatus.VOTER else 0
+        if progress.standing is not VotingStatus.VOTER:
             self._admit_if_ready(peer, progress)
 
     def _note_contact(self, peer: str, progress: Progress, envelope: Envelope, arrived_s: float) -> None:
@@ -1040,7 +1042,7 @@ class Raft(Library):
             progress.writes.record(arrived_s - sent_s)
         written_s = (sent_s + arrived_s) / 2
         progress.offset_ms = envelope.wall_ms - self.clock.wall_ms() + round((self._now() - written_s) * 1000)
-        if progress.standing is Standing.VOTER and peer in self.members:
+        if progress.standing is VotingStatus.VOTER and peer in self.members:
             member = self.members[peer]
             contact = min(arrived_s, sent_s + self.settings.election_min_s)
             times = self.answered_s
@@ -1066,7 +1068,7 @@ class Raft(Library):
         if others_needed == 0:
             return self.round
         voters = (progress for peer, progress in self.progress.items() if peer in self.members)
-        echoes = sorted((p.echoed_round for p in voters if p.standing is Standing.VOTER), reverse=True)
+        echoes = sorted((p.echoed_round for p in voters if p.standing is VotingStatus.VOTER), reverse=True)
         return echoes[others_needed - 1] if len(echoes) >= others_needed else 0
 
     def quorum_contact_s(self) -> float:
@@ -1269,7 +1271,7 @@ class Raft(Library):
         and the new voter could fall back to the member list in its settings.
         """
         settled = self.commits_in_own_term() and self.roster.index <= self.commit_index()
-        if progress.standing is not Standing.ASKING or not settled:
+        if progress.standing is not VotingStatus.ASKING or not settled:
             return
         if progress.admission is None:
             progress.admission = Admission(self.want_round())
@@ -1283,7 +1285,7 @@ class Raft(Library):
     def _on_admit(self, peer: str, admit: Admit) -> None:
         if peer != self.leader() or self._matched < admit.index:
             return
-        if self._bootstrap.standing() is not Standing.ASKING:
+        if self._bootstrap.standing() is not VotingStatus.ASKING:
             return
         logger.info("admitted by %s in term %d: this node has caught up and can vote", peer, self.term())
         self._bootstrap.admit(self.term())

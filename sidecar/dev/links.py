@@ -54,13 +54,13 @@ class Condition:
 HEALTHY = Condition()
 
 
-class Way:
+class Flow:
     """One direction of a link, shared by all of the link's connections."""
 
     def __init__(self) -> None:
         self.condition = HEALTHY
         self.free_at_s = 0.0  # With a rate limit, the time at which all data queued so far will have been sent.
-        self.ends: set[End] = set()
+        self.ends: set[Endpoint] = set()
         self._open = asyncio.Event()
         self._open.set()
 
@@ -78,14 +78,14 @@ class Way:
         await asyncio.sleep(self.condition.latency_ms / 1000)
 
 
-class End(asyncio.Protocol):
+class Endpoint(asyncio.Protocol):
     """One of the two sockets of a proxied connection.
 
     It forwards the data that it receives to the other socket, ``far``, with the delays and limits of its direction.
     """
 
-    def __init__(self, way: Way) -> None:
-        self.far: End | None = None
+    def __init__(self, way: Flow) -> None:
+        self.far: Endpoint | None = None
         self._way = way
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -98,7 +98,7 @@ class End(asyncio.Protocol):
         self._over = False
         way.ends.add(self)
 
-    def join(self, far: End) -> None:
+    def join(self, far: Endpoint) -> None:
         """Connect this socket with ``far`` and start forwarding in both directions."""
         self.far, far.far = far, self
         self.deliver()
@@ -213,7 +213,7 @@ class Link:
 
     def __init__(self, source: str, target: str, target_port: int) -> None:
         self.source, self.target = source, target
-        self.ways: dict[Direction, Way] = {(source, target): Way(), (target, source): Way()}
+        self.ways: dict[Direction, Flow] = {(source, target): Flow(), (target, source): Flow()}
         self._target_port = target_port
         self._socket = bind()
         self.port: int = self._socket.getsockname()[1]
@@ -251,20 +251,20 @@ class Link:
             if end.far is None:
                 end.reset()
 
-    def accept(self) -> End:
+    def accept(self) -> Endpoint:
         """Proxy a connection from ``source``. It may have been accepted on this link's port or on another port."""
-        near = End(self.ways[self.source, self.target])
+        near = Endpoint(self.ways[self.source, self.target])
         dial = asyncio.get_running_loop().create_task(self._dial(near))
         self._dials.add(dial)
         dial.add_done_callback(self._dials.discard)
         return near
 
-    async def _dial(self, near: End) -> None:
+    async def _dial(self, near: Endpoint) -> None:
         try:
             for way in self.ways.values():
                 await way.passing()
             loop, answers = asyncio.get_running_loop(), self.ways[self.target, self.source]
-            dial = loop.create_connection(lambda: End(answers), "127.0.0.1", self._target_port)
+            dial = loop.create_connection(lambda: Endpoint(answers), "127.0.0.1", self._target_port)
             near.join((await asyncio.wait_for(dial, DIAL_TIMEOUT_S))[1])
         except OSError:  # Includes TimeoutError.
             near.reset()

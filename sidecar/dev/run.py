@@ -41,7 +41,7 @@ class Options:
 
 
 @dataclass
-class Running:
+class RunningCluster:
     """A started cluster, with the objects that observe and control it."""
 
     folder: StateDir
@@ -51,7 +51,7 @@ class Running:
 
 
 @contextlib.asynccontextmanager
-async def running(options: Options) -> AsyncIterator[Running]:
+async def running(options: Options) -> AsyncIterator[RunningCluster]:
     """Run a cluster for the duration of the ``async with`` block.
 
     Its files are removed afterwards, unless ``keep`` is set or all nodes failed.
@@ -71,7 +71,7 @@ async def running(options: Options) -> AsyncIterator[Running]:
             observer.start()
             await control.start()
             announcement = asyncio.create_task(announce_dashboard(cluster, seen))
-            yield Running(folder, cluster, observer, controller)
+            yield RunningCluster(folder, cluster, observer, controller)
             keep = keep or bool(cluster.failure())
         finally:
             announcement.cancel()
@@ -101,9 +101,9 @@ async def run(options: Options) -> int:
     return 0
 
 
-async def show_lines(dev: Running, console: Console, stop: asyncio.Event) -> None:
+async def show_lines(dev: RunningCluster, console: Console, stop: asyncio.Event) -> None:
     """Print changes as plain lines, for logs and pipes."""
-    lines = view.Lines()
+    lines = view.PlainView()
     agents = " and three agents" if dev.cluster.agents else ""
     print_line(console, f"three sidecars{agents}, state in {dev.folder.root}; Ctrl-C stops them all")
     print_line(console, f"in another terminal: {export('TENURE_ADDRESS', dev.cluster.addresses)}")
@@ -125,7 +125,7 @@ def print_line(console: Console, line: str) -> None:
     console.file.flush()
 
 
-async def show_screen(dev: Running, console: Console, stop: asyncio.Event, hint: str) -> None:
+async def show_screen(dev: RunningCluster, console: Console, stop: asyncio.Event, hint: str) -> None:
     """Show the live view and handle key presses."""
     keys: dict[str, Callable[[], Awaitable[str]]] = {
         "k": lambda: dev.controller.kill("leader"),

@@ -225,7 +225,7 @@ def clock(wall_ms: int) -> str:
     return time.strftime("%H:%M:%S", time.localtime(wall_ms / 1000))
 
 
-class Lines:
+class PlainView:
     """The plain-text view: reports the changes since the last call, and a summary every few seconds."""
 
     SUMMARY_S = 5.0

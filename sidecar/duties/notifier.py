@@ -1,4 +1,4 @@
-"""The leader's background task that delivers notifications about jobs to their hook targets (URLs or other jobs).
+"""The leader's background task that delivers notifications about jobs to their targets (URLs or other jobs).
 
 Rules:
 
@@ -70,7 +70,7 @@ ERROR_BYTES_MAX = 300
 Send = Callable[[Message, Callable[[Attempt], None]], None]
 
 
-class HooksNode(Protocol):
+class NotifierNode(Protocol):
     def is_current_leader(self) -> bool: ...
 
 
@@ -82,11 +82,11 @@ class _Tenant:
     plan_s: float = -math.inf  # the earliest time of the next plan
 
 
-class Hooks:
-    """Delivers hook notifications while this node is the leader. All methods are called from the node's thread."""
+class Notifier:
+    """Delivers notifications while this node is the leader. All methods are called from the node's thread."""
 
     def __init__(
-        self, proposer: Proposer, node: HooksNode, clock: Clock, send: Send, page_url: str = "", cluster: str = ""
+        self, proposer: Proposer, node: NotifierNode, clock: Clock, send: Send, page_url: str = "", cluster: str = ""
     ) -> None:
         self._proposer, self._node, self._clock, self._send = proposer, node, clock, send
         self._machine = proposer.machine

@@ -61,7 +61,7 @@ class DutyTimer:
             self._schedule(self._clock.monotonic_s() + RETRY_S)
 
 
-class BeatTimer(DutyTimer):
+class AlignedTimer(DutyTimer):
     """A timer that aligns regular polls to a shared interval, for background tasks that need no precise timing.
 
     If a task requests an immediate poll, that poll is not delayed.

@@ -63,7 +63,7 @@ class Status(Protocol):
 
 
 class VitalsNode(Protocol):
-    on_aside: Callable[[str, bytes], None]
+    on_broadcast: Callable[[str, bytes], None]
 
     def status(self) -> Status: ...
     def broadcast(self, payload: bytes) -> None: ...
@@ -72,7 +72,7 @@ class VitalsNode(Protocol):
 class VitalsDuty:
     def __init__(self, node: VitalsNode, clock: Clock) -> None:
         self._node, self._clock = node, clock
-        node.on_aside = self._receive
+        node.on_broadcast = self._receive
         # The latest report from each peer.
         self.reports: dict[str, PeerReport] = {}
         self.notes: deque[Note] = deque(maxlen=NOTES_MAX)

@@ -49,7 +49,7 @@ class Histogram(Buckets, Collector):
         yield family
 
 
-class Calls(Collector):
+class CallMetrics(Collector):
     def __init__(self, bounds_s: Sequence[float]) -> None:
         self._bounds_s = bounds_s
         self._methods: dict[tuple[str, str], tuple[dict[str, int], Buckets]] = {}

@@ -17,7 +17,7 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from sidecar.observability.lock_free import Calls, Histogram
+from sidecar.observability.lock_free import CallMetrics, Histogram
 
 FAST_SECONDS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5)
 ITEMS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000)
@@ -108,7 +108,7 @@ class Metrics:
         self.cluster_time = self._gauge("cluster_time_seconds", "cluster time as this node estimates it")
 
     def _register_requests(self) -> None:
-        calls = Calls(FAST_SECONDS)
+        calls = CallMetrics(FAST_SECONDS)
         self.registry.register(calls)
         self.request_done = calls.record
         self.in_flight = self._gauge("proposals_in_flight", "proposals of this node that await a result")

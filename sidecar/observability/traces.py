@@ -34,7 +34,7 @@ class Spans:
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
         from opentelemetry.sdk.trace.id_generator import IdGenerator
 
-        class GivenIds(IdGenerator):
+        class PresetIds(IdGenerator):
             """The ids of the next span. Agents have received them before the span is created."""
 
             trace_id = span_id = 0
@@ -47,7 +47,7 @@ class Spans:
 
         if endpoint is not None and not urlsplit(endpoint).path:
             endpoint += "/v1/traces"
-        self._ids = GivenIds()
+        self._ids = PresetIds()
         resource = Resource.create({**defaults, **OTELResourceDetector().detect().attributes})
         self._provider = TracerProvider(resource=resource, id_generator=self._ids, shutdown_on_exit=False)
         self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(endpoint=endpoint)))

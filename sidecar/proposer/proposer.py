@@ -289,9 +289,9 @@ class Proposer:
         if self.halted and not self._stopping:
             done(self._make_halt_outcome(getattr(command, "session", "")))
             return 0
-        refusal = self._check_admission(command, timeout_ms)
-        if refusal is not None:
-            done(refusal)
+        rejection = self._check_admission(command, timeout_ms)
+        if rejection is not None:
+            done(rejection)
             return 0
         return self._propose(command, done, timeout_ms, key, patient=patient, recall=recall, by=by).sequence
 

@@ -15,8 +15,8 @@ from typing import Any
 import grpc
 from tenure.v1 import job_pb2, lease_pb2, session_pb2
 
-from sidecar.relay import errors
-from sidecar.relay.errors import Code, Context
+from sidecar.relay import rejections
+from sidecar.relay.rejections import Code, Context
 from sidecar.relay.stream import CONNECT, RelayedStream, read_first_message
 from sidecar.relay.voters import Voters
 from sidecar.services.calls.rejection import ApiError
@@ -79,7 +79,7 @@ class Calls(grpc.GenericRpcHandler):
         try:
             first = await read_first_message(context)
             if self.draining and not first.attach.session_id:
-                raise errors.draining()
+                raise rejections.draining()
             stream = RelayedStream(self._voters, context, first, self.stopping, self.socket_id)
             self.streams.add(stream)
             try:
@@ -89,12 +89,12 @@ class Calls(grpc.GenericRpcHandler):
                 self.had_agents |= bool(stream.session)
                 self._mark_busy(STREAM_QUIET_S)
         except (ApiError, grpc.aio.AioRpcError) as error:
-            await errors.abort(context, error)
+            await rejections.abort(context, error)
 
     async def _forward(self, kind: str, method: str, request: Any, context: Context) -> None:
         try:
             if method == _OPEN and self.draining:
-                raise errors.draining()
+                raise rejections.draining()
             if method in (_OPEN, _RENEW):
                 self.had_agents = True
                 self._mark_busy(UNARY_QUIET_S)
@@ -106,11 +106,11 @@ class Calls(grpc.GenericRpcHandler):
                     self._record_unary(method, request, response)
                     await context.write(response)
         except ApiError as error:
-            await errors.abort(context, error)
+            await rejections.abort(context, error)
         except grpc.aio.AioRpcError as error:
             if error.code() is Code.UNAVAILABLE:
                 self._voters.request_check()
-            await errors.abort(context, error)
+            await rejections.abort(context, error)
         except asyncio.CancelledError:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise

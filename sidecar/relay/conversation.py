@@ -26,7 +26,7 @@ from typing import Any
 from tenure.v1 import session_pb2, switch_pb2
 from tenure.v1.session_pb2 import Attached, ConnectRequest, ConnectResponse, Operation, Push
 
-from sidecar.relay.errors import Code, refusal
+from sidecar.relay.rejections import Code, rejection
 from sidecar.services.calls.rejection import number_of
 
 # The timeout with which the relay resends an operation that the agent has cancelled. The operation needs a fresh
@@ -262,6 +262,8 @@ def _handle_error(pending: _PendingOperation, result: session_pb2.OperationResul
     # ends.
     only_about_this_copy = error.code in _RETRYABLE_CODES or error.detail.reason == "SESSION_NOT_FOUND"
     if pending.resent and only_about_this_copy and not pending.body.startswith(("get_", "check_")):
-        unknown = refusal("OUTCOME_UNKNOWN", f"{error.message}; an earlier attempt at another voter may have happened")
+        unknown = rejection(
+            "OUTCOME_UNKNOWN", f"{error.message}; an earlier attempt at another voter may have happened"
+        )
         unknown.retry_delay_ms = error.detail.retry_delay_ms
         error.CopyFrom(unknown.on_stream())

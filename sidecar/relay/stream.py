@@ -29,7 +29,7 @@ from tenure.v1 import session_pb2
 from tenure.v1.session_pb2 import ConnectRequest, ConnectResponse, Push
 
 from sidecar.relay.conversation import Conversation
-from sidecar.relay.errors import Code, Context, details_of, refusal
+from sidecar.relay.rejections import Code, Context, details_of, rejection
 from sidecar.relay.voters import Voter, Voters
 from sidecar.services.calls import disconnects
 from sidecar.services.calls.rejection import ApiError
@@ -51,7 +51,7 @@ async def read_first_message(context: Context) -> ConnectRequest:
     with contextlib.suppress(TimeoutError):
         if (request := await asyncio.wait_for(_read(context), ATTACH_WAIT_S)) is not None:
             return request
-    raise refusal("STREAM_PROTOCOL", "the stream did not attach in time")
+    raise rejection("STREAM_PROTOCOL", "the stream did not attach in time")
 
 
 async def _read(context: Context) -> ConnectRequest | None:
@@ -59,7 +59,7 @@ async def _read(context: Context) -> ConnectRequest | None:
     try:
         return None if data is grpc.aio.EOF else ConnectRequest.FromString(data)
     except DecodeError as error:
-        raise refusal("MALFORMED_MESSAGE", f"the message could not be parsed: {error}") from None
+        raise rejection("MALFORMED_MESSAGE", f"the message could not be parsed: {error}") from None
 
 
 class RelayedStream:
@@ -92,7 +92,7 @@ class RelayedStream:
         self._attaches_in_doubt = 0
 
     async def run(self) -> None:
-        """Relay messages until the stream ends. Raise a Refusal if it ends with an error."""
+        """Relay messages until the stream ends. Raise a Rejection if it ends with an error."""
         tasks = _, relaying = asyncio.create_task(self._read_agent()), asyncio.create_task(self._relay_to_voters())
         for task in tasks:
             task.add_done_callback(lambda _: self._to_agent.put_nowait(None))
@@ -160,7 +160,7 @@ class RelayedStream:
         try:
             return await self._voters.wait_for_voter(None if self.session else VOTER_WAIT_S)
         except ApiError as error:
-            raise refusal("OUTCOME_UNKNOWN", error.message) if self._attaches_in_doubt else error from None
+            raise rejection("OUTCOME_UNKNOWN", error.message) if self._attaches_in_doubt else error from None
 
     def _is_final(self, error: grpc.aio.AioRpcError) -> bool:
         if not self.session:

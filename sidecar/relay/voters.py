@@ -27,8 +27,8 @@ from tenure.v1.cluster_pb2 import GetStatusResponse
 
 from sidecar.config.values import is_loopback
 from sidecar.observability.logs import Log
-from sidecar.relay.errors import Code, Context, details_of, refusal
 from sidecar.relay.identity import Identity
+from sidecar.relay.rejections import Code, Context, details_of, rejection
 from sidecar.services.calls.wire import RELAY_CHECKS_SOCKET, RELAYED, RELAYED_CLUSTER, RELAYED_TENANT
 
 log = Log("tenure.relay")
@@ -168,7 +168,7 @@ class Voters:
                 while self.current is None:
                     await self._available.wait()
         except TimeoutError:
-            raise refusal("NO_LEADER", f"this relay cannot reach a voter: {self.trouble}") from None
+            raise rejection("NO_LEADER", f"this relay cannot reach a voter: {self.trouble}") from None
         return self.current
 
     def request_check(self) -> None:

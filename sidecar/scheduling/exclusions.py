@@ -63,7 +63,7 @@ class Exclusions:
                 yield from _days_of(self._zone, tuple(self._yearly), year)
 
 
-class Excluding:
+class TimesWithExclusions:
     """The due times of a schedule, minus the excluded times."""
 
     def __init__(self, times: Times, exclusions: Exclusions) -> None:

@@ -26,7 +26,7 @@ from sidecar.scheduling import cron
 from sidecar.scheduling.changes import Rule, Times, ZonedPattern
 from sidecar.scheduling.days import EveryDays
 from sidecar.scheduling.exclusions import ALLOWED as EXCLUDE_ALLOWED
-from sidecar.scheduling.exclusions import Excluding, Exclusions
+from sidecar.scheduling.exclusions import Exclusions, TimesWithExclusions
 from sidecar.scheduling.zones import DAY_MS, UnknownZoneError, Zone, tzdata_version, zone
 from sidecar.text.durations import exact_duration
 
@@ -120,7 +120,7 @@ class Compiled:
         # ``whole`` holds the due times before exclusions are applied, and ``times`` holds those that remain.
         self.whole = times
         self.exclusions = Exclusions(spec.exclude, zone(spec.zone))
-        self.times = Excluding(times, self.exclusions) if spec.exclude else times
+        self.times = TimesWithExclusions(times, self.exclusions) if spec.exclude else times
         self._start = max(0, spec.start_ms)
         self._end = min(spec.end_ms or WALL_MAX_MS + 1, WALL_MAX_MS + 1)
 

@@ -25,10 +25,10 @@ from sidecar.consensus.transport import TcpPeerTransport, TransportError
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.machine import Machine
 from sidecar.duties.levels import Levels
-from sidecar.duties.notifier import Hooks
+from sidecar.duties.notifier import Notifier
 from sidecar.duties.presence import Presence
 from sidecar.duties.scheduler import Scheduler, SchedulerSettings
-from sidecar.duties.timer import BeatTimer, DutyTimer
+from sidecar.duties.timer import AlignedTimer, DutyTimer
 from sidecar.duties.vitals import VitalsDuty
 from sidecar.duties.webhooks import Webhooks
 from sidecar.observability import logs
@@ -194,9 +194,9 @@ class Assembly:
         vitals = VitalsDuty(node, clock)
         webhooks = Webhooks(settings.hooks_allowed, settings.hooks_key, clock)
         self._cleanup.callback(webhooks.stop)
-        hooks = Hooks(proposer, node, clock, webhooks.send, settings.page_url, settings.cluster_id)
-        regular = (levels, Presence(proposer, node, clock), vitals, hooks)
-        timers = [BeatTimer(duty, clock, node.is_leader) for duty in regular]
+        notifier = Notifier(proposer, node, clock, webhooks.send, settings.page_url, settings.cluster_id)
+        regular = (levels, Presence(proposer, node, clock), vitals, notifier)
+        timers = [AlignedTimer(duty, clock, node.is_leader) for duty in regular]
         proposer.on_role_change += [timer.role_changed for timer in timers]
         self._duties = [DutyTimer(scheduler, clock), *timers]
         self.runtime = Runtime(settings, clock, node, proposer, hub, scheduler, levels, vitals, self.metrics)

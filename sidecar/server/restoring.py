@@ -9,7 +9,7 @@ import msgspec
 
 from sidecar.config.settings import LOG_FILE, TWO_SOCKETS, Settings
 from sidecar.consensus import backup
-from sidecar.consensus.files import Corrupt
+from sidecar.consensus.files import CorruptStore
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.members import split_roster
 from sidecar.consensus.messages import MalformedFrame
@@ -41,7 +41,7 @@ def read(path: Path) -> tuple[Header, Machine]:
         machine.restore(decode_snapshot(state).machine)
     except OSError as error:
         raise BackupError(f"{path}: {error.strerror or error}") from error
-    except Corrupt as error:
+    except CorruptStore as error:
         raise BackupError(f"{path} is not a complete backup: {error.reason}") from error
     except (StoreError, SnapshotError, MalformedBatch, MalformedFrame, msgspec.MsgspecError) as error:
         raise BackupError(f"{path} cannot be used: {error}") from error

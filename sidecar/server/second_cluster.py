@@ -11,7 +11,7 @@ import asyncio
 
 from sidecar.config.settings import Settings
 from sidecar.consensus.files import sync_folder
-from sidecar.consensus.history import Listening, OtherClusters
+from sidecar.consensus.history import ListenPeriod, OtherClusters
 from sidecar.consensus.ports import Clock
 from sidecar.observability.logs import Log
 from sidecar.proposer import Proposer
@@ -28,7 +28,7 @@ class SecondClusterGuard:
     def __init__(self, settings: Settings, others: OtherClusters, proposer: Proposer, clock: Clock) -> None:
         self._node_id, self._marker = settings.node_id, settings.data_dir / MARKER
         self._others, self._proposer = others, proposer
-        self._listening = Listening(clock, (), settings.bootstrap_listen_ms / 1000, step_max_s=4 * POLL_S)
+        self._listening = ListenPeriod(clock, (), settings.bootstrap_listen_ms / 1000, step_max_s=4 * POLL_S)
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:

@@ -60,7 +60,7 @@ class Issued:
 
 
 @dataclass(frozen=True)
-class Authority:
+class CertificateAuthority:
     """A CA and its key. ``links`` are cross-signed certificates for machines that trust only an earlier CA."""
 
     certificate: x509.Certificate
@@ -177,7 +177,7 @@ def _issue(
 
 def _authority(
     directory: Path, cluster_id: str, now: datetime.datetime, *, may_make: bool, replace: bool
-) -> tuple[Authority, bool]:
+) -> tuple[CertificateAuthority, bool]:
     """Load the CA, or create or rotate it if necessary. Return the CA and whether it is new."""
     path, key_path, links_path = directory / "ca.pem", directory / "ca.key", directory / ".links"
     if path.exists() and not key_path.exists():
@@ -191,7 +191,7 @@ def _authority(
     links = [each for each in _certificates(links_path) if each.not_valid_after_utc > now]
     present = next((each for each in known if key is not None and each.public_key() == key.public_key()), None)
     if not replace and key is not None and present is not None and _lasts(present, now, RENEW_BEFORE_DAYS):
-        return Authority(present, key, links), False
+        return CertificateAuthority(present, key, links), False
     if not may_make:
         raise CertificateError(
             f"{path}: the cluster {cluster_id} has no CA that is valid for {RENEW_BEFORE_DAYS} more days. "
@@ -212,7 +212,7 @@ def _authority(
     _replace(links_path, _pem(links), 0o644)
     _replace(path, _pem([new, *known]), 0o644)
     _replace(key_path, _pem_of_key(new_key), 0o600)
-    return Authority(new, new_key, links), True
+    return CertificateAuthority(new, new_key, links), True
 
 
 def _sign_authority(
@@ -236,7 +236,7 @@ def _sign_authority(
 
 
 def _member(
-    directory: Path, authority: Authority, name: str, member: Member, days: int, now: datetime.datetime
+    directory: Path, authority: CertificateAuthority, name: str, member: Member, days: int, now: datetime.datetime
 ) -> Issued:
     path, key_path = directory / f"{name}.pem", directory / f"{name}.key"
     key, found = _key(key_path), _certificates(path)

@@ -12,9 +12,9 @@ from sidecar.consensus.messages import (
     Hello,
     PreVote,
     PreVoteRequest,
-    Standing,
     Vote,
     VoteRequest,
+    VotingStatus,
 )
 from tests.consensus.harness import Cluster, Host
 
@@ -208,8 +208,8 @@ def test_a_disk_lost_twice_is_noticed() -> None:
     assert leader.raft.match_indexes[leader.raft.members[lost.name]] == leader.raft.last_index()
 
 
-@pytest.mark.parametrize("standing", [Standing.EMPTY, Standing.ASKING])
-def test_a_node_that_is_emptied_again_before_its_admission_catches_up(standing: Standing) -> None:
+@pytest.mark.parametrize("standing", [VotingStatus.EMPTY, VotingStatus.ASKING])
+def test_a_node_that_is_emptied_again_before_its_admission_catches_up(standing: VotingStatus) -> None:
     cluster = Cluster(3, heartbeat_ms=50, election_min_ms=200, election_max_ms=300)
     leader, lost = cluster.leader(), cluster.followers()[0]
     cluster.propose(b"x")
@@ -297,5 +297,5 @@ def test_hellos_end_when_the_cluster_is_founded() -> None:
     cluster.log.clear()
     cluster.run(1_000)
     assert not cluster.sent(Hello)
-    assert all(answer.standing is Standing.VOTER for answer in cluster.bodies(Appended))
+    assert all(answer.standing is VotingStatus.VOTER for answer in cluster.bodies(Appended))
     assert cluster.sent(Append)

@@ -61,7 +61,7 @@ async def test_of_two_processes_that_have_both_said_hello_the_first_to_welcome_s
     first, second = meet(one, SENIOR, store=b"first"), meet(one, SENIOR, store=b"second")
     hear(first, handshake._Welcome())
     hear(second, handshake._Welcome())
-    assert (first.dead, second.dead, said(second)[-1]) == (False, True, handshake._Refused())
+    assert (first.dead, second.dead, said(second)[-1]) == (False, True, handshake._Rejected())
 
 
 @pytest.mark.parametrize(
@@ -85,12 +85,12 @@ async def test_founders_may_differ_only_if_an_empty_node_meets_a_changed_cluster
 
 async def test_a_node_that_is_no_member_is_told_so(one):
     one.set_contacts(Contacts({SENIOR: ""}, FOUNDERS, 5, 5), {})
-    assert said(meet(one, JUNIOR))[-1] == handshake._Refused(no_member=True)
+    assert said(meet(one, JUNIOR))[-1] == handshake._Rejected(no_member=True)
 
 
 @pytest.mark.parametrize("no_member", [False, True])
 async def test_a_refused_node_does_not_end_if_it_may_still_be_added(one, no_member):
-    hear(meet(one, SENIOR, dialed=True), handshake._Refused(no_member=no_member))
+    hear(meet(one, SENIOR, dialed=True), handshake._Rejected(no_member=no_member))
     assert one.on_displaced.called != no_member
 
 
@@ -106,6 +106,6 @@ async def test_dials_try_the_addresses_of_the_roster_and_the_settings_in_turn(on
 
 async def test_a_rejection_is_not_reported_as_a_crash_of_the_peer(one):
     """A reset would make a follower start an election at once."""
-    hear(meet(one, JUNIOR, dialed=True), handshake._Refused())
+    hear(meet(one, JUNIOR, dialed=True), handshake._Rejected())
     await eventually(lambda: len(one._events.of(JUNIOR)) == 2)
     assert one._events.of(JUNIOR) == ["connected", "given up"]

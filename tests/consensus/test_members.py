@@ -13,8 +13,8 @@ from sidecar.consensus.messages import (
     MalformedFrame,
     PreVote,
     Roster,
-    Standing,
     Verdict,
+    VotingStatus,
     decode,
     encode,
 )
@@ -144,7 +144,7 @@ def test_a_learner_with_all_entries_is_not_reported_as_lacking_some(lack):
     raft = cluster.leader().raft
     cluster.run_until(lambda: raft.progress["n4"].match == raft.last_index())
     if lack == "has not responded":
-        cluster.run_until(lambda: raft.progress["n4"].standing is Standing.VOTER)
+        cluster.run_until(lambda: raft.progress["n4"].standing is VotingStatus.VOTER)
         cluster.drop = lambda source, target, envelope: source == "n4"
     verdict, reason = ask(cluster, Action.PROMOTE, "n4")
     assert verdict is Verdict.LATER and "it has all entries" in reason and lack in reason
@@ -273,7 +273,7 @@ def test_an_empty_node_is_admitted_only_once_the_latest_roster_is_committed():
     assert ask(cluster, Action.MOVE, other.name)[0] is Verdict.APPENDED
     cluster.lose_disk(emptied.name)
     cluster.restart(emptied.name)
-    cluster.run_until(lambda: leader.raft.progress[emptied.name].standing is Standing.ASKING)
+    cluster.run_until(lambda: leader.raft.progress[emptied.name].standing is VotingStatus.ASKING)
     cluster.run(1_000)
     assert emptied.raft.last_index() == leader.raft.last_index() > leader.raft.commit_index()
     assert not emptied.raft.is_voter()

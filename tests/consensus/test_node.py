@@ -13,12 +13,12 @@ from sidecar.consensus.messages import (
     PROTOCOLS,
     Append,
     Appended,
-    Aside,
     Body,
+    Broadcast,
     Envelope,
     Forward,
     HandOver,
-    HandOverRefused,
+    HandOverRejected,
     Hello,
     LogEntry,
     MalformedFrame,
@@ -453,11 +453,11 @@ def test_a_handover_that_was_passed_on_always_ends() -> None:
     cluster.drop = lambda source, target, envelope: isinstance(envelope.body, HandOver)
     asked.node.transfer_leadership(other.name, results.append)
     cluster.run(20)
-    asked.inject(leader.name, HandOverRefused(number=77, reason="of another question"), term=leader.raft.term())
-    asked.inject(other.name, HandOverRefused(number=1, reason="of another node"), term=leader.raft.term())
+    asked.inject(leader.name, HandOverRejected(number=77, reason="of another question"), term=leader.raft.term())
+    asked.inject(other.name, HandOverRejected(number=1, reason="of another node"), term=leader.raft.term())
     cluster.run(6_000)
     assert results == ["another node has not taken over in time"]
-    asked.inject(leader.name, HandOverRefused(number=1, reason="too late"), term=leader.raft.term())
+    asked.inject(leader.name, HandOverRejected(number=1, reason="too late"), term=leader.raft.term())
     asked.node.transfer_leadership(other.name, results.append)
     cluster.crash(leader.name)
     cluster.run(6_000)
@@ -472,8 +472,8 @@ def test_a_handover_is_not_passed_on_twice() -> None:
     cluster.log.clear()
     one.inject(other.name, HandOver(number=5, to=other.name), term=leader.raft.term())
     cluster.run(20)
-    said = [envelope.body for _, _, envelope in cluster.log if isinstance(envelope.body, HandOver | HandOverRefused)]
-    assert said == [HandOverRefused(number=5, reason=f"{one.name} is not the leader")]
+    said = [envelope.body for _, _, envelope in cluster.log if isinstance(envelope.body, HandOver | HandOverRejected)]
+    assert said == [HandOverRejected(number=5, reason=f"{one.name} is not the leader")]
 
 
 # ---- snapshots of the node's own ------------------------------------------------------------------------------------
@@ -898,7 +898,7 @@ def test_a_node_that_has_never_met_a_leader_reports_no_contact() -> None:
 
 
 def test_the_inbox_takes_frames_up_to_its_exact_size_and_counts_the_others() -> None:
-    frame = encode(0, 0, 0, Aside(b"x"))
+    frame = encode(0, 0, 0, Broadcast(b"x"))
     node = Cluster(boot=False)["n1"].boot(inbox_bytes_max=2 * len(frame))
     dropped = []
     for _ in range(4):

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from sidecar.consensus.messages import Append, Appended, Standing, encode
+from sidecar.consensus.messages import Append, Appended, VotingStatus, encode
 from sidecar.consensus.node import NodeSettings
 from tests.consensus.harness import Cluster
 
@@ -73,7 +73,7 @@ def test_the_answer_to_a_heartbeat_counts_at_once_and_needs_no_turn():
     assert not leader.due()
 
 
-@pytest.mark.parametrize(("accepted", "standing"), [(False, Standing.VOTER), (True, Standing.EMPTY)])
+@pytest.mark.parametrize(("accepted", "standing"), [(False, VotingStatus.VOTER), (True, VotingStatus.EMPTY)])
 def test_an_answer_with_bad_news_gets_a_turn(accepted, standing):
     cluster = resting()
     leader, follower = cluster.leader(), cluster.followers()[0]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sidecar.consensus.ports import SnapshotMeta
-from sidecar.consensus.progress import CHUNKS_IN_FLIGHT_MAX, Progress, Transfer, Writes
+from sidecar.consensus.progress import CHUNKS_IN_FLIGHT_MAX, Progress, Transfer, WriteDurations
 
 BYTES_MAX = 1_000
 CHUNK = 100
@@ -84,7 +84,7 @@ def test_a_silent_follower_is_asked_again_with_twice_the_patience_each_time() ->
 
 
 def test_the_usual_write_time_is_the_median_of_the_last_five():
-    writes = Writes()
+    writes = WriteDurations()
     for seconds in (9.0, 0.1, 0.3, 8.0):
         writes.record(seconds)
     assert (writes.usual_s, writes.slowest_s) == (None, None)

@@ -25,10 +25,10 @@ from sidecar.consensus.messages import (
     Roster,
     SnapshotChunk,
     StaleTerm,
-    Standing,
     TimeoutNow,
     Vote,
     VoteRequest,
+    VotingStatus,
     decode,
     encode,
 )
@@ -186,7 +186,7 @@ def test_d_an_acknowledgement_of_another_term_counts_for_nothing() -> None:
     leader = cluster.leader()
     peer = cluster.followers()[0].name
     before = leader.raft.progress[peer].match
-    late = Appended(True, before + 5, 0, Standing.VOTER)
+    late = Appended(True, before + 5, 0, VotingStatus.VOTER)
     give(leader, peer, late, term=leader.raft.term() - 1, round_number=leader.raft.round)
     assert leader.raft.progress[peer].match == before
     assert leader.raft.match_indexes[leader.raft.members[peer]] == before
@@ -289,7 +289,7 @@ def test_e_old_answers_do_not_keep_a_leader_in_office() -> None:
         if not raft.leads():
             break
         for peer, (round_number, match) in old.items():
-            give(leader, peer, Appended(True, match, 0, Standing.VOTER), term=term, round_number=round_number)
+            give(leader, peer, Appended(True, match, 0, VotingStatus.VOTER), term=term, round_number=round_number)
     assert not raft.leads()
 
 
@@ -538,9 +538,9 @@ def test_h_a_read_is_not_answered_on_rounds_that_began_before_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("standing", "ahead"), [(Standing.EMPTY, 0), (Standing.ASKING, 0), (Standing.VOTER, 100)], ids=str
+    ("standing", "ahead"), [(VotingStatus.EMPTY, 0), (VotingStatus.ASKING, 0), (VotingStatus.VOTER, 100)], ids=str
 )
-def test_h_a_read_is_confirmed_by_voters_and_in_rounds_that_have_been(standing: Standing, ahead: int) -> None:
+def test_h_a_read_is_confirmed_by_voters_and_in_rounds_that_have_been(standing: VotingStatus, ahead: int) -> None:
     cluster = Cluster(3)
     leader, other = cluster.leader(), cluster.followers()[0]
     cluster.isolate(leader.name)
@@ -550,13 +550,13 @@ def test_h_a_read_is_confirmed_by_voters_and_in_rounds_that_have_been(standing: 
     leader.turn()
     raft = leader.raft
 
-    def answer(says: Standing, round_number: int) -> None:
+    def answer(says: VotingStatus, round_number: int) -> None:
         body = Appended(True, raft.commit_index(), 0, says)
         give(leader, other.name, body, term=raft.term(), round_number=round_number)
 
     answer(standing, raft.round + ahead)
     assert results == []
-    answer(Standing.VOTER, raft.round)
+    answer(VotingStatus.VOTER, raft.round)
     assert results == [True]
 
 
@@ -886,7 +886,7 @@ def test_an_acknowledgement_of_an_earlier_term_commits_nothing():
     cluster.propose(b"x")
     raft = leader.raft
     for term, applied in ((raft.term() - 1, []), (raft.term(), [b"x"])):
-        answer = Appended(True, raft.last_index(), 0, Standing.VOTER)
+        answer = Appended(True, raft.last_index(), 0, VotingStatus.VOTER)
         give(leader, follower.name, answer, term=term, round_number=raft.round)
         cluster.run(5)
         assert leader.application.applied == applied
@@ -938,7 +938,7 @@ def test_a_response_counts_as_contact_although_later_rounds_have_been_sent():
     cluster.drop = lambda *_: True
     cluster.propose(b"answered")
     raft = leader.raft
-    answered_round, answer = raft.round, Appended(True, raft.last_index(), 0, Standing.VOTER)
+    answered_round, answer = raft.round, Appended(True, raft.last_index(), 0, VotingStatus.VOTER)
     cluster.propose(b"not answered")
     give(leader, follower.name, answer, term=raft.term(), round_number=answered_round)
     assert raft.quorum_contact_s() == cluster.clock.now_s

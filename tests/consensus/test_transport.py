@@ -412,10 +412,10 @@ def test_an_older_copy_of_a_nodes_data_is_refused(run: Run, caplog: pytest.LogCa
             async def joins(store: bytes, incarnation: int, continues: int) -> bool:
                 raw = await Raw.dial(one)
                 await raw.hello(store=store, incarnation=incarnation, continues=continues)
-                answer = msgspec.msgpack.decode(await raw.read(), type=handshake._Welcome | handshake._Refused)
+                answer = msgspec.msgpack.decode(await raw.read(), type=handshake._Welcome | handshake._Rejected)
                 await raw.close()
                 await eventually(lambda: not one.connected("n2"))
-                assert answer in (handshake._Welcome(), handshake._Refused(outdated=True))
+                assert answer in (handshake._Welcome(), handshake._Rejected(outdated=True))
                 return isinstance(answer, handshake._Welcome)
 
             assert await joins(b"first", 20, 10)
@@ -461,13 +461,13 @@ def test_a_process_with_another_store_is_refused_while_the_first_is_connected(
             await first.join(store=b"first")
             second = await Raw.dial(one)
             await second.hello(store=b"second")
-            assert msgspec.msgpack.decode(await second.read(), type=handshake._Refused)
+            assert msgspec.msgpack.decode(await second.read(), type=handshake._Rejected)
             assert await second.closed()
             assert node.heard == [("connected", "n2")] and one.counters.refused == {"double": 1}
             assert "n2: another process with this node id and a different data directory" in caplog.text
             copy = await Raw.dial(one)
             await copy.hello(store=b"first", incarnation=1)
-            assert msgspec.msgpack.decode(await copy.read(), type=handshake._Refused) == handshake._Refused()
+            assert msgspec.msgpack.decode(await copy.read(), type=handshake._Rejected) == handshake._Rejected()
             await copy.close()
             again = await Raw.dial(one)
             await again.join(store=b"first")
@@ -991,7 +991,7 @@ def test_a_certificate_of_another_node_or_cluster_is_refused(
     ours = authorities["ours"]
     key = issue._key(ours / "ca.key")
     assert key is not None
-    authority = issue.Authority(issue._certificates(ours / "ca.pem")[0], key, ())
+    authority = issue.CertificateAuthority(issue._certificates(ours / "ca.pem")[0], key, ())
     theirs = issue.Member(issue._names(contexts.identity_uri("cluster-b", "n2")), issue._OF_NODES)
     issue._member(tmp_path, authority, "n2", theirs, 90, datetime.datetime.now(datetime.UTC))
     (tmp_path / "ca.pem").write_bytes((ours / "ca.pem").read_bytes())

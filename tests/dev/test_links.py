@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 
 from sidecar.dev import ports
-from sidecar.dev.links import Condition, End, Mesh, Way
+from sidecar.dev.links import Condition, Endpoint, Flow, Mesh
 from sidecar.dev.ports import free_ports
 from tests.support.waiting import eventually
 
@@ -233,7 +233,7 @@ async def test_a_connection_that_has_closed_by_itself_still_takes_its_other_end_
         def abort(self) -> None:
             self.aborted = True
 
-    transports, ends = (Closed(), Closed()), (End(Way()), End(Way()))
+    transports, ends = (Closed(), Closed()), (Endpoint(Flow()), Endpoint(Flow()))
     for end, transport in zip(ends, transports, strict=True):
         end.connection_made(transport)
     ends[0].join(ends[1])

@@ -117,7 +117,7 @@ def test_nobody_and_nothing_is_said_in_words(cluster: DevCluster) -> None:
 
 class News:
     def __init__(self, cluster: DevCluster, seen: Observed) -> None:
-        self.cluster, self.seen, self.lines = cluster, seen, view.Lines()
+        self.cluster, self.seen, self.lines = cluster, seen, view.PlainView()
 
     def __call__(self) -> list[str]:
         return [line[len("00:00:00 ") :] for line in self.lines.updates(self.cluster, self.seen)]

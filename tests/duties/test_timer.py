@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from sidecar.clock import SystemClock
-from sidecar.duties.timer import BeatTimer, DutyTimer
+from sidecar.duties.timer import AlignedTimer, DutyTimer
 
 
 async def test_the_timer_survives_a_look_that_fails(caplog: pytest.LogCaptureFixture) -> None:
@@ -41,7 +41,7 @@ async def test_the_timer_survives_a_look_that_fails(caplog: pytest.LogCaptureFix
 def test_regular_looks_share_their_moments_and_a_new_role_looks_at_once(monkeypatch, leads, wanted_s, given_s):
     given = []
     monkeypatch.setattr(DutyTimer, "_schedule", lambda _, when_s: given.append(when_s))
-    timer = BeatTimer(Mock(), Mock(monotonic_s=lambda: 10.03), lambda: leads)
+    timer = AlignedTimer(Mock(), Mock(monotonic_s=lambda: 10.03), lambda: leads)
     timer._schedule(wanted_s)
     timer.role_changed()
     assert given == [given_s, 10.03]

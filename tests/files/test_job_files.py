@@ -180,7 +180,10 @@ def test_a_payload_file_lies_beside_the_file(tmp_path: Path) -> None:
         ("schedule: 5m", "5: schedule is '5m'; did you mean 'every 5m'?"),
         ("schedule: every 5 min", "5: every: '5 min' is not a number with its unit: ms, s, m, h or d, as in 90s"),
         ("schedule: every 5 min", "did you mean 5m?"),
-        ("schedule: 0 30 2 * * *", "'0 30 2 * * *': it has 6 fields, but seconds and years are not supported; allowed: five",),
+        (
+            "schedule: 0 30 2 * * *",
+            "'0 30 2 * * *': it has 6 fields, but seconds and years are not supported; allowed: five",
+        ),
         ("schedule: manual\njitter: 2h", "6: jitter is 2h; allowed: less than starting_deadline (1h), or jitter"),
         ("schedule: manual\ntimeout_ms: 5", "6: timeout is 5ms; allowed: 1s to 7d"),
         (

@@ -15,7 +15,7 @@ from prometheus_client import Counter, Histogram
 from prometheus_client.parser import text_string_to_metric_families
 
 from sidecar.observability import logs
-from sidecar.observability.lock_free import METHODS_MAX, Calls
+from sidecar.observability.lock_free import METHODS_MAX, CallMetrics
 from sidecar.observability.logs import BURST, WINDOW_S, Log, RateLimit
 from sidecar.observability.metrics import FAST_SECONDS, Metrics
 from sidecar.web.health import Health, HealthServer
@@ -240,7 +240,7 @@ async def test_an_address_in_use_is_an_error() -> None:
 
 
 def test_calls_are_counted_as_the_library_counts_them():
-    names, ours = ("service", "method"), Calls(FAST_SECONDS)
+    names, ours = ("service", "method"), CallMetrics(FAST_SECONDS)
     counts = Counter("tenure_requests", "", (*names, "code"), registry=None)
     times = Histogram("tenure_request_seconds", "", names, buckets=FAST_SECONDS, registry=None)
     for number, seconds in enumerate((0, *FAST_SECONDS, 0.003, 60, None)):

@@ -7,13 +7,13 @@ import sys
 
 import pytest
 
-from sidecar.relay import errors, process
+from sidecar.relay import process, rejections
 from sidecar.server.process import Status
 from sidecar.services.calls import errors
 
 
 def test_it_refuses_and_ends_as_a_voter_does():
-    assert errors.ROWS.items() <= {(reason, row._replace(meaning="")) for reason, row in errors.table()}
+    assert rejections.ROWS.items() <= {(reason, row._replace(meaning="")) for reason, row in errors.table()}
     assert (process.STOPPED, process.CANNOT_LISTEN, process.FAILED) == (Status.STOPPED, Status.LISTEN, Status.FAILED)
 
 

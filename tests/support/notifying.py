@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sidecar.core import commands as c
 from sidecar.core.kernel.results import Rejected
-from sidecar.duties.notifier import Hooks
+from sidecar.duties.notifier import Notifier
 from sidecar.duties.webhooks import Attempt
 from tests.core.derived import check_derived, restored
 from tests.core.job_world import EPOCH_MS, WHO, World
@@ -31,7 +31,7 @@ class Notifying(World):
     def change_leader(self):
         check_derived(self.machine)
         self.machine = restored(self.machine)
-        self.duty = Hooks(self, self, self, self._send, "https://tenure.test", "test")
+        self.duty = Notifier(self, self, self, self._send, "https://tenure.test", "test")
 
     def run(self, seconds, step_ms=250):
         for _ in range(int(seconds * 1_000 / step_ms)):

@@ -23,7 +23,7 @@ from chaos.sim.world.world import Host, ProcessStopped, World
 from sidecar.consensus.changes import Decided
 from sidecar.consensus.members import Rosters
 from sidecar.consensus.messages import Append, Change, Envelope, Roster, Vote, VoteRequest, decode
-from sidecar.consensus.node import Node, Picture, Turn
+from sidecar.consensus.node import Node, StateCapture, Turn
 from sidecar.consensus.ports import SILENT_RELEASE, Application, Introduction, PeerEvents, Role, StoreError
 
 _LISTEN_MS = 1_500  # how long a bootstrap node listens for an existing cluster; several restarts of a peer fit into it
@@ -297,7 +297,7 @@ class NodeProcess:
     def change_members(self, change: Change, done: Decided) -> None:
         self._node.change_members(self._version.convert_change(change), done)
 
-    def capture_state(self) -> Picture | str:
+    def capture_state(self) -> StateCapture | str:
         return self._node.capture_state()
 
     # ---- interface for the checkers

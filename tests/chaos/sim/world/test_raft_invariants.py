@@ -11,7 +11,7 @@ from chaos.sim.world.disk import LogVolume
 from chaos.sim.world.raft_invariants import State
 from chaos.sim.world.world import World
 from sidecar.consensus.members import encode_roster, with_roster
-from sidecar.consensus.messages import NO_OP, Admit, Appended, Body, Roster, Standing, decode, encode
+from sidecar.consensus.messages import NO_OP, Admit, Appended, Body, Roster, VotingStatus, decode, encode
 from sidecar.consensus.ports import Entry, SnapshotMeta
 
 VOTERS = ("n1", "n2", "n3")
@@ -54,7 +54,7 @@ class History:
         self.world.raft.on_send(self.nodes[name], "n4", decode(encode(term, 1, 0, body), 1_000))
 
     def acknowledge(self, name: str, term: int, match: int) -> None:
-        self.send(name, term, Appended(True, match, 0, Standing.VOTER))
+        self.send(name, term, Appended(True, match, 0, VotingStatus.VOTER))
 
     def snapshot(self, name: str, index: int, roster: Roster | None) -> None:
         self.world.volumes[name].files["file"] = b"".join(with_roster(roster, [b""])) if roster else b"state"

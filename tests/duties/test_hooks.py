@@ -1,4 +1,4 @@
-"""Hooks on a real log: everything is told at least once, whoever leads, and a slow target holds up nobody."""
+"""The notifier on a real log: delivery is at-least-once under any leader, and a slow target delays no other."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sidecar.core.extensions.notifications.webhooks import BY_HOOK
 from sidecar.core.jobs.specification import Approval, JobSpec, Schedule, ScheduleKind
 from sidecar.core.machine import Machine
 from sidecar.duties.formats.generic import encode_payload, message_id
-from sidecar.duties.notifier import IN_FLIGHT_MAX, Hooks
+from sidecar.duties.notifier import IN_FLIGHT_MAX, Notifier
 from sidecar.duties.webhooks import Attempt, Message
 from tests.support.proposing import ProposingCluster
 
@@ -28,7 +28,7 @@ class Telling:
         self.cluster = ProposingCluster(3)
         self.cluster.leader()
         self.cluster.await_call(self.cluster.lead().submit(SetLevel(level=2, release="0.2.0", actor="a person")))
-        self.duties: dict[object, Hooks] = {}
+        self.duties: dict[object, Notifier] = {}
         self.answers: dict[str, str | None] = {}
         self.sent: list[Notification] = []
 
@@ -47,7 +47,7 @@ class Telling:
             for host in self.cluster.proposing.values():
                 if host.node is not None:
                     if host.node not in self.duties:
-                        self.duties[host.node] = Hooks(host.proposer, host.node, host.clock, self.send)
+                        self.duties[host.node] = Notifier(host.proposer, host.node, host.clock, self.send)
                     self.duties[host.node].poll()
         raise AssertionError("it did not come about")
 
@@ -91,7 +91,7 @@ def test_a_leader_sends_nothing_while_it_replays_its_log(monkeypatch) -> None:
         for host in telling.cluster.proposing.values():
             if host.node is not None and host.machine is machine and host.node.is_leader() and machine.notifications:
                 replayed.append(host.name)
-                Hooks(host.proposer, host.node, host.clock, lambda message, _: resent.append(message)).poll()
+                Notifier(host.proposer, host.node, host.clock, lambda message, _: resent.append(message)).poll()
         return apply(machine, stamp, request)
 
     monkeypatch.setattr(Machine, "apply", apply_and_poll)
@@ -175,7 +175,7 @@ def test_a_tenant_whose_receivers_all_hang_holds_up_no_other_tenant_even_at_the_
 def test_each_late_check_covers_every_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sidecar.duties.notifier.LATE_CHECK_BATCH", 4)
     checked: list[tuple[str, str]] = []
-    monkeypatch.setattr(Hooks, "_check_late", lambda _, *key: checked.append(key))
+    monkeypatch.setattr(Notifier, "_check_late", lambda _, *key: checked.append(key))
     telling = Telling()
     noisy, quiet = [("noisy", f"j{number}") for number in range(6)], ("quiet", "j")
     for tenant, name in (*noisy, quiet):

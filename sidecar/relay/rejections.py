@@ -11,7 +11,7 @@ from sidecar.services.calls.rejection import DETAILS_KEY, ApiError, Row
 Code = grpc.StatusCode
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 # An error raised by the relay itself, or returned by a call to a voter.
-Refusal: TypeAlias = ApiError | grpc.aio.AioRpcError
+Rejection: TypeAlias = ApiError | grpc.aio.AioRpcError
 
 # Copied from services/calls/errors.py, because importing that module loads the state machine. A test keeps the two
 # tables in sync.
@@ -24,20 +24,20 @@ ROWS = {
 }
 
 
-def refusal(reason: str, message: str) -> ApiError:
+def rejection(reason: str, message: str) -> ApiError:
     return ApiError(reason, ROWS[reason], message)
 
 
 def draining() -> ApiError:
-    return refusal("DRAINING", "this sidecar is stopping and opens no new sessions")
+    return rejection("DRAINING", "this sidecar is stopping and opens no new sessions")
 
 
-def details_of(error: Refusal) -> tuple[tuple[str, str | bytes], ...]:
+def details_of(error: Rejection) -> tuple[tuple[str, str | bytes], ...]:
     """Return the error's details as trailing metadata. A connection failure has none."""
     return tuple((key, value) for key, value in error.trailing_metadata() or () if key == DETAILS_KEY)
 
 
-async def abort(context: Context, error: Refusal) -> NoReturn:
+async def abort(context: Context, error: Rejection) -> NoReturn:
     """End the agent's call with the code, message and details of ``error``."""
     code, message = (error.code, error.message) if isinstance(error, ApiError) else (error.code(), error.details())
     await context.abort(code, message or "", details_of(error))
