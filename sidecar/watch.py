@@ -121,6 +121,7 @@ class WatchHub:
     # A watcher is dropped as slow only if its consumer has been busy with one delivery for this long. A burst of events
     # alone therefore drops no watcher.
     SLOW_AFTER_S = 1.0
+    CONFIRM_TIMEOUT_MS = 2_000
 
     def __init__(
         self,
@@ -155,12 +156,7 @@ class WatchHub:
         return len(self._watchers)
 
     async def watch(
-        self,
-        from_revision: int,
-        wanted: WatchFilter | None = None,
-        *,
-        timeout_ms: int = 2_000,
-        on_cut: Callable[[], None] | None = None,
+        self, from_revision: int, wanted: WatchFilter | None = None, *, on_cut: Callable[[], None] | None = None
     ) -> AsyncGenerator[Delivery, None]:
         """Yield deliveries until the consumer closes the generator or the hub is closed.
 
@@ -175,7 +171,7 @@ class WatchHub:
         self._watchers.add(watcher)
         try:
             if from_revision > self._machine.revision + 1:
-                await self._confirm(from_revision, timeout_ms)
+                await self._confirm(from_revision)
             sent_s = -self._progress_s
             sent_revision = -1  # forces an immediate first delivery
             while not self._closed:
@@ -200,12 +196,12 @@ class WatchHub:
         self._unsubscribe()
         self._wake_all()
 
-    async def _confirm(self, from_revision: int, timeout_ms: int) -> None:
+    async def _confirm(self, from_revision: int) -> None:
         """Catch up with the cluster before rejecting ``from_revision`` as being in the future.
 
         The client may have seen that revision on a node that is ahead of this one.
         """
-        failed = await self._barrier(timeout_ms)
+        failed = await self._barrier(self.CONFIRM_TIMEOUT_MS)
         if failed is not None:
             raise UnconfirmedRevisionError(failed)
         if from_revision > self._machine.revision + 1:

@@ -132,9 +132,7 @@ def _check_agent_side(s: Settings, checks: _Checks) -> None:
         name = "agent_socket" if s.operator_socket else "socket"
         checks.require(bool(some), name, "must be given, or grpc_listen: agents need a listener")
     _check_sockets(s, checks)
-    for name in ("socket_group", "operator_group"):
-        if group := getattr(s, name):
-            checks.require(group_id(group) is not None, name, "must be a group that exists on this machine")
+    _check_groups(s, checks, "socket_group", "operator_group")
     if s.operator_group and checks.are_valid("operator_socket", "data_dir"):
         outside = not Path(s.operator_socket).is_relative_to(s.data_dir.absolute())
         checks.require(
@@ -181,10 +179,7 @@ def _check_relay(s: Settings, checks: _Checks) -> None:
         _check_file(s, checks, name)
     if s.agent_tenant:
         checks.require(bool(TENANT_NAME.fullmatch(s.agent_tenant)), "agent_tenant", "must be the name of one tenant")
-    if s.socket_group:
-        checks.require(
-            group_id(s.socket_group) is not None, "socket_group", "must be a group that exists on this machine"
-        )
+    _check_groups(s, checks, "socket_group")
     checks.require(bool(s.agent_socket), "agent_socket", "must be given: agents need a listener")
     _check_sockets(s, checks)
     if checks.are_valid("agent_socket") and Path(s.agent_socket).is_absolute():
@@ -222,6 +217,12 @@ def _check_sockets(s: Settings, checks: _Checks) -> None:
         checks.require("," not in path, name, "must not contain a comma, which separates addresses")
         checks.require(path not in found, name, f"must differ from {found.get(path)}")
         found[path] = name
+
+
+def _check_groups(s: Settings, checks: _Checks, *names: str) -> None:
+    for name in names:
+        if group := getattr(s, name):
+            checks.require(group_id(group) is not None, name, "must be a group that exists on this machine")
 
 
 def _check_plaintext(s: Settings, checks: _Checks) -> None:

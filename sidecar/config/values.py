@@ -92,7 +92,7 @@ def parse_optional_path(value: object) -> Path | None:
 
 def _split_peers(value: str) -> dict[str, str]:
     peers: dict[str, str] = {}
-    for part in filter(None, (part.strip() for part in value.split(","))):
+    for part in parse_list(value):
         node, equals, address = part.partition("=")
         if not equals:
             raise ValueError("must be a list like n1=host:port,n2=host:port,n3=host:port")

@@ -30,7 +30,7 @@ SLEEP_MAX_S = 1.0
 
 
 class NodeLoop:
-    """Drives one node. Create and use it on the event loop's thread; only ``wake_threadsafe`` is thread-safe."""
+    """Drives one node. Create and use it on the event loop's thread only."""
 
     def __init__(self, clock: Clock, observe_turn: Callable[[float, float], None] | None = None) -> None:
         """Create the driver.
@@ -56,9 +56,6 @@ class NodeLoop:
             self._sleep.cancel()
             self._sleep = None
             self._loop.call_soon(self._step, self._begin)
-
-    def wake_threadsafe(self) -> None:
-        self._loop.call_soon_threadsafe(self.wake)
 
     def background(self, work: Callable[[], object], done: Callable[[object | BaseException], None]) -> None:
         """Run ``work`` on the background thread, and call ``done`` on the event loop with its result or exception."""

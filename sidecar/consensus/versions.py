@@ -40,9 +40,8 @@ class Versions:
         store: LogStore,
         protocols: tuple[int, int] = PROTOCOLS,
     ) -> None:
-        self._reported = {
-            node_id: own
-        }  # last version reported by each node, including nodes that are not known as members
+        # The last version reported by each node, including nodes that are not known as members.
+        self._reported = {node_id: own}
         self._clock = clock
         self._protocols = protocols
         self.voters = dict.fromkeys(sorted((node_id, *peers)), UNKNOWN_VERSION) | {node_id: own}

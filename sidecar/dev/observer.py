@@ -164,12 +164,6 @@ class Observer:
                         raise DevError(f"{JOBS}: {error.details()}") from error
             await asyncio.sleep(POLL_S)
 
-    async def transfer_leadership(self, to: str) -> str:
-        """Transfer Raft leadership to a node, and return the leader after the transfer."""
-        stub = cluster_pb2_grpc.ClusterServiceStub(self._channels[self.seen.leader])
-        answer = await stub.TransferLeadership(cluster_pb2.TransferLeadershipRequest(to_node_id=to), timeout=5)
-        return answer.leader_id
-
     async def _poll(self) -> None:
         while True:
             await self.refresh()

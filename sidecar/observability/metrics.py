@@ -53,6 +53,7 @@ class Metrics:
     def __init__(self) -> None:
         self.registry = CollectorRegistry(auto_describe=True)
         self.before_scrape: list[Callable[[], None]] = []
+        self.counts: dict[str, Gauge] = {}  # by the key in ``Machine.counts`` whose value the gauge shows
         ProcessCollector(registry=self.registry)
         self.build = Info("tenure_build", "version of this sidecar", registry=self.registry)
         self._register_consensus()
@@ -93,17 +94,15 @@ class Metrics:
         self.disk_reserve = self._gauge("disk_reserve_bytes", "free space below which this node rejects writes")
 
     def _register_state(self) -> None:
-        self.sessions = self._gauge("sessions", "live sessions in the cluster")
-        self.connected_sessions = self._gauge("connected_sessions", "live sessions with an attached stream")
-        self.leases = self._gauge("leases", "leases with a holder, a waiter or a lock delay")
-        self.lease_holders = self._gauge("lease_holders", "holders of all leases")
-        self.lease_waiters = self._gauge("lease_waiters", "waiters in all lease queues")
-        self.records = self._gauge("records", "dedup records")
-        self.record_bytes = self._gauge("record_bytes", "bytes counted against the limit of dedup records")
-        self.stored_requests = self._gauge("stored_requests", "requests whose results are kept for retries")
-        self.limits_used = Gauge(
-            "tenure_limit_used_ratio", "used fraction of each cluster limit", ("limit",), registry=self.registry
-        )
+        self.counts["sessions"] = self._gauge("sessions", "live sessions in the cluster")
+        self.counts["connected_sessions"] = self._gauge("connected_sessions", "live sessions with an attached stream")
+        self.counts["leases"] = self._gauge("leases", "leases with a holder, a waiter or a lock delay")
+        self.counts["holders"] = self._gauge("lease_holders", "holders of all leases")
+        self.counts["waiters"] = self._gauge("lease_waiters", "waiters in all lease queues")
+        self.counts["records"] = self._gauge("records", "dedup records")
+        self.counts["record_bytes"] = self._gauge("record_bytes", "bytes counted against the limit of dedup records")
+        self.counts["requests"] = self._gauge("stored_requests", "requests whose results are kept for retries")
+        self.limits_used = self._gauge("limit_used_ratio", "used fraction of each cluster limit", "limit")
         self.revision = self._gauge("revision", "revision of the last event")
         self.cluster_time = self._gauge("cluster_time_seconds", "cluster time as this node estimates it")
 
@@ -115,37 +114,30 @@ class Metrics:
         self.queued = self._gauge("proposals_queued", "proposals queued for this leader's log")
         self.batch_items = self._histogram("batch_items", "requests per log entry", ITEMS)
         self.batch_bytes = self._counter("batch_bytes", "bytes of log entries proposed by this node")
-        self.shed = Counter("tenure_shed", "requests rejected due to overload", ("cause",), registry=self.registry)
-        self.failures = Counter(
-            "tenure_proposal_failures", "proposals that failed without a result", ("failure",), registry=self.registry
-        )
-        self.forwarded_dropped = Counter(
-            "tenure_forwarded_dropped",
-            "requests forwarded by followers that were dropped",
-            ("cause",),
-            registry=self.registry,
+        self.shed = self._counter("shed", "requests rejected due to overload", "cause")
+        self.failures = self._counter("proposal_failures", "proposals that failed without a result", "failure")
+        self.forwarded_dropped = self._counter(
+            "forwarded_dropped", "requests forwarded by followers that were dropped", "cause"
         )
         self.watchers = self._gauge("watchers", "open watches")
         self.streams = self._gauge("streams", "open agent streams")
 
     def _register_jobs(self) -> None:
         """Register the job metrics. Only the leader counts job events, so a sum over all nodes is the cluster total."""
-        self.jobs = self._gauge("jobs", "jobs in the cluster")
-        self.runs = self._gauge("runs", "active runs")
-        self.workers = self._gauge("workers", "sessions that serve jobs")
-        self.occurrences = self._gauge("occurrences", "stored occurrences, including finished ones")
-        self.occurrences_pending = self._gauge("occurrences_pending", "occurrences that have not started")
-        self.switches = self._gauge("switches_in_force", "active switches")
+        self.counts["jobs"] = self._gauge("jobs", "jobs in the cluster")
+        self.counts["runs"] = self._gauge("runs", "active runs")
+        self.counts["workers"] = self._gauge("workers", "sessions that serve jobs")
+        self.counts["occurrences"] = self._gauge("occurrences", "stored occurrences, including finished ones")
+        self.counts["pending"] = self._gauge("occurrences_pending", "occurrences that have not started")
+        self.counts["switches"] = self._gauge("switches_in_force", "active switches")
         self.kill_epoch = self._gauge("kill_epoch", "current kill epoch; each kill switch increments it")
         self.scheduler_running = self._gauge("scheduler_running", "1 on the node that fires schedules")
         self.schedule_lag = self._gauge("schedule_lag_seconds", "lag of the most overdue schedule; 0 on followers")
         self.tzdata_mismatch = self._gauge("tzdata_mismatch", "1 while this node has different tzdata than the cluster")
         self._last_due_s = 0.0
         self.last_due = self._gauge("last_due_time_seconds", "latest due time of the finished occurrences counted here")
-        self.outcomes = Counter(
-            "tenure_occurrences_ended", "finished occurrences by outcome", ("outcome", "reason"), registry=self.registry
-        )
-        self.run_ends = Counter("tenure_runs_ended", "finished runs by cause", ("cause",), registry=self.registry)
+        self.outcomes = self._counter("occurrences_ended", "finished occurrences by outcome", "outcome", "reason")
+        self.run_ends = self._counter("runs_ended", "finished runs by cause", "cause")
         self.start_lateness = self._histogram(
             "run_start_lateness_seconds", "delay from the due time to the assignment of the first run", LATENESS_SECONDS
         )
@@ -158,22 +150,21 @@ class Metrics:
         self.certificate_expires = self._gauge(
             "peer_certificate_expires_timestamp_seconds", "expiry time of the peer certificate; 0 if there is none"
         )
-        self.certificates_expire = Gauge(
-            "tenure_certificate_expires_timestamp_seconds",
+        self.certificates_expire = self._gauge(
+            "certificate_expires_timestamp_seconds",
             "expiry time of each certificate in use, by the setting that names its file",
-            ("setting",),
-            registry=self.registry,
+            "setting",
         )
         self.backup_made = self._gauge(
             "backup_last_success_timestamp_seconds", "time of this node's last scheduled backup; 0 if there is none"
         )
         self.loop_lag = self._gauge("event_loop_lag_seconds", "recent delay of event loop callbacks")
 
-    def _gauge(self, name: str, description: str) -> Gauge:
-        return Gauge(f"tenure_{name}", description, registry=self.registry)
+    def _gauge(self, name: str, description: str, *labels: str) -> Gauge:
+        return Gauge(f"tenure_{name}", description, labels, registry=self.registry)
 
-    def _counter(self, name: str, description: str) -> Counter:
-        return Counter(f"tenure_{name}", description, registry=self.registry)
+    def _counter(self, name: str, description: str, *labels: str) -> Counter:
+        return Counter(f"tenure_{name}", description, labels, registry=self.registry)
 
     def _histogram(self, name: str, description: str, buckets: tuple[float, ...]) -> Histogram:
         histogram = Histogram(f"tenure_{name}", description, buckets)
@@ -220,18 +211,11 @@ class Metrics:
 
     # ---- Exposition ----
 
-    def render(self) -> bytes:
-        self._refresh()
-        return generate_latest(self.registry)
-
     async def render_async(self) -> bytes:
         """Render the metrics in a worker thread.
 
         With many jobs, rendering on the event loop would take long enough to delay Raft heartbeats.
         """
-        self._refresh()
-        return await asyncio.to_thread(generate_latest, self.registry)
-
-    def _refresh(self) -> None:
         for refresh in self.before_scrape:
             refresh()
+        return await asyncio.to_thread(generate_latest, self.registry)

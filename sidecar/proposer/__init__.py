@@ -12,7 +12,7 @@ from sidecar.proposer.batches import MalformedBatch
 from sidecar.proposer.cluster_time import ClusterTime
 from sidecar.proposer.facade import AsyncProposer
 from sidecar.proposer.outcomes import Done, Failed, Failure, Outcome, Subscriber
-from sidecar.proposer.proposer import Observer, Proposer, ProposerNode, ProposerSettings
+from sidecar.proposer.proposer import Proposer, ProposerSettings
 
 __all__ = [
     "AsyncProposer",
@@ -21,10 +21,8 @@ __all__ = [
     "Failed",
     "Failure",
     "MalformedBatch",
-    "Observer",
     "Outcome",
     "Proposer",
-    "ProposerNode",
     "ProposerSettings",
     "Subscriber",
 ]

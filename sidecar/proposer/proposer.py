@@ -80,6 +80,11 @@ STOPS, STOPS_HEADROOM = (SetSwitch, InterruptRun), 64
 # A tenant is small, and may exceed a full proposal limit, while it holds less than one part in this many.
 SMALL_TENANT_PART = 64
 NEVER = float("inf")
+# A proposal fails with NO_LEADER once it has waited for LEADER_WAIT_S and the node has had no leader for at least
+# LEADER_GRACE_S.
+LEADER_WAIT_S, LEADER_GRACE_S = 1.7, 0.2
+FORWARD_RETRY_S = 0.05
+TICK_SPACING_S = 0.01
 # A deadline that is always in the past, used to look up a result without running the request. The request gets the
 # stored result of an earlier attempt, or is rejected as expired.
 LONG_AGO_MS = 1
@@ -117,9 +122,7 @@ class _NullObserver:
 
 
 class ProposerSettings(msgspec.Struct, frozen=True, kw_only=True):
-    limits: Limits | None = (
-        None  # the limits that this node proposes when it leads; None keeps the cluster's current limits
-    )
+    limits: Limits | None = None  # proposed by this node when it leads; None keeps the cluster's current limits
     explicit_limits: tuple[str, ...] = ()  # the fields of ``limits`` that the operator has set
     level: int = LEVEL  # the highest feature level that this node understands
     renewal_window_ms: int = 100
@@ -130,14 +133,8 @@ class ProposerSettings(msgspec.Struct, frozen=True, kw_only=True):
     entry_bytes_max: int = 1 << 20
     batch_items_max: int = 4_000
     forward_bytes_max: int = 256 << 10
-    # A proposal fails with NO_LEADER once it has waited for ``leader_wait_ms`` and the node has had no leader for at
-    # least ``leader_grace_ms``.
-    leader_wait_ms: int = 1_700
-    leader_grace_ms: int = 200
     resend_ms: int = 500  # an item without a result is forwarded again after this long; doubles on each resend
     resend_max_ms: int = 4_000
-    forward_retry_ms: int = 50
-    tick_spacing_ms: int = 10
     shed_latency_ms: int = 1_000
     shed_lag_ms: int = 200
     compare_ms: int = 600_000  # cluster time between comparisons of the nodes' states; must be equal on all nodes
@@ -575,11 +572,11 @@ class Proposer:
         if self._leading:
             # Also poll when the leader's own next command (such as a Tick) is due. If that command is already due, the
             # node has been woken for it. Poll again after a short delay, in case the node could not append it.
-            due_s = min(due_s, max(self._own_command_due_s(now_s), now_s + self.settings.forward_retry_ms / 1000))
+            due_s = min(due_s, max(self._own_command_due_s(now_s), now_s + FORWARD_RETRY_S))
         elif self._pending:
             due_s = min(due_s, now_s + self.settings.resend_ms / 2000)
         if self._outbound:
-            due_s = min(due_s, now_s + self.settings.forward_retry_ms / 1000)
+            due_s = min(due_s, now_s + FORWARD_RETRY_S)
         if self._pending:
             due_s = min(due_s, self._next_leaderless_check_s(now_s))
         return max(due_s, now_s)
@@ -626,16 +623,17 @@ class Proposer:
             self._leaderless_since_s = now_s
 
     def _next_leaderless_check_s(self, now_s: float) -> float:
-        return now_s + self.settings.leader_grace_ms / 2000
+        return now_s + LEADER_GRACE_S / 2
 
     def _fail_leaderless(self, now_s: float) -> None:
         self._update_leaderless(now_s)
         since_s = self._leaderless_since_s
-        if since_s is None or now_s < since_s + self.settings.leader_grace_ms / 1000:
+        if since_s is None or now_s < since_s + LEADER_GRACE_S:
             return
-        wait_s = self.settings.leader_wait_ms / 1000
         for pending in [
-            p for p in self._pending.values() if now_s >= p.submitted_s + wait_s and p.sequence not in self._staged
+            p
+            for p in self._pending.values()
+            if now_s >= p.submitted_s + LEADER_WAIT_S and p.sequence not in self._staged
         ]:
             definite = self._definite(pending)
             if definite or not pending.patient:
@@ -696,7 +694,7 @@ class Proposer:
         if self._queue:
             return None  # any request advances cluster time, so no Tick is needed
         now_s = self._clock.monotonic_s()
-        if self._tick_due_ms() <= now_ms and now_s >= self._ticked_s + self.settings.tick_spacing_ms / 1000:
+        if self._tick_due_ms() <= now_ms and now_s >= self._ticked_s + TICK_SPACING_S:
             self._ticked_s = now_s
             return Tick()
         return None
@@ -730,7 +728,7 @@ class Proposer:
         due_ms = self._tick_due_ms()
         if due_ms == NEVER:
             return NEVER
-        return max(self._time.until_s(int(due_ms)), self._ticked_s + self.settings.tick_spacing_ms / 1000)
+        return max(self._time.until_s(int(due_ms)), self._ticked_s + TICK_SPACING_S)
 
     def next_entry(self) -> bytes | None:
         if not self._leading or not self._node.is_leader():
@@ -779,7 +777,7 @@ class Proposer:
             cause = "malformed" if item is None else self._find_drop_cause(peer, item, encoded)
             if item is None or cause:
                 self._observer.item_dropped(cause)
-            elif not (self._window.holds(*_item_id(item)) or self._queue.holds(*_item_id(item))):
+            elif not (self._window.holds(item.origin, item.sequence) or self._queue.holds(item.origin, item.sequence)):
                 self._queue.put(Queued(item.origin, item.sequence, encoded))
                 self._wake()
 
@@ -862,10 +860,10 @@ class Proposer:
             self._fail(pending, failed)
         self._publish()
         if self._leading:
-            # Schedule a poll for the leader's own next command, but no sooner than ``tick_spacing_ms`` from now.
+            # Schedule a poll for the leader's own next command, but no sooner than TICK_SPACING_S from now.
             # Otherwise the node would spin while it cannot append entries (without a quorum, or during a leadership
             # transfer).
-            self._schedule(max(self._own_command_due_s(now_s), now_s + self.settings.tick_spacing_ms / 1000))
+            self._schedule(max(self._own_command_due_s(now_s), now_s + TICK_SPACING_S))
 
     def _deliver(self, pending: Pending, result: Result, now_s: float) -> None:
         recalled = pending.request.not_after_ms == LONG_AGO_MS
@@ -1023,10 +1021,6 @@ def _tenant_of(command: Command) -> str:
 
 def _why_not_enabled(level: int) -> str:
     return f"this needs feature level {level}, which the cluster reaches when its upgrade finishes"
-
-
-def _item_id(item: Item) -> tuple[str, int]:
-    return item.origin, item.sequence
 
 
 def _renewal_outcome(session: str, outcome: Outcome) -> Outcome:

@@ -119,11 +119,8 @@ class Calls(grpc.GenericRpcHandler):
 
     def _record_unary(self, method: str, request: bytes, response: bytes) -> None:
         if tracked := _TRACKED_CALLS.get(method.rpartition("/")[2]):
-            body, parsed_request, parsed_response = (
-                tracked[0],
-                tracked[1].FromString(request),
-                tracked[2].FromString(response),
-            )
+            body, request_type, response_type = tracked
+            parsed_request, parsed_response = request_type.FromString(request), response_type.FromString(response)
             for stream in self.streams:
                 if stream.session == parsed_request.session_id:
                     stream.conversation.record_success(body, parsed_request, parsed_response)

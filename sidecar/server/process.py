@@ -57,7 +57,6 @@ SWITCH_INTERVAL_S = 0.001
 # The number of allocations between garbage collections. With Python's default of 700, every batch of requests would
 # trigger a collection.
 GARBAGE_AFTER = 10_000
-SNAPSHOT_REST_MS = 5_000
 HANDOVER_S = 2.0
 # An agent may be stopped at the same moment as this sidecar. The drain waits this long for such an agent to report that
 # it is stopping.
@@ -100,7 +99,7 @@ class Sidecar:
         self.metrics = Metrics()
         self._assembly = Assembly(settings, self.metrics)
         self._clock = self._assembly.clock
-        self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._failure: BaseException | None = None
         self._signals = 0
         # Set on a signal, a failure, an idle exit, or when the peers reject this process.
         self._ending = asyncio.Event()
@@ -244,19 +243,18 @@ class Sidecar:
     async def _stop_grpc(self) -> None:
         self.runtime.stopping = True
         self.runtime.hub.close()
-        await self._grpc_servers.stop(0 if self._failure.done() else STOP_GRACE_S)
+        await self._grpc_servers.stop(0 if self._failed() else STOP_GRACE_S)
 
     def _start_sampler(self) -> None:
         settings = self.settings
-        sampler = Sampler(
+        self._sampler = Sampler(
             self.runtime,
             self._assembly.store,
             self._assembly.transport.counters,
             lambda: disk_space(settings.data_dir, settings.disk_reserve_bytes),
             self._cert_reloads,
         )
-        self._sampler = sampler
-        self._run_in_background(sampler.run())
+        self._run_in_background(self._sampler.run())
 
     def _start_spans(self) -> None:
         spans = self.runtime.spans = start_export(self.settings)
@@ -275,7 +273,7 @@ class Sidecar:
     async def run(self) -> Status:
         """Serve until shutdown and return the exit status. Drain first, unless the node failed or was rejected."""
         await self._ending.wait()
-        if not (self._failure.done() or self._displaced_by_peer):
+        if not (self._failed() or self._displaced_by_peer):
             await self._drain()
         if self._failed():
             return Status.FAILED
@@ -314,9 +312,9 @@ class Sidecar:
 
     def fail(self, error: BaseException) -> None:
         """Stop the process because of a fatal error. Only the first error is recorded."""
-        if not self._failure.done():
+        if not self._failed():
             log.critical("the node failed; exiting", error=repr(error), exc_info=error)
-            self._failure.set_exception(error)
+            self._failure = error
             self._ending.set()
 
     def _on_displaced(self, reason: str) -> None:
@@ -330,10 +328,10 @@ class Sidecar:
             self._ending.set()
 
     def _failed(self) -> bool:
-        return self._failure.done() and self._failure.exception() is not None
+        return self._failure is not None
 
     def _why_failed(self) -> str:
-        return f"the node failed: {self._failure.exception()!r}" if self._failed() else ""
+        return f"the node failed: {self._failure!r}" if self._failed() else ""
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
@@ -392,7 +390,7 @@ class Sidecar:
         if self._node.has_other_voters():
             left_s = began_s + timeout_s - self._clock.monotonic_s()
             await self._wait_until(lambda: self._no_reports_expected(began_s, received), left_s)
-        if not served and not self._failure.done():
+        if not served and not self._failed():
             log.warning(
                 "agents are still connected",
                 streams=len(runtime.streams),
@@ -452,7 +450,7 @@ class Sidecar:
         """
         deadline_s = self._clock.monotonic_s() + timeout_s
         while not condition():
-            if self._clock.monotonic_s() >= deadline_s or self._signals > 1 or self._failure.done():
+            if self._clock.monotonic_s() >= deadline_s or self._signals > 1 or self._failed():
                 return False
             if self._has_lost_majority():
                 return False
@@ -464,8 +462,6 @@ class Sidecar:
     async def stop(self) -> None:
         """Stop all components, in reverse order of startup."""
         await self._cleanup.aclose()
-        if self._failure.done():
-            self._failure.exception()  # Mark the exception as retrieved. fail() already logged it.
         log.info("stopped", node=self.settings.node_id)
 
 

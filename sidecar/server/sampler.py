@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from sidecar.consensus.connection import TransportCounters
 from sidecar.consensus.files import DiskSpace
@@ -226,14 +226,8 @@ class Sampler:
     def _refresh_state(self) -> None:
         metrics, machine, proposer = self._runtime.metrics, self._runtime.proposer.machine, self._runtime.proposer
         counts = machine.counts()
-        metrics.sessions.set(counts["sessions"])
-        metrics.connected_sessions.set(counts["connected_sessions"])
-        metrics.leases.set(counts["leases"])
-        metrics.lease_holders.set(counts["holders"])
-        metrics.lease_waiters.set(counts["waiters"])
-        metrics.records.set(counts["records"])
-        metrics.record_bytes.set(counts["record_bytes"])
-        metrics.stored_requests.set(counts["requests"])
+        for key, gauge in metrics.counts.items():
+            gauge.set(counts[key])
         for kind, usage in machine.usage.items():
             metrics.limits_used.labels(kind).set(usage.total / max(1, usage.limit))
         metrics.revision.set(machine.revision)
@@ -242,16 +236,10 @@ class Sampler:
         metrics.queued.set(proposer.queued)
         metrics.watchers.set(self._runtime.hub.count)
         metrics.streams.set(len(self._runtime.streams))
-        self._refresh_jobs(counts)
+        self._refresh_jobs()
 
-    def _refresh_jobs(self, counts: Mapping[str, int]) -> None:
+    def _refresh_jobs(self) -> None:
         metrics, machine, scheduler = self._runtime.metrics, self._runtime.proposer.machine, self._runtime.scheduler
-        metrics.jobs.set(counts["jobs"])
-        metrics.runs.set(counts["runs"])
-        metrics.workers.set(counts["workers"])
-        metrics.occurrences.set(counts["occurrences"])
-        metrics.occurrences_pending.set(counts["pending"])
-        metrics.switches.set(counts["switches"])
         metrics.kill_epoch.set(machine.kill_epoch)
         leads = self._runtime.node.is_leader()
         metrics.scheduler_running.set(leads and not scheduler.held_reason)

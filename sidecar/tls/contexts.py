@@ -189,13 +189,16 @@ def client_uris(certificate: Path, key: Path, authority: Path) -> list[str]:
 
 def check_server_files(certificate: Path, key: Path, client_authority: Path | None) -> None:
     """Raise CertificateError if a file is missing or corrupt, or if the key does not match the certificate."""
+    _load_files(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), certificate, key, client_authority)
+
+
+def _load_files(context: ssl.SSLContext, certificate: Path, key: Path, authority: Path | None) -> None:
     try:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(certificate, key, password=lambda: b"")  # Never prompt for a passphrase.
-        if client_authority is not None:
-            context.load_verify_locations(client_authority)
+        if authority is not None:
+            context.load_verify_locations(authority)
     except (ssl.SSLError, OSError) as error:
-        files = ", ".join(str(file) for file in (certificate, key, client_authority) if file is not None)
+        files = ", ".join(str(file) for file in (certificate, key, authority) if file is not None)
         raise CertificateError(f"{files}: OpenSSL rejects these files: {error}") from error
 
 
@@ -208,11 +211,7 @@ def _context(protocol: int, certificate: Path, key: Path, authority: Path) -> ss
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0  # Connections are long-lived and never resume a TLS session.
-    try:
-        context.load_cert_chain(certificate, key, password=lambda: b"")  # Never prompt for a passphrase.
-        context.load_verify_locations(authority)
-    except (ssl.SSLError, OSError) as error:
-        raise CertificateError(f"{certificate}, {key}, {authority}: OpenSSL rejects these files: {error}") from error
+    _load_files(context, certificate, key, authority)
     return context
 
 

@@ -218,19 +218,6 @@ def test_cancelling_waits_for_the_sync_that_is_going_on(run: Runner) -> None:
     run(main())
 
 
-def test_wake_from_another_thread() -> None:
-    async def main() -> None:
-        (member,) = await cluster(1)
-        member.application.to_propose.append(b"x")  # without a wake-up
-        thread = threading.Thread(target=member.loop.wake_threadsafe)
-        thread.start()
-        await eventually(lambda: member.application.applied == [b"x"])
-        thread.join()
-        await stop([member])
-
-    asyncio.run(main())
-
-
 async def test_a_node_that_always_has_work_lets_others_run_after_each_turn() -> None:
     loop, order = NodeLoop(SystemClock()), []
 

@@ -39,7 +39,7 @@ def test_names_from_outside_make_no_series() -> None:
     metrics = Metrics()
     for number in range(10_000):
         metrics.request_done("LeaseService", f'Acquire{number}\n{{}}"\\', "OK", 0.001)
-    text = metrics.render().decode()
+    text = asyncio.run(metrics.render_async()).decode()
     families = list(text_string_to_metric_families(text))
     series = [s for family in families for s in family.samples if s.name == "tenure_requests_total"]
     assert len(series) == METHODS_MAX + 1
@@ -48,7 +48,7 @@ def test_names_from_outside_make_no_series() -> None:
 
 
 def test_a_fresh_exposition_is_small() -> None:
-    text = Metrics().render()
+    text = asyncio.run(Metrics().render_async())
     assert len(text) < 50_000
     names = {family.name for family in text_string_to_metric_families(text.decode())}
     assert {
@@ -67,8 +67,8 @@ def test_gauges_are_read_when_somebody_asks() -> None:
     metrics = Metrics()
     asked: list[int] = []
     metrics.before_scrape.append(lambda: asked.append(1))
-    metrics.render()
-    metrics.render()
+    asyncio.run(metrics.render_async())
+    asyncio.run(metrics.render_async())
     assert len(asked) == 2
 
 
@@ -77,7 +77,7 @@ def test_counters_of_others_are_read_when_somebody_asks() -> None:
     metrics.add_external_counter("things_dropped", "by cause", lambda: counted)
     metrics.add_external_counter("things", "all of them", lambda: sum(counted.values()))
     counted |= {"silent": 2, "late": 3}
-    text = metrics.render().decode()
+    text = asyncio.run(metrics.render_async()).decode()
     assert 'tenure_things_dropped_total{cause="late"} 3.0' in text
     assert 'tenure_things_dropped_total{cause="silent"} 2.0' in text
     assert "tenure_things_total 5.0" in text

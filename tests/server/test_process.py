@@ -690,15 +690,15 @@ async def test_a_state_that_differs_is_told_by_readiness_and_metrics(folder: Pat
     sidecar = Sidecar(settings(folder))
     await sidecar.start()
 
-    def metric() -> bool:
-        return b"tenure_state_differs 1.0" in sidecar.metrics.render()
+    async def metric() -> bool:
+        return b"tenure_state_differs 1.0" in await sidecar.metrics.render_async()
 
     try:
         await eventually(lambda: not sidecar.runtime.ready())
-        assert not metric()
+        assert not await metric()
         assert sidecar._node.status().versions == {"n1": VoterVersion(LEVEL, VERSION)}
         sidecar._node._digests.differs = "the state of this node differs"
-        assert sidecar.runtime.ready() == "the state of this node differs" and metric()
+        assert sidecar.runtime.ready() == "the state of this node differs" and await metric()
     finally:
         await sidecar.stop()
 
