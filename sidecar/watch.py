@@ -121,7 +121,7 @@ class WatchHub:
     # A watcher is dropped as slow only if its consumer has been busy with one delivery for this long. A burst of events
     # alone therefore drops no watcher.
     SLOW_AFTER_S = 1.0
-    CONFIRM_TIMEOUT_MS = 2_000
+    CONFIRM_TIMEOUT_MS = 2_000  # for the check of whether a requested revision is in the future
 
     def __init__(
         self,
@@ -162,9 +162,8 @@ class WatchHub:
 
         Raise StreamsFullError at a quota, or a WatchError as described in the module's rules.
 
-        ``timeout_ms`` limits only the check of whether ``from_revision`` is in the future. ``on_cut`` is called if the
-        hub drops the watcher while the consumer is still processing a delivery. The consumer's next iteration then
-        raises SlowWatcherError.
+        ``on_cut`` is called if the hub drops the watcher while the consumer is still processing a delivery. The
+        consumer's next iteration then raises SlowWatcherError.
         """
         watcher = _Watcher(from_revision or self._machine.revision + 1, wanted or WatchFilter(), on_cut)
         self.watches.acquire(watcher.owners)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import grpc
 from tenure.v1 import access_pb2, access_pb2_grpc
 
+from sidecar.core.kernel.levels import Feature
 from sidecar.dev.errors import DevError
 from sidecar.link_tokens import DEV_LINK_NAME
 
@@ -18,8 +19,6 @@ if TYPE_CHECKING:
 
 EXPIRES_MS = 12 * 3_600_000
 CALL_S = 10.0
-# Access tokens need this feature level. A new cluster is ready before it has one, if its last voter starts late.
-TOKENS_LEVEL = 2
 TOKEN_BYTES = 24  # With a longer token, the link and its label would not fit into 80 columns.
 
 
@@ -36,7 +35,8 @@ async def announce_dashboard(cluster: DevCluster, seen: Observed) -> None:
         reason="the link to the dashboard",
     )
     try:
-        await node.until_ready(TOKENS_LEVEL)
+        # A new cluster is ready before it supports access tokens, if its last voter starts late.
+        await node.until_ready(Feature.ACCESS_CONTROL)
         async with grpc.aio.insecure_channel(node.address) as channel:
             await access_pb2_grpc.AccessServiceStub(channel).CreateToken(request, timeout=CALL_S)
     except (DevError, grpc.aio.AioRpcError) as error:
