@@ -52,7 +52,7 @@ from tests.scheduling.times import DAY, N, cron, every, ms, once
         ("0 0 15W * *", "cron day-of-month", "15W", "only LW"),
         ("0 0 W * *", "cron day-of-month", "W", "only LW"),
         ("0 0 L-3 * *", "cron day-of-month", "L-3", "LW"),
-        ("0 0 L/2 * *", "cron day-of-month", "L/2", "no step"),
+        ("0 0 L/2 * *", "cron day-of-month", "L/2", "cannot have a step"),
         ("0 0 * * L", "cron day-of-week", "L", "5L"),
         ("0 0 * * FRIL", "cron day-of-week", "FRIL", "a number"),
         ("0 0 * * 1#6", "cron day-of-week", "1#6", "5#2"),
