@@ -390,7 +390,7 @@ async def test_a_second_process_with_a_node_id_says_so_and_ends(folder: Path, st
     second.start()
     await eventually(lambda: "rejected this process" in (second.get("readyz")[1] or {}).get("reason", ""), 30)
     assert await second.ended() == Status.STORE
-    (said,) = [event["error"] for event in second.events() if event["event"].startswith("the other nodes refuse")]
+    (said,) = [event["error"] for event in second.events() if event["event"].startswith("the other nodes rejected")]
     assert "another process is running" in said and "node_id" in said
     for node in (nodes["n1"], nodes["n2"]):
         assert peer_counter(node, 'connections_refused_total{cause="double"}') > 0
@@ -431,7 +431,7 @@ async def test_a_node_that_comes_back_with_its_old_data_is_refused(folder: Path,
     n1.start()
     restart_with(old, folder / "newer")
     assert await n3.ended() == Status.STORE
-    (said,) = [event["error"] for event in n3.events() if event["event"].startswith("the other nodes refuse")]
+    (said,) = [event["error"] for event in n3.events() if event["event"].startswith("the other nodes rejected")]
     assert "n1 rejected this process: its data directory is an older copy" in said
     assert peer_counter(n1, 'connections_refused_total{cause="outdated"}') > 0 and n1.get("readyz")[0] == 503
     # What the message says to do: nothing was lost.
