@@ -11,7 +11,7 @@ from typing import Annotated
 from sidecar.cli.terminal import calls, failures, job_helpers
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.options import Actor, OneOf, Reason, duration
 from sidecar.cli.terminal.stubs import access_pb2
 from sidecar.cli.terminal.target import Target
@@ -49,7 +49,7 @@ TokenId = Annotated[str, Option("--id", metavar="ID", help="Select one of the to
 async def can_i(target: Target, verb: Verb, job: Job = "", other: As = "") -> None:
     """Check whether you may perform an action. If not, print the reason and exit with status 1."""
     if verb not in VERBS and not verb[:1].isupper():
-        raise CliError(f"{verb!r} is not one of {', '.join(VERBS)}", reason="USAGE", status=USAGE)
+        raise UsageError(f"{verb!r} is not one of {', '.join(VERBS)}")
     tenant, name = job_helpers.split_name(target, job) if job else ("", "")
     of_tenant, _, role = other.rpartition("/")
     request = access_pb2.CheckAccessRequest(call=VERBS.get(verb, verb), job_tenant=tenant, job=name)
@@ -61,7 +61,7 @@ async def can_i(target: Target, verb: Verb, job: Job = "", other: As = "") -> No
     elif response.allowed:
         print("yes")
     if not response.allowed:
-        raise CliError(f"no: {response.reason}", reason="NOT_ALLOWED", status=REFUSED)
+        raise CliError(f"no: {response.reason}", reason="NOT_ALLOWED")
 
 
 @calling
@@ -223,7 +223,7 @@ async def _fetch_tokens(target: Target) -> Sequence[access_pb2.Token]:
 
 def _parse_role(role: str) -> access_pb2.AccessRole.ValueType:
     if role not in [*Role]:
-        raise CliError(f"{role!r} is not one of {', '.join(Role)}", reason="USAGE", status=USAGE)
+        raise UsageError(f"{role!r} is not one of {', '.join(Role)}")
     return access_pb2.AccessRole.Value(f"ACCESS_ROLE_{role.upper()}")
 
 

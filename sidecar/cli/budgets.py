@@ -17,7 +17,7 @@ from sidecar.cli.terminal import calls, job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.dry_runs import DryRuns, reason_of
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_cost, format_utc, label
 from sidecar.cli.terminal.options import Actor, AllTenants, Reason, duration
 from sidecar.cli.terminal.stubs import budget_pb2, job_pb2
@@ -168,7 +168,7 @@ async def raise_(
         budget = await _find(target, channel, name, fleet=fleet)
         for word, unit in UNITS.items():
             if getattr(by, unit.name.lower()) and all(Unit(cap.unit) is not unit for cap in budget.spec.caps):
-                raise CliError(f"budget {name} has no {word} cap: omit --{word}", reason="USAGE", status=USAGE)
+                raise UsageError(f"budget {name} has no {word} cap: omit --{word}")
         request = budget_pb2.RaiseBudgetRequest(
             tenant=budget.tenant, name=budget.name, by=by, for_ms=round(time * 1_000), actor=actor, reason=reason,
             request_id=calls.new_request_id(),
@@ -268,9 +268,9 @@ async def _find(target: Target, channel: grpc.aio.Channel, typed: str, *, fleet:
 
 def _parse_cost(*, usd: str, tokens: str) -> job_pb2.Cost:
     if not (usd or tokens):
-        raise CliError("pass --usd, --tokens, or both", reason="USAGE", status=USAGE)
+        raise UsageError("pass --usd, --tokens, or both")
     try:
         micros = parse_amount(Unit.USD_MICROS, usd or "0")
         return job_pb2.Cost(usd_micros=micros, tokens=parse_amount(Unit.TOKENS, tokens or "0"))
     except ValueError as error:
-        raise CliError(str(error), reason="USAGE", status=USAGE) from None
+        raise UsageError(str(error)) from None

@@ -16,7 +16,7 @@ import click
 
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.options import Json
 
 HELP = """Run three sidecars and three example agents on this machine, with a live view.
@@ -203,7 +203,7 @@ def parse_target(words: list[str]) -> str:
             return f"agent-{number.removeprefix('agent-')}"
         case [word]:
             return word
-    raise CliError(f"not understood: {' '.join(words)}", reason="USAGE", status=USAGE, todo="see 'tenure dev --help'")
+    raise UsageError(f"not understood: {' '.join(words)}", todo="see 'tenure dev --help'")
 
 
 def send_order(context: click.Context, what: dict[str, Any]) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from sidecar.cli.limits import Fleet, Name
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.options import duration
 from sidecar.cli.terminal.stubs import limit_pb2
 from sidecar.cli.terminal.target import Target
@@ -51,7 +51,7 @@ async def follow(
     """Hold a limit while a vLLM server is busy or down. Runs until you stop it."""
     if not url.startswith(("http://", "https://")) or "@" in urlsplit(url).netloc:
         message = "METRICS_URL must be an address without a password, such as http://localhost:8000/metrics"
-        raise CliError(message, reason="USAGE", status=USAGE)
+        raise UsageError(message)
     hold = limit_pb2.HoldLimitRequest(
         tenant="" if fleet else target.tenant,
         name=name,

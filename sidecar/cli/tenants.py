@@ -7,7 +7,7 @@ from typing import Annotated
 from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option, integer_parser
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.options import Actor, Reason
 from sidecar.cli.terminal.stubs import tenant_pb2
 from sidecar.cli.terminal.target import Target
@@ -75,7 +75,7 @@ async def share(
             request.shares[kind] = integer_parser(0, None)(maximum)
         except ValueError as error:
             message = f"{each!r} is not a valid quota: write KIND=MAX, such as jobs=500"
-            raise CliError(message, reason="USAGE", status=USAGE) from error
+            raise UsageError(message) from error
     response: tenant_pb2.SetTenantSharesResponse = await calls.send(target, request)
     calls.print_result(target, response, f"set: {', '.join(shares or ['the default quotas'])}")
     for warning in response.warnings:

@@ -8,7 +8,7 @@ from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.completion import name_completer
-from sidecar.cli.terminal.failures import REFUSED, UNKNOWN, USAGE, CliError
+from sidecar.cli.terminal.failures import REFUSED, UNKNOWN, CliError, UsageError
 from sidecar.cli.terminal.job_helpers import split_name
 from sidecar.cli.terminal.options import Actor, Reason
 from sidecar.cli.terminal.stubs import find_rpc, tenant_pb2
@@ -37,7 +37,7 @@ async def test(
     The exit status is 1 if a message was rejected or not sent, and 3 if a receiver gave no valid response.
     """
     if fleet and what:
-        raise CliError("give either --fleet, or a URL or a job", reason="USAGE", status=USAGE)
+        raise UsageError("give either --fleet, or a URL or a job")
     request = tenant_pb2.TestHooksRequest(tenant="" if fleet else target.tenant, actor=actor, reason=reason)
     if "://" in what:
         request.url = what

@@ -18,7 +18,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Reason, Rejected, reject
 
 
 def find_rejection(context: Context, command: c.Command, by: Author, earlier: Growth) -> Rejected | None:
@@ -28,7 +28,7 @@ def find_rejection(context: Context, command: c.Command, by: Author, earlier: Gr
     """
     problem = c.Request(command=command).problem(context.level)
     if problem is not None:
-        return Rejected(reason=Reason.INVALID_COMMAND, message=problem)
+        return reject(Reason.INVALID_COMMAND, problem)
     found = _check(context, command, by, earlier)
     return found if isinstance(found, Rejected) else None
 

@@ -75,6 +75,7 @@ from sidecar.core.kernel.results import (
     Rejected,
     Result,
     SessionAttached,
+    reject,
 )
 from sidecar.core.kernel.snapshot import Captured, Saved, SnapshotError, Stored
 from sidecar.core.legacy.level_2 import accept_queued_work
@@ -197,7 +198,7 @@ class Machine(Reads):
     def _answer(self, request: Request) -> Result:
         problem = request.problem(self._context.level)
         if problem is not None:
-            return Rejected(reason=Reason.INVALID_COMMAND, message=problem)
+            return reject(Reason.INVALID_COMMAND, problem)
         if request.key is not None:
             return self._answer_once(request, request.key)
         return self._reject_if_expired(request) or self._run_as(request, None)
@@ -225,7 +226,7 @@ class Machine(Reads):
         if not request.not_after_ms or late_ms <= 0:
             return None
         message = f"the caller's deadline had passed {late_ms} ms before the request was applied"
-        return Rejected(reason=Reason.EXPIRED_REQUEST, message=message)
+        return reject(Reason.EXPIRED_REQUEST, message)
 
     def _run_as(self, request: Request, key: RequestKey | None) -> Result:
         command = request.command

@@ -375,6 +375,10 @@ class Reads:
     def run(self, run: str) -> Run | None:
         return self._runs.table.get(run)
 
+    def count_runs(self, tenant: str, job: str) -> int:
+        """Return the number of runs of a job, a tenant or the fleet."""
+        return self._runs.count_in_scope(tenant, job)
+
     def cost_of_active_runs(self, tenant: str, job: str) -> Cost:
         """Return the cost that the job's active runs have reported. The job's total gains it when each run ends."""
         runs = self._runs.page(tenant, job, 0, self._runs.count_of_job(tenant, job))

@@ -24,14 +24,12 @@ DIGEST_BYTES = 32
 TOKEN_ID_BYTES_MAX = 64
 TOKEN_EXPIRY_MIN_MS = 1_000
 
-_ROLE_NAMES = {int(number): name for name, number in access_pb2.AccessRole.items() if number}
-
 
 class AccessControl(Resource):
     def check_access(self, request: access_pb2.CheckAccessRequest, caller: Caller, answer: Answer) -> None:
         access = caller.peer.access
         if request.role:
-            role = Role(check.choice(request.role, "role", _ROLE_NAMES))
+            role = Role(check.enum(request, "role"))
             access = Access(role.name.lower(), role, request.of_tenant)
         call = check.text(request.call, "call", field_bounds.INFO_FIELD_BYTES_MAX)
         methods = {name.partition(".")[2]: name for name in roles.NEEDED}
@@ -73,7 +71,7 @@ class AccessControl(Resource):
 
     @allows_empty_tenant
     def create_token(self, request: access_pb2.CreateTokenRequest, caller: Caller, answer: Answer) -> None:
-        role = Role(check.choice(request.role, "role", _ROLE_NAMES))
+        role = Role(check.enum(request, "role"))
         caller.need(role, "to create a token with that role")
         if (size := len(request.sha256)) != DIGEST_BYTES:
             raise check.invalid(Problem.FIELD_INVALID, "sha256", f"{size} bytes", f"{DIGEST_BYTES} bytes")
@@ -85,8 +83,7 @@ class AccessControl(Resource):
             expires_after_ms=check.number(
                 request.expires_after_ms, "expires_after_ms", TOKEN_EXPIRY_MIN_MS, field_bounds.TOKEN_EXPIRY_MAX_MS
             ),
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            **caller.attribution(request),
             creator=caller.peer.token if self._machine.level >= Feature.TOKEN_CREATORS else b"",
         )
 
@@ -104,8 +101,7 @@ class AccessControl(Resource):
         command = commands.RevokeToken(
             tenant=caller.tenant,
             name=_name(request.name),
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            **caller.attribution(request),
             cascade=request.cascade,
             token_id=check.text(request.id, "id", TOKEN_ID_BYTES_MAX),
         )

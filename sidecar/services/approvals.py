@@ -14,14 +14,13 @@ from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.specification import URL_BYTES_MAX, Decision
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.identity import Role
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Reason
 from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Access, Answer, Caller, allows_empty_tenant
-from sidecar.services.calls.errors import error_from_rejection
+from sidecar.services.calls.errors import rejection
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.translate import approval_views
-from sidecar.services.translate.budget_specs import check_enum
 
 LISTED_MAX = 500
 ID_BYTES_MAX, LINK_BYTES_MAX = 64, 256
@@ -37,7 +36,7 @@ class Approvals(Resource):
             rows = [row for row in self._machine.approvals(caller.tenants) if job in ("", row.job)]
             if only and not (rows := [row for row in rows if row.approval_request()[1].approval == only]):
                 message = f"there is no open approval {only}: it was decided or has expired, or the job has changed"
-                raise error_from_rejection(Rejected(reason=Reason.APPROVAL_NOT_FOUND, message=message))
+                raise rejection(Reason.APPROVAL_NOT_FOUND, message)
             shown = [approval_views.approval(self._machine, row, listed=not only) for row in rows[:LISTED_MAX]]
             return pb.ListApprovalsResponse(approvals=shown, total=len(rows), read=info)
 
@@ -47,9 +46,8 @@ class Approvals(Resource):
         command = commands.DecideApproval(
             tenant=caller.tenant,
             approval=check.identifier(request.approval_id, "approval_id", ID_BYTES_MAX),
-            decision=Decision(check_enum(request, "decision", "")),
-            actor=caller.actor_of(request.actor),
-            reason=check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX),
+            decision=Decision(check.enum(request, "decision")),
+            **caller.attribution(request, needs_reason=False),
             for_fleet=not caller.peer.access.tenant,
         )
         self._change(command, request, caller, answer, revision_response(pb.DecideApprovalResponse))
@@ -60,8 +58,7 @@ class Approvals(Resource):
             tenant=caller.tenant,
             approval=request.approval_id,
             digest=digest_of(link),
-            actor=caller.actor_of(request.actor),
-            reason=check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX),
+            **caller.attribution(request, needs_reason=False),
             for_fleet=not caller.peer.access.tenant,
         )
         self._propose(command, caller.key(""), caller, answer, lambda _: pb.CreateApprovalLinkResponse(link=link))
@@ -71,8 +68,7 @@ class Approvals(Resource):
             tenant=caller.tenant,
             name=check.job_name(request.job, "job"),
             notify=check.required_text(request.notify, "notify", URL_BYTES_MAX),
-            actor=caller.actor_of(request.actor),
-            reason=check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX),
+            **caller.attribution(request, needs_reason=False),
         )
         self._change(command, request, caller, answer, revision_response(pb.TrustApprovalTargetResponse))
 
@@ -88,7 +84,7 @@ class Approvals(Resource):
 
     def redeem_approval_link(self, request: pb.RedeemApprovalLinkRequest, caller: Caller, answer: Answer) -> None:
         link = check.required_text(request.link, "link", LINK_BYTES_MAX)
-        decision = Decision(check_enum(request, "decision", ""))
+        decision = Decision(check.enum(request, "decision"))
         actor = caller.actor_of(request.actor, "somebody with a link")
         reason = check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX)
 
@@ -114,5 +110,5 @@ class Approvals(Resource):
         maker = None if row is None else dict(row.approval_request()[1].links).get(digest_of(link))
         if row is None or maker is None:
             message = "this link is not valid: the approval was decided or has expired, or the job has changed"
-            raise error_from_rejection(Rejected(reason=Reason.APPROVAL_NOT_FOUND, message=message))
+            raise rejection(Reason.APPROVAL_NOT_FOUND, message)
         return row, maker

@@ -40,17 +40,13 @@ class Budgets(Resource):
             name=check.job_name(request.name),
             by=cost_of(request.by, "by"),
             for_ms=check.number(request.for_ms, "for_ms", field_bounds.RAISE_MIN_MS, field_bounds.RAISE_MAX_MS),
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            **caller.attribution(request),
         )
         self._change(command, request, caller, answer, revision_response(budget_pb2.RaiseBudgetResponse))
 
     def extend_share(self, request: budget_pb2.ExtendShareRequest, caller: Caller, answer: Answer) -> None:
         command = commands.ExtendAllowance(
-            tenant=caller.tenant,
-            session=caller.session_of(request.session_id),
-            run=check.identifier(request.run_id, "run_id", field_bounds.RUN_ID_BYTES_MAX),
-            token=check.token(request.token),
+            **caller.as_holder(request),
             spent=cost_of(request.spent, "spent"),
             in_doubt=doubt_of(request, self._machine.level),
             needed=cost_of(request.needed, "needed"),
@@ -79,7 +75,7 @@ class Budgets(Resource):
         session = caller.session_or_operator(request.session_id)
         command = commands.SettleRun(
             tenant=caller.tenant,
-            run=check.identifier(request.run_id, "run_id", field_bounds.RUN_ID_BYTES_MAX),
+            run=check.run_id(request.run_id),
             spent=cost_of(request.spent, "spent"),
             in_doubt=doubt_of(request, self._machine.level),
             session=session,
@@ -117,8 +113,7 @@ def budget_command(request: budget_pb2.SetBudgetRequest, caller: Caller, wall_ms
         tenant=caller.tenant,
         name=check.job_name(request.name),
         spec=spec,
-        actor=caller.actor_of(request.actor),
-        reason=check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX),
+        **caller.attribution(request, needs_reason=False),
         source=check.text(request.source, "source", field_bounds.NAME_BYTES_MAX),
         offsets=offsets_of(spec.zone, wall_ms) if spec else (),
     )

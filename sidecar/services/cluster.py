@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 from tenure.v1 import cluster_pb2
@@ -18,12 +19,10 @@ from sidecar.core.kernel import field_bounds
 from sidecar.scheduling.zones import tzdata_version
 from sidecar.services import levels, members
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.caller import Caller
 from sidecar.services.calls.errors import Problem, outcome_unknown, problem
 from sidecar.services.calls.handlers import Writer
-from sidecar.services.calls.notices import Notices
-from sidecar.services.calls.reads import Reads
+from sidecar.services.calls.pages import walk
 from sidecar.services.calls.resource import Resource, is_linearizable
 from sidecar.services.translate import hooks, job_specs
 from sidecar.text import durations
@@ -32,9 +31,8 @@ from sidecar.version import VERSION
 if TYPE_CHECKING:
     from sidecar.runtime import Runtime
 
-NOTE_TIMEOUT_MS = 10_000
 BACKUP_CONFIRM_MS, BACKUP_PART_BYTES = 10_000, 1 << 20
-WARNINGS_EVERY_MS, FLAGS_SHOWN_MAX, JOBS_STEP = 60_000, 10, 500
+WARNINGS_EVERY_MS, FLAGS_SHOWN_MAX = 60_000, 10
 # The status shows a warning if the scheduler has already processed a job's due times this far into the future. That
 # happens only if some node's clock was ahead.
 SETTLED_AHEAD_MS = 60_000
@@ -65,8 +63,7 @@ def describe_stale_state(runtime: Runtime) -> cluster_pb2.StaleState | None:
 
 
 class Cluster(Resource):
-    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
-        super().__init__(runtime, notices, reads)
+    def _set_up(self) -> None:
         self._job_warnings: list[str] = []
         self._job_warnings_at_ms = 0
         self._saving = asyncio.Lock()
@@ -177,10 +174,7 @@ class Cluster(Resource):
     def _jobs(self) -> Iterator[Job]:
         machine = self._runtime.proposer.machine
         for tenant in self._runtime.settings.tenants:
-            after = ""
-            while rows := machine.jobs(tenant, "", after, JOBS_STEP):
-                yield from rows
-                after = rows[-1].name
+            yield from walk(partial(machine.jobs, tenant, ""), "", lambda row: row.name)
 
     def _peers(self, peers: Mapping[str, tuple[bool, int, int]]) -> list[cluster_pb2.PeerStatus]:
         addresses = self._runtime.node.contacts().addresses
@@ -218,7 +212,7 @@ class Cluster(Resource):
         except TimeoutError:
             raise outcome_unknown("timed out waiting for the leadership transfer", "DEADLINE") from None
         status = runtime.node.status()
-        self._note(caller, status.leader or "", note)
+        self._audit(caller, status.leader or "", note)
         return cluster_pb2.TransferLeadershipResponse(leader_id=status.leader or "", term=status.term)
 
     async def take_snapshot(
@@ -237,13 +231,13 @@ class Cluster(Resource):
             raise outcome_unknown("timed out waiting for the snapshot; it is still being written", "DEADLINE") from None
         if error is not None:
             raise problem(Problem.SNAPSHOT_FAILED, error)
-        self._note(caller, self._runtime.settings.node_id)
+        self._audit(caller, self._runtime.settings.node_id)
         return cluster_pb2.TakeSnapshotResponse(snapshot_index=index, size_bytes=size_bytes)
 
     async def save_backup(self, request: cluster_pb2.SaveBackupRequest, caller: Caller, writer: Writer) -> None:
         async with self._saving:  # one backup at a time: each needs as much memory as the state
             await self._send_backup(writer, linearizable=is_linearizable(request))
-        self._note(caller, self._runtime.settings.node_id)
+        self._audit(caller, self._runtime.settings.node_id)
 
     async def _send_backup(self, writer: Writer, *, linearizable: bool) -> None:
         if linearizable:
@@ -257,13 +251,6 @@ class Cluster(Resource):
             piece = memoryview(pieces.pop())
             for start in range(0, len(piece), BACKUP_PART_BYTES):
                 await writer.write(cluster_pb2.SaveBackupResponse(data=bytes(piece[start : start + BACKUP_PART_BYTES])))
-
-    def _note(self, caller: Caller, node: str, act: commands.AuditOperation = commands.AuditOperation()) -> None:  # noqa: B008 - frozen
-        """Add an audit record for an action that does not change the replicated state."""
-        by = caller.author(node)
-        write_audit_line(by, "", "done", act.actor, act.reason)
-        if self._machine.level >= commands.AuditOperation.LEVEL:
-            self._proposer.submit(act, lambda _: None, timeout_ms=NOTE_TIMEOUT_MS, by=by)
 
     async def get_digest(self, _: cluster_pb2.GetDigestRequest, __: Caller) -> cluster_pb2.GetDigestResponse:
         info = self._reads.info(linearizable=False)

@@ -6,6 +6,8 @@ Agents' text in an explanation is marked as secret (calls/secret_text.py).
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from sidecar.core.commands import SwitchMode
@@ -24,6 +26,7 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
 from sidecar.services.calls.access.secret_text import mark_stored, secret
+from sidecar.services.calls.pages import walk
 from sidecar.services.runs import fits
 from sidecar.services.translate import job_specs
 from sidecar.services.translate.reasons import WORDS, describe
@@ -33,7 +36,7 @@ from sidecar.text.redacted import cut_command
 if TYPE_CHECKING:
     from sidecar.runtime import Runtime
 
-SESSIONS_SCAN_MAX, SESSIONS_STEP = 5_000, 500
+SESSIONS_SCAN_MAX = 5_000
 WORKERS_SHOWN_MAX = 3
 # The number of a job's occurrences to scan when searching for the occurrence that blocks another.
 BEFORE_SCAN_MAX = 200
@@ -306,16 +309,11 @@ class Explainer:
         return f"{serve}: {'; '.join(shown)}"
 
     def _serving(self, job: Job) -> Iterator[tuple[Session, Worker]]:
-        after = ""
-        for _ in range(0, SESSIONS_SCAN_MAX, SESSIONS_STEP):
-            sessions = self._machine.sessions(job.tenant, after, SESSIONS_STEP)
-            for session in sessions:
-                worker = self._machine.worker(session.session)
-                if worker is not None and any(fits(job.name, pattern) for pattern in worker.jobs):
-                    yield session, worker
-            if len(sessions) < SESSIONS_STEP:
-                return
-            after = sessions[-1].session
+        sessions = walk(partial(self._machine.sessions, job.tenant), "", lambda row: row.session)
+        for session in islice(sessions, SESSIONS_SCAN_MAX):
+            worker = self._machine.worker(session.session)
+            if worker is not None and any(fits(job.name, pattern) for pattern in worker.jobs):
+                yield session, worker
 
 
 def explain_ineligible(spec: JobSpec, session: Session, worker: Worker) -> str:

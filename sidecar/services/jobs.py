@@ -25,10 +25,8 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import with_audit_log
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller
-from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
-from sidecar.services.calls.notices import Notices
+from sidecar.services.calls.errors import ApiError, Problem, problem, rejection
 from sidecar.services.calls.pages import Page
-from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_outcome
 from sidecar.services.calls.waiting import Running
 from sidecar.services.translate import job_specs
@@ -37,7 +35,6 @@ from sidecar.text import durations
 
 if TYPE_CHECKING:
     from sidecar.proposer import AsyncProposer
-    from sidecar.runtime import Runtime
 
 APPLY_BYTES_MAX = 900_000
 PREVIEW_DEFAULT, PREVIEW_MAX = 10, 1_000
@@ -49,9 +46,8 @@ UNKNOWN_ACTOR = "unknown"
 
 
 class Jobs(Resource):
-    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
-        super().__init__(runtime, notices, reads)
-        self._views = Views(runtime)
+    def _set_up(self) -> None:
+        self._views = Views(self._runtime)
 
     # ---- definitions ------------------------------------------------------------------------------------------------
 
@@ -175,8 +171,7 @@ class Jobs(Resource):
         command = commands.DeleteJob(
             tenant=caller.tenant,
             name=check.job_name(request.name),
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            **caller.attribution(request),
             blocks_definitions=request.block_definitions and may_block,
         )
         if request.dry_run:
@@ -202,15 +197,12 @@ class Jobs(Resource):
         self, request: job_pb2.RollbackJobRequest, caller: Caller
     ) -> tuple[commands.RollbackJob, BuildResponse]:
         """Return the RollbackJob command and the function that builds its response."""
-        to_revision = 0
-        if request.HasField("to_revision"):
-            to_revision = check.number(request.to_revision, "to_revision", 1, field_bounds.COUNT_MAX)
+        to_revision = check.optional_number(request, "to_revision", 1, field_bounds.COUNT_MAX, 0)
         command = commands.RollbackJob(
             tenant=caller.tenant,
             name=check.job_name(request.name),
             to_revision=to_revision,
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            **caller.attribution(request),
         )
 
         def build_response(result: results.JobRolledBack) -> Message:
@@ -389,9 +381,7 @@ class RetryWhileBehind:
 def job_gone(tenant: str, name: str) -> ApiError:
     """Build the error for a job that does not exist."""
     message = f"tenant {tenant} has no job {name}"
-    return error_from_rejection(
-        Rejected(reason=Reason.JOB_NOT_FOUND, message=message, facts=(("tenant", tenant), ("job", name)))
-    )
+    return rejection(Reason.JOB_NOT_FOUND, message, tenant=tenant, job=name)
 
 
 def _build_delete_response(result: results.JobDeleted | results.Done) -> Message:

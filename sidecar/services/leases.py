@@ -17,7 +17,6 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
@@ -39,16 +38,21 @@ from sidecar.services.calls.errors import (
     ApiError,
     Problem,
     error_from_outcome,
-    error_from_rejection,
     outcome_unknown,
     problem,
+    rejection,
     session_gone,
 )
 from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
-from sidecar.services.calls.waiting import Once, Running, derive_key, is_from_ended_switch, propose_until_decided
+from sidecar.services.calls.waiting import (
+    Running,
+    WaitingCall,
+    is_from_ended_switch,
+    propose_until_decided,
+)
 from sidecar.stream_quotas import StreamsFullError
 
 if TYPE_CHECKING:
@@ -63,9 +67,8 @@ OBSERVE_CONFIRM_MS = 2_000
 class Leases(Resource):
     @undoable
     def acquire_lease(self, request: lease_pb2.AcquireLeaseRequest, caller: Caller, answer: Answer) -> Running:
-        session, capacity = caller.session_of(request.session_id), 1
-        if request.HasField("capacity"):
-            capacity = check.number(request.capacity, "capacity", 1, field_bounds.CAPACITY_MAX)
+        session = caller.session_of(request.session_id)
+        capacity = check.optional_number(request, "capacity", 1, field_bounds.CAPACITY_MAX, 1)
         command = commands.AcquireLease(
             tenant=caller.tenant,
             session=session,
@@ -254,7 +257,7 @@ def _operator(
     return "", ""
 
 
-class AcquireCall:
+class AcquireCall(WaitingCall[AcquireLease]):
     def __init__(
         self,
         proposer: AsyncProposer,
@@ -272,17 +275,12 @@ class AcquireCall:
         Set ``named`` if the caller may be retrying after a rejection, so that an outdated rejection is not repeated.
         Set ``given_up`` if the caller has cancelled the operation, and resends it only to have the sidecar undo it.
         """
-        self._proposer, self._notices = proposer, notices
-        self._loop = asyncio.get_running_loop()
-        self._command, self._key = command, key
-        self._first, self._named = (command.waiter, key), named
-        self._waiters = self._round = 0
+        # The cluster ends the wait after ``command.wait_ms``, so this call only has to watch its own deadline.
+        super().__init__(proposer, command, key, timeout_ms, timeout_ms, answer)
+        self._notices, self._named, self._given_up = notices, named, given_up
+        self._first_waiter, self._waiters = command.waiter, 0
         self._adopted: RequestKey | None = None
-        self._answer = Once(answer)
-        self._deadline_s = self._loop.time() + timeout_ms / 1000
-        self._given_up = given_up
-        self._dropped = self._fresh_grant = False
-        self._leave: Callable[[], None] | None = None  # removes the call's event callback and timer; set while queued
+        self._fresh_grant = False
         holder = self._find_holder() if given_up else None
         self._held_before = holder.token if holder is not None else 0
         if given_up and holder is None:
@@ -296,12 +294,8 @@ class AcquireCall:
         if self._given_up:
             return
         self._given_up = True
-        if self._leave is not None or self._fresh_grant:  # queued, or granted after the caller had gone
+        if self._leave or self._fresh_grant:  # queued, or granted after the caller had gone
             self._undo()
-
-    def drop(self) -> None:
-        self._dropped = True
-        self._stop_waiting()
 
     def _propose(self, *, recall: bool = False) -> None:
         # Only stream operations have a key with an ``origin``. For them, ``patient`` keeps waiting for the outcome
@@ -312,18 +306,9 @@ class AcquireCall:
             self._command, self._on_outcome, timeout_ms=self._left_ms(), key=self._key, patient=patient, recall=recall
         )
 
-    def _left_ms(self) -> int:
-        return max(1, int((self._deadline_s - self._loop.time()) * 1000))
-
     def _retry(self) -> None:
-        """Propose the command again under a new key, because the old key would return the same result again.
-
-        The new key is derived from the request's key, so a client's retry goes through the same sequence of keys.
-        """
-        self._round += 1
-        self._key = derive_key(self._first[1], self._round)
         self._rename()
-        self._propose()
+        super()._retry()
 
     def _rename(self) -> None:
         """Give this call a new waiter name, which is the name that CancelWait uses to identify a call.
@@ -332,7 +317,7 @@ class AcquireCall:
         therefore cannot undo a grant that a retry received.
         """
         self._waiters += 1
-        self._command = replace(self._command, waiter=f"{self._first[0]}.{self._waiters}")
+        self._command = replace(self._command, waiter=f"{self._first_waiter}.{self._waiters}")
 
     def _on_outcome(self, outcome: Outcome) -> None:
         if isinstance(outcome, LeaseGranted):
@@ -427,20 +412,13 @@ class AcquireCall:
         message = (
             f"this request was granted the lease with token {token}, but has since lost it; retry with a new request id"
         )
-        return self._held_error(message, ("lost_token", str(token)))
+        return self._held_error(message, lost_token=token)
 
     def _on_queued(self) -> None:
         if self._given_up:
             self._undo()
         elif not self._dropped:
-            remove = self._notices.waiters.add(self._command.waiter, self._on_event)
-            timer = self._loop.call_at(self._deadline_s, self._undo)
-
-            def leave() -> None:
-                remove()
-                timer.cancel()
-
-            self._leave = leave
+            self._start_waiting(self._notices.waiters.add(self._command.waiter, self._on_event), self._undo)
 
     def _on_event(self, event: Event | None) -> None:
         self._stop_waiting()
@@ -501,20 +479,14 @@ class AcquireCall:
         elif outcome.failure is Failure.STOPPING:
             self._answer(outcome_unknown("cancelling the operation was not confirmed", outcome.failure.name))
 
-    def _stop_waiting(self) -> None:
-        if self._leave is not None:
-            self._leave()
-            self._leave = None
-
     def _held_error(
-        self, message: str = "the lease was not granted before the wait timed out", *more: tuple[str, str]
+        self, message: str = "the lease was not granted before the wait timed out", **facts: object
     ) -> ApiError:
         lease = self._proposer.machine.lease(self._command.tenant, self._command.name)
-        facts = more
         if lease is not None and lease.holders:
             newest = lease.holders[-1]
-            facts = (("holder", newest.session), ("token", str(newest.token)), *more)
-        return error_from_rejection(Rejected(reason=Reason.LEASE_HELD, message=message, facts=facts))
+            facts = {"holder": newest.session, "token": newest.token, **facts}
+        return rejection(Reason.LEASE_HELD, message, **facts)
 
 
 def _cancelled_error() -> ApiError:

@@ -19,8 +19,6 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.caller import Caller
 from sidecar.services.calls.errors import ApiError, Problem, error_from_failure, outcome_unknown, problem
-from sidecar.services.calls.notices import Notices
-from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.resource import Resource
 
 if TYPE_CHECKING:
@@ -34,15 +32,14 @@ ACTIONS = {action.value: f"MEMBER_ACTION_{action.name}" for action in Action}
 
 
 class Members(Resource):
-    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
-        super().__init__(runtime, notices, reads)
+    def _set_up(self) -> None:
         self._changing = asyncio.Lock()  # a node forwards only one membership change at a time
 
     async def change_member(
         self, request: cluster_pb2.ChangeMemberRequest, caller: Caller
     ) -> cluster_pb2.ChangeMemberResponse:
         change = _change_of(request)
-        note = commands.AuditOperation(actor=caller.actor_of(request.actor), reason=check.reason(request.reason))
+        note = commands.AuditOperation(**caller.attribution(request))
         by = caller.author(f"{change.action.name.lower()} {change.node} {change.address}".strip())
         try:
             changed = await self._make(change, caller.timeout_ms)

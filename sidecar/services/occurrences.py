@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
@@ -20,9 +19,7 @@ from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
-from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.pages import SCAN_MAX, SCAN_STEP, Page
-from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.resource import Resource
 from sidecar.services.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
@@ -31,19 +28,13 @@ from sidecar.services.translate import hooks, traces
 from sidecar.services.translate.job_views import Views
 from sidecar.text import durations
 
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
-
 _NAME_FORM = r"-?\d{1,18}/\d{1,18}/.*"
-_RESOLUTION_NAMES = {int(number): name for name, number in job_pb2.OccurrenceResolution.items() if number}
-_STATE_NAMES = {int(number): name for name, number in job_pb2.OccurrenceState.items()}
 
 
 class Occurrences(Resource):
-    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
-        super().__init__(runtime, notices, reads)
-        self._views = Views(runtime)
-        self._explainer = Explainer(runtime)
+    def _set_up(self) -> None:
+        self._views = Views(self._runtime)
+        self._explainer = Explainer(self._runtime)
 
     # ---- trigger and backfill ---------------------------------------------------------------------------------------
 
@@ -53,8 +44,7 @@ class Occurrences(Resource):
         command = commands.TriggerJob(
             tenant=caller.tenant,
             name=check.job_name(request.name),
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            **caller.attribution(request),
             payload=payload,
             despite_pause=bool(request.despite_pause),
             traceparent=traces.check_traceparent(request.traceparent) if self._machine.level >= Feature.TRACING else "",
@@ -127,8 +117,7 @@ class Occurrences(Resource):
             due_ms=check.wall_ms(request.due_wall_ms, "due_wall_ms"),
             sequence=check.number(request.sequence, "sequence", 0, field_bounds.COUNT_MAX),
             attempt=check.number(request.attempt, "attempt", 0, 2**31 - 1) if request.HasField("attempt") else None,
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            **caller.attribution(request),
             repeat_at_most_once=request.repeat_at_most_once,
             nothing_since_backup=request.nothing_since_backup,
         )
@@ -147,7 +136,7 @@ class Occurrences(Resource):
     @list_across_tenants("occurrences")
     def list_occurrences(self, request: job_pb2.ListOccurrencesRequest, caller: Caller, answer: Answer) -> None:
         job = check.job_name(request.job, "job") if request.job else ""
-        state = OccurrenceState(request.state) if check.choice(request.state, "state", _STATE_NAMES) else None
+        state = OccurrenceState(request.state) if check.enum(request, "state", required=False) else None
         held = bool(request.held_only)
         prefix = "" if job else check.prefix(request.job_prefix, field_bounds.NAME_BYTES_MAX)
         since_ms = check.wall_ms(request.ended_since_wall_ms, "ended_since_wall_ms")
@@ -243,7 +232,7 @@ class Occurrences(Resource):
         return occurrence
 
     def resolve_occurrence(self, request: job_pb2.ResolveOccurrenceRequest, caller: Caller, answer: Answer) -> None:
-        resolution = check.choice(request.resolution, "resolution", _RESOLUTION_NAMES)
+        resolution = check.enum(request, "resolution")
         command = commands.ResolveOccurrence(
             tenant=caller.tenant,
             job=check.job_name(request.job, "job"),

@@ -37,10 +37,7 @@ _EFFECT_STATES = {
 class Steps(Resource):
     def save_step(self, request: job_pb2.SaveStepRequest, caller: Caller, answer: Answer) -> None:
         command = commands.SaveStep(
-            tenant=caller.tenant,
-            session=caller.session_of(request.session_id),
-            run=check.identifier(request.run_id, "run_id", field_bounds.RUN_ID_BYTES_MAX),
-            token=check.token(request.token),
+            **caller.as_holder(request),
             key=check.key(request.key),
             name=check.text(request.name, "name", field_bounds.INFO_FIELD_BYTES_MAX),
             detail=check.text(request.detail, "detail", field_bounds.NAME_BYTES_MAX),
@@ -51,7 +48,7 @@ class Steps(Resource):
         self._change(command, request, caller, answer, revision_response(job_pb2.SaveStepResponse))
 
     def get_step(self, request: job_pb2.GetStepRequest, caller: Caller, answer: Answer) -> None:
-        run_id, key = check.identifier(request.run_id, "run_id", field_bounds.RUN_ID_BYTES_MAX), check.key(request.key)
+        run_id, key = check.run_id(request.run_id), check.key(request.key)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             run = self._machine.run(run_id)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
@@ -16,19 +14,24 @@ from sidecar.core.coordination.records import Record, RecordState
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.results import BeginOutcome, Reason, RecordBegun, Rejected
+from sidecar.core.kernel.results import BeginOutcome, Reason, RecordBegun
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, undoable
-from sidecar.services.calls.errors import Problem, error_from_outcome, error_from_rejection, problem, session_gone
+from sidecar.services.calls.errors import (
+    Problem,
+    error_from_outcome,
+    problem,
+    rejection,
+    session_gone,
+)
 from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.pages import Page, walk
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.calls.waiting import (
-    Once,
     Running,
-    derive_key,
+    WaitingCall,
     is_from_ended_switch,
     propose_until_decided,
     recall_outcome,
@@ -37,22 +40,20 @@ from sidecar.services.calls.waiting import (
 if TYPE_CHECKING:
     from sidecar.proposer import AsyncProposer
 
-_OWNER_LOSS_NAMES = {int(number): name for name, number in dedup_pb2.OwnerLossPolicy.items()}
-_RESOLUTION_NAMES = {int(number): name for name, number in dedup_pb2.Resolution.items() if number}
-_STATE_NAMES = {int(number): name for name, number in dedup_pb2.RecordState.items()}
-
 
 class Records(Resource):
     @undoable
     def begin_record(self, request: dedup_pb2.BeginRecordRequest, caller: Caller, answer: Answer) -> Running:
         session = caller.session_of(request.session_id)
         wait_ms = check.number(request.wait_ms, "wait_ms", 0, field_bounds.WAIT_MAX_MS)
-        policy = check.choice(request.owner_loss, "owner_loss", _OWNER_LOSS_NAMES)
-        retention_ms = field_bounds.RETENTION_DEFAULT_MS
-        if request.HasField("retention_ms"):
-            retention_ms = check.number(
-                request.retention_ms, "retention_ms", field_bounds.RETENTION_MIN_MS, field_bounds.RETENTION_MAX_MS
-            )
+        policy = check.enum(request, "owner_loss", required=False)
+        retention_ms = check.optional_number(
+            request,
+            "retention_ms",
+            field_bounds.RETENTION_MIN_MS,
+            field_bounds.RETENTION_MAX_MS,
+            field_bounds.RETENTION_DEFAULT_MS,
+        )
         fence_lease, fence_token = "", 0
         if request.HasField("fence"):
             fence_lease = check.lease_name(request.fence.lease_name, "fence.lease_name")
@@ -120,11 +121,10 @@ class Records(Resource):
             tenant=caller.tenant,
             key=check.key(request.key),
             attempt=check.attempt(request.attempt),
-            resolution=commands.Resolution(check.choice(request.resolution, "resolution", _RESOLUTION_NAMES)),
+            resolution=commands.Resolution(check.enum(request, "resolution")),
             result=check.payload(request.result, "result", field_bounds.RESULT.high_at(self._machine.level)),
             error=check.text(request.error, "error", field_bounds.ERROR_BYTES_MAX),
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            **caller.attribution(request),
             new_path=request.new_path,
         )
 
@@ -142,9 +142,7 @@ class Records(Resource):
             row = self._machine.record(caller.tenant, key)
             if row is None:
                 message = "there is no record of this key"
-                raise error_from_rejection(
-                    Rejected(reason=Reason.RECORD_NOT_FOUND, message=message, facts=(("key", key),))
-                )
+                raise rejection(Reason.RECORD_NOT_FOUND, message, key=key)
             return dedup_pb2.GetRecordResponse(record=_record_message(row), read=info)
 
         self._read(request, caller, answer, produce)
@@ -152,7 +150,7 @@ class Records(Resource):
     @list_across_tenants("records")
     def list_records(self, request: dedup_pb2.ListRecordsRequest, caller: Caller, answer: Answer) -> None:
         prefix = check.prefix(request.prefix, field_bounds.KEY_BYTES_MAX)
-        state = RecordState(request.state) if check.choice(request.state, "state", _STATE_NAMES) else None
+        state = RecordState(request.state) if check.enum(request, "state", required=False) else None
         page = Page(("records", caller.tenant, prefix, str(request.state)), request.page_size, request.page_token)
 
         def fetch(after: str, limit: int) -> list[Record]:
@@ -237,7 +235,7 @@ def _build_begin_response(
     )
 
 
-class BeginCall:
+class BeginCall(WaitingCall[BeginRecord]):
     """A BeginRecord call. If another attempt is running, the call waits for it and then reports its outcome.
 
     If the other attempt ends without a final outcome, the call proposes BeginRecord again. Under the same request key,
@@ -264,24 +262,16 @@ class BeginCall:
         response is lost must be failed (see ``_free``). Set ``retrying`` if the caller may be retrying after a
         rejection by a switch.
         """
-        self._proposer, self._notices = proposer, notices
-        self._loop = asyncio.get_running_loop()
-        self._command, self._key, self._repeatable, self._retrying = command, key, repeatable, retrying
-        self._answer = Once(answer)
-        now_s = self._loop.time()
-        self._deadline_s = now_s + timeout_ms / 1000
-        self._wait_until_s = min(now_s + wait_ms / 1000, self._deadline_s)
-        self._round = 0
-        self._given_up = self._dropped = False
+        super().__init__(proposer, command, key, wait_ms, timeout_ms, answer)
+        self._notices, self._repeatable, self._retrying = notices, repeatable, retrying
         self._begun: RecordBegun | None = None  # the attempt that this call began and reported
-        self._leave: Callable[[], None] | None = None
-        self._propose(key)
+        self._propose()
 
     def give_up(self) -> None:
         if self._given_up:
             return
         self._given_up = True
-        if self._leave is not None:
+        if self._leave:
             self._stop_waiting()
             self._respond_cancelled()
         elif self._begun is not None:  # this call began an attempt, but the caller missed the response
@@ -306,15 +296,6 @@ class BeginCall:
                 ),
             )
 
-    def drop(self) -> None:
-        self._dropped = True
-        self._stop_waiting()
-
-    def _propose(self, key: RequestKey) -> None:
-        self._key_now = key
-        timeout_ms = max(1, int((self._deadline_s - self._loop.time()) * 1000))
-        self._proposer.submit(self._command, self._on_outcome, timeout_ms=timeout_ms, key=key)
-
     def _on_outcome(self, outcome: Outcome) -> None:
         if isinstance(outcome, RecordBegun):
             self._result = outcome
@@ -334,7 +315,7 @@ class BeginCall:
         else:
             self._answer(error_from_outcome(outcome))
             if isinstance(outcome, Failed) and not outcome.definite and not self._repeatable:
-                recall_outcome(self._proposer, self._command, self._key_now, self._on_recalled)
+                recall_outcome(self._proposer, self._command, self._key, self._on_recalled)
 
     def _should_recheck(self) -> bool:
         """Return whether an "in progress" result must be checked against the current record (see ``_recheck``).
@@ -343,7 +324,7 @@ class BeginCall:
         two reasons. First, its retry has the same operation id, so the retry gets the original result. Second, several
         tasks can share its session, so an attempt of that session may belong to another task and must be awaited.
         """
-        return not self._key.origin and not self._given_up and self._loop.time() < self._deadline_s
+        return not self._first_key.origin and not self._given_up and self._loop.time() < self._deadline_s
 
     def _recheck(self, begun: RecordBegun, *, patient: bool) -> None:
         """Check an "in progress" result against the current record, then respond or wait.
@@ -385,19 +366,11 @@ class BeginCall:
             self._answer(session_gone(self._command.session))
         else:
             message = f"this request began attempt {result.attempt}, which has ended; retry with a new request id"
-            facts = (("attempt", str(row.attempt if row is not None else 0)),)
-            self._answer(error_from_rejection(Rejected(reason=Reason.ATTEMPT_STALE, message=message, facts=facts)))
+            self._answer(rejection(Reason.ATTEMPT_STALE, message, attempt=row.attempt if row is not None else 0))
 
     def _wait(self) -> None:
-        command = self._command
-        remove = self._notices.records.add((command.tenant, command.key), self._on_event)
-        timer = self._loop.call_at(self._wait_until_s, self._timed_out)
-
-        def leave() -> None:
-            remove()
-            timer.cancel()
-
-        self._leave = leave
+        remove = self._notices.records.add((self._command.tenant, self._command.key), self._on_event)
+        self._start_waiting(remove, self._timed_out)
         self._on_event(None)  # check now: the attempt may have ended before the callback was added
 
     def _on_event(self, _: Event | None) -> None:
@@ -415,10 +388,6 @@ class BeginCall:
         else:
             self._respond(outcome)
 
-    def _retry(self) -> None:
-        self._round += 1
-        self._propose(derive_key(self._key, self._round))
-
     def _timed_out(self) -> None:
         self._stop_waiting()
         self._respond(self._result)
@@ -431,11 +400,6 @@ class BeginCall:
 
     def _row(self) -> Record | None:
         return self._proposer.machine.record(self._command.tenant, self._command.key)
-
-    def _stop_waiting(self) -> None:
-        if self._leave is not None:
-            self._leave()
-            self._leave = None
 
 
 def _is_running(row: Record, begun: RecordBegun) -> bool:

@@ -30,19 +30,23 @@ from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, build_or_error, undoable
-from sidecar.services.calls.errors import ApiError, Problem, error_from_outcome, error_from_rejection, problem
+from sidecar.services.calls.errors import (
+    ApiError,
+    Problem,
+    error_from_outcome,
+    problem,
+    rejection,
+)
 from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.pages import Page
-from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_outcome, revision_response
-from sidecar.services.calls.waiting import Once, Running, derive_key, propose_until_decided, recall_outcome
+from sidecar.services.calls.waiting import Running, WaitingCall, propose_until_decided, recall_outcome
 from sidecar.services.ended_runs import EndedRuns
 from sidecar.services.translate.budget_specs import cost_of, doubt_of
 from sidecar.services.translate.job_views import Views
 
 if TYPE_CHECKING:
     from sidecar.proposer import AsyncProposer
-    from sidecar.runtime import Runtime
 
 POLL_S = 0.5
 NOT_DELIVERED = "claim was not delivered"
@@ -52,9 +56,8 @@ BuildClaimResponse = Callable[[RunClaimed], job_pb2.ClaimRunResponse]
 
 
 class Runs(Resource):
-    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
-        super().__init__(runtime, notices, reads)
-        self._views = Views(runtime)
+    def _set_up(self) -> None:
+        self._views = Views(self._runtime)
         self._ended = EndedRuns(self._machine)
         self._proposer.subscribe(self._ended.on_events, self._ended.on_gap, [Kind.RUN_ENDED])
 
@@ -98,10 +101,7 @@ class Runs(Resource):
 
     def checkpoint_run(self, request: job_pb2.CheckpointRunRequest, caller: Caller, answer: Answer) -> None:
         command = commands.CheckpointRun(
-            tenant=caller.tenant,
-            session=caller.session_of(request.session_id),
-            run=_run_id(request.run_id),
-            token=check.token(request.token),
+            **caller.as_holder(request),
             state=check.payload(request.state, "state", field_bounds.CHECKPOINT.high_at(self._machine.level)),
         )
         self._change(command, request, caller, answer, revision_response(job_pb2.CheckpointRunResponse))
@@ -109,10 +109,7 @@ class Runs(Resource):
     def complete_run(self, request: job_pb2.CompleteRunRequest, caller: Caller, answer: Answer) -> None:
         not_kept = check.text(request.not_kept, "not_kept", field_bounds.NOT_KEPT_BYTES_MAX)
         command = commands.CompleteRun(
-            tenant=caller.tenant,
-            session=caller.session_of(request.session_id),
-            run=_run_id(request.run_id),
-            token=check.token(request.token),
+            **caller.as_holder(request),
             result=check.payload(request.result, "result", field_bounds.OUTCOME.high_at(self._machine.level)),
             not_kept=not_kept if self._machine.level >= Feature.LARGE_RESULTS else "",
             spent=self._cost(request, "spent"),
@@ -124,7 +121,7 @@ class Runs(Resource):
         command = commands.FailRun(
             tenant=caller.tenant,
             session=caller.session_of(request.session_id),
-            run=_run_id(request.run_id),
+            run=check.run_id(request.run_id),
             token=check.token(request.token),
             error=check.text(request.error, "error", field_bounds.ERROR_BYTES_MAX),
             retryable=request.retryable,
@@ -171,10 +168,7 @@ class Runs(Resource):
         self, request: job_pb2.AcknowledgeInterruptRequest, caller: Caller, answer: Answer
     ) -> None:
         command = commands.AcknowledgeInterrupt(
-            tenant=caller.tenant,
-            session=caller.session_of(request.session_id),
-            run=_run_id(request.run_id),
-            token=check.token(request.token),
+            **caller.as_holder(request),
             detail=check.text(request.detail, "detail", field_bounds.DETAIL_BYTES_MAX),
             spent=self._cost(request, "spent"),
             in_doubt=doubt_of(request, self._machine.level),
@@ -227,10 +221,7 @@ class Runs(Resource):
 
     def interrupt_run(self, request: job_pb2.InterruptRunRequest, caller: Caller, answer: Answer) -> None:
         command = commands.InterruptRun(
-            tenant=caller.tenant,
-            run=_run_id(request.run_id),
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            tenant=caller.tenant, run=check.run_id(request.run_id), **caller.attribution(request)
         )
 
         def build_response(result: results.Done) -> Message:
@@ -241,7 +232,7 @@ class Runs(Resource):
         self._change(command, request, caller, answer, build_response)
 
     def get_run(self, request: job_pb2.GetRunRequest, caller: Caller, answer: Answer) -> None:
-        run = _run_id(request.run_id)
+        run = check.run_id(request.run_id)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             row = self._machine.run(run)
@@ -264,16 +255,12 @@ class Runs(Resource):
         self._read(request, caller, answer, produce)
 
 
-def _run_id(value: str) -> str:
-    return check.identifier(value, "run_id", field_bounds.RUN_ID_BYTES_MAX)
-
-
 def _run_not_found(run: str) -> ApiError:
     message = f"run {run} does not exist or has ended"
-    return error_from_rejection(Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=(("run_id", run),)))
+    return rejection(Reason.RUN_NOT_FOUND, message, run_id=run)
 
 
-class ClaimCall:
+class ClaimCall(WaitingCall[ClaimRun]):
     def __init__(
         self,
         proposer: AsyncProposer,
@@ -288,19 +275,11 @@ class ClaimCall:
         repeatable: bool,
     ) -> None:
         """Start the claim. ``repeatable`` means that the caller set a request id and can retry an unknown outcome."""
-        self._proposer, self._notices = proposer, notices
-        self._loop = asyncio.get_running_loop()
-        self._command, self._key, self._build_response, self._repeatable = command, key, build_response, repeatable
-        self._answer = Once(answer)
-        now_s = self._loop.time()
-        self._deadline_s = now_s + timeout_ms / 1000
-        self._wait_until_s = min(now_s + wait_ms / 1000, self._deadline_s)
+        super().__init__(proposer, command, key, wait_ms, timeout_ms, answer)
+        self._notices, self._build_response, self._repeatable = notices, build_response, repeatable
         self._first_revision = proposer.machine.revision
-        self._round = 0
-        self._given_up = False
         self._granted: RunClaimed | None = None
-        self._leave: Callable[[], None] | None = None  # removes the call's event callback and timers; set while waiting
-        self._propose(key)
+        self._propose()
 
     def give_up(self) -> None:
         if self._given_up:
@@ -308,17 +287,12 @@ class ClaimCall:
         self._given_up = True
         if self._granted is not None:  # this call claimed a run, but the caller missed the response
             self._release_run(self._granted)
-        elif self._leave is not None:
+        elif self._leave:
             self._stop_waiting()
             self._answer(problem(Problem.WAIT_CANCELLED, "the wait for a run was cancelled"))
 
     def drop(self) -> None:
         self.give_up()
-
-    def _propose(self, key: RequestKey) -> None:
-        self._key_now = key
-        timeout_ms = max(1, int((self._deadline_s - self._loop.time()) * 1000))
-        self._proposer.submit(self._command, self._on_outcome, timeout_ms=timeout_ms, key=key)
 
     def _on_outcome(self, outcome: Outcome) -> None:
         if isinstance(outcome, RunClaimed):
@@ -326,7 +300,7 @@ class ClaimCall:
         else:
             self._answer(error_from_outcome(outcome))
             if isinstance(outcome, Failed) and not outcome.definite and not self._repeatable:
-                recall_outcome(self._proposer, self._command, self._key_now, self._on_recalled)
+                recall_outcome(self._proposer, self._command, self._key, self._on_recalled)
 
     def _on_claimed(self, outcome: RunClaimed) -> None:
         if outcome.run and self._given_up:
@@ -341,15 +315,11 @@ class ClaimCall:
         else:
             self._wait(outcome)
 
-    def _retry(self) -> None:
-        self._round += 1
-        self._propose(derive_key(self._key, self._round))
-
     # ---- waiting ----------------------------------------------------------------------------------------------------
 
     def _wait(self, nothing: RunClaimed) -> None:
         def poll() -> None:
-            if self._leave is None:
+            if not self._leave:
                 return
             if self._is_something_pending():
                 self._stop_waiting()
@@ -366,21 +336,9 @@ class ClaimCall:
             self._stop_waiting()
             self._answer(job_pb2.ClaimRunResponse(revision=nothing.revision))
 
-        remove = self._notices.work.add(self._command.tenant, on_event)
-        end = self._loop.call_at(self._wait_until_s, on_timeout)
+        self._start_waiting(self._notices.work.add(self._command.tenant, on_event), on_timeout)
         self._timer = self._loop.call_later(POLL_S, poll)
-
-        def leave() -> None:
-            remove()
-            end.cancel()
-            self._timer.cancel()
-
-        self._leave = leave
-
-    def _stop_waiting(self) -> None:
-        if self._leave is not None:
-            self._leave()
-            self._leave = None
+        self._leave.append(lambda: self._timer.cancel())  # noqa: PLW0108 - each poll replaces the timer
 
     def _concerns(self, event: Event) -> bool:
         """Return whether the event is about a switch or about one of the claim's jobs."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from google.protobuf.message import Message
 from tenure.v1 import lease_pb2, switch_pb2
 
@@ -12,35 +10,27 @@ from sidecar.core.coordination.switches import Switch
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Reason
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
-from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection
-from sidecar.services.calls.notices import FLEET, Notices
+from sidecar.services.calls.errors import ApiError, Problem, rejection
+from sidecar.services.calls.notices import FLEET
 from sidecar.services.calls.pages import Page, walk
-from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.resource import Resource
 from sidecar.services.translate.job_views import Views
 
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
-
 SWITCH_ID_BYTES_MAX = 64
-
-_SCOPE_NAMES = {int(number): name for name, number in switch_pb2.SwitchScope.items() if number}
-_MODE_NAMES = {int(number): name for name, number in switch_pb2.SwitchMode.items() if number}
 
 
 class Switches(Resource):
-    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
-        super().__init__(runtime, notices, reads)
-        self._views = Views(runtime)
+    def _set_up(self) -> None:
+        self._views = Views(self._runtime)
 
     @allows_empty_tenant
     def set_switch(self, request: switch_pb2.SetSwitchRequest, caller: Caller, answer: Answer) -> None:
-        scope = check.choice(request.scope, "scope", _SCOPE_NAMES)
+        scope = check.enum(request, "scope")
         self._require_operator_before_level_2(caller)
-        mode = commands.SwitchMode(check.choice(request.mode, "mode", _MODE_NAMES))
+        mode = commands.SwitchMode(check.enum(request, "mode"))
         if scope == switch_pb2.SWITCH_SCOPE_FLEET:
             _absent(caller.tenant, "tenant", "empty, because the scope is the fleet")
         else:
@@ -50,18 +40,12 @@ class Switches(Resource):
             job = check.job_name(request.job, "job")
         else:
             _absent(request.job, "job", "empty, unless the scope is a job")
-        expires_ms = 0
-        if request.HasField("expires_after_ms"):
-            expires_ms = check.number(
-                request.expires_after_ms,
-                "expires_after_ms",
-                field_bounds.SWITCH_EXPIRY_MIN_MS,
-                field_bounds.SWITCH_EXPIRY_MAX_MS,
-            )
+        expires_ms = check.optional_number(
+            request, "expires_after_ms", field_bounds.SWITCH_EXPIRY_MIN_MS, field_bounds.SWITCH_EXPIRY_MAX_MS, 0
+        )
         command = commands.SetSwitch(
             mode=mode,
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            **caller.attribution(request),
             tenant=caller.tenant,
             job=job,
             expires_after_ms=expires_ms,
@@ -82,10 +66,7 @@ class Switches(Resource):
     def clear_switch(self, request: switch_pb2.ClearSwitchRequest, caller: Caller, answer: Answer) -> None:
         self._require_operator_before_level_2(caller)
         command = commands.ClearSwitch(
-            tenant=caller.tenant,
-            switch=_switch_id(request.switch_id),
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            tenant=caller.tenant, switch=_switch_id(request.switch_id), **caller.attribution(request)
         )
         # Count before the switch is cleared, because workers may start the released occurrences before the response.
         row = self._machine.switch(caller.tenant, command.switch)
@@ -168,6 +149,4 @@ def _absent(value: str, field: str, allowed: str) -> None:
 
 def _switch_not_found(switch: str) -> ApiError:
     message = f"switch {switch} was not found: it never existed, or ended long ago"
-    return error_from_rejection(
-        Rejected(reason=Reason.SWITCH_NOT_FOUND, message=message, facts=(("switch_id", switch),))
-    )
+    return rejection(Reason.SWITCH_NOT_FOUND, message, switch_id=switch)

@@ -42,10 +42,7 @@ class Tenants(Resource):
                 raise check.invalid(Problem.FIELD_INVALID, "shares", kind, ", ".join(QUOTA_KINDS))
             check.number(most, f"shares[{kind}]", 0, QUOTA_MAX)
         command = commands.SetQuotas(
-            tenant=caller.tenant,
-            most=tuple(sorted(request.shares.items())),
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            tenant=caller.tenant, most=tuple(sorted(request.shares.items())), **caller.attribution(request)
         )
         maximums = self._maximums()
         warnings = [
@@ -72,8 +69,7 @@ class Tenants(Resource):
         command = commands.SetWebhooks(
             tenant=caller.tenant,
             hooks=WebhookTargets(**{name: hooks.target(text, f"hooks.{name}") for name, text in targets.items()}),
-            actor=caller.actor_of(request.actor),
-            reason=check.reason(request.reason),
+            **caller.attribution(request),
         )
         self._change(command, request, caller, answer, revision_response(tenant_pb2.SetTenantHooksResponse))
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from tenure.v1 import tenant_pb2
 
@@ -17,29 +16,22 @@ from sidecar.core.extensions.notifications.webhooks import is_job
 from sidecar.core.jobs.approval_policies import notify_of
 from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.core.kernel import field_bounds
-from sidecar.core.kernel.levels import required_level
 from sidecar.duties.formats import Sender, render_test
 from sidecar.duties.webhooks import Attempt, Webhooks
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
-from sidecar.services.calls.notices import Notices
-from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.resource import Resource
-from sidecar.services.cluster import NOTE_TIMEOUT_MS
 from sidecar.services.jobs import job_gone
 from sidecar.services.translate import hooks
 from sidecar.text.redacted import HIDDEN, hide_url
 
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
-
 
 class TestMessages(Resource):
-    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
-        super().__init__(runtime, notices, reads)
-        self._webhooks = Webhooks(runtime.settings.hooks_allowed, runtime.settings.hooks_key, runtime.clock)
+    def _set_up(self) -> None:
+        self._webhooks = Webhooks(
+            self._runtime.settings.hooks_allowed, self._runtime.settings.hooks_key, self._runtime.clock
+        )
 
     @allows_empty_tenant
     async def test_hooks(self, request: tenant_pb2.TestHooksRequest, caller: Caller) -> tenant_pb2.TestHooksResponse:
@@ -53,7 +45,7 @@ class TestMessages(Resource):
         configured = self._configured_targets(caller.tenant, job)
         targets = {url: []} if url else configured
         if targets:
-            self._audit(note, caller, hide_url(url) or job)
+            self._audit(caller, hide_url(url) or job, note)
         # A caller that leaves must not leave a pager's test alert open.
         tests = (self._test(caller, job, reason, *each) for each in targets.items())
         results = await asyncio.shield(asyncio.gather(*tests))
@@ -79,13 +71,6 @@ class TestMessages(Resource):
             if target:
                 targets.setdefault(target, []).append(option)
         return targets
-
-    def _audit(self, note: commands.AuditOperation, caller: Caller, about: str) -> None:
-        """Record the test before anything is sent, because the caller may leave before the receivers respond."""
-        by = caller.author(about)
-        write_audit_line(by, caller.tenant, "done", note.actor, note.reason)
-        if self._machine.level >= max(note.LEVEL, required_level(note)):
-            self._proposer.submit(note, lambda _: None, timeout_ms=NOTE_TIMEOUT_MS, by=by)
 
     async def _test(
         self, caller: Caller, job: str, reason: str, target: str, options: list[str]

@@ -37,3 +37,10 @@ def is_temporary_obstacle(why_no_retry: str) -> bool:
 def after_field(message: str, field: str) -> str:
     """Return the rest of an error message whose subject is ``field``, or "" if it has another subject."""
     return message.removeprefix(field) if message.startswith(f"{field} is ") else ""
+
+
+def for_cli(message: str) -> str:
+    """Reword an error of the client or of gRPC, so that it names the CLI's options."""
+    if "Deadline Exceeded" in message:
+        return "the request timed out; --timeout allows more time"
+    return message.replace(" or connect(address)", " or --address")

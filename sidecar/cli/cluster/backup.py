@@ -15,7 +15,7 @@ import click
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
+from sidecar.cli.terminal.failures import USAGE, CliError, UsageError
 from sidecar.cli.terminal.options import Json
 from sidecar.cli.terminal.settings_flags import build_parser, load_settings, takes_settings
 from sidecar.cli.terminal.stubs import cluster_pb2, find_rpc, lease_pb2
@@ -168,14 +168,14 @@ def restore(context: click.Context) -> None:
 
     if len(settings.peers) not in CLUSTER_SIZES:
         message = f"peers names {len(settings.peers)} nodes, and a new cluster has 1, 3, 5 or 7"
-        raise CliError(message, reason="USAGE", status=USAGE, todo="a node that joins a cluster needs no restore")
+        raise UsageError(message, todo="a node that joins a cluster needs no restore")
     try:
         # Handle --if-empty before reading the backup. A node that was restored long ago may no longer have the file.
         if given.if_empty and restoring.has_data(settings):
             print(f"{settings.data_dir} already has data, and was not changed")
             return
     except StoreError as error:
-        raise CliError(str(error), reason="STORE", status=REFUSED) from error
+        raise CliError(str(error), reason="STORE") from error
     header, machine = read_backup(given.file) if given.file else (restoring.NOTHING, Machine())
     if header.cluster_id == settings.cluster_id:
         message = f"the backup is of cluster {header.cluster_id} itself: old and new nodes could join each other"
@@ -183,7 +183,7 @@ def restore(context: click.Context) -> None:
     first = given.first_token
     if first and not machine.last_token < first <= TOKEN_MAX:
         message = f"--first-token {first} is not allowed: {machine.last_token + 1} to {TOKEN_MAX}"
-        raise CliError(message, reason="USAGE", status=USAGE)
+        raise UsageError(message)
     # Every node must store an identical record of the restore, so the record contains neither the user's name nor the
     # current time.
     saved = display.wall(header.wall_ms or machine.stamp.wall_ms)
@@ -193,7 +193,7 @@ def restore(context: click.Context) -> None:
     try:
         restoring.restore(settings, header, machine, mark)
     except StoreError as error:
-        raise CliError(str(error), reason="STORE", status=REFUSED) from error
+        raise CliError(str(error), reason="STORE") from error
     print(f"{settings.data_dir} is ready for node {settings.node_id} of the new cluster {settings.cluster_id}")
     others = ", ".join(settings.peer_ids)
     if others:

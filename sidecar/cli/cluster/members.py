@@ -12,7 +12,7 @@ from sidecar.cli.cluster.status import get_status
 from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
-from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.options import Actor, Reason, duration
 from sidecar.cli.terminal.stubs import cluster_pb2
 from sidecar.cli.terminal.target import Target
@@ -80,7 +80,7 @@ async def _fetch_membership(target: Target) -> cluster_pb2.GetStatusResponse:
     now = await get_status(target)
     if not now.members:
         message = f"{now.node_id} runs release {now.version}, in which members cannot change"
-        raise CliError(message, reason="NOT_UPGRADED", status=REFUSED, todo="'tenure status' lists its peers")
+        raise CliError(message, reason="NOT_UPGRADED", todo="'tenure status' lists its peers")
     return now
 
 
@@ -137,14 +137,14 @@ async def replace(
     if old == new:
         move = f"tenure cluster move {display.quote(old)} {display.quote(at)} --reason '...'{target.connection_flags}"
         todo = f"to keep the id, start it with an empty data directory and without bootstrap, and run:\n{move}"
-        raise CliError("the new node needs an id of its own", reason="USAGE", status=USAGE, todo=todo)
+        raise UsageError("the new node needs an id of its own", todo=todo)
     now = await _fetch_membership(target)
     if old not in (nodes := [member.node_id for member in now.members]):
         message = f"there is no node {old} in this cluster. The members are {', '.join(nodes)}"
-        raise CliError(message, reason="NODE_NOT_FOUND", status=REFUSED)
+        raise CliError(message, reason="NODE_NOT_FOUND")
     if old == now.node_id:
         todo = f"call another member; or add and promote {new} here, then remove {old} there"
-        raise CliError(f"{old} cannot confirm its own removal", reason="MEMBERS_NOT_CHANGED", status=REFUSED, todo=todo)
+        raise CliError(f"{old} cannot confirm its own removal", reason="MEMBERS_NOT_CHANGED", todo=todo)
     changer = _Changer(target, actor, reason, wait)
     await changer.change("ADD", new, at)
     await changer.change("PROMOTE", new)

@@ -10,7 +10,7 @@ import click
 
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
+from sidecar.cli.terminal.failures import USAGE, CliError, UsageError
 from sidecar.cli.terminal.options import DEFAULT_TENANT, Json
 from sidecar.cli.terminal.settings_flags import build_parser, load_settings, takes_settings
 
@@ -58,21 +58,21 @@ def certs(
         for word in words or ():
             tenant, _, name = word.rpartition("/")
             if name in clients:
-                raise CliError(f"client {name} is named twice", reason="USAGE", status=USAGE)
+                raise UsageError(f"client {name} is named twice")
             clients[name] = (tenant or (DEFAULT_TENANT if role == "agent" else ALL_TENANTS), role)
     named = bool(nodes or clients)
     if renew and (named or cluster):
-        raise CliError("--renew takes the names from the files: give none", reason="USAGE", status=USAGE)
+        raise UsageError("--renew takes the names from the files: give none")
     if new_authority and not renew:
-        raise CliError("--new-authority needs --renew", reason="USAGE", status=USAGE)
+        raise UsageError("--new-authority needs --renew")
     if not renew and not (named and cluster):
         message = "give --cluster and at least one node or client (such as --agent), or renew existing certificates"
-        raise CliError(f"{message} with --renew", reason="USAGE", status=USAGE)
+        raise UsageError(f"{message} with --renew")
     wanted = {}
     for word in nodes or ():
         node, _, hosts = word.partition("=")
         if node in wanted:
-            raise CliError(f"node {node} is named twice", reason="USAGE", status=USAGE)
+            raise UsageError(f"node {node} is named twice")
         wanted[node] = tuple(filter(None, hosts.split(","))) or LOCAL_HOSTS
     try:
         if renew:
@@ -80,7 +80,7 @@ def certs(
         else:
             issued = write_certificates(out, cluster, wanted, clients=clients, days=days)
     except CertificateError as error:
-        raise CliError(str(error), reason="CERTIFICATE", status=REFUSED) from error
+        raise CliError(str(error), reason="CERTIFICATE") from error
     if json:
         output.print_json(
             [
@@ -138,7 +138,7 @@ def _check_webhook_keys(settings: Settings) -> None:
         if settings.hooks_key is not None:
             read_keys(settings.hooks_key)
     except ValueError as error:
-        raise CliError(str(error), reason="USAGE", status=USAGE) from error
+        raise UsageError(str(error)) from error
 
 
 def check_certificates(settings: Settings) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import REFUSED, CliError
+from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.options import AllTenants, Form, Limit
 from sidecar.cli.terminal.stubs import cluster_pb2, session_pb2
 from sidecar.cli.terminal.target import Target
@@ -112,7 +112,7 @@ async def health(
     if target.json:
         target.print({"alive": True, "ready": now.ready, "reason": now.not_ready_reason})
     if ready and not now.ready:
-        raise CliError(f"{now.node_id} is not ready: {now.not_ready_reason}", reason="NOT_READY", status=REFUSED)
+        raise CliError(f"{now.node_id} is not ready: {now.not_ready_reason}", reason="NOT_READY")
     if not target.json:
         print("ready" if now.ready else f"alive; not ready: {now.not_ready_reason}")
 

@@ -8,7 +8,7 @@ from sidecar.cli.cluster.status import get_status
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Option
-from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.options import Actor
 from sidecar.cli.terminal.stubs import cluster_pb2
 from sidecar.cli.terminal.target import Target
@@ -28,16 +28,11 @@ async def upgrade(
 ) -> None:
     """Show each node's release, what the upgrade is waiting for, and until when a rollback is possible."""
     if finish and not reason:
-        raise CliError("--finish needs --reason TEXT, for the audit log", reason="USAGE", status=USAGE)
+        raise UsageError("--finish needs --reason TEXT, for the audit log")
     now = await get_status(target)
     if not now.HasField("feature_level"):
         message = f"{now.node_id} runs release {now.version}, which cannot report the progress of an upgrade"
-        raise CliError(
-            message,
-            reason="NOT_UPGRADED",
-            status=REFUSED,
-            todo="use --address to call a node that runs the new release",
-        )
+        raise CliError(message, reason="NOT_UPGRADED", todo="use --address to call a node that runs the new release")
     if not finish:
         if target.json:
             every = calls.as_dict(now)

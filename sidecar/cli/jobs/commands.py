@@ -15,7 +15,7 @@ from sidecar.cli.terminal import calls, job_groups, job_helpers, output, pattern
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.dry_runs import DryRuns
-from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.job_groups import FailedSince, Filters, Labels, Owner
 from sidecar.cli.terminal.job_helpers import (
     DryRun,
@@ -392,7 +392,7 @@ async def preview(
 
     requests: list[tuple[str, str, job_pb2.PreviewJobRequest]] = []
     if bool(job) + bool(file) + bool(cron) != 1:
-        raise CliError("give exactly one of JOB, -f FILE and --cron EXPRESSION", reason="USAGE", status=USAGE)
+        raise UsageError("give exactly one of JOB, -f FILE and --cron EXPRESSION")
     async with target.channel() as channel:
         if job:
             tenant, name = job_helpers.split_name(target, job)
@@ -436,9 +436,7 @@ def collect_schedules(
         return [(each.name, each.definition.spec.schedule) for each in job_files.load(files, target.tenant)]
     policies = words_of(job_pb2.DstPolicy.DESCRIPTOR)
     if dst and dst not in policies:
-        raise CliError(
-            f"--dst-policy is {dst!r}; it must be one of {', '.join(policies)}", reason="USAGE", status=USAGE
-        )
+        raise UsageError(f"--dst-policy is {dst!r}; it must be one of {', '.join(policies)}")
     policy = job_pb2.DstPolicy.ValueType(policies.get(dst, 0))
     return [(cron, job_pb2.Schedule(cron=cron, zone=zone, dst_policy=policy))]
 
@@ -528,7 +526,7 @@ async def rollback(
             )
             if now == 1 and not to:
                 message, todo = f"{job} has never been changed: there is no older revision than 1", ""
-            raise CliError(message, reason="JOB_REVISION_GONE", status=REFUSED, todo=todo)
+            raise CliError(message, reason="JOB_REVISION_GONE", todo=todo)
         lines = diff_revisions(f"{tenant}/{name}", kept[now], kept[wanted])
         found, changes = await job_helpers.get_job(target, channel, tenant, name), []
         if found.cost.budgets and found.source and not keep_budgets:

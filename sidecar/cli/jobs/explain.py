@@ -12,7 +12,7 @@ from sidecar.cli.jobs.retry_selection import is_unsuccessful
 from sidecar.cli.terminal import calls, job_helpers, output, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.job_helpers import JobName, format_cap, format_cost, format_outcome, format_zoned_time, label
 from sidecar.cli.terminal.options import Form
 from sidecar.cli.terminal.stubs import approval_pb2, job_pb2
@@ -146,7 +146,7 @@ async def resolve_due_time(
         message = f"TIME: {left_out}, and the job is not due in its place"
         command = f"tenure job preview {display.quote(f'{tenant}/{name}')} --from {left_out.from_ms}"
         todo = f"to see when it is due:\n{command}{target.connection_flags}"
-        raise CliError(message, reason="USAGE", status=USAGE, todo=todo) from left_out
+        raise UsageError(message, todo=todo) from left_out
     except ValueError:
         pass
     return job_helpers.parse_time(time, zone, "TIME")

@@ -14,7 +14,7 @@ from typing import Annotated
 
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.options import DEFAULT_TENANT, Json, Tenant
 from sidecar.migrate.imported import Imported, Report, assign_names, file_of, validate_jobs
 from sidecar.text import decoding, display
@@ -91,7 +91,7 @@ def read_text(file: Path) -> str:
     try:
         return decoding.decode(content_of(str(file)))
     except decoding.EncodingError as error:
-        raise CliError(f"{file}:{error.line}: {error}", reason="USAGE", status=USAGE) from error
+        raise UsageError(f"{file}:{error.line}: {error}") from error
 
 
 def finish(found: list[Imported], report: Report, prefix: str, files: str, out: Path | None, *, json: bool) -> None:
@@ -107,13 +107,13 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
         message = (
             "no job could be carried over" if report.lines else f"there is no job in {files}, only comments or nothing"
         )
-        raise CliError(message, reason="IMPORT", status=REFUSED, todo=todo)
+        raise CliError(message, reason="IMPORT", todo=todo)
     text = file_of(kept)
     if out is not None:
         try:
             out.write_text(text)
         except OSError as error:
-            raise CliError(f"{out}: {error.strerror}", reason="USAGE", status=USAGE) from error
+            raise UsageError(f"{out}: {error.strerror}") from error
     if json:
         output.print_json(
             {"jobs": len(kept), "not_carried_over": report.lost, "report": report.lines,

@@ -13,7 +13,7 @@ from sidecar.cli.jobs import bulk_backfill, repairs, retry_advice, retry_selecti
 from sidecar.cli.terminal import calls, job_groups, job_helpers, output, patterns, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import DONE, REFUSED, UNKNOWN, USAGE, CliError
+from sidecar.cli.terminal.failures import DONE, REFUSED, UNKNOWN, UsageError
 from sidecar.cli.terminal.job_groups import FailedSince, Filters, Labels, Owner, Yes
 from sidecar.cli.terminal.job_helpers import (
     DryRun,
@@ -87,7 +87,7 @@ async def trigger(
     A trigger is new work with new idempotency keys. To repair a failure, use 'tenure job retry' instead.
     """
     if payload is not None and payload_file is not None:
-        raise CliError("give either --payload or --payload-file, not both", reason="USAGE", status=USAGE)
+        raise UsageError("give either --payload or --payload-file, not both")
     tenant, name = job_helpers.split_name(target, job)
     request = job_pb2.TriggerJobRequest(
         tenant=tenant, name=name, actor=actor, reason=reason, request_id=calls.new_request_id(),
@@ -240,7 +240,7 @@ def parse_range(from_: str, to: str, zone: str) -> tuple[int, int]:
     elif from_ms >= to_ms:
         message = f"FROM is {start}, which is not before TO, {end}"
     if message:
-        raise CliError(message, reason="USAGE", status=USAGE, todo="'now' means up to now")
+        raise UsageError(message, todo="'now' means up to now")
     return from_ms, to_ms
 
 
@@ -427,5 +427,5 @@ async def find_held_sequence(target: Target, channel: grpc.aio.Channel, tenant: 
     if len(held) > 1:
         choices = " or ".join(str(each.sequence) for each in held)
         message = f"{len(held)} occurrences at that time need review: add --sequence {choices}"
-        raise CliError(message, reason="USAGE", status=USAGE, todo="'tenure job held' shows each with its command")
+        raise UsageError(message, todo="'tenure job held' shows each with its command")
     return held[0].sequence if held else 0

@@ -15,7 +15,7 @@ from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Option
 from sidecar.cli.terminal.dry_runs import DryRuns, reason_of
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.job_helpers import DryRun
 from sidecar.cli.terminal.options import Actor
 from sidecar.cli.terminal.stubs import budget_pb2, job_pb2
@@ -148,5 +148,5 @@ async def reject_if_still_used(
 
 def confirm_removal(count: int) -> bool:
     if not sys.stdin.isatty():
-        raise CliError(f"{count} would be removed", reason="USAGE", status=USAGE, todo="add --yes to remove them")
+        raise UsageError(f"{count} would be removed", todo="add --yes to remove them")
     return click.confirm(f"Remove {count}?", err=True)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from sidecar.cli.jobs import review
 from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, has_outcome
 from sidecar.cli.terminal import calls, job_helpers, prompts
-from sidecar.cli.terminal.failures import REFUSED, CliError
+from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import job_pb2
@@ -51,7 +51,7 @@ async def warn_before_trigger(target: Target, channel: grpc.aio.Channel, job: Se
         target.print_notice("To continue that occurrence instead:")
         target.print_notice(review.retry_command(occurrence, flags))
     if ask and prompts.is_interactive(target) and not prompts.confirm("Trigger a new occurrence anyway?"):
-        raise CliError("the job was not triggered", reason="NOT_CONFIRMED", status=REFUSED)
+        raise CliError("the job was not triggered", reason="NOT_CONFIRMED")
 
 
 async def _find_unrepaired(target: Target, channel: grpc.aio.Channel, job: Selection) -> job_pb2.Occurrence | None:

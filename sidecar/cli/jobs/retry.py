@@ -9,7 +9,7 @@ from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, Outcome
 from sidecar.cli.terminal import calls, failures, job_helpers, output, patterns, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import DONE, USAGE, CliError
+from sidecar.cli.terminal.failures import DONE, CliError, UsageError
 from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_outcome, format_utc
 from sidecar.cli.terminal.options import Actor
 from sidecar.cli.terminal.patterns import JobOrPattern
@@ -154,4 +154,4 @@ async def retry_one(
 
 
 def _usage(message: str) -> CliError:
-    return CliError(message, reason="USAGE", status=USAGE, todo="see 'tenure job retry --help'")
+    return UsageError(message, todo="see 'tenure job retry --help'")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from sidecar.cli.jobs import review
 from sidecar.cli.terminal import calls, prompts
-from sidecar.cli.terminal.failures import REFUSED, UNKNOWN, CliError, Failure
+from sidecar.cli.terminal.failures import UNKNOWN, CliError
 from sidecar.cli.terminal.stubs import job_pb2, switch_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
@@ -60,10 +60,10 @@ def confirm_repeat(target: Target, *, ask: bool) -> None:
     """Warn that an at-most-once handler will start again. Ask for confirmation only in an interactive terminal."""
     target.print_notice(f"tenure: warning: {review.AT_MOST_ONCE_WARNING}")
     if ask and prompts.is_interactive(target) and not prompts.confirm("Continue it?"):
-        raise CliError("the occurrence was not continued", reason="NOT_CONFIRMED", status=REFUSED)
+        raise CliError("the occurrence was not continued", reason="NOT_CONFIRMED")
 
 
-def next_step(target: Target, occurrence: job_pb2.Occurrence, failure: Failure) -> str:
+def next_step(target: Target, occurrence: job_pb2.Occurrence, failure: CliError) -> str:
     """Return the advice for a rejected retry, with any command on its own line, or "" if there is none."""
     flags, cause = target.connection_flags, failure.facts.get("cause", "")
     if failure.status == UNKNOWN:

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from sidecar.cli.jobs import retry_advice, review
 from sidecar.cli.terminal import calls, failures, output, prompts
-from sidecar.cli.terminal.failures import DONE, REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError, Failure
+from sidecar.cli.terminal.batches import CONCURRENCY, NOT_SENT
+from sidecar.cli.terminal.failures import DONE, REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError
 from sidecar.cli.terminal.options import Form
 from sidecar.cli.terminal.stubs import job_pb2
 from sidecar.cli.terminal.target import Target
@@ -22,12 +23,10 @@ from sidecar.text import display, sentences
 if TYPE_CHECKING:
     import grpc.aio
 
-CONCURRENCY = 32
 # The number of groups, and of single occurrences, that a preview shows without -o wide.
 GROUPS_MAX, EXAMPLES_MAX = 8, 5
 CAUSE_CHARS_MAX = 120
 EXAMPLE_NOTE = " (one example; the others are similar)"
-NOT_SENT = Failure("not sent, because the cluster stopped responding", UNREACHABLE, reason="NOT_SENT")
 
 
 @dataclass
@@ -35,7 +34,7 @@ class Item:
     """One selected occurrence, and the error of the last call for it."""
 
     occurrence: job_pb2.Occurrence
-    failure: Failure | None = None
+    failure: CliError | None = None
 
     @property
     def superseded(self) -> bool:
@@ -148,7 +147,7 @@ def _confirm(target: Target, count: int) -> None:
         todo = "add --yes to confirm, or --dry-run to see only the preview"
         raise CliError(f"retrying {what} needs confirmation", reason="NOT_CONFIRMED", status=USAGE, todo=todo)
     if not prompts.confirm(f"Retry {what}?"):
-        raise CliError("nothing was retried", reason="NOT_CONFIRMED", status=REFUSED)
+        raise CliError("nothing was retried", reason="NOT_CONFIRMED")
 
 
 def _preview_lines(target: Target, items: Sequence[Item]) -> list[str]:
@@ -219,8 +218,7 @@ def as_json(items: Sequence[Item], *, dry_run: bool) -> dict[str, Any]:
     def describe(item: Item) -> dict[str, Any]:
         value: dict[str, Any] = {"occurrence": calls.as_dict(item.occurrence)}
         if item.failure is not None:
-            outcome = "indefinite" if item.failure.status == UNKNOWN else "definite"
-            value |= {"reason": item.failure.reason, "message": item.failure.message, "outcome": outcome}
+            value |= {"reason": item.failure.reason, "message": item.failure.message, "outcome": item.failure.outcome}
             value["cause"] = item.failure.facts.get("cause", "")
         return value
 

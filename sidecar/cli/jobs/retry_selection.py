@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from sidecar.cli.terminal import calls
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.options import OneOf
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import job_pb2
@@ -104,5 +104,5 @@ async def find_at(
     if len(candidates) > 1:
         choices = " or ".join(str(each.sequence) for each in candidates)
         message = f"{len(candidates)} occurrences at that time did not succeed: add --sequence {choices}"
-        raise CliError(message, reason="USAGE", status=USAGE)
+        raise UsageError(message)
     return candidates[0] if candidates else found[-1]

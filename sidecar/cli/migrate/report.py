@@ -10,7 +10,7 @@ from sidecar.cli.migrate import dual_locks
 from sidecar.cli.terminal import calls, job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
-from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
+from sidecar.cli.terminal.failures import REFUSED, UsageError
 from sidecar.cli.terminal.options import duration
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
@@ -94,7 +94,7 @@ def _read(target: Target, file: str, zone: str, since: str, tolerance: float) ->
     first, last = min(map(min, found.values())), max(map(max, found.values()))
     if since_ms > last:
         message = f"the file ends at {times.rfc3339(last)}, before --since"
-        raise CliError(message, reason="USAGE", status=USAGE, todo="export the old scheduler's starts again")
+        raise UsageError(message, todo="export the old scheduler's starts again")
     starts: Starts = defaultdict(list)
     for name, moments in found.items():
         if max(moments) >= since_ms:

@@ -11,7 +11,7 @@ from sidecar.cli.switches import kills, reports
 from sidecar.cli.switches.scopes import Scope, build_clear_request, fetch_active, no_switch_error
 from sidecar.cli.terminal import calls, job_groups
 from sidecar.cli.terminal.batches import Batch, Item
-from sidecar.cli.terminal.failures import NEXT_STEPS, REFUSED, CliError, Failure
+from sidecar.cli.terminal.failures import NEXT_STEPS, CliError
 from sidecar.cli.terminal.job_groups import Filters
 from sidecar.cli.terminal.options import Form
 from sidecar.cli.terminal.patterns import Selection
@@ -84,7 +84,7 @@ def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.
     if existing.mode == template.mode:
         return Item(job, request)
     message = f"the job is {state} by the stronger switch {existing.switch_id}, which expires earlier"
-    return Item(job, request, failure=Failure(message, REFUSED, "SWITCH_STRONGER", NEXT_STEPS["SWITCH_STRONGER"]))
+    return Item(job, request, failure=CliError(message, reason="SWITCH_STRONGER", todo=NEXT_STEPS["SWITCH_STRONGER"]))
 
 
 async def _check_capacity(batch: Batch, needed: int) -> None:

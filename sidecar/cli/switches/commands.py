@@ -27,7 +27,7 @@ from sidecar.cli.terminal import calls, job_groups, job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.completion import name_completer
-from sidecar.cli.terminal.failures import REFUSED, UNKNOWN, USAGE, CliError
+from sidecar.cli.terminal.failures import UNKNOWN, CliError, UsageError
 from sidecar.cli.terminal.job_groups import FailedSince, Filters, Labels, Owner, Yes
 from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_utc
 from sidecar.cli.terminal.options import Actor, Limit, Reason, duration
@@ -73,7 +73,7 @@ async def select_many(
         return await job_groups.select_group(target, channel, f"{scope.tenant}/{scope.job}", filters, dry_run=dry_run)
     if filters or dry_run:
         todo = "the pattern '*' selects all jobs of a tenant"
-        raise CliError("filters and --dry-run need a job or a pattern", reason="USAGE", status=USAGE, todo=todo)
+        raise UsageError("filters and --dry-run need a job or a pattern", todo=todo)
     return None
 
 
@@ -204,20 +204,13 @@ async def resume(
     async with target.channel() as channel:
         if selection := await select_many(target, channel, scope, filters, dry_run=dry_run):
             if id_:
-                raise CliError(
-                    "--id cannot be combined with a pattern, filters or --dry-run", reason="USAGE", status=USAGE
-                )
+                raise UsageError("--id cannot be combined with a pattern, filters or --dry-run")
             await bulk.resume(target, channel, selection, filters, actor, reason, dry_run=dry_run, yes=yes)
             return
         found = await find_active_switch(target, channel, scope)
         if id_ and found.switch_id != id_:
             message = f"switch {found.switch_id} is active for {scope}, not {id_}"
-            raise CliError(
-                message,
-                reason="SWITCH_STALE",
-                status=REFUSED,
-                todo=f"to inspect it:\ntenure switch show {found.switch_id}",
-            )
+            raise CliError(message, reason="SWITCH_STALE", todo=f"to inspect it:\ntenure switch show {found.switch_id}")
         await clear_switch(target, channel, found, actor, reason)
 
 
@@ -290,7 +283,7 @@ async def show(target: Target, switch: SwitchId) -> None:
     output.line(f"{line('effect')}{display.pluralize(found.suppressed, 'occurrence')} did not run because of it")
     if found.cancelled:
         output.line(f"{line('')}it cancelled {display.pluralize(found.cancelled, 'waiting occurrence')}")
-    if found.mode == 3:
+    if found.mode == switch_pb2.SWITCH_MODE_KILL:
         output.line(f"{line('epoch')}{found.kill_epoch}: fencing tokens issued before it are rejected")
         output.lines(kills.effect_lines(found, [], waited=True))
     elif found.active:
@@ -306,7 +299,7 @@ async def find(target: Target, channel: grpc.aio.Channel, switch_id: str) -> swi
             wanted: switch_pb2.Switch = each
             return wanted
     todo = "'tenure switch ls --all' lists active and recently ended switches"
-    raise CliError(f"no switch {switch_id} is known", reason="SWITCH_NOT_FOUND", status=REFUSED, todo=todo)
+    raise CliError(f"no switch {switch_id} is known", reason="SWITCH_NOT_FOUND", todo=todo)
 
 
 @calling
@@ -327,7 +320,7 @@ async def reason(
     # set the switch again.
     if not now.HasField("feature_level"):
         message = f"{now.node_id} runs release {now.version}, which cannot add a reason"
-        raise CliError(message, reason="NOT_UPGRADED", status=REFUSED)
+        raise CliError(message, reason="NOT_UPGRADED")
     async with target.channel() as channel:
         found = await find(target, channel, switch)
         request = switch_pb2.SetSwitchRequest(

@@ -9,7 +9,7 @@ import click
 from click.core import ParameterSource
 
 from sidecar.cli.terminal import calls, job_helpers
-from sidecar.cli.terminal.failures import REFUSED, USAGE, CliError
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.stubs import switch_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
@@ -55,7 +55,7 @@ def has_explicit_tenant() -> bool:
 def parse_scope(target: Target, job: str, fleet: bool) -> Scope:
     whole_tenant = has_explicit_tenant()
     if (job and fleet) or (fleet and whole_tenant) or not (job or fleet or whole_tenant):
-        raise CliError("specify exactly one scope: JOB, --tenant TENANT, or --fleet", reason="USAGE", status=USAGE)
+        raise UsageError("specify exactly one scope: JOB, --tenant TENANT, or --fleet")
     if job:
         return Scope(*job_helpers.split_name(target, job))
     return Scope("" if fleet else target.tenant, "")
@@ -95,4 +95,4 @@ def no_switch_error(what: str, tenant: str, active: list[switch_pb2.Switch]) -> 
     wider = [each for each in active if each.tenant in ("", tenant) and not each.job]
     todo = "; ".join(f"{format_scope(each)} is under switch {each.switch_id}" for each in wider)
     message = f"no switch is active for {what}"
-    return CliError(message, reason="SWITCH_NOT_FOUND", status=REFUSED, todo=todo or "'tenure switch ls' lists them")
+    return CliError(message, reason="SWITCH_NOT_FOUND", todo=todo or "'tenure switch ls' lists them")

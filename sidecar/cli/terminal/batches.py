@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from sidecar.cli.terminal import calls, failures, output, prompts
 from sidecar.cli.terminal.dry_runs import DryRuns
-from sidecar.cli.terminal.failures import REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError, Failure
+from sidecar.cli.terminal.failures import REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError
 from sidecar.cli.terminal.options import Form
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import tenant_pb2
@@ -27,7 +27,7 @@ NAMES_MAX = 5
 # A request that was rejected for one of these reasons is sent again after the delay that the sidecar suggests.
 TRANSIENT = ("OVERLOADED", "NO_LEADER", "JOB_BEHIND")
 ATTEMPTS_MAX = 10
-NOT_SENT = Failure("not sent, because the cluster stopped responding", UNREACHABLE, reason="NOT_SENT")
+NOT_SENT = CliError("not sent, because the cluster stopped responding", status=UNREACHABLE, reason="NOT_SENT")
 
 
 @dataclass
@@ -37,7 +37,7 @@ class Item:
     job: str
     request: Any
     response: Any = None
-    failure: Failure | None = None
+    failure: CliError | None = None
     unchanged: str = ""
 
 
@@ -83,7 +83,7 @@ class Batch:
                 f"this would {action}, and needs confirmation", reason="NOT_CONFIRMED", status=USAGE, todo=todo
             )
         if not prompts.confirm(f"{action.capitalize()}?"):
-            raise CliError("nothing was changed", reason="NOT_CONFIRMED", status=REFUSED)
+            raise CliError("nothing was changed", reason="NOT_CONFIRMED")
 
     async def send(self, call: Call = calls.send) -> None:
         """Send the active requests and record their results. Stop sending when the cluster does not respond."""
@@ -170,7 +170,7 @@ class Batch:
                     "job": item.job,
                     "reason": item.failure.reason,
                     "message": item.failure.message,
-                    "outcome": "indefinite" if item.failure.status == UNKNOWN else "definite",
+                    "outcome": item.failure.outcome,
                 }
                 for item in self.items
                 if item.failure is not None

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 import click
 
 from sidecar.cli.terminal import advice, failures, output, stale
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.options import Form
 from sidecar.cli.terminal.suggestions import add_suggestions
 from sidecar.cli.terminal.target import Target
@@ -41,7 +41,7 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
     def command(**given: Any) -> None:
         options = {name: given[name] if name in own else given.pop(name) for name in SHARED_OPTIONS}
         if options["output"] is Form.MARKDOWN and "output" not in own:
-            raise CliError("only 'tenure job apply' prints Markdown", reason="USAGE", status=USAGE)
+            raise UsageError("only 'tenure job apply' prints Markdown")
         target = Target(**options | {"json": options["json"] or options["output"] in (Form.JSON, Form.YAML)})
         target.warn_of_unknown_variables()
         work: Any = function
@@ -52,10 +52,8 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
             failure = failures.explain(add_suggestions(target, error, given.get("job")) or error)
             if failure is None or not failure.todo:
                 raise
-            raise CliError(
-                failure.message, reason=failure.reason, status=failure.status, facts=failure.facts,
-                todo=advice.complete(failure.todo, target, given.get("job")), retry_delay_ms=failure.retry_delay_ms,
-            ) from error  # fmt: skip
+            failure.todo = advice.complete(failure.todo, target, given.get("job"))
+            raise failure from None
 
     untyped: Any = command
     untyped.signature_of = functools.partial(signature_of, function)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -62,7 +61,7 @@ CLI_NAMES |= {name: f"--{name}" for name in OPTIONS}
 
 
 class CliError(Exception):
-    """An error that a command raises itself. ``todo`` tells the user what to do next."""
+    """An error with its message and exit status. ``todo`` tells the user what to do next."""
 
     def __init__(
         self,
@@ -75,23 +74,16 @@ class CliError(Exception):
         retry_delay_ms: int = 0,
     ) -> None:
         super().__init__(message)
-        self.retry_delay_ms = retry_delay_ms
+        self.message, self.retry_delay_ms = message, retry_delay_ms
         self.reason, self.status, self.todo, self.facts = reason, status, todo, facts or {}
 
-
-@dataclass(frozen=True)
-class Failure:
-    message: str
-    status: int
-    reason: str = ""
-    todo: str = ""
-    retry_delay_ms: int = 0
-    facts: Mapping[str, str] = field(default_factory=dict)
+    @property
+    def outcome(self) -> str:
+        return "indefinite" if self.status == UNKNOWN else "definite"
 
     def as_json(self) -> str:
-        outcome = "indefinite" if self.status == UNKNOWN else "definite"
         error = {
-            "reason": self.reason, "message": self.message, "outcome": outcome, "todo": self.todo,
+            "reason": self.reason, "message": self.message, "outcome": self.outcome, "todo": self.todo,
             "retry_delay_ms": self.retry_delay_ms, "facts": dict(self.facts), "exit_status": self.status,
         }  # fmt: skip
         return display.as_json({"error": error}, ascii_only=True)
@@ -106,6 +98,13 @@ class Failure:
         lines += [f"  {line}" for line in self.todo.split("\n") if line]
         # Indent continuation lines, which may come from another program. Lists of errors are already indented.
         return "\n".join(re.sub(r"\n(?! )", "\n  ", display.foreign(line, 0)) for line in lines)
+
+
+class UsageError(CliError):
+    """The command line is wrong, so nothing was tried."""
+
+    def __init__(self, message: str, *, todo: str = "") -> None:
+        super().__init__(message, reason="USAGE", status=USAGE, todo=todo)
 
 
 def format_facts(message: str, facts: Mapping[str, str]) -> list[str]:
@@ -157,39 +156,33 @@ def json_wanted(argv: Sequence[str]) -> bool:
     return re.search(r" (--json|-o[ =]?json|--output[ =]json)( |$)", " ".join(["", *ours])) is not None
 
 
-def explain(error: Exception) -> Failure | None:
+def explain(error: Exception) -> CliError | None:
     from sidecar.dev.errors import DevError
 
     if isinstance(error, FileError):
-        return Failure(str(error), USAGE, reason=error.reason, todo=error.todo)
+        return CliError(str(error), status=USAGE, reason=error.reason, todo=error.todo)
     if isinstance(error, UnicodeEncodeError):
-        todo = "'locale' shows the terminal's encoding"
-        return Failure(f"{error.object!a} is not UTF-8", USAGE, reason="USAGE", todo=todo)
+        return UsageError(f"{error.object!a} is not UTF-8", todo="'locale' shows the terminal's encoding")
     if isinstance(error, CliError):
-        return Failure(
-            str(error),
-            error.status,
-            reason=error.reason,
-            todo=error.todo,
-            facts=error.facts,
-            retry_delay_ms=error.retry_delay_ms,
-        )
+        return error
     if isinstance(error, DevError):
-        return Failure(str(error), REFUSED)
+        return CliError(str(error))
     if isinstance(error, click.ClickException):
         path = error.ctx.command_path if isinstance(error, click.UsageError) and error.ctx is not None else "tenure"
         message = error.format_message().rstrip(".")
-        return Failure(message[:1].lower() + message[1:], USAGE, reason="USAGE", todo=f"see '{path} --help'")
+        return UsageError(message[:1].lower() + message[1:], todo=f"see '{path} --help'")
     if type(error).__module__ == "sidecar.config.loading":  # detect ConfigError without a slow import
-        return Failure(str(error), USAGE, reason="CONFIG", todo="'tenure config check' shows the effective settings")
+        return CliError(
+            str(error), status=USAGE, reason="CONFIG", todo="'tenure config check' shows the effective settings"
+        )
     # Call explain_call only for errors of the client or gRPC. It imports gRPC, which is slow to load.
     if any(base.__module__.split(".")[0] in ("tenure", "grpc") for base in type(error).__mro__):
         return explain_call(error)
     return None
 
 
-def explain_call(error: Exception) -> Failure | None:
-    """Convert a client or gRPC error into a Failure. Return None for any other error."""
+def explain_call(error: Exception) -> CliError | None:
+    """Convert a client or gRPC error into a CliError. Return None for any other error."""
     import grpc
     from tenure.errors import TenureError, from_rpc_error
 
@@ -198,14 +191,11 @@ def explain_call(error: Exception) -> Failure | None:
     if not isinstance(error, TenureError):
         return None
     field = error.facts.get("field", "")
-    message = error.message
-    # Replace gRPC's wording for a timeout with a message that names the option to change.
-    if "Deadline Exceeded" in message:
-        message = "the request timed out; --timeout allows more time"
+    message = sentences.for_cli(error.message)
     if rest := sentences.after_field(message, field):
         message = cli_name(field) + add_units(field, rest)
-    return Failure(
-        message.replace(" or connect(address)", " or --address"), choose_exit_status(error), reason=error.reason,
+    return CliError(
+        message, status=choose_exit_status(error), reason=error.reason,
         todo=suggest_next_step(error), retry_delay_ms=round(error.retry_delay * 1000), facts=error.facts,
     )  # fmt: skip
 

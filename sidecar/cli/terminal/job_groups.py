@@ -11,7 +11,7 @@ import click
 from sidecar.cli.terminal import calls, job_helpers, patterns, sidecar_clock
 from sidecar.cli.terminal.commands import Option
 from sidecar.cli.terminal.dry_runs import reason_of
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import job_pb2
 from sidecar.cli.terminal.target import Target
@@ -43,7 +43,7 @@ class Filters:
     def __post_init__(self) -> None:
         for label in self.labels or ():
             if "=" not in label:
-                raise CliError(f"--label: {label!r} is not KEY=VALUE", reason="USAGE", status=USAGE)
+                raise UsageError(f"--label: {label!r} is not KEY=VALUE")
         self._since_ms()
 
     def __bool__(self) -> bool:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 from sidecar.cli.terminal import output, sidecar_clock, stale
 from sidecar.cli.terminal.commands import REQUIRED_UNLESS_DRY_RUN, Argument, Option
 from sidecar.cli.terminal.completion import name_completer
-from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.stubs import job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
@@ -30,7 +30,7 @@ def split_name(target: Target, name: str) -> tuple[str, str]:
     if not slash:
         return target.tenant, name
     if not tenant or not rest or "/" in rest:
-        raise CliError(f"{name!r} is not a valid job name; write NAME or TENANT/NAME", reason="USAGE", status=USAGE)
+        raise UsageError(f"{name!r} is not a valid job name; write NAME or TENANT/NAME")
     return tenant, rest
 
 
@@ -47,11 +47,11 @@ def parse_time(text: str, zone: str, what: str) -> int:
     try:
         return times.parse_when(text, zone or "UTC", sidecar_clock.now_ms())
     except UnknownZoneError as error:
-        raise CliError(f"--zone: {error}", reason="USAGE", status=USAGE) from error
+        raise UsageError(f"--zone: {error}") from error
     except ValueError as error:
         problem = times.problem_of(error)
         todo = "write 2026-03-29T09:00:00+02:00, '2h ago' or now; or 'yesterday 09:00' in the job's time zone"
-        raise CliError(f"{what}: {problem}", reason="USAGE", status=USAGE, todo=todo) from error
+        raise UsageError(f"{what}: {problem}", todo=todo) from error
 
 
 def parse_since(text: str, zone: str, option: str = "--since") -> int:
@@ -62,7 +62,7 @@ def parse_since(text: str, zone: str, option: str = "--since") -> int:
         except ValueError:
             continue
     todo = "write a duration such as 2h, or a time such as 2026-03-29T09:00:00+02:00"
-    raise CliError(f"{option}: {text!r} is not a duration or a time", reason="USAGE", status=USAGE, todo=todo)
+    raise UsageError(f"{option}: {text!r} is not a duration or a time", todo=todo)
 
 
 def format_zoned_time(ms: int, zone: str) -> str:

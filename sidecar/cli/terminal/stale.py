@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from sidecar.cli.terminal import failures
-from sidecar.cli.terminal.failures import UNREACHABLE, USAGE, CliError
+from sidecar.cli.terminal.failures import UNREACHABLE, CliError, UsageError
 from sidecar.cli.terminal.stubs import cluster_pb2, find_rpc, lease_pb2
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
@@ -54,7 +54,7 @@ def allow_fallback(target: Target, command: str) -> Iterator[None]:
     """
     if target.stale and command not in DISPLAYING:
         message = "--stale is only for commands that display state, such as status, explain, ls and show"
-        raise CliError(message, reason="USAGE", status=USAGE)
+        raise UsageError(message)
     fallback = _Fallback()
     token = _fallback.set(fallback if command in DISPLAYING and (target.stale or not target.json) else None)
     try:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.commands import Option
-from sidecar.cli.terminal.failures import UNREACHABLE, USAGE, CliError
+from sidecar.cli.terminal.failures import UNREACHABLE, CliError, UsageError
 from sidecar.cli.terminal.options import (
     DEFAULT_ADDRESS,
     DEFAULT_TENANT,
@@ -126,7 +126,7 @@ class Target:
             candidates = addresses.parse_addresses(self.address)
             addresses.require_protected(candidates, credentials, insecure=False)
         except ValueError as error:
-            raise CliError(str(error), reason="USAGE", status=USAGE) from error
+            raise UsageError(str(error)) from error
         missing, listening = [], []
         for candidate in candidates:
             with self.notice_if_slow(str(candidate), self.timeout):
@@ -233,7 +233,7 @@ class Target:
         import grpc
 
         if (self.tls_cert is None) != (self.tls_key is None) or (self.tls_cert and not self.tls_ca):
-            raise CliError("--tls-cert, --tls-key and --tls-ca go together", reason="USAGE", status=USAGE)
+            raise UsageError("--tls-cert, --tls-key and --tls-ca go together")
         if self.tls_ca is None:
             return None
         return grpc.ssl_channel_credentials(read_file(self.tls_ca), read_file(self.tls_key), read_file(self.tls_cert))
@@ -245,4 +245,4 @@ def read_file(path: Path | None) -> bytes | None:
     try:
         return path.read_bytes()
     except OSError as error:
-        raise CliError(f"{path}: {error.strerror}", reason="USAGE", status=USAGE) from error
+        raise UsageError(f"{path}: {error.strerror}") from error

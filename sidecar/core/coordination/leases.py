@@ -32,16 +32,25 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, TransferLease
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions, not_found
-from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.coordination.switches import Switches
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.commands import RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.ordering import SortedKeys
+from sidecar.core.kernel.ordering import SortedKeys, unindex
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
-from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, LeaseTransferred, Reason, Rejected, Result
+from sidecar.core.kernel.results import (
+    Done,
+    LeaseGranted,
+    LeaseQueued,
+    LeaseTransferred,
+    Reason,
+    Rejected,
+    Result,
+    reject,
+)
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 # The longest retry delay to suggest for a held lease. It is short because the holder may release at any moment.
@@ -170,9 +179,8 @@ class Leases(Part):
         session = self._sessions.find(command.tenant, command.session)
         if isinstance(session, Rejected):
             return session
-        killed = self._switches.active_kill(command.tenant)
-        if killed is not None:
-            return switched_off(killed, self._context.level)
+        if killed := self._switches.check_kill(command.tenant):
+            return killed
         key = (command.tenant, command.name)
         lease = self.table.get(key)
         if lease is None:
@@ -267,7 +275,7 @@ class Leases(Part):
         token = self.held.get(command.session, {}).get(key)
         holder = None if token is None else _holder(self.table[key], token)
         if holder is None or not command.waiter or holder.waiter != command.waiter:
-            return Rejected(reason=Reason.WAIT_NOT_FOUND, message="no wait and no grant of that name")
+            return reject(Reason.WAIT_NOT_FOUND, "no wait and no grant of that name")
         self._requests.forget(holder.request)
         self._end_hold(key, holder, Kind.LEASE_RELEASED, cause="cancelled")
         return Done(revision=self._context.revision)
@@ -293,17 +301,16 @@ class Leases(Part):
             return holder
         # A transfer grants the lease to the target, and nothing is granted during a kill. The transfer is also rejected
         # if a past kill has made the holder's fencing token stale.
-        killed = self._switches.active_kill(command.tenant)
-        if killed is not None:
-            return switched_off(killed, self._context.level)
+        if killed := self._switches.check_kill(command.tenant):
+            return killed
         if self._killed_by(self.table[key], holder):
             return self._token_stale(key, command.token)
         target = self._sessions.find(command.tenant, command.to_session)
         if isinstance(target, Rejected):
-            return Rejected(reason=Reason.TRANSFER_TARGET_INVALID, message=target.message)
+            return reject(Reason.TRANSFER_TARGET_INVALID, target.message)
         if key in self.held.get(command.to_session, {}):
             message = f"session {command.to_session} holds the lease already"
-            return Rejected(reason=Reason.TRANSFER_TARGET_INVALID, message=message)
+            return reject(Reason.TRANSFER_TARGET_INVALID, message)
         self._take_from(key, holder)
         self._context.emit(
             Kind.LEASE_TRANSFERRED,
@@ -359,8 +366,7 @@ class Leases(Part):
         waiter = self.waiters[wait]
         self._remove_waiter(key, waiter)
         self._emit_wait_ended(key, waiter, "timeout")
-        killed = self._switches.active_kill(key[0])
-        refusal = self._held_refusal(self.table[key]) if killed is None else switched_off(killed, self._context.level)
+        refusal = self._switches.check_kill(key[0]) or self._held_refusal(self.table[key])
         self._requests.amend(waiter.request, refusal)
         self._drop_if_unused(key)
 
@@ -524,7 +530,7 @@ class Leases(Part):
 
         Skip a waiter if its session or its wait expires at the current timestamp, or if its session holds a slot.
         """
-        if self._switches.active_kill(key[0]) is not None:
+        if self._switches.check_kill(key[0]) is not None:
             return None
         now_ms = self._context.now_ms
         for entry in self._queues.get(key, ()):
@@ -564,10 +570,7 @@ class Leases(Part):
         index = lease.holders.index(holder)
         self.table[key] = replace(lease, holders=lease.holders[:index] + lease.holders[index + 1 :])
         self._holders.add(lease.tenant, -1)
-        held = self.held[holder.session]
-        del held[key]
-        if not held:
-            del self.held[holder.session]
+        unindex(self.held, holder.session, key)
 
     def _authorized_holder(self, tenant: str, name: str, token: int, session: str) -> Holder | Rejected:
         """Return the holder of a fencing token if ``session`` may release or transfer it. Session "" is an operator."""
@@ -581,7 +584,7 @@ class Leases(Part):
             return self._token_stale((tenant, name), token)
         if session and holder.session != session:
             message = f"token {token} belongs to another session"
-            return Rejected(reason=Reason.NOT_HOLDER, message=message, facts=(("holder", holder.session),))
+            return reject(Reason.NOT_HOLDER, message, holder=holder.session)
         return holder
 
     def _token_stale(self, key: LeaseKey, token: int) -> Rejected:
@@ -611,10 +614,7 @@ class Leases(Part):
         del queue[bisect_left(queue, _queue_entry(waiter))]
         if not queue:
             del self._queues[key]
-        waits = self._waits[waiter.session]
-        del waits[wait]
-        if not waits:
-            del self._waits[waiter.session]
+        unindex(self._waits, waiter.session, wait)
         self._wait_ends.disarm(wait)
 
     def _emit_wait_ended(self, key: LeaseKey, waiter: Waiter, cause: str) -> None:
@@ -650,27 +650,30 @@ class Leases(Part):
         if lease.delays:
             left_ms = lease.delays[0] - now_ms
             message = f"a holder's session expired, and nobody is granted its place for {left_ms} ms more"
-            facts = (("delayed_until_ms", str(lease.delays[0])), ("remaining_ms", str(left_ms)))
-            return Rejected(reason=Reason.LOCK_DELAY, message=message, facts=facts, retry_delay_ms=max(1, left_ms))
+            return reject(
+                Reason.LOCK_DELAY,
+                message,
+                delayed_until_ms=lease.delays[0],
+                remaining_ms=left_ms,
+                retry_delay_ms=max(1, left_ms),
+            )
         # The lease can be without a holder here if the holder's session ended at the same moment as the wait.
         if not lease.holders:
             message = "the wait ended before the lease was granted"
-            return Rejected(reason=Reason.LEASE_HELD, message=message, retry_delay_ms=1)
+            return reject(Reason.LEASE_HELD, message, retry_delay_ms=1)
         newest = lease.holders[-1]
         session = self._sessions.table[newest.session]
         remaining_ms = max(0, session.deadline_ms - now_ms)
-        return Rejected(
-            reason=Reason.LEASE_HELD,
-            message=f"held by {newest.session} with token {newest.token}",
-            facts=(
-                ("holder", newest.session),
-                ("token", str(newest.token)),
-                ("remaining_ms", str(remaining_ms)),
-                ("holders", str(len(lease.holders))),
-                ("capacity", str(lease.capacity)),
-                ("agent", session.agent),
-                ("host", session.host),
-            ),
+        return reject(
+            Reason.LEASE_HELD,
+            f"held by {newest.session} with token {newest.token}",
+            holder=newest.session,
+            token=newest.token,
+            remaining_ms=remaining_ms,
+            holders=len(lease.holders),
+            capacity=lease.capacity,
+            agent=session.agent,
+            host=session.host,
             retry_delay_ms=max(1, min(remaining_ms, HELD_RETRY_DELAY_MAX_MS)),
         )
 
@@ -700,8 +703,8 @@ def _queue_entry(waiter: Waiter) -> QueueEntry:
 
 
 def _capacity_mismatch(lease: Lease, capacity: int) -> Rejected:
-    return Rejected(
-        reason=Reason.LEASE_CAPACITY_MISMATCH,
-        message=f"the lease is in use with capacity {lease.capacity}, not {capacity}",
-        facts=(("capacity", str(lease.capacity)),),
+    return reject(
+        Reason.LEASE_CAPACITY_MISMATCH,
+        f"the lease is in use with capacity {lease.capacity}, not {capacity}",
+        capacity=lease.capacity,
     )

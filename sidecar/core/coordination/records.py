@@ -32,7 +32,7 @@ from __future__ import annotations
 import heapq
 from enum import IntEnum, unique
 from itertools import islice
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -49,16 +49,25 @@ from sidecar.core.coordination.commands import (
 )
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.sessions import Sessions
-from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.coordination.switches import Switches
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.deadlines import Deadlines
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.field_bounds import ERROR_BYTES_MAX, RETENTION_LONG_MS
 from sidecar.core.kernel.levels import Feature, Since
-from sidecar.core.kernel.ordering import SortedKeys
+from sidecar.core.kernel.ordering import SortedKeys, unindex
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
-from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, RecordCompleted, Rejected, Result
+from sidecar.core.kernel.results import (
+    BeginOutcome,
+    Done,
+    Reason,
+    RecordBegun,
+    RecordCompleted,
+    Rejected,
+    Result,
+    reject,
+)
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # Each record counts this many bytes against ``record_bytes_max``, in addition to its key, fingerprint, result and
@@ -188,9 +197,8 @@ class Records(Part):
             return session
         # Check for a kill before looking up the record, so that a kill also stops callers whose key already has a
         # result.
-        killed = self._switches.active_kill(command.tenant)
-        if killed is not None:
-            return switched_off(killed, self._context.level)
+        if killed := self._switches.check_kill(command.tenant):
+            return killed
         # Check the fencing token before returning a stored result. A caller that has lost its lease must be rejected,
         # even if another caller has completed the work.
         stale = self._stale_fence(command.tenant, command.fence_lease, command.fence_token)
@@ -199,7 +207,7 @@ class Records(Part):
         record = self._current(command.tenant, command.key)
         if record is not None and record.fingerprint != command.fingerprint:
             message = "the key was used before, for another payload (the fingerprints differ)"
-            return Rejected(reason=Reason.RECORD_MISMATCH, message=message)
+            return reject(Reason.RECORD_MISMATCH, message)
         if record is not None and record.state is not RecordState.RETRYABLE:
             return self._begin_result(record)
         return self._begin_attempt(command, record)
@@ -258,7 +266,7 @@ class Records(Part):
             if record.result == command.result:
                 return RecordCompleted(already_completed=True, revision=self._context.revision)
             message = "this attempt was completed before, with another result"
-            return Rejected(reason=Reason.RECORD_RESULT_MISMATCH, message=message)
+            return reject(Reason.RECORD_RESULT_MISMATCH, message)
         if record.state is not RecordState.IN_PROGRESS:
             return _not_running(record)
         stale = self._stale_fence(record.tenant, record.fence_lease, record.fence_token)
@@ -305,7 +313,7 @@ class Records(Part):
             return Done(revision=self._emit(Kind.RECORD_FORGOTTEN, record, cause="operator", **audit))
         if record.state is RecordState.COMPLETED:
             message = "the record is completed, and completes once: it can only be forgotten"
-            return Rejected(reason=Reason.RECORD_NOT_RUNNING, message=message, facts=(("state", record.state.name),))
+            return reject(Reason.RECORD_NOT_RUNNING, message, state=record.state.name)
         state = {
             Resolution.COMPLETED: RecordState.COMPLETED,
             Resolution.FAILED: RecordState.FAILED,
@@ -333,7 +341,7 @@ class Records(Part):
         if record is not None and record.attempt == begun.attempt and _outcome_of(record) is begun.outcome:
             return self._begin_result(record)
         message = "the record was known when the request was first answered, and has been forgotten since"
-        return Rejected(reason=Reason.RECORD_NOT_FOUND, message=message)
+        return reject(Reason.RECORD_NOT_FOUND, message)
 
     # ---- expiry and cleanup --------------------------------------------------------------------------------------
 
@@ -438,7 +446,7 @@ class Records(Part):
             return _attempt_stale(record, attempt)
         if record.owner != session:
             message = f"attempt {attempt} belongs to session {record.owner}"
-            return Rejected(reason=Reason.RECORD_OWNED_BY_OTHER, message=message, facts=(("owner", record.owner),))
+            return reject(Reason.RECORD_OWNED_BY_OTHER, message, owner=record.owner)
         return record
 
     def _stale_fence(self, tenant: str, lease: str, token: int) -> Rejected | None:
@@ -530,21 +538,11 @@ class Records(Part):
                 if not keys:
                     index.pop(record.effect.occurrence, None)
         if record.state is RecordState.IN_PROGRESS:
-            running = self._running[record.owner]
-            del running[key]
-            if not running:
-                del self._running[record.owner]
+            unindex(self._running, record.owner, key)
 
-    def _emit(self, kind: Kind, record: Record, *, cause: str = "", actor: str = "", reason: str = "") -> int:
+    def _emit(self, kind: Kind, record: Record, **facts: Any) -> int:
         return self._context.emit(
-            kind,
-            record.tenant,
-            record.key,
-            session=record.owner,
-            attempt=record.attempt,
-            cause=cause,
-            actor=actor,
-            reason=reason,
+            kind, record.tenant, record.key, session=record.owner, attempt=record.attempt, **facts
         )
 
 
@@ -569,20 +567,22 @@ def _placement_size(placement: Placement) -> int:
 
 
 def _not_found(key: str) -> Rejected:
-    return Rejected(reason=Reason.RECORD_NOT_FOUND, message=f"nothing is known of the key {key}")
+    return reject(Reason.RECORD_NOT_FOUND, f"nothing is known of the key {key}")
 
 
 def _attempt_stale(record: Record, attempt: int) -> Rejected:
-    return Rejected(
-        reason=Reason.ATTEMPT_STALE,
-        message=f"attempt {attempt} is not the current one, which is {record.attempt}",
-        facts=(("attempt", str(record.attempt)), ("state", record.state.name)),
+    return reject(
+        Reason.ATTEMPT_STALE,
+        f"attempt {attempt} is not the current one, which is {record.attempt}",
+        attempt=record.attempt,
+        state=record.state.name,
     )
 
 
 def _not_running(record: Record) -> Rejected:
-    return Rejected(
-        reason=Reason.RECORD_NOT_RUNNING,
-        message=f"attempt {record.attempt} is over: the record is {record.state.name}",
-        facts=(("attempt", str(record.attempt)), ("state", record.state.name)),
+    return reject(
+        Reason.RECORD_NOT_RUNNING,
+        f"attempt {record.attempt} is over: the record is {record.state.name}",
+        attempt=record.attempt,
+        state=record.state.name,
     )

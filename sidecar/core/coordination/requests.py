@@ -26,7 +26,7 @@ from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.levels import Feature, omit_added_defaults
 from sidecar.core.kernel.part import EndedSession, Part
-from sidecar.core.kernel.results import Reason, Rejected, Result
+from sidecar.core.kernel.results import Reason, Rejected, Result, reject
 from sidecar.core.kernel.snapshot import Items, Saved, Table
 
 _FINGERPRINT_BYTES = 16
@@ -97,14 +97,14 @@ class Requests(Part):
             answer = self.stream.get((key.origin, key.sequence))
             if answer is None and key.sequence <= self.acknowledged.get(key.origin, 0):
                 message = f"operation {key.sequence} was acknowledged by the client itself"
-                return Rejected(reason=Reason.REQUEST_FORGOTTEN, message=message)
+                return reject(Reason.REQUEST_FORGOTTEN, message)
         else:
             answer = self.unary.get((key.tenant, key.name))
         if answer is None:
             return None
         if answer.fingerprint != fingerprint:
             message = "this request id was used before, for another request"
-            return Rejected(reason=Reason.REQUEST_ID_REUSED, message=message)
+            return reject(Reason.REQUEST_ID_REUSED, message)
         return answer.result
 
     def last_operation(self, session: str) -> int:

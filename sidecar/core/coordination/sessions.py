@@ -29,7 +29,7 @@ from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import SortedKeys
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Reason, Rejected, SessionAttached, SessionOpened, SessionsRenewed
+from sidecar.core.kernel.results import Reason, Rejected, SessionAttached, SessionOpened, SessionsRenewed, reject
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 
@@ -100,7 +100,7 @@ class Sessions(Part):
         if found is None:
             return not_found(session)
         if found.tenant != tenant:
-            return Rejected(reason=Reason.SESSION_FOREIGN, message=f"session {session} belongs to another tenant")
+            return reject(Reason.SESSION_FOREIGN, f"session {session} belongs to another tenant")
         return found
 
     def count_of(self, tenant: str) -> int:
@@ -162,7 +162,7 @@ class Sessions(Part):
             return row
         if command.generation and command.generation < row.generation:
             message = f"stream {command.generation} of the session was overtaken by stream {row.generation}"
-            return Rejected(reason=Reason.SESSION_TAKEN_OVER, message=message)
+            return reject(Reason.SESSION_TAKEN_OVER, message)
         context = self._context
         deadline_ms = context.now_ms + row.ttl_ms
         moved = (row.connection, row.node) != (command.connection, command.node)
@@ -222,7 +222,4 @@ class Sessions(Part):
 
 
 def not_found(session: str) -> Rejected:
-    return Rejected(
-        reason=Reason.SESSION_NOT_FOUND,
-        message=f"session {session} does not live: it expired, was closed, or never was",
-    )
+    return reject(Reason.SESSION_NOT_FOUND, f"session {session} does not live: it expired, was closed, or never was")

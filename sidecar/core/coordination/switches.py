@@ -40,8 +40,9 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Author, Role, describe_author
 from sidecar.core.kernel.levels import Feature, Since
+from sidecar.core.kernel.ordering import unindex
 from sidecar.core.kernel.part import Part
-from sidecar.core.kernel.results import Reason, Rejected, SwitchIsSet
+from sidecar.core.kernel.results import Reason, Rejected, SwitchIsSet, reject
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 # The number of ended switches to keep, across all scopes.
@@ -236,28 +237,33 @@ class Switches(Part):
         row = self.find(tenant, switch)
         if row is None:
             message = f"no switch {switch} is known here: it never was, or ended long ago"
-            return Rejected(reason=Reason.SWITCH_NOT_FOUND, message=message)
+            return reject(Reason.SWITCH_NOT_FOUND, message)
         return self._stale_refusal(row) if row.ended_ms else self._check_role(row, by) or row
 
     def _stale_refusal(self, row: Switch) -> Rejected:
         now = self.of_scope(row.tenant, row.job)
         follows = f"{now.switch} is in force now" if now is not None else "none of its scope is in force now"
-        return Rejected(
-            reason=Reason.SWITCH_STALE,
-            message=f"switch {row.switch} has ended ({row.end_cause}); {follows}",
-            facts=(("current_switch_id", now.switch if now is not None else ""), ("end_cause", row.end_cause)),
+        return reject(
+            Reason.SWITCH_STALE,
+            f"switch {row.switch} has ended ({row.end_cause}); {follows}",
+            current_switch_id=now.switch if now is not None else "",
+            end_cause=row.end_cause,
         )
 
     def _check_role(self, row: Switch, by: Author | None) -> Rejected | None:
         if by is None or row.may_be_ended_by(by.identity, by.role):
             return None
         needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
-        return Rejected(
-            reason=Reason.SWITCH_PROTECTED,
-            message=f"switch {row.switch} of {row.describe_setter(self._context.level)} is in force "
-            f"({row.reason}). To end or replace it needs the "
-            f"role {needed}, and {by.identity} has {role}",
-            facts=(("switch_id", row.switch), ("needs", needed), ("role", role)),
+        return reject(
+            Reason.SWITCH_PROTECTED,
+            (
+                f"switch {row.switch} of {row.describe_setter(self._context.level)} is in force "
+                f"({row.reason}). To end or replace it needs the "
+                f"role {needed}, and {by.identity} has {role}"
+            ),
+            switch_id=row.switch,
+            needs=needed,
+            role=role,
         )
 
     # ---- expiry --------------------------------------------------------------------------------------------------
@@ -306,24 +312,28 @@ class Switches(Part):
             if row.may_be_ended_by(by.identity, by.role) and (row.tenant or for_fleet):
                 continue
             needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
-            return Rejected(
-                reason=Reason.SWITCH_PROTECTED,
-                message=f"job {job} is paused by switch {row.switch} of {row.describe_setter(self._context.level)}. "
-                "Overriding that pause needs the "
-                f"role {needed}{'' if row.tenant else ' in all tenants'}, and {by.identity} has the role {role}"
-                f"{'' if for_fleet else f' in tenant {tenant}'}",
-                facts=(("switch_id", row.switch), ("needs", needed), ("role", role)),
+            return reject(
+                Reason.SWITCH_PROTECTED,
+                (
+                    f"job {job} is paused by switch {row.switch} of {row.describe_setter(self._context.level)}. "
+                    "Overriding that pause needs the "
+                    f"role {needed}{'' if row.tenant else ' in all tenants'}, and {by.identity} has the role {role}"
+                    f"{'' if for_fleet else f' in tenant {tenant}'}"
+                ),
+                switch_id=row.switch,
+                needs=needed,
+                role=role,
             )
         return None
-
-    def active_kill(self, tenant: str) -> Switch | None:
-        """Return the active kill of the fleet or of the whole tenant, or None."""
-        row = self.effective(tenant, "")
-        return row if row is not None and row.mode is SwitchMode.KILL else None
 
     def refusal(self, tenant: str, job: str) -> Rejected | None:
         row = self.effective(tenant, job)
         return None if row is None else switched_off(row, self._context.level)
+
+    def check_kill(self, tenant: str, job: str = "") -> Rejected | None:
+        """Return a rejection if a kill switch covers the job. Job "" means the whole tenant."""
+        row = self.effective(tenant, job)
+        return switched_off(row, self._context.level) if row is not None and row.mode is SwitchMode.KILL else None
 
     def floor(self, tenant: str) -> int:
         """Return the kill epoch (the kill counter's value) at the last kill of the tenant or the fleet.
@@ -453,10 +463,8 @@ class Switches(Part):
             end_reason=reason,
         )
         self._deadlines.disarm(row.switch)
-        of_tenant = self._active[row.tenant]
-        del of_tenant[row.job], self.table[row.switch]
-        if not of_tenant:
-            del self._active[row.tenant]
+        unindex(self._active, row.tenant, row.job)
+        del self.table[row.switch]
         self._usage.add(row.tenant, -1)
         self.table[row.switch] = ended
         self._ended[row.switch] = None
@@ -481,27 +489,26 @@ class Switches(Part):
 def switched_off(row: Switch, level: int) -> Rejected:
     """Build the rejection for a command that an active switch forbids."""
     whole = {"fleet": "the whole fleet", "tenant": f"tenant {row.tenant}", "job": f"job {row.job}"}[row.scope]
-    return Rejected(
-        reason=Reason.SWITCHED_OFF,
-        message=f"{whole} is {WORDS[row.mode]} by switch {row.switch} of {row.describe_setter(level)}: {row.reason}",
-        facts=(
-            ("switch_id", row.switch),
-            ("scope", row.scope),
-            ("mode", row.mode.name.lower()),
-            ("reason", row.reason),
-            ("actor", row.actor),
-            ("since_wall_ms", str(row.set_wall_ms)),
-        ),
+    return reject(
+        Reason.SWITCHED_OFF,
+        f"{whole} is {WORDS[row.mode]} by switch {row.switch} of {row.describe_setter(level)}: {row.reason}",
+        switch_id=row.switch,
+        scope=row.scope,
+        mode=row.mode.name.lower(),
+        reason=row.reason,
+        actor=row.actor,
+        since_wall_ms=row.set_wall_ms,
     )
 
 
 def _check_strength(before: Switch, command: SetSwitch) -> Rejected | None:
     if command.mode >= before.mode:
         return None
-    return Rejected(
-        reason=Reason.SWITCH_STRONGER,
-        message=f"switch {before.switch} is in force, and {before.mode.name.lower()} is stronger: clear it first",
-        facts=(("switch_id", before.switch), ("mode", before.mode.name.lower())),
+    return reject(
+        Reason.SWITCH_STRONGER,
+        f"switch {before.switch} is in force, and {before.mode.name.lower()} is stronger: clear it first",
+        switch_id=before.switch,
+        mode=before.mode.name.lower(),
     )
 
 

@@ -36,7 +36,7 @@ from sidecar.core.jobs.specification_checks import specification_problem
 from sidecar.core.jobs.tombstones import Tombstones
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature, Since
-from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.ordering import Key, unindex
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
 from sidecar.core.kernel.results import AppliedJob, JobChange, JobsApplied, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -211,10 +211,7 @@ class Definitions(Part):
 
     def end_session(self, ended: EndedSession) -> None:
         for key in self._of_session.pop(ended.session, {}):
-            definers = self._definers[key]
-            del definers[ended.session]
-            if not definers:
-                del self._definers[key]
+            unindex(self._definers, key, ended.session)
             self._update_pending(key)
             self._trim(key)
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import ProgressKey
-from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import OccurrenceResolution, ResolveOccurrence
 from sidecar.core.jobs.jobs import Jobs, job_not_found
@@ -26,7 +26,7 @@ from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Rejected
+from sidecar.core.kernel.results import Done, Reason, Rejected, reject
 
 
 class Holds(Part):
@@ -106,12 +106,9 @@ class Holds(Part):
             return None
         if (row.tenant, row.job) not in self._jobs.table:
             return job_not_found(row.job)
-        switch = self._switches.effective(row.tenant, row.job)
-        return (
-            switched_off(switch, self._context.level) if switch is not None and switch.mode is SwitchMode.KILL else None
-        )
+        return self._switches.check_kill(row.tenant, row.job)
 
 
 def occurrence_not_found(job: str) -> Rejected:
     message = f"job {job} has no such occurrence: it never was, or its history is over"
-    return Rejected(reason=Reason.OCCURRENCE_NOT_FOUND, message=message, facts=(("job", job),))
+    return reject(Reason.OCCURRENCE_NOT_FOUND, message, job=job)

@@ -53,7 +53,16 @@ from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, round_robin
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import AppliedJob, Done, JobChange, JobRolledBack, JobsApplied, Reason, Rejected
+from sidecar.core.kernel.results import (
+    AppliedJob,
+    Done,
+    JobChange,
+    JobRolledBack,
+    JobsApplied,
+    Reason,
+    Rejected,
+    reject,
+)
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 NOT_COMPUTED = -1
@@ -477,7 +486,7 @@ class Jobs(Part):
             return job_not_found(command.name)
         if protection.is_agent(by) and _mark_unapproved(job).unapproved is not None:
             message = f"changes of job {job.name} need an approval, so only an operator can delete it"
-            return Rejected(reason=Reason.APPROVAL_PROTECTED, message=message, facts=(("job", job.name),))
+            return reject(Reason.APPROVAL_PROTECTED, message, job=job.name)
         return protection.check_action(job.name, job.spec, "delete it", by) or job
 
     def check_switch(self, command: SetSwitch, by: Author | None) -> Rejected | None:
@@ -552,10 +561,11 @@ class Jobs(Part):
         due = job.settled_ms < wall_ms if unknown else 0 < job.next_due_ms <= wall_ms
         if schedule == job.spec.schedule or not due:
             return None
-        return Rejected(
-            reason=Reason.JOB_BEHIND,
-            message=f"job {job.name}: due times of its present schedule are not dealt with yet",
-            facts=(("job", job.name), ("settled_ms", str(job.settled_ms))),
+        return reject(
+            Reason.JOB_BEHIND,
+            f"job {job.name}: due times of its present schedule are not dealt with yet",
+            job=job.name,
+            settled_ms=job.settled_ms,
             retry_delay_ms=BEHIND_RETRY_DELAY_MS,
         )
 
@@ -688,7 +698,7 @@ class Jobs(Part):
 
 
 def job_not_found(name: str) -> Rejected:
-    return Rejected(reason=Reason.JOB_NOT_FOUND, message=f"there is no job {name}", facts=(("job", name),))
+    return reject(Reason.JOB_NOT_FOUND, f"there is no job {name}", job=name)
 
 
 def revision_mismatch(job: Job, expected: int) -> Rejected:
@@ -697,17 +707,17 @@ def revision_mismatch(job: Job, expected: int) -> Rejected:
 
 
 def _mismatch(name: str, expected: int, found: int, why: str) -> Rejected:
-    facts = (("job", name), ("expected", str(expected)), ("revision", str(found)))
-    return Rejected(reason=Reason.JOB_REVISION_MISMATCH, message=f"job {name}: {why}", facts=facts)
+    return reject(Reason.JOB_REVISION_MISMATCH, f"job {name}: {why}", job=name, expected=expected, revision=found)
 
 
 def _revision_gone(command: RollbackJob, kept: tuple[JobRevision, ...]) -> Rejected:
     what = f"revision {command.to_revision}" if command.to_revision else "the revision before the present one"
     revisions = ", ".join(str(each.revision) for each in kept)
-    return Rejected(
-        reason=Reason.JOB_REVISION_GONE,
-        message=f"job {command.name}: {what} is not kept; these are: {revisions}",
-        facts=(("job", command.name), ("kept", revisions)),
+    return reject(
+        Reason.JOB_REVISION_GONE,
+        f"job {command.name}: {what} is not kept; these are: {revisions}",
+        job=command.name,
+        kept=revisions,
     )
 
 

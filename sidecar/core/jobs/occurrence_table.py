@@ -41,7 +41,7 @@ from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.deadlines import Deadlines
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys
+from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, unindex
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -295,10 +295,7 @@ class OccurrenceTable(Part, ABC):
         self._bytes.add(row.tenant, -_size_of(row))
         if row.state not in UNFINISHED:
             if row.held:
-                held = self._held[row.tenant]
-                del held[key]
-                if not held:
-                    del self._held[row.tenant]
+                unindex(self._held, row.tenant, key)
             else:
                 self._history -= 1
                 position = (row.ended_ms, *key[2:])
@@ -334,9 +331,7 @@ class OccurrenceTable(Part, ABC):
         if wait.question is not None:
             del self.by_approval[wait.question.approval]
         if wait.budget is not None:
-            del self.budget_waiters[wait.budget][(-row.priority, row.due_ms, key)]
-            if not self.budget_waiters[wait.budget]:
-                del self.budget_waiters[wait.budget]
+            unindex(self.budget_waiters, wait.budget, (-row.priority, row.due_ms, key))
 
     def _remove(self, row: Occurrence) -> None:
         key = (row.tenant, row.job, row.due_ms, row.sequence)

@@ -43,7 +43,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterable
-from typing import Protocol
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -805,21 +805,8 @@ class Occurrences(OccurrenceTable):
             what=what, wall_ms=context.stamp.wall_ms, cluster_ms=context.now_ms, attempt=attempt, **facts
         )
 
-    def emit(self, kind: Kind, row: Occurrence, *, attempt: int = 0, count: int = 0, **facts: str) -> int:
-        return self._context.emit(
-            kind,
-            row.tenant,
-            row.job,
-            due_ms=row.due_ms,
-            sequence=row.sequence,
-            attempt=attempt,
-            count=count,
-            cause=facts.get("cause", ""),
-            actor=facts.get("actor", ""),
-            reason=facts.get("reason", ""),
-            session=facts.get("session", ""),
-            run=facts.get("run", ""),
-        )
+    def emit(self, kind: Kind, row: Occurrence, **facts: Any) -> int:
+        return self._context.emit(kind, row.tenant, row.job, due_ms=row.due_ms, sequence=row.sequence, **facts)
 
 
 def _stopped_by(switch: Switch) -> str:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Reason, Rejected, reject
 
 
 def is_agent(by: Author | None) -> bool:
@@ -57,4 +57,4 @@ def reject_option(name: str, option: str) -> Rejected:
 
 
 def _reject(name: str, message: str) -> Rejected:
-    return Rejected(reason=Reason.JOB_PROTECTED, message=message, facts=(("job", name), ("needs", "operator")))
+    return reject(Reason.JOB_PROTECTED, message, job=name, needs="operator")

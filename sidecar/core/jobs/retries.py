@@ -15,9 +15,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import Records
-from sidecar.core.coordination.switches import Switches, switched_off
+from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import RetryOccurrence
 from sidecar.core.jobs.holds import occurrence_not_found
@@ -132,10 +131,7 @@ class Retries(Part):
         if doubts := self._records.doubts(progress_key(row)):
             message = f"the occurrence has effects in doubt ({doubts}): settle them first"
             return _not_retryable(row, "effect_in_doubt", message)
-        switch = self._switches.effective(row.tenant, row.job)
-        return (
-            switched_off(switch, self._context.level) if switch is not None and switch.mode is SwitchMode.KILL else None
-        )
+        return self._switches.check_kill(row.tenant, row.job)
 
 
 def _has_inputs(row: Occurrence) -> bool:

@@ -23,7 +23,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Reason, Rejected, reject
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # How many definitions of a job, and how many characters of the operator's reason, a tombstone keeps.
@@ -107,7 +107,7 @@ class Tombstones(Part):
             f"{row.actor} deleted job {row.name} ({row.reason}), so the same definition does not create it again; "
             "change the definition, or apply the job explicitly"
         )
-        return Rejected(reason=Reason.JOB_DELETED, message=message, facts=(("job", row.name), ("actor", row.actor)))
+        return reject(Reason.JOB_DELETED, message, job=row.name, actor=row.actor)
 
 
 def _fingerprint(spec: JobSpec) -> bytes:

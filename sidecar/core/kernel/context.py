@@ -15,7 +15,7 @@ from sidecar.core.kernel.event_history import EventHistory
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Reason, Rejected, reject
 from sidecar.core.kernel.snapshot import FEATURE, Saved, Stored, Value
 
 # The suggested retry delay when a capacity limit is reached. A retry can succeed once other entries have expired.
@@ -143,9 +143,10 @@ class Context:
 
 def reject_at_capacity(reason: Reason, what: str, limit_name: str, limit: int) -> Rejected:
     """Return the rejection for a capacity limit. The rejection is not cached, so the request can be retried."""
-    return Rejected(
-        reason=reason,
-        message=f"{what}: the limit {limit_name} of {limit} is reached",
-        facts=(("limit", limit_name), ("limit_value", str(limit))),
+    return reject(
+        reason,
+        f"{what}: the limit {limit_name} of {limit} is reached",
+        limit=limit_name,
+        limit_value=limit,
         retry_delay_ms=FULL_RETRY_DELAY_MS,
     )

@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar
 Key = tuple[str, str]
 Entry = TypeVar("Entry", bound=tuple[Any, ...])
 Item = TypeVar("Item")
+K = TypeVar("K")
 
 _CHUNK_KEYS_MAX = 1_024
 
@@ -88,3 +89,11 @@ class SortedKeys(Sorted[Key]):
                     return
                 yield key
             position = 0
+
+
+def unindex(index: dict[K, dict[Item, Any]], key: K, member: Item) -> None:
+    """Remove a member of a nested index, and its group too if that is now empty."""
+    members = index[key]
+    del members[member]
+    if not members:
+        del index[key]

@@ -115,6 +115,15 @@ class Rejected(_Result, frozen=True, tag=2):
     retry_delay_ms: int = 0
 
 
+def reject(reason: Reason, message: str, /, *, retry_delay_ms: int = 0, **facts: str | int) -> Rejected:
+    """Build a rejection. Unless the reason is in ``UNCACHED_REASONS``, its text and facts are replicated state.
+
+    They must then stay the same in every release, including the order of the facts.
+    """
+    texts = tuple((name, str(value)) for name, value in facts.items())
+    return Rejected(reason=reason, message=message, facts=texts, retry_delay_ms=retry_delay_ms)
+
+
 class SessionOpened(_Result, frozen=True, tag=10):
     session: str
     opened_ms: int

@@ -17,7 +17,7 @@ import itertools
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypedDict, TypeVar
 
 import msgspec
 from google.protobuf.descriptor import Descriptor, MethodDescriptor
@@ -28,11 +28,11 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.extensions.access.tokens import Token
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Reason
 from sidecar.link_tokens import is_link_name
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access import authority, roles
-from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
+from sidecar.services.calls.errors import ApiError, Problem, problem, rejection
 from sidecar.services.calls.open_calls import OpenCalls
 from sidecar.services.calls.unicode import NameNormalizer, names_in
 from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fields
@@ -45,6 +45,18 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 # A callback that receives the response or the error. It is called exactly once, on the event loop.
 Answer = Callable[[Message | ApiError], None]
+
+
+class Attribution(TypedDict):
+    actor: str
+    reason: str
+
+
+class RunHolder(TypedDict):
+    tenant: str
+    session: str
+    run: str
+    token: int
 
 
 class Access(msgspec.Struct, frozen=True):
@@ -119,6 +131,16 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
         if default and not stated.strip():
             return default
         return check.required_text(stated, "actor", field_bounds.ACTOR_BYTES_MAX)
+
+    def attribution(self, request: Any, *, needs_reason: bool = True) -> Attribution:
+        """Validate and return who a request says is making a change, and why."""
+        actor, check_reason = self.actor_of(request.actor), check.required_text if needs_reason else check.text
+        return {"actor": actor, "reason": check_reason(request.reason, "reason", field_bounds.REASON_BYTES_MAX)}
+
+    def as_holder(self, request: Any) -> RunHolder:
+        """Validate and return the fields with which a request proves that it comes from a run's holder."""
+        session, run = self.session_of(request.session_id), check.run_id(request.run_id)
+        return {"tenant": self.tenant, "session": session, "run": run, "token": check.token(request.token)}
 
     @property
     def is_viewer(self) -> bool:
@@ -331,8 +353,7 @@ class Admission:
         if operation.method.client_streaming:
             # The client may have opened the session before its role was lowered. This reason makes it open a new one.
             message = f"session {session} was opened by an operator, so an agent cannot resume it: open a new session"
-            facts = (("session_id", session),)
-            raise error_from_rejection(Rejected(reason=Reason.SESSION_NOT_FOUND, message=message, facts=facts))
+            raise rejection(Reason.SESSION_NOT_FOUND, message, session_id=session)
         caller.need(Role.OPERATOR, "to use a session that an operator opened")
 
     def recheck(self, peer: Peer) -> None:

@@ -178,6 +178,15 @@ FAILURES: Mapping[Failure, Row] = {
     Failure.NOT_ENABLED: _row(Code.FAILED_PRECONDITION, "The cluster is being upgraded, and some nodes do not support this request yet; the message names them. Nothing was done. Upgrade those nodes, then try again."),
     Failure.STOPPING: _row(Code.UNAVAILABLE, "The sidecar is shutting down. Use another sidecar.", retry_ms=1_000),
 }
+
+# The text of a cached rejection is replicated state, so it cannot be improved in the core. Callers get these texts
+# instead. Each one is filled from the facts that the core gives for its reason.
+MESSAGES: Mapping[Reason, str] = {
+    Reason.SESSION_NOT_FOUND: "the session was not found: it has expired, was closed, or never existed",
+    Reason.LOCK_DELAY: "the previous holder's session expired, and its lock delay lasts another {remaining_ms} ms",
+    Reason.OCCURRENCE_NOT_FOUND: "job {job} has no such occurrence: it never existed, or is no longer in the history",
+    Reason.SWITCH_STRONGER: "a stronger switch is active ({mode} {switch_id}): clear it first",
+}
 # fmt: on
 
 
@@ -188,10 +197,16 @@ def problem(what: Problem, message: str, *, retry_delay_ms: int = 0, **facts: ob
     )
 
 
+def rejection(reason: Reason, message: str, /, **facts: object) -> ApiError:
+    """Build the error for a call that the API layer rejects for one of the state machine's reasons."""
+    return ApiError(reason.name, REASONS[reason], message, {name: str(value) for name, value in facts.items()})
+
+
 def error_from_rejection(refusal: Rejected) -> ApiError:
     """Build the error for a command that the state machine rejected."""
-    reason = refusal.reason
-    return ApiError(reason.name, REASONS[reason], refusal.message, dict(refusal.facts), refusal.retry_delay_ms)
+    reason, facts = refusal.reason, dict(refusal.facts)
+    message = MESSAGES[reason].format_map(facts) if reason in MESSAGES else refusal.message
+    return ApiError(reason.name, REASONS[reason], message, facts, refusal.retry_delay_ms)
 
 
 def error_from_failure(failure: Failed) -> ApiError:
@@ -224,10 +239,8 @@ def outcome_unknown(message: str, cause: str) -> ApiError:
 
 def session_gone(session: str) -> ApiError:
     """Build the error for a session that does not exist or has ended."""
-    message = f"session {session} does not live: it expired, was closed, or never was"
-    return error_from_rejection(
-        Rejected(reason=Reason.SESSION_NOT_FOUND, message=message, facts=(("session_id", session),))
-    )
+    message = f"session {session} was not found: it has expired, was closed, or never existed"
+    return rejection(Reason.SESSION_NOT_FOUND, message, session_id=session)
 
 
 def table() -> Iterator[tuple[str, Row]]:

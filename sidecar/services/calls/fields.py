@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from typing import Any
 from urllib.parse import urlsplit
 
 from sidecar.core.jobs.specification import URL_BYTES_MAX, WALL_MAX_MS
@@ -135,6 +136,10 @@ def session_id(value: str, field: str = "session_id") -> str:
     return identifier(value, field, SESSION_ID_BYTES_MAX)
 
 
+def run_id(value: str) -> str:
+    return identifier(value, "run_id", field_bounds.RUN_ID_BYTES_MAX)
+
+
 def request_id(value: str) -> str:
     """Validate a request id. It may be empty, in which case the sidecar generates an id."""
     return optional_identifier(value, "request_id", field_bounds.REQUEST_ID_BYTES_MAX)
@@ -181,6 +186,11 @@ def number(value: int, field: str, least: int, most: int) -> int:
     return value
 
 
+def optional_number(message: Any, field: str, least: int, most: int, default: int) -> int:
+    """Validate and return a field that has presence, or return ``default`` if it is not set."""
+    return number(getattr(message, field), field, least, most) if message.HasField(field) else default
+
+
 def wall_ms(value: int, field: str) -> int:
     return number(value, field, 0, WALL_MAX_MS)
 
@@ -198,6 +208,12 @@ def choice(value: int, field: str, names: Mapping[int, str]) -> int:
     if value not in names:
         raise invalid(Problem.FIELD_INVALID, field, value, ", ".join(names.values()))
     return value
+
+
+def enum(message: Any, field: str, *, required: bool = True) -> int:
+    """Validate and return an enum field. A required field must not have the value 0."""
+    values = message.DESCRIPTOR.fields_by_name[field].enum_type.values
+    return choice(getattr(message, field), field, {v.number: v.name for v in values if v.number or not required})
 
 
 def labels(value: Mapping[str, str]) -> tuple[tuple[str, str], ...]:

@@ -62,14 +62,7 @@ class Page:
 
     def fill(self, rows: Sequence[R], name_of: Callable[[R], str], convert: Callable[[R], M]) -> list[M]:
         """Convert as many rows as fit on the page. Fetch ``rows`` with this page's ``after`` and ``limit``."""
-        items: list[M] = []
-        for row in rows:
-            item = convert(row)
-            if not self.take(name_of(row), item):
-                return items
-            items.append(item)
-        self.finish()
-        return items
+        return self.scan(rows, name_of, lambda _: True, convert)
 
     def scan(
         self,

@@ -14,10 +14,11 @@ from sidecar.core import commands
 from sidecar.core.commands import RequestKey
 from sidecar.core.jobs.jobs import Growth
 from sidecar.core.kernel.identity import Author
+from sidecar.core.kernel.levels import required_level
 from sidecar.core.kernel.results import Rejected
 from sidecar.proposer import Failed, Outcome
 from sidecar.services.calls import fields as check
-from sidecar.services.calls.access.audit_log import object_of, with_audit_log
+from sidecar.services.calls.access.audit_log import object_of, with_audit_log, write_audit_line
 from sidecar.services.calls.caller import Answer, Caller, build_or_error
 from sidecar.services.calls.errors import ApiError, error_from_outcome
 from sidecar.services.calls.notices import Notices
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 # Builds the response from a command's result. May raise ApiError.
 BuildResponse = Callable[[Any], Message]
 
+AUDIT_TIMEOUT_MS = 10_000
 _CONSISTENCY_NAMES = {int(number): name for name, number in lease_pb2.Consistency.items()}
 
 
@@ -47,6 +49,10 @@ class Resource:
         self._proposer = runtime.proposer
         self._machine = runtime.proposer.machine
         self._notices, self._reads = notices, reads
+        self._set_up()
+
+    def _set_up(self) -> None:
+        """Create the resource's own state, if it has any."""
 
     def _change(
         self, command: commands.Command, request: Any, caller: Caller, answer: Answer, build_response: BuildResponse
@@ -113,6 +119,13 @@ class Resource:
         Return None if the command names no actor. Routine agent calls name none, so they are not audited.
         """
         return caller.author(object_of(self._machine, command)) if getattr(command, "actor", "") else None
+
+    def _audit(self, caller: Caller, about: str, note: commands.AuditOperation | None = None) -> None:
+        """Record an operation that changes no state. It gets an audit row too, if the feature level allows that."""
+        by, note = caller.author(about), note or commands.AuditOperation()
+        write_audit_line(by, note.tenant, "done", note.actor, note.reason)
+        if self._machine.level >= max(note.LEVEL, required_level(note)):
+            self._proposer.submit(note, lambda _: None, timeout_ms=AUDIT_TIMEOUT_MS, by=by)
 
     def _read(
         self, request: Any, caller: Caller, answer: Answer, produce: Callable[[lease_pb2.ReadInfo], Message]

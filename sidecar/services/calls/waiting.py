@@ -22,9 +22,10 @@ Rules:
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
@@ -52,6 +53,8 @@ if TYPE_CHECKING:
 RETRY_TIMEOUT_MS = 5_000
 RETRY_PAUSE_S = 0.5
 
+C = TypeVar("C", bound=Command)
+
 
 class Running(Protocol):
     """A handle for an operation in progress."""
@@ -76,6 +79,52 @@ class Once:
         if not self.answered:
             self.answered = True
             self._answer(answer)
+
+
+class WaitingCall(ABC, Generic[C]):
+    """A call that proposes a command, may wait for an event, and may then propose the command again."""
+
+    def __init__(
+        self, proposer: AsyncProposer, command: C, key: RequestKey, wait_ms: int, timeout_ms: int, answer: Answer
+    ) -> None:
+        self._proposer, self._command, self._answer = proposer, command, Once(answer)
+        self._first_key = self._key = key
+        self._loop = asyncio.get_running_loop()
+        now_s = self._loop.time()
+        self._deadline_s = now_s + timeout_ms / 1000
+        self._wait_until_s = min(now_s + wait_ms / 1000, self._deadline_s)
+        self._round = 0
+        self._given_up = self._dropped = False
+        self._leave: list[Callable[[], None]] = []  # removes the event callback and the timers; empty unless waiting
+
+    @abstractmethod
+    def _on_outcome(self, outcome: Outcome) -> None: ...
+
+    def drop(self) -> None:
+        self._dropped = True
+        self._stop_waiting()
+
+    def _left_ms(self) -> int:
+        return max(1, int((self._deadline_s - self._loop.time()) * 1000))
+
+    def _propose(self) -> None:
+        self._proposer.submit(self._command, self._on_outcome, timeout_ms=self._left_ms(), key=self._key)
+
+    def _retry(self) -> None:
+        """Propose the command again under a new key, because the old key would return the same result again.
+
+        The new key is derived from the request's key, so a client's retry goes through the same sequence of keys.
+        """
+        self._round += 1
+        self._key = derive_key(self._first_key, self._round)
+        self._propose()
+
+    def _start_waiting(self, remove_callback: Callable[[], None], on_timeout: Callable[[], None]) -> None:
+        self._leave = [remove_callback, self._loop.call_at(self._wait_until_s, on_timeout).cancel]
+
+    def _stop_waiting(self) -> None:
+        while self._leave:
+            self._leave.pop()()
 
 
 def propose_until_decided(

@@ -12,7 +12,6 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from tenure.v1 import cluster_pb2, job_pb2, overview_pb2
 from tenure.v1.overview_pb2 import JobCause, JobCondition
@@ -22,9 +21,8 @@ from sidecar.core.jobs.specification import Delivery
 from sidecar.services import audit
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
-from sidecar.services.calls.notices import FLEET, Notices
+from sidecar.services.calls.notices import FLEET
 from sidecar.services.calls.pages import Page
-from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.resource import Resource
 from sidecar.services.cluster import Cluster
 from sidecar.services.explain import Explainer, describe_default_decision, describe_deferral
@@ -37,9 +35,6 @@ from sidecar.services.overview.nodes import Nodes
 from sidecar.services.translate import approval_views, budget_views, job_specs
 from sidecar.services.translate.job_views import Views
 from sidecar.text.durations import duration, utc
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 SCAN_INTERVAL_S = 1.0
 # After a scan, wait at least this many times as long as the scan took. This bounds the share of CPU time for scans.
@@ -55,17 +50,13 @@ ANSWERS_MAX = 20
 
 
 class Overviews(Resource):
-    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
-        super().__init__(runtime, notices, reads)
-        self._cluster = Cluster(runtime, notices, reads)
-        self._leases = Leases(runtime, notices, reads)
-        self._limits = Limits(runtime, notices, reads)
-        self._views, self._explainer = Views(runtime), Explainer(runtime)
-        self._nodes, self._occurrence_counts, self._agent_history = (
-            Nodes(runtime),
-            OccurrenceCounts(runtime),
-            AgentHistory(runtime),
-        )
+    def _set_up(self) -> None:
+        self._cluster = Cluster(self._runtime, self._notices, self._reads)
+        self._leases = Leases(self._runtime, self._notices, self._reads)
+        self._limits = Limits(self._runtime, self._notices, self._reads)
+        self._views, self._explainer = Views(self._runtime), Explainer(self._runtime)
+        self._nodes, self._agent_history = Nodes(self._runtime), AgentHistory(self._runtime)
+        self._occurrence_counts = OccurrenceCounts(self._runtime)
         self._health: dict[str, list[JobHealth]] = {}  # by tenant, sorted by job name
         self._groups: dict[str, list[Group]] = {}  # by tenant
         self._health_check = HealthCheck(self._machine, self._views)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 from tenure.v1 import lease_pb2, session_pb2
@@ -14,7 +13,7 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Reason
 from sidecar.proposer import Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
@@ -23,23 +22,17 @@ from sidecar.services.calls.errors import (
     ApiError,
     Problem,
     error_from_outcome,
-    error_from_rejection,
     problem,
+    rejection,
     session_gone,
 )
-from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.pages import Page
-from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.resource import Resource, respond_to_outcome
 from sidecar.services.sessions.pushes import Notifications
 
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
-
 
 class Sessions(Resource):
-    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
-        super().__init__(runtime, notices, reads)
+    def _set_up(self) -> None:
         self._notifications = Notifications(self._machine)
         self._proposer.subscribe(self._notifications.on_events, self._notifications.on_gap)
 
@@ -133,12 +126,12 @@ def build_open_command(
     """Validate the request and build the command that opens a session."""
     info = request.info
     bytes_max = field_bounds.INFO_FIELD_BYTES_MAX
-    ttl_ms = field_bounds.TTL_DEFAULT_MS
-    if request.HasField("ttl_ms"):
-        ttl_ms = check.number(request.ttl_ms, "ttl_ms", field_bounds.TTL_MIN_MS, field_bounds.TTL_MAX_MS)
-    grace_ms = min(field_bounds.DISCONNECT_GRACE_DEFAULT_MS, ttl_ms)
-    if request.HasField("disconnect_grace_ms"):
-        grace_ms = check.number(request.disconnect_grace_ms, "disconnect_grace_ms", 0, ttl_ms)
+    ttl_ms = check.optional_number(
+        request, "ttl_ms", field_bounds.TTL_MIN_MS, field_bounds.TTL_MAX_MS, field_bounds.TTL_DEFAULT_MS
+    )
+    grace_ms = check.optional_number(
+        request, "disconnect_grace_ms", 0, ttl_ms, min(field_bounds.DISCONNECT_GRACE_DEFAULT_MS, ttl_ms)
+    )
     return commands.OpenSession(
         tenant=caller.tenant,
         suffix=secrets.token_hex(8),
@@ -178,6 +171,4 @@ def draining_error() -> ApiError:
 
 def _wrong_tenant(session: str) -> ApiError:
     message = f"session {session} belongs to another tenant"
-    return error_from_rejection(
-        Rejected(reason=Reason.SESSION_FOREIGN, message=message, facts=(("session_id", session),))
-    )
+    return rejection(Reason.SESSION_FOREIGN, message, session_id=session)

@@ -53,8 +53,8 @@ from sidecar.services.calls.errors import (
     ApiError,
     Problem,
     error_from_outcome,
-    error_from_rejection,
     problem,
+    rejection,
     session_gone,
 )
 from sidecar.services.calls.handlers import Context, require_parsed
@@ -555,8 +555,7 @@ class AgentStream:
 
     def _taken_over(self) -> ApiError:
         message = f"another stream has attached to session {self._session}"
-        facts = (("session_id", self._session),)
-        return error_from_rejection(Rejected(reason=Reason.SESSION_TAKEN_OVER, message=message, facts=facts))
+        return rejection(Reason.SESSION_TAKEN_OVER, message, session_id=self._session)
 
 
 _ENDING = ("release_lease", "transfer_lease")

@@ -26,8 +26,6 @@ RECENT_MAX = 5
 # The number of occurrences to scan for a job's recent results. Unfinished occurrences are skipped.
 RECENT_SCAN_MAX = 20
 RUNS_SHOWN_MAX, RUNS_LISTED_MAX = 1_000, 20
-RUNS_COUNTED_MAX = 10_000
-COUNT_STEP = 1_000
 # An agent receives at most SWITCHES_SENT_MAX switches, to bound the size of the message. Only SWITCHES_SENT_IN_FULL_MAX
 # of them include their actor and reason.
 SWITCHES_SENT_MAX, SWITCHES_SENT_IN_FULL_MAX = 5_000, 500
@@ -299,21 +297,7 @@ class Views:
     def _runs_left(self, row: Switch) -> int:
         if row.mode is SwitchMode.KILL:
             return max(0, row.runs_at_set - row.runs_ended)
-        if row.ended_ms:
-            return 0
-        if row.job:
-            return self._machine.job_counts(row.tenant, row.job)[1]
-        return self._runs_of(row.tenant) if row.tenant else self._machine.counts()["runs"]
-
-    def _runs_of(self, tenant: str) -> int:
-        count, after = 0, 0
-        while count < RUNS_COUNTED_MAX:
-            rows = self._machine.runs(tenant, "", after, COUNT_STEP)
-            count += len(rows)
-            if len(rows) < COUNT_STEP:
-                break
-            after = rows[-1].token
-        return count
+        return 0 if row.ended_ms else self._machine.count_runs(row.tenant, row.job)
 
 
 def _step(row: TimelineEntry) -> job_pb2.OccurrenceStep:

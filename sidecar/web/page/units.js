@@ -1,4 +1,5 @@
 // Formatting of times, durations, money and model tokens.
+// A shortcut toggles all timestamps between relative ("3 min ago") and absolute.
 
 import { h } from './dom.js'
 

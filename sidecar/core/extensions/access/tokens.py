@@ -26,7 +26,7 @@ from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Rejected, TokenRevoked
+from sidecar.core.kernel.results import Done, Reason, Rejected, TokenRevoked, reject
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # The limit of tokens for all tenants. Without TOKEN_CREATORS, it is the limit of all tokens together.
@@ -104,10 +104,10 @@ class Tokens(Part):
         creator = self._by_digest.get(command.creator)
         if command.creator and creator is None:  # Otherwise a request in flight would escape a cascade.
             message = "cannot create an access token: the caller's own token has expired or been revoked"
-            return Rejected(reason=Reason.TOKEN_CREATOR_INVALID, message=message)
+            return reject(Reason.TOKEN_CREATOR_INVALID, message)
         if (command.tenant, command.name) in self.table or command.digest in self._by_digest:
             message = f"there is a token {command.name}: revoke it first, or choose another name"
-            return Rejected(reason=Reason.TOKEN_EXISTS, message=message)
+            return reject(Reason.TOKEN_EXISTS, message)
         if (refusal := self._check_capacity(command.tenant)) is not None:
             return refusal
         by, creator_id = self._context.by, "" if creator is None else creator.id
@@ -139,11 +139,11 @@ class Tokens(Part):
         if not ids:
             which = f"{command.name} with the id {command.token_id}" if command.token_id else command.name
             message = f"there is no token {which}: it never was, has expired, or was revoked"
-            return Rejected(reason=Reason.TOKEN_NOT_FOUND, message=message)
+            return reject(Reason.TOKEN_NOT_FOUND, message)
         if len(ids) > 1:
             listed = ", ".join(ids[:ENDED_MAX])
             message = f"{len(ids)} earlier access tokens had the name {command.name}; select one by its id: {listed}"
-            return Rejected(reason=Reason.TOKEN_AMBIGUOUS, message=message)
+            return reject(Reason.TOKEN_AMBIGUOUS, message)
         # Expired descendants go too, because a node whose clock is behind still accepts them.
         descendants = self.descendants(ids[0], 0) if command.cascade else []
         self._remove(rows + descendants)

@@ -40,7 +40,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Rejected
+from sidecar.core.kernel.results import Done, Reason, Rejected, reject
 
 LINKS_MAX = 64  # The most approval links per approval request. Creating one more link removes the oldest.
 
@@ -139,7 +139,7 @@ class Approvals(Part):
             return job_not_found(command.name)
         if notify_of(job.spec) != command.notify:
             message = f"that address is not the approval.notify of job {job.name}"
-            return Rejected(reason=Reason.APPROVAL_TARGET_MISMATCH, message=message, facts=(("job", job.name),))
+            return reject(Reason.APPROVAL_TARGET_MISMATCH, message, job=job.name)
         self._jobs.trust_notify(job)
         return Done(revision=self._context.revision)
 

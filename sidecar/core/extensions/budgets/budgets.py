@@ -32,7 +32,7 @@ from sidecar.core.kernel.costs import NOTHING, SUM_MAX, Cost, Unit, format_amoun
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers
-from sidecar.core.kernel.results import Done, Reason, Rejected
+from sidecar.core.kernel.results import Done, Reason, Rejected, reject
 from sidecar.core.kernel.snapshot import Saved, Table
 
 BUDGETS_MAX = 200  # per tenant
@@ -269,7 +269,7 @@ class Budgets(JobListener):
             return _not_found(spec.parent)
         if key in self.with_parents(parents):
             message = f"{spec.parent} cannot be the parent of {name}, because it counts in {name} itself"
-            return Rejected(reason=Reason.BUDGET_IN_USE, message=message, facts=(("budget", name),))
+            return reject(Reason.BUDGET_IN_USE, message, budget=name)
         return None
 
     def check_removal(self, command: SetBudget) -> Rejected | None:
@@ -281,7 +281,7 @@ class Budgets(JobListener):
         for kind, tenant, user in users:
             if self.keys_for_name(tenant, name) == [key]:
                 message = f"{kind} {user} names budget {name}: change or remove the {kind} first"
-                return Rejected(reason=Reason.BUDGET_IN_USE, message=message, facts=(("budget", name),))
+                return reject(Reason.BUDGET_IN_USE, message, budget=name)
         return None
 
     def _remove(self, key: Key) -> Done | Rejected:
@@ -464,4 +464,4 @@ def _own_left(rows: Iterable[Budget], revision: int | None = None, of_run: Cost 
 
 
 def _not_found(name: str) -> Rejected:
-    return Rejected(reason=Reason.BUDGET_NOT_FOUND, message=f"there is no budget {name}", facts=(("budget", name),))
+    return reject(Reason.BUDGET_NOT_FOUND, f"there is no budget {name}", budget=name)

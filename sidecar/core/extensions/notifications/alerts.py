@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from sidecar.core.extensions.notifications.notifications import Alert, Notification
 from sidecar.core.extensions.notifications.receivers import Receiver, receiver_of
+from sidecar.core.kernel.ordering import unindex
 
 SEPARATE_MAX = 3
 SHARING_MS = 600_000
@@ -74,12 +75,9 @@ class Alerts:
         resolved = []
         for row in rows:
             target, source = (row.tenant, row.target), (row.tenant, row.job, row.budget)
-            del self.table[row.number], self.by_target[target][row.number]
-            del self._by_source[source][row.target, row.alert]
-            if not self.by_target[target]:
-                del self.by_target[target]
-            if not self._by_source[source]:
-                del self._by_source[source]
+            del self.table[row.number]
+            unindex(self.by_target, target, row.number)
+            unindex(self._by_source, source, (row.target, row.alert))
             shared = (*target, row.shared_ms)
             if self._members[shared] > 1:
                 self._members[shared] -= 1

@@ -48,7 +48,7 @@ from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.ordering import Key, unindex
 from sidecar.core.kernel.part import Handlers
 from sidecar.core.kernel.results import Done
 from sidecar.core.kernel.snapshot import Saved, Table, Value
@@ -377,15 +377,12 @@ class Notifier(JobListener):
     def _unlist(self, row: Notification) -> None:
         numbers = self._repeated.get((row.tenant, row.job), {})
         if numbers.get((row.target, row.what)) == row.number:
-            del numbers[row.target, row.what]
-            if not numbers:
-                del self._repeated[row.tenant, row.job]
+            unindex(self._repeated, (row.tenant, row.job), (row.target, row.what))
 
     def _remove(self, row: Notification) -> None:
         self._unlist(row)
-        del self.notifications[row.number], self.outboxes[row.tenant][row.number]
-        if not self.outboxes[row.tenant]:
-            del self.outboxes[row.tenant]
+        del self.notifications[row.number]
+        unindex(self.outboxes, row.tenant, row.number)
 
     def _evict_if_full(self, tenant: str) -> None:
         if self._context.has(Feature.TENANT_ISOLATION):

@@ -31,7 +31,7 @@ from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key, Sorted
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, LimitQueued, Reason, Rejected
+from sidecar.core.kernel.results import Done, LimitQueued, Reason, Rejected, reject
 from sidecar.core.kernel.snapshot import Saved, Table
 
 WAITING_MAX = 10_000  # per tenant
@@ -189,5 +189,4 @@ class LimitQueues(Part):
 
 
 def _limit_reached(command: TakeFromLimit, message: str, delay_ms: int) -> Rejected:
-    facts = (("limit", command.name),)
-    return Rejected(reason=Reason.LIMIT_REACHED, message=message, facts=facts, retry_delay_ms=delay_ms)
+    return reject(Reason.LIMIT_REACHED, message, limit=command.name, retry_delay_ms=delay_ms)

@@ -28,7 +28,7 @@ from sidecar.core.jobs.occurrence_table import LANES, JobIndex, lane_of, positio
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.specification import Canary, Mode
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.ordering import Key, unindex
 
 # The sort key of a ready occurrence: negated priority, ready_ms, due_ms, tenant, job, sequence.
 Head = tuple[int, int, int, str, str, int]
@@ -87,10 +87,7 @@ class Groups:
         del self.table[key]
         for pattern in key[1]:
             table, name = (self._prefix, pattern[:-1]) if pattern.endswith("*") else (self._exact, pattern)
-            found = table[(key[0], name)]
-            del found[key]
-            if not found:
-                del table[(key[0], name)]
+            unindex(table, (key[0], name), key)
             if pattern.endswith("*"):
                 self._drop_length(key[0], len(name))
 

@@ -55,7 +55,7 @@ from sidecar.core.kernel.field_bounds import OUTCOME, RETRY_AFTER_MAX_MS
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import EndedSession, Handlers
-from sidecar.core.kernel.results import Done, Reason, Rejected, RunFailed
+from sidecar.core.kernel.results import Done, Reason, Rejected, RunFailed, reject
 
 # How many characters of an attempt's error go into the timeline. The row keeps the last error in full.
 TIMELINE_ERROR_MAX = 200
@@ -257,7 +257,7 @@ class RunEnds(JobListener):
             return run
         if not run.interrupt_cause:
             message = f"run {run.run} was not asked to stop: say how it ended"
-            return Rejected(reason=Reason.RUN_STALE, message=message, facts=(("run", run.run),))
+            return reject(Reason.RUN_STALE, message, run=run.run)
         detail = command.detail[:TIMELINE_TEXT_MAX]
         row = self._occurrences.with_timeline_entry(
             self._runs.occurrence_of(run), "acknowledged", run=run.run, session=run.session, reason=detail

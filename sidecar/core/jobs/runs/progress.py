@@ -35,7 +35,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, Rejected
+from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, Rejected, reject
 
 UNRECORDED = "the cluster was restored from a backup, and the effect may have happened after that backup was taken"
 
@@ -126,8 +126,7 @@ class Progress(Part):
             return run
         if run.interrupt_cause:
             message = f"run {run.run} was asked to stop ({run.interrupt_cause}): only its end is accepted"
-            facts = (("cause", run.interrupt_cause), ("run", run.run))
-            return Rejected(reason=Reason.RUN_INTERRUPTED, message=message, facts=facts)
+            return reject(Reason.RUN_INTERRUPTED, message, cause=run.interrupt_cause, run=run.run)
         row = self._runs.occurrence_of(run)
         refusal = self._occurrences.free_bytes_for(row.tenant, len(command.state) - len(row.checkpoint))
         if refusal is not None:

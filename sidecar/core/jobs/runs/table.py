@@ -8,7 +8,7 @@ Rules
 from __future__ import annotations
 
 from itertools import islice
-from typing import TypeVar
+from typing import Any
 
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs.interfaces import JobListener
@@ -23,9 +23,9 @@ from sidecar.core.jobs.runs.commands import (
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.ordering import Key, unindex
 from sidecar.core.kernel.part import Part
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Reason, Rejected, reject
 from sidecar.core.kernel.snapshot import Saved, Table
 
 RUNS = Table(12, list[Run])
@@ -78,8 +78,7 @@ class Runs(Part):
         if run.token == command.token and run.session == command.session:
             return run
         whose = "belongs to another session" if run.token == command.token else f"has token {run.token}"
-        facts = (("run", run.run), ("token", str(run.token)), ("holder", run.session))
-        return Rejected(reason=Reason.RUN_STALE, message=f"run {run.run} {whose}", facts=facts)
+        return reject(Reason.RUN_STALE, f"run {run.run} {whose}", run=run.run, token=run.token, holder=run.session)
 
     def occurrence_of(self, run: Run) -> Occurrence:
         return self._occurrences.table[(run.tenant, run.job, run.due_ms, run.sequence)]
@@ -132,7 +131,7 @@ class Runs(Part):
 
     def _remove(self, run: Run) -> None:
         del self.table[run.run]
-        _drop(self.by_session, run.session, run.token)
+        unindex(self.by_session, run.session, run.token)
         if run.session not in self.by_session:
             self._by_key.pop(run.session, None)
         elif run.session in self._by_key:
@@ -142,37 +141,15 @@ class Runs(Part):
             # belong to another run of this session. Drop the session's index, so that it is rebuilt on its next use.
             if len(runs) != len(self.by_session[run.session]):
                 del self._by_key[run.session]
-        _drop(self._by_job, (run.tenant, run.job), run.token)
-        _drop(self.by_tenant, run.tenant, run.token)
+        unindex(self._by_job, (run.tenant, run.job), run.token)
+        unindex(self.by_tenant, run.tenant, run.token)
         self._shared_limits.count(run.tenant, run.limits, -1)
 
-    def emit(self, kind: Kind, run: Run, *, cause: str = "", actor: str = "", reason: str = "") -> int:
-        return self._context.emit(
-            kind,
-            run.tenant,
-            run.job,
-            session=run.session,
-            token=run.token,
-            attempt=run.attempt,
-            cause=cause,
-            actor=actor,
-            reason=reason,
-            due_ms=run.due_ms,
-            sequence=run.sequence,
-            run=run.run,
-        )
-
-
-AnyKey = TypeVar("AnyKey")
-
-
-def _drop(table: dict[AnyKey, dict[int, str]], key: AnyKey, token: int) -> None:
-    found = table[key]
-    del found[token]
-    if not found:
-        del table[key]
+    def emit(self, kind: Kind, run: Run, **facts: Any) -> int:
+        facts |= {"session": run.session, "token": run.token, "attempt": run.attempt, "run": run.run}
+        return self._context.emit(kind, run.tenant, run.job, due_ms=run.due_ms, sequence=run.sequence, **facts)
 
 
 def run_not_found(run: str) -> Rejected:
     message = f"there is no run {run}: it has ended, or never was"
-    return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=(("run", run),))
+    return reject(Reason.RUN_NOT_FOUND, message, run=run)
