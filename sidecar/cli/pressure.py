@@ -82,7 +82,7 @@ async def follow(
                         raise
                     state, reason = "not held", f"{reason}, but the sidecar says: {error.details()}"
             if state != before:
-                _print_state(target, name, state, reason or "vLLM has room")
+                _print_state(target, name, state, reason or "vLLM has capacity")
             before = state
             await asyncio.sleep(every)
 

@@ -24,7 +24,7 @@ from sidecar.core.jobs.runs.commands import *
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import *
 from sidecar.core.kernel.commands import Command, RequestKey
-from sidecar.core.kernel.field_bounds import Actor, Tenant, Why
+from sidecar.core.kernel.field_bounds import Actor, ReasonText, Tenant
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import Feature, Since
 
@@ -38,7 +38,7 @@ class ApplyFile(Command, frozen=True, tag=111):
 
     tenant: Tenant
     actor: Actor
-    reason: Why = ""
+    reason: ReasonText = ""
     limits: tuple[SetSharedLimit, ...] = ()
     budgets: tuple[SetBudget, ...] = ()  # A parent budget must come before the budgets that refer to it.
     jobs: ApplyJobs | RollbackJob | None = None

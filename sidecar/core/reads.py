@@ -72,7 +72,7 @@ class Reads:
         # Code outside the core may read these two parts, but must not change them.
         self.budgets, self.spending = context.part(Budgets), context.part(Spending)
         self.estimates, self.run_costs = context.part(Estimates), context.part(RunCosts)
-        self._hooks, self._steps = context.part(Notifier), context.part(Steps)
+        self._notifier, self._steps = context.part(Notifier), context.part(Steps)
         self._retries, self._workers = context.part(Retries), context.part(Workers)
 
     # ---- the state as a whole ------------------------------------------------------------------------------------
@@ -412,25 +412,25 @@ class Reads:
     @property
     def notifications(self) -> Mapping[int, Notification]:
         """The webhook notifications that are pending or could not be delivered, oldest first."""
-        return self._hooks.notifications
+        return self._notifier.notifications
 
     @property
     def outboxes(self) -> Mapping[str, Mapping[int, Notification]]:
         """The notifications of each tenant that has any, oldest first."""
-        return self._hooks.outboxes
+        return self._notifier.outboxes
 
     @property
     def open_alerts(self) -> Mapping[tuple[str, str], Mapping[int, Notification]]:
         """The alerts that are open in pagers, by (tenant, URL)."""
-        return self._hooks.alerts.by_target
+        return self._notifier.alerts.by_target
 
     def notifications_quota(self, tenant: str) -> int:
-        return self._hooks.quota(tenant)
+        return self._notifier.quota(tenant)
 
     @property
-    def hooks(self) -> Mapping[str, DefaultTargets]:
+    def default_webhooks(self) -> Mapping[str, DefaultTargets]:
         """The default webhooks of each tenant. The key "" holds those of the fleet."""
-        return self._hooks.scopes
+        return self._notifier.scopes
 
     def expected_jobs(self) -> list[tuple[str, str]]:
         """Return (tenant, name) of the jobs that are expected to succeed by a deadline."""
@@ -441,16 +441,16 @@ class Reads:
 
         Return None if the job has no webhook for such notifications.
         """
-        return self._hooks.notified_late_ms(job)
+        return self._notifier.notified_late_ms(job)
 
     @property
-    def shares(self) -> Mapping[str, Quotas]:
+    def quotas(self) -> Mapping[str, Quotas]:
         """The quotas of each tenant. The key "" holds the defaults for tenants that are not listed."""
-        return self._tenants.shares
+        return self._tenants.quotas
 
     def share(self, tenant: str, kind: str) -> int | None:
         """Return the tenant's quota for a kind of resource, or None if it has no quota."""
-        return self._tenants.share(tenant, kind)
+        return self._tenants.quota(tenant, kind)
 
     def shared_limit(self, tenant: str, name: str) -> SharedLimit | None:
         """Return a shared limit. Tenant "" means the limit across all tenants."""

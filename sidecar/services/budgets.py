@@ -60,9 +60,9 @@ class Budgets(Resource):
             run = self._machine.run(command.run)
             cap = result.granted if run is None else run.share.cap  # a run that has ended since may spend no more
             return budget_pb2.ExtendShareResponse(
-                share=budget_views.run_share(self._machine, run)
+                share=budget_views.run_allowance(self._machine, run)
                 if run is not None and run.change.version
-                else budget_views.share(self._machine, result.budgets, result.granted, cap),
+                else budget_views.allowance(self._machine, result.budgets, result.granted, cap),
                 refused_by=result.refused_by,
                 explanation=result.explanation,
                 new_window_wall_ms=result.new_window_wall_ms,

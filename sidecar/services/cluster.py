@@ -24,7 +24,7 @@ from sidecar.services.calls.errors import Problem, outcome_unknown, problem
 from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.pages import walk
 from sidecar.services.calls.resource import Resource, is_linearizable
-from sidecar.services.translate import hooks, job_specs
+from sidecar.services.translate import job_specs, webhooks
 from sidecar.text import durations
 from sidecar.version import VERSION
 
@@ -136,7 +136,7 @@ class Cluster(Resource):
 
     def _warn_undelivered(self) -> list[str]:
         """Return one warning with the latest failed notification and the number of other failures."""
-        found = hooks.list_undelivered(self._runtime.proposer.machine)
+        found = webhooks.list_undelivered(self._runtime.proposer.machine)
         return [f"{found[0]}{f'; and {len(found) - 1} others' if len(found) > 1 else ''}"] if found else []
 
     def _warn_about_jobs(self) -> list[str]:

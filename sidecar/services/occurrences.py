@@ -24,7 +24,7 @@ from sidecar.services.calls.resource import Resource
 from sidecar.services.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
 from sidecar.services.progress import list_progress
-from sidecar.services.translate import hooks, traces
+from sidecar.services.translate import traces, webhooks
 from sidecar.services.translate.job_views import Views
 from sidecar.text import durations
 
@@ -218,7 +218,7 @@ class Occurrences(Resource):
             response.explanation = self._explainer.explain_absence(job, due_ms)
         if job is not None and (late := self._explainer.describe_lateness(job)):
             response.explanation = f"{response.explanation}. The job is late: {late}"
-        if undelivered := hooks.list_undelivered(self._machine, tenant, name):
+        if undelivered := webhooks.list_undelivered(self._machine, tenant, name):
             response.explanation = f"{response.explanation}. {undelivered[0]}"
         if job is not None:
             at_ms = due_ms or (rows[0].due_ms if rows else self._views.wall_ms())

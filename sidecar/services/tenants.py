@@ -16,7 +16,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
 from sidecar.services.calls.resource import Resource, revision_response
-from sidecar.services.translate import hooks
+from sidecar.services.translate import webhooks
 from sidecar.text.redacted import hide_url
 
 QUOTA_MAX = 2**53
@@ -25,9 +25,9 @@ QUOTA_MAX = 2**53
 class Tenants(Resource):
     def list_tenants(self, request: tenant_pb2.ListTenantsRequest, caller: Caller, answer: Answer) -> None:
         def produce(info: lease_pb2.ReadInfo) -> tenant_pb2.ListTenantsResponse:
-            default = self._machine.shares.get("")
+            default = self._machine.quotas.get("")
             return tenant_pb2.ListTenantsResponse(
-                cluster=tenant_pb2.Tenant(uses=self._uses(""), hooks=self._fleet_hooks(caller)),
+                cluster=tenant_pb2.Tenant(uses=self._uses(""), hooks=self._fleet_webhooks(caller)),
                 tenants=[self._tenant(tenant) for tenant in sorted(caller.tenants)],
                 default_shares=dict(default.most) if default else {},
                 read=info,
@@ -68,26 +68,26 @@ class Tenants(Resource):
         targets = {name: getattr(request.hooks, name) for name in WebhookTargets._fields}
         command = commands.SetWebhooks(
             tenant=caller.tenant,
-            hooks=WebhookTargets(**{name: hooks.target(text, f"hooks.{name}") for name, text in targets.items()}),
+            hooks=WebhookTargets(**{name: webhooks.target(text, f"hooks.{name}") for name, text in targets.items()}),
             **caller.attribution(request),
         )
         self._change(command, request, caller, answer, revision_response(tenant_pb2.SetTenantHooksResponse))
 
     def _tenant(self, tenant: str) -> tenant_pb2.Tenant:
-        shown = tenant_pb2.Tenant(tenant=tenant, uses=self._uses(tenant), hooks=self._hooks(tenant))
-        shares = self._machine.shares.get(tenant)
-        if shares is not None:
-            shown.has_shares, shown.actor, shown.reason = True, shares.actor, shares.reason
-            shown.set_wall_ms = shares.wall_ms
+        shown = tenant_pb2.Tenant(tenant=tenant, uses=self._uses(tenant), hooks=self._webhooks(tenant))
+        quotas = self._machine.quotas.get(tenant)
+        if quotas is not None:
+            shown.has_shares, shown.actor, shown.reason = True, quotas.actor, quotas.reason
+            shown.set_wall_ms = quotas.wall_ms
         return shown
 
-    def _hooks(self, tenant: str) -> tenant_pb2.Hooks | None:
-        scope = self._machine.hooks.get(tenant)
+    def _webhooks(self, tenant: str) -> tenant_pb2.Hooks | None:
+        scope = self._machine.default_webhooks.get(tenant)
         return tenant_pb2.Hooks(**scope.hooks._asdict()) if scope is not None else None
 
-    def _fleet_hooks(self, caller: Caller) -> tenant_pb2.Hooks | None:
+    def _fleet_webhooks(self, caller: Caller) -> tenant_pb2.Hooks | None:
         """Return the fleet's webhooks. A caller of one tenant sees only the hosts of their URLs."""
-        found = self._hooks("")
+        found = self._webhooks("")
         if found is None or not caller.peer.access.tenant:
             return found
         return tenant_pb2.Hooks(**{field.name: hide_url(target) for field, target in found.ListFields()})

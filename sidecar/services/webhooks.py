@@ -23,7 +23,7 @@ from sidecar.services.calls.caller import Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem
 from sidecar.services.calls.resource import Resource
 from sidecar.services.jobs import job_gone
-from sidecar.services.translate import hooks
+from sidecar.services.translate import webhooks
 from sidecar.text.redacted import HIDDEN, hide_url
 
 
@@ -40,7 +40,7 @@ class TestMessages(Resource):
         job = check.job_name(request.job, "job") if request.job else ""
         if request.url and is_job(request.url):
             raise check.invalid(Problem.FIELD_INVALID, "url", HIDDEN, "an http or https URL")
-        url = hooks.target(request.url, "url")
+        url = webhooks.target(request.url, "url")
         await self._reads.wait_until_current(caller.timeout_ms)
         configured = self._configured_targets(caller.tenant, job)
         targets = {url: []} if url else configured
@@ -56,7 +56,7 @@ class TestMessages(Resource):
 
     def _configured_targets(self, tenant: str, name: str) -> dict[str, list[str]]:
         """Return the targets of a job, or else a tenant's defaults, each with the options that name it."""
-        scopes = [scope.hooks for owner in (tenant, "") if (scope := self._machine.hooks.get(owner))]
+        scopes = [scope.hooks for owner in (tenant, "") if (scope := self._machine.default_webhooks.get(owner))]
         approvers = []
         if name:
             if (job := self._machine.job(tenant, name)) is None:

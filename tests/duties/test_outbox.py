@@ -13,7 +13,7 @@ from sidecar.core.kernel.costs import Unit
 from sidecar.duties.http_client import Response
 from sidecar.duties.outbox import Outbox
 from sidecar.duties.webhook_responses import Attempt, interpret
-from sidecar.services.translate.hooks import list_undelivered
+from sidecar.services.translate.webhooks import list_undelivered
 from tests.core.job_world import WHO
 from tests.support.notifying import Notifying
 from tests.support.receivers import ROUTING_KEY, PagerDuty, read_slack

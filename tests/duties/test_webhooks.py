@@ -22,7 +22,7 @@ import uvloop
 from sidecar.duties import http_client
 from sidecar.duties.webhooks import Attempt, Message, Webhooks
 from sidecar.tls.issue import write_certificates
-from tests.services.translate.test_hooks import verified
+from tests.services.translate.test_webhooks import verified
 
 WAIT_S = 30
 OK = b"HTTP/1.1 204 No Content\r\n\r\n"

@@ -21,9 +21,9 @@ from sidecar.core.kernel.field_bounds import (
     Metadata,
     Name,
     Payload,
+    ReasonText,
     SessionId,
     Tenant,
-    Why,
 )
 from sidecar.core.kernel.levels import Feature, Since
 
@@ -180,7 +180,7 @@ class ReleaseLease(Command, frozen=True, tag=22):
     # Empty if an operator releases the lease. The operator must then give an actor and a reason.
     session: SessionId = ""
     actor: Actor = ""
-    reason: Why = ""
+    reason: ReasonText = ""
 
     def problem(self) -> str | None:
         return bounds.operator_problem(self.session, self.actor, self.reason)
@@ -193,7 +193,7 @@ class TransferLease(Command, frozen=True, tag=23):
     to_session: SessionId
     session: SessionId = ""
     actor: Actor = ""
-    reason: Why = ""
+    reason: ReasonText = ""
 
     def problem(self) -> str | None:
         return bounds.operator_problem(self.session, self.actor, self.reason)
@@ -292,7 +292,7 @@ class ResolveRecord(Command, frozen=True, tag=33):
     result: Payload = b""
     error: Error = ""
     actor: Actor = ""
-    reason: Why = ""
+    reason: ReasonText = ""
     new_path: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
 
 
@@ -311,7 +311,7 @@ class SetSwitch(Command, frozen=True, tag=60):
     REQUIRED = ("actor", "reason")
 
     actor: Actor
-    reason: Why
+    reason: ReasonText
     tenant: Tenant = ""
     job: JobName = ""
     # 0 keeps the switch active until it is cleared.
@@ -334,7 +334,7 @@ class ClearSwitch(Command, frozen=True, tag=61):
     tenant: Tenant
     switch: Name
     actor: Actor
-    reason: Why
+    reason: ReasonText
 
 
 class SetQuotas(Command, frozen=True, tag=80):
@@ -347,10 +347,10 @@ class SetQuotas(Command, frozen=True, tag=80):
     # (kind, maximum) pairs, with kinds from tenants.KINDS. If empty, the tenant falls back to the default quotas.
     most: tuple[tuple[str, int], ...]
     actor: Actor
-    reason: Why
+    reason: ReasonText
 
     def problem(self) -> str | None:
-        valid = len(self.most) <= bounds.SHARES_MAX and all(
+        valid = len(self.most) <= bounds.QUOTAS_MAX and all(
             bounds.fits(kind, 1, bounds.NAME_BYTES_MAX) and 0 <= most <= bounds.COUNT_MAX for kind, most in self.most
         )
-        return None if valid else f"most must be at most {bounds.SHARES_MAX} kinds, each with a number from 0 on"
+        return None if valid else f"most must be at most {bounds.QUOTAS_MAX} kinds, each with a number from 0 on"

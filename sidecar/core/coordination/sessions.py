@@ -70,7 +70,7 @@ class Sessions(Part):
     def __init__(self, context: Context, callbacks: SessionCallbacks) -> None:
         super().__init__(context)
         self._callbacks = callbacks
-        # The agenda must be told only when a session's deadline moves to an earlier time. A renewal moves it to a later
+        # The agenda is updated only when a session's deadline moves to an earlier time. A renewal moves it to a later
         # time, which the agenda discovers through ``_due_ms``.
         self._deadlines = context.agenda.kind(
             Rank.SESSION, self._due_ms, lambda session: self._callbacks.expire_session(self.table[session])
@@ -113,7 +113,7 @@ class Sessions(Part):
             return refusal
         if self.count_of(command.tenant) >= limits.sessions_per_tenant_max:
             limit = limits.sessions_per_tenant_max
-            return reject_at_capacity(Reason.SESSIONS_FULL, "no room for a session", "sessions_per_tenant_max", limit)
+            return reject_at_capacity(Reason.SESSIONS_FULL, "cannot open a session", "sessions_per_tenant_max", limit)
         # The revision makes the session id unique, and the random suffix makes it hard to guess.
         session = f"s{context.revision + 1}-{command.suffix}"
         row = Session(

@@ -33,17 +33,17 @@ TURNS_MAX = 1_000
 
 # For each kind of resource: the field of ``Limits`` that bounds it, and the reason and message of the rejection.
 KINDS = {
-    "sessions": ("sessions_max", Reason.SESSIONS_FULL, "no room for a session"),
-    "leases": ("leases_max", Reason.LEASES_FULL, "no room for a lease"),
-    "holders": ("leases_max", Reason.LEASES_FULL, "no room for a holder"),
-    "waiters": ("waiters_max", Reason.WAITERS_FULL, "no room for a waiter"),
-    "records": ("records_max", Reason.RECORDS_FULL, "no room for a record"),
-    "record_bytes": ("record_bytes_max", Reason.RECORDS_FULL, "no room for the record"),
+    "sessions": ("sessions_max", Reason.SESSIONS_FULL, "cannot open a session"),
+    "leases": ("leases_max", Reason.LEASES_FULL, "cannot create a lease"),
+    "holders": ("leases_max", Reason.LEASES_FULL, "cannot add a holder"),
+    "waiters": ("waiters_max", Reason.WAITERS_FULL, "cannot add a waiter"),
+    "records": ("records_max", Reason.RECORDS_FULL, "cannot create a record"),
+    "record_bytes": ("record_bytes_max", Reason.RECORDS_FULL, "the record does not fit"),
     "step_bytes": ("step_bytes_max", Reason.STEPS_FULL, "the step does not fit"),
-    "jobs": ("jobs_max", Reason.JOBS_FULL, "no room for a job"),
-    "job_bytes": ("job_bytes_max", Reason.JOBS_FULL, "no room for a specification"),
-    "occurrences": ("occurrences_max", Reason.OCCURRENCES_FULL, "no room for an occurrence"),
-    "switches": ("switches_max", Reason.SWITCHES_FULL, "no room for a switch"),
+    "jobs": ("jobs_max", Reason.JOBS_FULL, "cannot create a job"),
+    "job_bytes": ("job_bytes_max", Reason.JOBS_FULL, "the specification does not fit"),
+    "occurrences": ("occurrences_max", Reason.OCCURRENCES_FULL, "cannot create an occurrence"),
+    "switches": ("switches_max", Reason.SWITCHES_FULL, "cannot set a switch"),
     "tokens": ("tokens_max", Reason.TOKENS_FULL, "cannot create an access token"),
 }
 # The cluster's limits that are not settings, and so are not in ``Limits``.
@@ -78,7 +78,7 @@ class Quotas(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     wall_ms: int = 0
 
 
-SHARES = Table(14, list[Quotas], since=Feature.QUOTAS)
+QUOTAS = Table(14, list[Quotas], since=Feature.QUOTAS)
 # A tenant that has started no run for this long may use the reserved part of the start rate (start_rate.py).
 QUIET_MS = 500
 
@@ -111,8 +111,8 @@ class Usage:
 
     def most(self, tenant: str) -> int:
         """Return the most that a tenant may use: its quota or the cluster's limit, whichever is lower."""
-        share = self._tenants.share(tenant, self.kind)
-        return self.limit if share is None else min(share, self.limit)
+        quota = self._tenants.quota(tenant, self.kind)
+        return self.limit if quota is None else min(quota, self.limit)
 
     def add(self, tenant: str, change: int) -> None:
         """Add ``change``, which may be negative, to a tenant's usage."""
@@ -130,8 +130,8 @@ class Usage:
 
         The extra reserve for small tenants is not considered.
         """
-        share = self._tenants.share(tenant, self.kind)
-        if share is not None and self.used.get(tenant, 0) + growth > share:
+        quota = self._tenants.quota(tenant, self.kind)
+        if quota is not None and self.used.get(tenant, 0) + growth > quota:
             return tenant
         return self.largest_user() if self.total + growth > self.limit and self.used else ""
 
@@ -141,8 +141,8 @@ class Usage:
         ``beside`` is the amount by which other tenants grow in the same command.
         """
         used = self.used.get(tenant, 0) + growth
-        share = self._tenants.share(tenant, self.kind)
-        if share is not None and used > share:
+        quota = self._tenants.quota(tenant, self.kind)
+        if quota is not None and used > quota:
             return False
         limit, total = self.limit, self.total + growth + beside
         return total <= limit or (self._tenants.fairness_enabled and fits_reserve(limit, total, used))
@@ -158,12 +158,12 @@ class Usage:
         if growth <= 0 or self.fits(tenant, growth, beside):
             return None
         name, limit, used = self.limit_name, self.limit, self.used.get(tenant, 0)
-        share = self._tenants.share(tenant, self.kind)
+        quota = self._tenants.quota(tenant, self.kind)
         message = f"{what or self.what}: the limit {name} of {limit} is reached"
         facts = [("limit", name), ("limit_value", str(limit))]
-        if share is not None and used + growth > share:
-            message = f"{what or self.what}: tenant {tenant} uses {used} of its share of {share} {self.kind}"
-            facts = [("limit", f"share of {self.kind}"), ("limit_value", str(share))]
+        if quota is not None and used + growth > quota:
+            message = f"{what or self.what}: tenant {tenant} uses {used} of its quota of {quota} {self.kind}"
+            facts = [("limit", f"share of {self.kind}"), ("limit_value", str(quota))]
         elif self._tenants.fairness_enabled and self.used:
             largest_user = self.largest_user()
             message += (
@@ -182,7 +182,7 @@ class Usage:
 class Tenants(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.shares = {row.tenant: row for row in context.stored.rows(SHARES)}
+        self.quotas = {row.tenant: row for row in context.stored.rows(QUOTAS)}
         # For each tenant: the sequence number and cluster time of its last run start.
         turns = context.stored.value(TURNS)
         self._turns = {tenant: (number, at_ms) for number, (tenant, at_ms) in enumerate(turns, 1)}
@@ -192,11 +192,11 @@ class Tenants(Part):
         self._update_event_quotas()
 
     def handlers(self) -> Handlers:
-        return {SetQuotas: self.set_shares}
+        return {SetQuotas: self.set_quotas}
 
     def collect_state(self) -> Saved:
         return {
-            SHARES: list(self.shares.values()),
+            QUOTAS: list(self.quotas.values()),
             TURNS: [(tenant, at_ms) for tenant, (_, at_ms) in self._turns.items()],
         }
 
@@ -209,11 +209,11 @@ class Tenants(Part):
         """True if small tenants have a capacity reserve and tenants take turns starting runs."""
         return self._context.has(Feature.QUOTAS)
 
-    def set_shares(self, command: SetQuotas) -> Done:
+    def set_quotas(self, command: SetQuotas) -> Done:
         """Set a tenant's quotas. An empty list returns the tenant to the default quotas."""
-        self.shares.pop(command.tenant, None)
+        self.quotas.pop(command.tenant, None)
         if command.most:
-            self.shares[command.tenant] = Quotas(
+            self.quotas[command.tenant] = Quotas(
                 tenant=command.tenant,
                 most=command.most,
                 actor=command.actor,
@@ -224,15 +224,15 @@ class Tenants(Part):
         return Done(revision=self._context.revision)
 
     def _update_event_quotas(self) -> None:
-        self._context.history.quotas = {tenant: self.share(tenant, EVENTS) for tenant in self.shares}
+        self._context.history.quotas = {tenant: self.quota(tenant, EVENTS) for tenant in self.quotas}
 
-    def share(self, tenant: str, kind: str) -> int | None:
+    def quota(self, tenant: str, kind: str) -> int | None:
         """Return a tenant's quota for a kind of resource, or None if it has none."""
         built_in = BUILT_IN_QUOTAS.get(kind)
-        if not self.shares:
+        if not self.quotas:
             return built_in
-        shares = self.shares.get(tenant) or self.shares.get("")
-        return built_in if shares is None else next((most for name, most in shares.most if name == kind), built_in)
+        quotas = self.quotas.get(tenant) or self.quotas.get("")
+        return built_in if quotas is None else next((most for name, most in quotas.most if name == kind), built_in)
 
     # ---- turns ---------------------------------------------------------------------------------------------------
 

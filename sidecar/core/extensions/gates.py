@@ -69,14 +69,15 @@ class Gates(Part, StartChecks):
             self._blocked_jobs.on_budget_blocked(job, row, None)
             return None
         cap = run_caps.remaining(job.spec, row)
-        share = self._spending.estimate(job) if self._budgets.table else NO_ALLOWANCE
-        if not share.budgets:
+        allowance = self._spending.estimate(job) if self._budgets.table else NO_ALLOWANCE
+        if not allowance.budgets:
             return NO_ALLOWANCE if cap == UNCAPPED else Allowance(cap=cap)
-        granted = (row.needed if row.may_exceed else share.granted.at_least(row.needed)).at_most(cap)
+        granted = (row.needed if row.may_exceed else allowance.granted.at_least(row.needed)).at_most(cap)
         need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
-        shortage = self._budgets.shortage(job.tenant, (key for key in share.budgets if key not in row.may_exceed), need)
+        binding = (key for key in allowance.budgets if key not in row.may_exceed)
+        shortage = self._budgets.shortage(job.tenant, binding, need)
         if shortage is None:
-            return replace(share, granted=granted, cap=cap)
+            return replace(allowance, granted=granted, cap=cap)
         self._stop(row, job, shortage, Wait(budget=shortage.budget.key, need=need, spent=shortage.is_spent))
         return None
 

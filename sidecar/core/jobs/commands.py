@@ -21,9 +21,9 @@ from sidecar.core.kernel.field_bounds import (
     JobName,
     Name,
     Outcome,
+    ReasonText,
     SessionId,
     Tenant,
-    Why,
 )
 from sidecar.core.kernel.levels import Feature, Since
 
@@ -47,7 +47,7 @@ class ApplyJobs(Command, frozen=True, tag=40):
     REQUIRED = ("actor",)
 
     actor: Actor
-    reason: Why = ""
+    reason: ReasonText = ""
 
     def problem(self) -> str | None:
         if not 1 <= len(self.jobs) <= bounds.APPLY_JOBS_MAX:
@@ -73,7 +73,7 @@ class DeleteJob(Command, frozen=True, tag=41):
     tenant: Tenant
     name: JobName
     actor: Actor
-    reason: Why
+    reason: ReasonText
     # If True, running or restarted agents cannot create the job again from a definition that the cluster has already
     # seen (see tombstones.py).
     blocks_definitions: Annotated[bool, Since(Feature.TOMBSTONES)] = False
@@ -89,7 +89,7 @@ class RollbackJob(Command, frozen=True, tag=42):
     # 0 means the revision before the current one.
     to_revision: Annotated[int, Bound(0, bounds.COUNT_MAX)]
     actor: Actor
-    reason: Why
+    reason: ReasonText
 
 
 class DefineJob(Command, frozen=True, tag=47):
@@ -106,7 +106,7 @@ class DefineJob(Command, frozen=True, tag=47):
     # True to also overwrite changes that were made to the job outside of the code.
     replaces: bool = False
     # The authenticated identity of the caller, which approvers see.
-    identity: Annotated[Why, Since(Feature.AUTHORS)] = ""
+    identity: Annotated[ReasonText, Since(Feature.AUTHORS)] = ""
 
     def problem(self) -> str | None:
         return job_name_problem(self.name) or specification_problem(self.spec)
@@ -214,7 +214,7 @@ class TriggerJob(Command, frozen=True, tag=45):
     tenant: Tenant
     name: JobName
     actor: Actor
-    reason: Why
+    reason: ReasonText
     # None uses the job's payload. A trigger with its own payload is always queued, regardless of the overlap policy.
     payload: bytes | None = None
     # True to run one attempt even though the job is paused.
@@ -246,7 +246,7 @@ class BackfillJob(Command, frozen=True, tag=46):
     revision: int
     due_ms: tuple[int, ...]
     actor: Actor
-    reason: Why
+    reason: ReasonText
 
     def problem(self) -> str | None:
         due_ms = self.due_ms
@@ -297,7 +297,7 @@ class ResolveOccurrence(Command, frozen=True, tag=57):
     attempt: int
     resolution: OccurrenceResolution
     actor: Actor
-    reason: Why
+    reason: ReasonText
     result: Outcome = b""
     error: Error = ""
 
@@ -316,7 +316,7 @@ class RetryOccurrence(Command, frozen=True, tag=49):
     due_ms: int
     sequence: int
     actor: Actor
-    reason: Why
+    reason: ReasonText
     attempt: int | None = None
     repeat_at_most_once: bool = False
     nothing_since_backup: bool = False

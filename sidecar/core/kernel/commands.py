@@ -18,7 +18,7 @@ from typing import Annotated, ClassVar, Self, get_type_hints
 import msgspec
 
 from sidecar.core.kernel import field_bounds as bounds
-from sidecar.core.kernel.field_bounds import Actor, Bound, Info, Why
+from sidecar.core.kernel.field_bounds import Actor, Bound, Info, ReasonText
 from sidecar.core.kernel.levels import LEVEL, Becomes, Feature, Since
 
 
@@ -152,7 +152,7 @@ class SetLevel(Command, frozen=True, tag=3):
     # The first release that supports the level.
     release: Info
     actor: Actor
-    reason: Why = ""
+    reason: ReasonText = ""
 
 
 class RequestKey(msgspec.Struct, frozen=True, array_like=True, gc=False):

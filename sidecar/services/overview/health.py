@@ -130,9 +130,9 @@ class HealthCheck:
         if waiting is not None and wait is not None and wait.budget is not None and wait.question is None:
             shortage, since_ms = budgets.shortage(job.tenant, [wait.budget], wait.need), waiting.due_ms
         elif budgets.table and job.next_due_ms > 0:
-            share = self._machine.spending.estimate(job)
-            need = share.granted.at_least(self._machine.estimates.least_to_start((job.tenant, job.name), job.spec))
-            shortage, since_ms, waiting = budgets.shortage(job.tenant, share.budgets, need), 0, None
+            allowance = self._machine.spending.estimate(job)
+            need = allowance.granted.at_least(self._machine.estimates.least_to_start((job.tenant, job.name), job.spec))
+            shortage, since_ms, waiting = budgets.shortage(job.tenant, allowance.budgets, need), 0, None
             if shortage is not None and shortage.can_ever_fit and shortage.ends_wall_ms <= job.next_due_ms:
                 return None
         else:

@@ -68,8 +68,8 @@ class Nodes:
         usages = self._runtime.proposer.machine.usage.items()
         fullest = sorted(usages, key=lambda item: (-item[1].total / max(1, item[1].limit), item[0]))
         found = []
-        for kind, room in fullest[:LIMITS_MAX]:
-            most = max(room.used, key=lambda tenant: (room.used[tenant], tenant), default="")
+        for kind, usage in fullest[:LIMITS_MAX]:
+            most = max(usage.used, key=lambda tenant: (usage.used[tenant], tenant), default="")
             tenant = most if most in tenants else ""
-            found.append(overview_pb2.LimitUse(limit=kind, used=room.total, of=room.limit, tenant=tenant))
+            found.append(overview_pb2.LimitUse(limit=kind, used=usage.total, of=usage.limit, tenant=tenant))
         return found

@@ -23,7 +23,7 @@ from tenure.v1 import session_pb2
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.services.translate.budget_views import run_share
+from sidecar.services.translate.budget_views import run_allowance
 
 if TYPE_CHECKING:
     from sidecar.core.coordination.leases import Lease
@@ -88,7 +88,7 @@ class Notifications:
                 if run.interrupt_cause and not run.undelivered
             ],
             changed_shares=[
-                build_share_changed(machine, run)
+                build_allowance_changed(machine, run)
                 for run in machine.session_runs(session.session)
                 if run.change.version and not run.undelivered
             ],
@@ -128,8 +128,8 @@ def build_run_interrupted(run: Run, now_ms: int) -> session_pb2.RunInterrupted:
     )
 
 
-def build_share_changed(machine: Machine, run: Run) -> session_pb2.ShareChanged:
-    return session_pb2.ShareChanged(run_id=run.run, share=run_share(machine, run))
+def build_allowance_changed(machine: Machine, run: Run) -> session_pb2.ShareChanged:
+    return session_pb2.ShareChanged(run_id=run.run, share=run_allowance(machine, run))
 
 
 def build_lease_lost(machine: Machine, event: Event) -> session_pb2.LeaseLost:

@@ -25,7 +25,7 @@ from sidecar.core.commands import DeliverRun
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.events import Event, Kind
-from sidecar.services.sessions.pushes import build_run_interrupted, build_share_changed
+from sidecar.services.sessions.pushes import build_allowance_changed, build_run_interrupted
 from sidecar.services.translate.job_views import Views
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 ATTACHED_BYTES_MAX = 1 << 20
 WAITING_MAX = 8_192
 RUN_EVENTS = (Kind.RUN_ASSIGNED, Kind.RUN_INTERRUPTED, Kind.RUN_SHARE_CHANGED, Kind.RUN_ENDED)
-_ASSIGNED, _STOPPED, _LOST, _SHARE = "given", "stopped", "lost", "share"
+_ASSIGNED, _STOPPED, _LOST, _ALLOWANCE = "given", "stopped", "lost", "allowance"
 
 
 class RunFeed:
@@ -56,7 +56,7 @@ class RunFeed:
         self._push, self._has_capacity, self._deliver = push, has_capacity, deliver
         self._waiting: deque[tuple[str, str, str]] = deque()  # notification kind, run id, cause
         self._known: dict[str, None] = {}  # ids of the runs that this stream has sent to the holder
-        self._share_waiting: set[str] = set()  # ids of the runs with a queued _SHARE notification
+        self._allowance_waiting: set[str] = set()  # ids of the runs with a queued _ALLOWANCE notification
 
     @property
     def overfull(self) -> bool:
@@ -76,7 +76,7 @@ class RunFeed:
                 # was attached, push the interrupt now, so that the holder still learns of it.
                 if row.interrupt_cause:
                     self._waiting.append((_STOPPED, row.run, row.interrupt_cause))
-                self._queue_share(row)
+                self._queue_allowance(row)
                 continue
             run = self._views.run(row)
             size += run.ByteSize()
@@ -100,7 +100,7 @@ class RunFeed:
                 self._waiting.append((_STOPPED, event.run, event.cause))
         elif event.kind is Kind.RUN_SHARE_CHANGED:
             if (row := self._machine.run(event.run)) is not None:
-                self._queue_share(row)
+                self._queue_allowance(row)
         elif reasons.parse(event.reason).unacknowledged:
             self._waiting.append((_LOST, event.run, event.cause))
         else:
@@ -121,14 +121,14 @@ class RunFeed:
                 self._queue_assignment(row)
             elif row.interrupt_cause:
                 self._waiting.append((_STOPPED, row.run, row.interrupt_cause))
-            self._queue_share(row)
+            self._queue_allowance(row)
         self.send()
 
-    def _queue_share(self, row: Run) -> None:
+    def _queue_allowance(self, row: Run) -> None:
         """Queue a changed allowance, once. A run that has not been sent yet will carry its allowance itself."""
-        if row.change.version and (row.claimed or row.run in self._known) and row.run not in self._share_waiting:
-            self._share_waiting.add(row.run)
-            self._waiting.append((_SHARE, row.run, ""))
+        if row.change.version and (row.claimed or row.run in self._known) and row.run not in self._allowance_waiting:
+            self._allowance_waiting.add(row.run)
+            self._waiting.append((_ALLOWANCE, row.run, ""))
 
     def _queue_assignment(self, row: Run) -> None:
         def on_delivered() -> None:
@@ -149,8 +149,8 @@ class RunFeed:
         while self._waiting and self._has_capacity():
             what, run, cause = self._waiting.popleft()
             row = self._machine.run(run)
-            if what == _SHARE:
-                self._share_waiting.remove(run)
+            if what == _ALLOWANCE:
+                self._allowance_waiting.remove(run)
             if what == _LOST:
                 self._known.pop(run, None)
                 self._push(session_pb2.Push(run_lost=session_pb2.RunLost(run_id=run, cause=cause)))
@@ -159,7 +159,7 @@ class RunFeed:
             elif what == _ASSIGNED:
                 self._known[run] = None
                 self._push(session_pb2.Push(run_assigned=session_pb2.RunAssigned(run=self._views.run(row))))
-            elif what == _SHARE:
-                self._push(session_pb2.Push(share_changed=build_share_changed(self._machine, row)))
+            elif what == _ALLOWANCE:
+                self._push(session_pb2.Push(share_changed=build_allowance_changed(self._machine, row)))
             else:
                 self._push(session_pb2.Push(run_interrupted=build_run_interrupted(row, self._views.now_ms())))

@@ -14,7 +14,7 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.scheduling import zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import Problem
-from sidecar.services.translate import hooks
+from sidecar.services.translate import webhooks
 
 # When a budget is set, it stores the UTC offsets of its time zone from PAST_MS before that moment to AHEAD_MS after it.
 PAST_MS, AHEAD_MS = 40 * windows.DAY_MS, 3_660 * windows.DAY_MS
@@ -70,7 +70,7 @@ def budget_of(message: budget_pb2.BudgetSpec, at: str) -> BudgetSpec:
         default_estimate=cost_of(message.default_estimate, f"{at}.default_estimate"),
         owner=check.text(message.owner, f"{at}.owner", s.TEXT_BYTES_MAX),
         runbook_url=message.runbook_url and check.url(message.runbook_url, f"{at}.runbook_url"),
-        notify=hooks.target(message.notify, f"{at}.notify"),
+        notify=webhooks.target(message.notify, f"{at}.notify"),
     )
 
 
@@ -106,7 +106,7 @@ def approval_of(message: job_pb2.ApprovalPolicy, at: str) -> s.Approval:
         required=s.Required(check_enum(message, "required", at, default.required)),
         within_ms=check.number(within_ms, f"{at}.within_ms", s.STARTING_DEADLINE_MIN_MS, s.STARTING_DEADLINE_MAX_MS),
         otherwise=s.Decision(check_enum(message, "otherwise", at, default.otherwise)),
-        notify=hooks.target(message.notify, f"{at}.notify"),
+        notify=webhooks.target(message.notify, f"{at}.notify"),
     )
     if policy.required is s.Required.OVER_BUDGET and policy.otherwise is s.Decision.APPROVE:
         allowed = "reject, because a run can exceed a budget only with explicit approval"

@@ -140,7 +140,7 @@ def _unsettled_message(row: RunCost) -> budget_pb2.UnsettledRun:
     )
 
 
-def share(machine: Machine, keys: Collection[Key], granted: Cost, cap: Cost) -> job_pb2.Share | None:
+def allowance(machine: Machine, keys: Collection[Key], granted: Cost, cap: Cost) -> job_pb2.Share | None:
     """Build the message for a run's allowance, which is the total that the run may spend.
 
     A unit (money or model tokens) is included if one of the run's budgets, or the job's own ``cap``, limits that unit.
@@ -155,9 +155,9 @@ def share(machine: Machine, keys: Collection[Key], granted: Cost, cap: Cost) -> 
     )
 
 
-def run_share(machine: Machine, run: Run) -> job_pb2.Share | None:
+def run_allowance(machine: Machine, run: Run) -> job_pb2.Share | None:
     """Build the message for a run's current allowance. A changed allowance has one even if no budget is left."""
-    message = share(machine, run.share.budgets, run.allowance, run.share.cap)
+    message = allowance(machine, run.share.budgets, run.allowance, run.share.cap)
     if message is not None and (fallback := _fallback(machine, run)):
         message.MergeFrom(job_pb2.Share(fallback=cost_message(fallback)))
         if not run.share.granted:

@@ -25,7 +25,7 @@ from sidecar.core.kernel import field_bounds
 from sidecar.scheduling import expected, schedules, zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.errors import ApiError, Problem, problem, shorten
-from sidecar.services.translate import budget_specs, hooks
+from sidecar.services.translate import budget_specs, webhooks
 from sidecar.text import durations
 from sidecar.text.redacted import hide_url
 
@@ -49,7 +49,7 @@ Reader = Callable[[Any, str], object]  # validates a field's value, given its pa
 
 def spec_of(message: job_pb2.JobSpec, at: str) -> JobSpec:
     """Validate a job specification and fill in its defaults. Raise ApiError for the first invalid field."""
-    hooks.reject_placeholder(message.payload, f"{at}.payload")
+    webhooks.reject_placeholder(message.payload, f"{at}.payload")
     spec = _read(JobSpec, message, at)
     if spec.delivery is s.Delivery.AT_MOST_ONCE:
         spec = _at_most_once(spec, message, at)
@@ -263,7 +263,7 @@ _OWN_READERS: dict[tuple[type, str], Reader] = {
     (JobSpec, "limits"): _limits,
     (JobSpec, "budget"): lambda name, at: name and check.job_name(name, at),
     (JobSpec, "approval"): budget_specs.approval_of,
-    **{(JobSpec, name): hooks.target for name in s.WebhookTargets._fields},
+    **{(JobSpec, name): webhooks.target for name in s.WebhookTargets._fields},
     (s.Canary, "label"): lambda label, at: check.identifier(label, at, LABEL_BYTES_MAX),
 }
 

@@ -16,7 +16,7 @@ from sidecar.core.kernel.results import AppliedJob, JobChange
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.progress import count_progress
-from sidecar.services.translate import budget_views, hooks, job_specs, limit_warnings, traces
+from sidecar.services.translate import budget_views, job_specs, limit_warnings, traces, webhooks
 from sidecar.services.translate.budget_specs import cost_message
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class Views:
             warnings=[
                 *job_specs.warnings_of(row.spec, wall_ms, row.flag_since_ms),
                 *budget_views.warnings(machine, row.tenant, row.name, row.spec),
-                *hooks.link_warnings(row, row.spec),
+                *webhooks.link_warnings(row, row.spec),
             ],
             missed_total=row.missed,
             succeeded_total=row.succeeded,
@@ -127,8 +127,8 @@ class Views:
                 *job_specs.warnings_of(
                     definition.spec, self.wall_ms(), flag_since_ms, applied=done.change is not JobChange.UNCHANGED
                 ),
-                *hooks.warnings(self._machine, self._hooks_allowed, definition, has_key=self._has_hooks_key),
-                *hooks.link_warnings(job, definition.spec),
+                *webhooks.warnings(self._machine, self._hooks_allowed, definition, has_key=self._has_hooks_key),
+                *webhooks.link_warnings(job, definition.spec),
                 *budget_views.warnings(self._machine, done.tenant, done.name, definition.spec),
                 *limit_warnings.warnings(self._machine, done.tenant, definition.spec),
             ],
@@ -235,7 +235,7 @@ class Views:
             zone=spec.schedule.zone if spec is not None else "",
             slash_keys=occurrence is not None and occurrence.slash_keys,
             may_overlap=spec is not None and spec.overlap is Overlap.ALLOW,
-            share=budget_views.run_share(self._machine, row),
+            share=budget_views.run_allowance(self._machine, row),
             spent=cost_message(row.share.spent),
             feature_level=self._machine.level,
             limits=row.limits,

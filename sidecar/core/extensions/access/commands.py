@@ -6,7 +6,7 @@ from typing import Annotated
 
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.field_bounds import Actor, Bound, Fingerprint, Name, Tenant, Why
+from sidecar.core.kernel.field_bounds import Actor, Bound, Fingerprint, Name, ReasonText, Tenant
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Feature, Since
 
@@ -24,7 +24,7 @@ class CreateToken(Command, frozen=True, tag=70):
     role: Role
     expires_after_ms: Annotated[int, Bound(1_000, bounds.TOKEN_EXPIRY_MAX_MS)]
     actor: Actor
-    reason: Why
+    reason: ReasonText
     # The hash of the access token that the caller presented, if any.
     creator: Annotated[Fingerprint, Since(Feature.TOKEN_CREATORS)] = b""
 
@@ -38,7 +38,7 @@ class RevokeToken(Command, frozen=True, tag=71):
     tenant: Tenant
     name: Name
     actor: Actor
-    reason: Why
+    reason: ReasonText
     cascade: Annotated[bool, Since(Feature.TOKEN_CREATORS)] = False
     token_id: Annotated[Name, Since(Feature.TOKEN_CREATORS)] = ""
 
@@ -49,5 +49,5 @@ class AuditOperation(Command, frozen=True, tag=72):
     LEVEL = Feature.ACCESS_CONTROL
 
     actor: Actor = ""
-    reason: Why = ""
+    reason: ReasonText = ""
     tenant: Annotated[Tenant, Since(Feature.ALERTS)] = ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sidecar.core.jobs.specification import Decision
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.field_bounds import Actor, Fingerprint, JobName, Name, Tenant, Why
+from sidecar.core.kernel.field_bounds import Actor, Fingerprint, JobName, Name, ReasonText, Tenant
 from sidecar.core.kernel.levels import Feature
 
 
@@ -16,7 +16,7 @@ class DecideApproval(Command, frozen=True, tag=97):
     approval: Name
     decision: Decision
     actor: Actor
-    reason: Why = ""
+    reason: ReasonText = ""
     # True if the caller may act for all tenants.
     for_fleet: bool = False
 
@@ -29,7 +29,7 @@ class AddApprovalLink(Command, frozen=True, tag=98):
     approval: Name
     digest: Fingerprint
     actor: Actor
-    reason: Why = ""
+    reason: ReasonText = ""
     # True if the caller may act for all tenants.
     for_fleet: bool = False
 
@@ -42,6 +42,6 @@ class TrustApprovalTarget(Command, frozen=True, tag=107):
 
     tenant: Tenant
     name: JobName
-    notify: Why
+    notify: ReasonText
     actor: Actor
-    reason: Why = ""
+    reason: ReasonText = ""

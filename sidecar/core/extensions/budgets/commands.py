@@ -15,7 +15,7 @@ from sidecar.core.jobs.runs.commands import HolderCommand
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.costs import NOTHING, Cost, costs_problem
-from sidecar.core.kernel.field_bounds import Actor, Bound, Name, SessionId, Tenant, Why
+from sidecar.core.kernel.field_bounds import Actor, Bound, Name, ReasonText, SessionId, Tenant
 from sidecar.core.kernel.levels import Feature, Since
 
 
@@ -30,7 +30,7 @@ class SetBudget(Command, frozen=True, tag=93):
     name: Name
     spec: BudgetSpec | None
     actor: Actor
-    reason: Why = ""
+    reason: ReasonText = ""
     source: Name = ""
     # The UTC offsets of the budget's time zone, as computed by the proposing sidecar. A retry may have other offsets
     # and still counts as the same request.
@@ -68,7 +68,7 @@ class RaiseBudget(Command, frozen=True, tag=94):
     by: Cost
     for_ms: Annotated[int, Bound(bounds.RAISE_MIN_MS, bounds.RAISE_MAX_MS)]
     actor: Actor
-    reason: Why
+    reason: ReasonText
 
     def problem(self) -> str | None:
         return costs_problem(self.by)
@@ -105,7 +105,7 @@ class SettleRun(Command, frozen=True, tag=96):
     spent: Cost
     session: SessionId = ""
     actor: Actor = ""
-    reason: Why = ""
+    reason: ReasonText = ""
     # The part of ``spent`` that may not have been billed.
     in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
     # An operator's exact totals, which replace ``spent`` if either is set. None leaves that unit unchanged.

@@ -62,7 +62,7 @@ class BlockedJobs(JobListener):
         super().__init__(context)
         self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
         self._switches, self._limits = context.part(Switches), context.part(SharedLimits)
-        self._starts, self._hooks = context.part(RunStarts), context.part(Notifier)
+        self._starts, self._notifier = context.part(RunStarts), context.part(Notifier)
         self._alarms = context.agenda.kind(Rank.LONG_WAIT, self._check_ms, self._check_wait)
         self.table: dict[Key, WatchedJob] = {}
         for row in context.stored.rows(WATCHES):
@@ -105,9 +105,9 @@ class BlockedJobs(JobListener):
             self._hold(job, LIMIT, f"{limit.name}: {self._limits.describe_block(limit)}", row)
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
-        self._hooks.end_approval_alerts(row)
+        self._notifier.end_approval_alerts(row)
         if not (self._note_end(row) and row.state is OccurrenceState.SUCCEEDED):
-            self._hooks.notify_ended(row)
+            self._notifier.notify_ended(row)
 
     def _note_end(self, row: Occurrence) -> bool:
         """Update the job's row for an occurrence that has ended. Return whether the job is still held."""
@@ -170,7 +170,7 @@ class BlockedJobs(JobListener):
     # ---- the table -----------------------------------------------------------------------------------------------
 
     def _is_watched(self, job: Job) -> bool:
-        target = job.spec.on_missed or (self._hooks.scopes and self._hooks.of(job).on_missed)
+        target = job.spec.on_missed or (self._notifier.scopes and self._notifier.of(job).on_missed)
         return bool(target) and self._context.has(Feature.ALERTS)
 
     def _watch_of(self, job: Job) -> WatchedJob:
@@ -180,7 +180,7 @@ class BlockedJobs(JobListener):
         watch = self._watch_of(job)
         if cause not in watch.causes and self._is_watched(job):
             self._put(replace(watch, causes=(*watch.causes, cause)))
-            self._hooks.on_held(job, reasons.write(cause, detail), row)
+            self._notifier.on_held(job, reasons.write(cause, detail), row)
 
     def _put(self, watch: WatchedJob) -> None:
         key = (watch.tenant, watch.job)

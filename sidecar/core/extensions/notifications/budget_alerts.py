@@ -63,7 +63,7 @@ ALERTS = Table(34, list[Alert], since=Feature.ALERTS)
 class BudgetAlerts(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._budgets, self._hooks = context.part(Jobs), context.part(Budgets), context.part(Notifier)
+        self._jobs, self._budgets, self._notifier = context.part(Jobs), context.part(Budgets), context.part(Notifier)
         self.table = {_key(row.budget, row.cap): row for row in context.stored.rows(ALERTS)}
 
     def collect_state(self) -> Saved:
@@ -132,7 +132,7 @@ class BudgetAlerts(Part):
 
     def _targets(self, budget: Budget) -> tuple[str, ...]:
         tenant, spenders = budget.tenant, self._budgets.spenders[budget.key]
-        defaults = (scope.hooks.on_missed for each in (tenant, "") if (scope := self._hooks.scopes.get(each)))
+        defaults = (scope.hooks.on_missed for each in (tenant, "") if (scope := self._notifier.scopes.get(each)))
         for target in (budget.spec.notify, *defaults):
             is_own_cause = len(spenders) == 1 and (tenant, target) in spenders
             # A fleet budget has no tenant in which a job could be triggered.
@@ -165,7 +165,7 @@ class BudgetAlerts(Part):
         if (budget := self._budgets.table.get(alert.budget)) is not None:
             notification = replace(notification, owner=budget.spec.owner, runbook_url=budget.spec.runbook_url)
         for target in alert.targets:
-            self._hooks.add(replace(notification, target=target))
+            self._notifier.add(replace(notification, target=target))
 
 
 def _key(budget: Key, cap: Cap) -> AlertKey:

@@ -8,7 +8,7 @@ from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.core.jobs.specification_checks import WEBHOOK_TARGETS
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.field_bounds import Actor, Bound, JobName, Tenant, Why
+from sidecar.core.kernel.field_bounds import Actor, Bound, JobName, ReasonText, Tenant
 from sidecar.core.kernel.levels import Feature
 
 
@@ -21,7 +21,7 @@ class SetWebhooks(Command, frozen=True, tag=81):
     tenant: Tenant
     hooks: WebhookTargets
     actor: Actor
-    reason: Why
+    reason: ReasonText
 
     def problem(self) -> str | None:
         return bounds.texts_problem(self.hooks, "hooks.", WEBHOOK_TARGETS)
@@ -51,7 +51,7 @@ class RecordDelivery(Command, frozen=True, tag=83):
 
     number: Annotated[int, Bound(0, bounds.COUNT_MAX)]
     tries: Annotated[int, Bound(0, bounds.COUNT_MAX)]
-    trouble: Why = ""  # the delivery error; empty on success
+    trouble: ReasonText = ""  # the delivery error; empty on success
 
 
 class RecordMessage(Command, frozen=True, tag=112):
@@ -61,7 +61,7 @@ class RecordMessage(Command, frozen=True, tag=112):
     REPEATABLE = IS_DUTY = True
 
     sent: tuple[tuple[int, int, int], ...]  # the ``number``, ``tries`` and ``times`` of each notification
-    trouble: Why = ""  # the delivery error; empty on success
+    trouble: ReasonText = ""  # the delivery error; empty on success
     retry_after_ms: Annotated[int, Bound(0, bounds.RETRY_AFTER_MAX_MS)] = 0
     gone: bool = False
     overtaken: tuple[int, ...] = ()  # the earlier notifications that a success leaves out of date

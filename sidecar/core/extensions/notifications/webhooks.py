@@ -146,8 +146,8 @@ class Notifier(JobListener):
 
     def quota(self, tenant: str) -> int:
         """Return the most notifications that a tenant can have. The newest one is always kept."""
-        share = self._tenants.share(tenant, NOTIFICATIONS_KIND) if self._context.has(Feature.TENANT_ISOLATION) else None
-        return NOTIFICATIONS_MAX if share is None else max(1, min(share, NOTIFICATIONS_MAX))
+        quota = self._tenants.quota(tenant, NOTIFICATIONS_KIND) if self._context.has(Feature.TENANT_ISOLATION) else None
+        return NOTIFICATIONS_MAX if quota is None else max(1, min(quota, NOTIFICATIONS_MAX))
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
@@ -266,7 +266,7 @@ class Notifier(JobListener):
         approval: str = "",
         reason: str = "",
     ) -> None:
-        if not target or (is_job(target) and (target == job.name or (row is not None and _is_by_hook(row)))):
+        if not target or (is_job(target) and (target == job.name or (row is not None and _is_by_notification(row)))):
             return
         notification = Notification(
             number=0,
@@ -413,6 +413,6 @@ def _is_pending_resolve(row: Notification) -> bool:
     return bool(row.ends) and row.next_ms >= 0 and receiver_of(row.target) is Receiver.PAGERDUTY
 
 
-def _is_by_hook(row: Occurrence) -> bool:
+def _is_by_notification(row: Occurrence) -> bool:
     """Return whether a notification triggered the occurrence. A caller that types that name also has an identity."""
     return bool(row.steps) and row.steps[0].actor == BY_HOOK and not row.steps[0].identity

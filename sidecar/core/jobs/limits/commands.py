@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.field_bounds import Actor, Bound, Name, Tenant, Why
+from sidecar.core.kernel.field_bounds import Actor, Bound, Name, ReasonText, Tenant
 from sidecar.core.kernel.levels import Feature, Since
 
 
@@ -28,7 +28,7 @@ class SetSharedLimit(Command, frozen=True, tag=90):
     tokens_max: Annotated[int, Bound(0, bounds.COUNT_MAX)] = 0
     # The file that defines the limit.
     source: Name = ""
-    reason: Why = ""
+    reason: ReasonText = ""
     # For a fleet limit, the tenants whose HTTP 429 responses pause the limit for all tenants. "*" means every tenant.
     trusted: tuple[str, ...] = ()
 
@@ -85,9 +85,9 @@ class HoldSharedLimit(Command, frozen=True, tag=91):
     # The operator who sets or lifts the hold. Empty when an agent reports an HTTP 429 response, because such reports
     # are too frequent for the audit log.
     actor: Actor = ""
-    reason: Why = ""
+    reason: ReasonText = ""
     # The caller's authenticated identity. A request without an actor has no audited author to take it from.
-    identity: Annotated[Why, Since(Feature.AUTHORS)] = ""
+    identity: Annotated[ReasonText, Since(Feature.AUTHORS)] = ""
 
     def normalized(self) -> Self:
         return replace(self, held_by="", identity="")

@@ -18,9 +18,9 @@ from sidecar.core.kernel.field_bounds import (
     Key,
     Name,
     Outcome,
+    ReasonText,
     SessionId,
     Tenant,
-    Why,
 )
 from sidecar.core.kernel.levels import Feature, Since
 
@@ -152,4 +152,4 @@ class InterruptRun(Command, frozen=True, tag=56):
     tenant: Tenant
     run: Name
     actor: Actor
-    reason: Why
+    reason: ReasonText

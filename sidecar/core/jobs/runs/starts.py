@@ -166,8 +166,8 @@ class RunStarts(Part):
         if (waiting := self._needs_newer_client(row, session, claimed=claimed)) is not None:
             self._occurrences.put(replace(waiting, start_by_ms=self._context.now_ms + job.spec.starting_deadline_ms))
             return None
-        share = start_checks(self._context).admit(row, job)
-        if share is None:
+        allowance = start_checks(self._context).admit(row, job)
+        if allowance is None:
             return None
         context, token = self._context, self._leases.next_token()
         self._start_rate.count_start()
@@ -192,7 +192,7 @@ class RunStarts(Part):
             and job.spec.delivery is Delivery.AT_MOST_ONCE
             and self._context.has(Feature.LOST_WORKERS),
             limits=needed_limits(job),
-            share=share,
+            share=allowance,
         )
         self._shared_limits.record_start(run.tenant, run.limits)
         row = self._as_running(row, run)
