@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from sidecar.cli.jobs.budget_changes import (
     Change,
@@ -19,16 +19,13 @@ from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.dry_runs import DryRuns, reason_of
 from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_cost, format_utc, label
-from sidecar.cli.terminal.options import Actor, AllTenants, Reason, duration
-from sidecar.cli.terminal.stubs import budget_pb2, job_pb2
+from sidecar.cli.terminal.options import Actor, AllTenants, Reason, ToRevision, duration
+from sidecar.cli.terminal.stubs import Channel, budget_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.core.kernel.costs import Cost, Unit, format_amount, format_change
 from sidecar.files.budgets import UNITS, parse_amount
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 Name = Annotated[str, Argument("BUDGET", help="The budget: NAME, or TENANT/NAME.")]
 Fleet = Annotated[bool, Option("--fleet", help="Select a budget that all tenants share.")]
@@ -217,9 +214,7 @@ async def rollback(
     target: Target,
     name: Name,
     actor: Actor,
-    to: Annotated[
-        int, Option("--to", metavar="REVISION", min=0, help="The revision to restore.", show_default="the previous one")
-    ] = 0,
+    to: ToRevision = 0,
     reason: ReasonUnlessDryRun = "",
     dry_run: DryRun = False,
     fleet: Fleet = False,
@@ -252,7 +247,7 @@ async def delete(target: Target, name: Name, reason: Reason, actor: Actor, fleet
     calls.print_result(target, budget, f"deleted budget {name}")
 
 
-async def _find(target: Target, channel: grpc.aio.Channel, typed: str, *, fleet: bool) -> budget_pb2.Budget:
+async def _find(target: Target, channel: Channel, typed: str, *, fleet: bool) -> budget_pb2.Budget:
     tenant, name = ("", typed) if fleet else job_helpers.split_name(target, typed)
     found = await fetch_budgets(target, channel, tenant)
     if (tenant, name) not in found:

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.options import Actor, AllTenants, Reason, duration
-from sidecar.cli.terminal.stubs import limit_pb2
+from sidecar.cli.terminal.stubs import Channel, limit_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 Name = Annotated[str, Argument("LIMIT", help="The limit's name.")]
 Fleet = Annotated[bool, Option("--fleet", help="Select a limit that all tenants share.")]
@@ -149,7 +146,7 @@ async def hold(
 
 
 async def fetch_limits(
-    target: Target, channel: grpc.aio.Channel, tenants: Sequence[str]
+    target: Target, channel: Channel, tenants: Sequence[str]
 ) -> dict[tuple[str, str], limit_pb2.Limit]:
     """Return the limits of the given tenants and of the fleet, keyed by tenant and name."""
     requests = [limit_pb2.ListLimitsRequest(tenant=tenant) for tenant in tenants]
@@ -158,7 +155,7 @@ async def fetch_limits(
 
 
 async def find_changes(
-    target: Target, channel: grpc.aio.Channel, wanted: Sequence[limit_pb2.Limit], *, dry_run: bool
+    target: Target, channel: Channel, wanted: Sequence[limit_pb2.Limit], *, dry_run: bool
 ) -> list[tuple[limit_pb2.Limit, str]]:
     """Return the limits in ``wanted`` that differ from the cluster's, each with a line that describes the change."""
     changed = []
@@ -173,14 +170,6 @@ async def find_changes(
 
 def _format_settings(limit: limit_pb2.Limit) -> str:
     return ", ".join([*(f"{field.name} {most}" for field, most in limit.bounds.ListFields()), *_format_trust(limit)])
-
-
-async def remove(
-    target: Target, channel: grpc.aio.Channel, gone: Sequence[limit_pb2.Limit], actor: str, reason: str
-) -> None:
-    for limit in gone:
-        request = build_request(limit_pb2.Limit(tenant=limit.tenant, name=limit.name), actor, reason)
-        await calls.send(target, request, channel)
 
 
 def build_request(limit: limit_pb2.Limit, actor: str, reason: str) -> limit_pb2.SetLimitRequest:

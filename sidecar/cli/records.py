@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from sidecar.cli.jobs import review
 from sidecar.cli.jobs.progress import describe
@@ -12,12 +12,9 @@ from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
 from sidecar.cli.terminal.options import Actor, AllTenants, Attempt, Limit, OneOf, Reason
-from sidecar.cli.terminal.stubs import dedup_pb2, job_pb2
+from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 Key = Annotated[str, Argument("KEY", help="The idempotency key.")]
 
@@ -164,7 +161,7 @@ async def resolve(
 
 
 async def fetch_occurrence(
-    target: Target, channel: grpc.aio.Channel, record: dedup_pb2.Record
+    target: Target, channel: Channel, record: dedup_pb2.Record
 ) -> tuple[job_pb2.Occurrence, job_pb2.Job] | None:
     """Return the occurrence and the job that own the record, or None."""
     import grpc

@@ -6,12 +6,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import islice, takewhile
 
 from sidecar.core import dry_runs
-from sidecar.core.commands import (
-    ApplyJobs,
-    Command,
-    Limits,
-    Stamp,
-)
+from sidecar.core.commands import ApplyJobs, Command, Limits, Stamp
 from sidecar.core.coordination.leases import Lease, Leases
 from sidecar.core.coordination.records import Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
@@ -58,16 +53,12 @@ class Reads:
         """Point all queries at the parts of ``context``."""
         self._context = context
         self._sessions, self._switches = context.part(Sessions), context.part(Switches)
-        self._requests, self._leases, self._records = (
-            context.part(Requests),
-            context.part(Leases),
-            context.part(Records),
-        )
+        self._leases, self._records = context.part(Leases), context.part(Records)
         self._jobs, self._occurrences, self._runs = context.part(Jobs), context.part(Occurrences), context.part(Runs)
         self._start_rate, self._tenants = context.part(StartRate), context.part(Tenants)
         self._tokens, self._audit = context.part(Tokens), context.part(Audit)
         self._definitions, self._restoration = context.part(Definitions), context.part(Restoration)
-        self._shared_limits = context.part(SharedLimits)
+        self._shared_limits, self._requests = context.part(SharedLimits), context.part(Requests)
         self._approvals, self._starts = context.part(Approvals), context.part(RunStarts)
         # Code outside the core may read these two parts, but must not change them.
         self.budgets, self.spending = context.part(Budgets), context.part(Spending)

@@ -6,7 +6,6 @@ For each of the three parts, the caller needs the same rights as for the call th
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
@@ -15,6 +14,7 @@ from tenure.v1 import budget_pb2
 from sidecar.core import commands
 from sidecar.core.jobs.jobs import Growth
 from sidecar.core.kernel import field_bounds, results
+from sidecar.runtime import Runtime
 from sidecar.services.budgets import budget_command
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import object_of, with_audit_log
@@ -24,9 +24,6 @@ from sidecar.services.calls.resource import respond_to_outcome
 from sidecar.services.calls.waiting import Running
 from sidecar.services.jobs import Jobs, RetryWhileBehind, growth_in
 from sidecar.services.limits import limit_command
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 
 class Files:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
 
 from tenure.v1 import cluster_pb2
 
@@ -16,6 +15,7 @@ from sidecar.consensus.ports import StoreError
 from sidecar.core import commands
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.kernel import field_bounds
+from sidecar.runtime import Runtime
 from sidecar.scheduling.zones import tzdata_version
 from sidecar.services import levels, members
 from sidecar.services.calls import fields as check
@@ -27,9 +27,6 @@ from sidecar.services.calls.resource import Resource, is_linearizable
 from sidecar.services.translate import job_specs, webhooks
 from sidecar.text import durations
 from sidecar.version import VERSION
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 BACKUP_CONFIRM_MS, BACKUP_PART_BYTES = 10_000, 1 << 20
 WARNINGS_EVERY_MS, FLAGS_SHOWN_MAX = 60_000, 10

@@ -8,16 +8,13 @@ the cluster has accepted the work.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from sidecar.core.commands import AcknowledgeInterrupt, CompleteRun, FailRun
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.core.jobs.reasons import EndCause
 from sidecar.core.kernel.events import Event, Kind
-
-if TYPE_CHECKING:
-    from sidecar.core.machine import Machine
+from sidecar.core.machine import Machine
 
 RUNS_MAX = 10_000
 

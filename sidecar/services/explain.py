@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from sidecar.core.commands import SwitchMode
 from sidecar.core.coordination.records import RecordState
@@ -23,6 +22,7 @@ from sidecar.core.jobs.specification import Decision, JobSpec, ScheduleKind
 from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.identity import describe_author
 from sidecar.core.kernel.levels import Feature
+from sidecar.runtime import Runtime
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
 from sidecar.services.calls.access.secret_text import mark_stored, secret
@@ -32,9 +32,6 @@ from sidecar.services.translate import job_specs
 from sidecar.services.translate.reasons import WORDS, describe
 from sidecar.text.durations import duration, shorten, utc
 from sidecar.text.redacted import cut_command
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 SESSIONS_SCAN_MAX = 5_000
 WORKERS_SHOWN_MAX = 3

@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
+from sidecar.runtime import Runtime
 from sidecar.services.calls.caller import Caller, Peer
 from sidecar.services.calls.handlers import Context, Writer, require_parsed
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 Status = health_pb2.HealthCheckResponse
 # Watchers are notified as soon as the runtime reports a change. Polling at this interval catches any other change.

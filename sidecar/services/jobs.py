@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
@@ -19,7 +18,7 @@ from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import AppliedJob, JobChange, Reason, Rejected
-from sidecar.proposer import Outcome
+from sidecar.proposer import AsyncProposer, Outcome
 from sidecar.scheduling import schedules, zones
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import with_audit_log
@@ -32,9 +31,6 @@ from sidecar.services.calls.waiting import Running
 from sidecar.services.translate import job_specs
 from sidecar.services.translate.job_views import Views
 from sidecar.text import durations
-
-if TYPE_CHECKING:
-    from sidecar.proposer import AsyncProposer
 
 APPLY_BYTES_MAX = 900_000
 PREVIEW_DEFAULT, PREVIEW_MAX = 10, 1_000

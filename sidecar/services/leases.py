@@ -17,7 +17,6 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
@@ -30,7 +29,7 @@ from sidecar.core.coordination.sessions import Session
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, Reason, Rejected
-from sidecar.proposer import Failed, Failure, Outcome
+from sidecar.proposer import AsyncProposer, Failed, Failure, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, generate_name, undoable
@@ -47,16 +46,8 @@ from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
-from sidecar.services.calls.waiting import (
-    Running,
-    WaitingCall,
-    is_from_ended_switch,
-    propose_until_decided,
-)
+from sidecar.services.calls.waiting import Running, WaitingCall, is_from_ended_switch, propose_until_decided
 from sidecar.stream_quotas import StreamsFullError
-
-if TYPE_CHECKING:
-    from sidecar.proposer import AsyncProposer
 
 # The maximum length of a lease's ``holders`` and ``waiters`` lists. SHOWN_MAX applies to a response with a single
 # lease, and SHOWN_IN_LIST_MAX to each lease in ListLeases.

@@ -5,8 +5,6 @@ After the level is raised, nodes can no longer roll back to their previous relea
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from tenure.v1 import cluster_pb2
 
 from sidecar.core import commands
@@ -14,14 +12,12 @@ from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.levels import LEVEL, RELEASES, FeatureLevel
 from sidecar.duties.levels import Upgrade
 from sidecar.proposer import Failed, Failure
+from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_failure
 from sidecar.services.calls.resource import Resource
 from sidecar.text import durations
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 
 class Levels(Resource):

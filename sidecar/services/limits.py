@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 from tenure.v1 import lease_pb2, limit_pb2
@@ -16,15 +15,13 @@ from sidecar.core.jobs.limits.shared_limits import EVERY_TENANT, SharedLimit, us
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.levels import Feature
+from sidecar.proposer import AsyncProposer, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, error_from_outcome, problem
 from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.resource import Resource
 from sidecar.services.calls.waiting import RETRY_TIMEOUT_MS, Once, Running, derive_key
-
-if TYPE_CHECKING:
-    from sidecar.proposer import AsyncProposer, Outcome
 
 # A call stops waiting for a limit this long before its deadline. The caller then receives the reason for the wait
 # instead of a bare timeout.

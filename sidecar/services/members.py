@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 from tenure.v1 import cluster_pb2
@@ -15,19 +14,16 @@ from sidecar.consensus.messages import Action, Change, Roster, Verdict
 from sidecar.core import commands
 from sidecar.core.kernel.levels import Feature
 from sidecar.proposer import Failed, Failure
+from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.caller import Caller
 from sidecar.services.calls.errors import ApiError, Problem, error_from_failure, outcome_unknown, problem
-from sidecar.services.calls.resource import Resource
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
+from sidecar.services.calls.resource import AUDIT_TIMEOUT_MS, Resource
 
 ADDRESS_BYTES_MAX = 260
 RETRY_PAUSE_S = 0.05
 ANSWER_S = 0.25  # reserved from the caller's timeout for sending the response
-NOTE_TIMEOUT_MS = 10_000
 ACTIONS = {action.value: f"MEMBER_ACTION_{action.name}" for action in Action}
 
 
@@ -48,7 +44,7 @@ class Members(Resource):
             raise
         if changed:
             write_audit_line(by, "", "done", note.actor, note.reason)
-            self._proposer.submit(note, lambda _: None, timeout_ms=NOTE_TIMEOUT_MS, by=by)
+            self._proposer.submit(note, lambda _: None, timeout_ms=AUDIT_TIMEOUT_MS, by=by)
         members = list_members(self._runtime.node.roster())
         return cluster_pb2.ChangeMemberResponse(changed=changed, members=members, warnings=warnings(self._runtime))
 

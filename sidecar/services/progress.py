@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import heapq
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
@@ -14,14 +13,12 @@ from sidecar.core.coordination.steps import StoredStep
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.runs.table import run_not_found
 from sidecar.core.kernel import field_bounds
+from sidecar.core.machine import Machine
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_rejection
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.text.durations import shorten
-
-if TYPE_CHECKING:
-    from sidecar.core.machine import Machine
 
 ENTRIES_MAX = 1_000
 

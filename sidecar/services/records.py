@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from google.protobuf.message import Message
 from msgspec.structs import asdict
 from tenure.v1 import dedup_pb2, lease_pb2
@@ -15,17 +13,11 @@ from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import BeginOutcome, Reason, RecordBegun
-from sidecar.proposer import Failed, Outcome
+from sidecar.proposer import AsyncProposer, Failed, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, undoable
-from sidecar.services.calls.errors import (
-    Problem,
-    error_from_outcome,
-    problem,
-    rejection,
-    session_gone,
-)
+from sidecar.services.calls.errors import Problem, error_from_outcome, problem, rejection, session_gone
 from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.pages import Page, walk
 from sidecar.services.calls.resource import Resource, revision_response
@@ -36,9 +28,6 @@ from sidecar.services.calls.waiting import (
     propose_until_decided,
     recall_outcome,
 )
-
-if TYPE_CHECKING:
-    from sidecar.proposer import AsyncProposer
 
 
 class Records(Resource):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 from google.protobuf.descriptor import MethodDescriptor
@@ -30,6 +30,7 @@ from tenure.v1 import (
     watch_pb2,
 )
 
+from sidecar.runtime import Runtime
 from sidecar.services.access import AccessControl
 from sidecar.services.apply_file import Files
 from sidecar.services.approvals import Approvals
@@ -62,9 +63,6 @@ from sidecar.services.switches import Switches
 from sidecar.services.tenants import Tenants
 from sidecar.services.watch import Watching
 from sidecar.services.webhooks import TestMessages
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 RESOURCES = (
     Sessions, Leases, Records, Jobs, Occurrences, Runs, Switches, Watching, Cluster, Levels, Tenants, Overviews,

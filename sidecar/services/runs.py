@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
@@ -26,17 +26,11 @@ from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Done, Reason, Rejected, RunClaimed
-from sidecar.proposer import Failed, Outcome
+from sidecar.proposer import AsyncProposer, Failed, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, build_or_error, undoable
-from sidecar.services.calls.errors import (
-    ApiError,
-    Problem,
-    error_from_outcome,
-    problem,
-    rejection,
-)
+from sidecar.services.calls.errors import ApiError, Problem, error_from_outcome, problem, rejection
 from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_outcome, revision_response
@@ -44,9 +38,6 @@ from sidecar.services.calls.waiting import Running, WaitingCall, propose_until_d
 from sidecar.services.ended_runs import EndedRuns
 from sidecar.services.translate.budget_specs import cost_of, doubt_of
 from sidecar.services.translate.job_views import Views
-
-if TYPE_CHECKING:
-    from sidecar.proposer import AsyncProposer
 
 POLL_S = 0.5
 NOT_DELIVERED = "claim was not delivered"

@@ -65,7 +65,7 @@ async def status(
         output.line(f"access    {now.open_access}; docs/operate/access.md explains how to set up roles")
     for warning in now.warnings:
         output.line(f"WARNING   {warning}")
-    leads = now.role == 3
+    leads = now.role == cluster_pb2.NODE_ROLE_LEADER
     rows = (
         (p.node_id, p.address, "yes" if p.connected else "NO", p.match_index if leads else "-",
          rounded_duration(p.last_contact_ms) if leads else "-")

@@ -7,17 +7,14 @@ import copy
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.failures import USAGE, CliError
-from sidecar.cli.terminal.stubs import budget_pb2, job_pb2
+from sidecar.cli.terminal.stubs import Channel, budget_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.redacted import HIDDEN, HIDDEN_CHANGED, hide_url
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 BudgetsByKey = Mapping[tuple[str, str], "budget_pb2.Budget"]
 # How long a command waits for the holders of active runs to confirm a smaller allowance, and how often it checks.
@@ -58,14 +55,14 @@ def format_arguments(budget: budget_pb2.Budget) -> str:
     return display.quote(f"{budget.tenant}/{budget.name}") if budget.tenant else f"{display.quote(budget.name)} --fleet"
 
 
-async def fetch_budgets(target: Target, channel: grpc.aio.Channel, tenant: str = "") -> BudgetsByKey:
+async def fetch_budgets(target: Target, channel: Channel, tenant: str = "") -> BudgetsByKey:
     """Return the budgets of the fleet and of ``tenant``. Tenant "" means all tenants that the caller may see."""
     request = budget_pb2.ListBudgetsRequest(tenant=tenant)
     response: budget_pb2.ListBudgetsResponse = await calls.send(target, request, channel)
     return {(budget.tenant, budget.name): budget for budget in response.budgets}
 
 
-async def warn_of_unconfirmed_runs(target: Target, channel: grpc.aio.Channel) -> None:
+async def warn_of_unconfirmed_runs(target: Target, channel: Channel) -> None:
     """After a change, name the active runs whose holders do not confirm that their allowance was withdrawn."""
     import grpc.aio
 
@@ -147,7 +144,7 @@ def build_apply_request(changed: Iterable[Change], actor: str, reason: str) -> b
 
 
 async def store(
-    target: Target, channel: grpc.aio.Channel, budgets: Sequence[budget_pb2.Budget], actor: str, reason: str
+    target: Target, channel: Channel, budgets: Sequence[budget_pb2.Budget], actor: str, reason: str
 ) -> None:
     """Store the budgets one at a time. A budget without a spec is deleted."""
     for number, budget in enumerate(budgets):

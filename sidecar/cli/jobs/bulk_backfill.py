@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.batches import Batch, Item
 from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.patterns import Selection
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 
 async def backfill(
     target: Target,
-    channel: grpc.aio.Channel,
+    channel: Channel,
     selection: Selection,
     jobs: Sequence[job_pb2.Job],
     ranges: Mapping[str, tuple[int, int]],

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from sidecar.cli import limits
 from sidecar.cli.jobs import budget_changes
@@ -28,18 +28,13 @@ from sidecar.cli.terminal.job_helpers import (
     format_utc,
     format_zoned_time,
 )
-from sidecar.cli.terminal.options import Actor, AllTenants, Form, Limit, OneOf
-from sidecar.cli.terminal.stubs import job_pb2, limit_pb2
+from sidecar.cli.terminal.options import Actor, AllTenants, Form, Limit, OneOf, Reason, ToRevision
+from sidecar.cli.terminal.stubs import Channel, job_pb2, limit_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display, sentences
 from sidecar.text.durations import rounded_duration
 
-if TYPE_CHECKING:
-    import grpc.aio
-
-
-Preview = tuple[str, str, "job_pb2.PreviewJobRequest"]
 # Maximum number of concurrent preview requests.
 CONCURRENT_PREVIEWS_MAX = 50
 SOURCE_BYTES_MAX = 256
@@ -48,7 +43,6 @@ Files = Annotated[
     list[str],
     Option("-f", "--file", metavar="FILE", help="A YAML, JSON or TOML file; - for standard input. Repeatable."),
 ]
-OptionalReason = Annotated[str, Option("--reason", help="The reason, for the audit log.")]
 
 
 # ---- definitions
@@ -63,7 +57,7 @@ async def apply(
         Form,
         Option("-o", "--output", metavar="FORM", parser=OneOf(Form), help="json, yaml; or markdown, for a review."),
     ] = Form.TEXT,
-    reason: OptionalReason = "",
+    reason: Reason = "",
     dry_run: DryRun = False,
 ) -> None:
     """Create or update the jobs, budgets and limits in files, all or nothing. Unchanged ones are left alone.
@@ -106,8 +100,8 @@ async def apply(
 
         print(markdown(done.jobs, changes, dry_run=dry_run))
     else:
-        print_changes(changes, dry_run=dry_run)
-        print_applied(done.jobs, dry_run, [line for _, line in limit_changes])
+        budget_lines = [line for change in changes for line in change.lines(dry_run=dry_run)]
+        print_applied(done.jobs, dry_run, [*budget_lines, *(line for _, line in limit_changes)])
 
 
 def hide_secrets(jobs: Sequence[job_pb2.AppliedJob]) -> None:
@@ -148,21 +142,16 @@ def drop_unset_limits(jobs: Sequence[job_pb2.AppliedJob], wanted: Sequence[limit
                 job.warnings.remove(warning)
 
 
-def print_changes(changes: Sequence[budget_changes.Change], *, dry_run: bool) -> None:
-    output.lines(line for change in changes for line in change.lines(dry_run=dry_run))
-
-
 def source_label(file: str) -> str:
     """Return the source label stored with a file's jobs. 'tenure job prune -f FILE' finds the jobs by this label."""
     path = "" if file in ("-", "stdin") else os.path.normpath(file)
     return path.encode("utf-8", "replace")[-SOURCE_BYTES_MAX:].decode("utf-8", "ignore")
 
 
-def print_applied(jobs: Sequence[job_pb2.AppliedJob], dry_run: bool, limit_changes: Sequence[str]) -> None:
+def print_applied(jobs: Sequence[job_pb2.AppliedJob], dry_run: bool, other_changes: Sequence[str]) -> None:
     from sidecar.files import job_files, job_yaml
 
-    for line in limit_changes:
-        output.line(line)
+    output.lines(other_changes)
     counts = {"created": 0, "changed": 0, "unchanged": 0}
     for job in jobs:
         name, change = f"{job.tenant}/{job.name}", display.enum(job, "change")
@@ -220,7 +209,7 @@ async def list_(
 
 
 async def fetch_listed(
-    target: Target, channel: grpc.aio.Channel, tenant: str, text: str, filters: Filters, limit: int
+    target: Target, channel: Channel, tenant: str, text: str, filters: Filters, limit: int
 ) -> AsyncIterator[Sequence[job_pb2.Job]]:
     """Yield pages of the jobs whose names start with ``text`` or match it as a pattern. Tenant "" means all tenants."""
     if not filters and not patterns.has_wildcard(text):
@@ -266,7 +255,7 @@ def format_next_due(job: job_pb2.Job, now_ms: int) -> str:
         return f"{word} by {job.switch_id}"
     if not job.next_due_wall_ms:
         return "-"
-    mode = ", shadow" if job.spec.mode == 2 else ""
+    mode = ", shadow" if job.spec.mode == job_pb2.JOB_MODE_SHADOW else ""
     return f"{format_utc(job.next_due_wall_ms)} ({format_relative(job.next_due_wall_ms, now_ms)}{mode})"
 
 
@@ -296,7 +285,7 @@ async def show(target: Target, job: JobName) -> None:
 def print_job(job: job_pb2.Job, flags: str = "") -> None:
     spec, zone, now_ms = job.spec, job.spec.schedule.zone, times.now_ms()
     line = job_helpers.label
-    mode = " (shadow: no runs are assigned)" if spec.mode == 2 else ""
+    mode = " (shadow: no runs are assigned)" if spec.mode == job_pb2.JOB_MODE_SHADOW else ""
     output.line(f"{line('job')}{job.tenant}/{job.name}, revision {job.revision}{mode}")
     if spec.description:
         output.line(f"{line('')}{spec.description}")
@@ -323,7 +312,9 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     for run in job.runs:
         output.line(f"{line('')}{run_line(run)}")
     if job.flag_age_ms:
-        output.line(f"{line('flag')}{'shadow' if spec.mode == 2 else 'canary'}, for {format_age(job.flag_age_ms)}")
+        output.line(
+            f"{line('flag')}{'shadow' if spec.mode == job_pb2.JOB_MODE_SHADOW else 'canary'}, for {format_age(job.flag_age_ms)}"
+        )
     output.line(f"{line('totals')}{format_totals(job)}")
     if job.HasField("cost"):
         total, last, estimate = map(format_cost, (job.cost.total, job.cost.last, job.cost.estimate))
@@ -406,7 +397,8 @@ async def preview(
         if from_:
             await sidecar_clock.adopt(target, channel)
         previews = []
-        for batch in split_batches(requests, CONCURRENT_PREVIEWS_MAX):
+        for start in range(0, len(requests), CONCURRENT_PREVIEWS_MAX):
+            batch = requests[start : start + CONCURRENT_PREVIEWS_MAX]
             for _, at, request in batch:
                 request.count = count
                 request.from_wall_ms = job_helpers.parse_time(from_, at, "--from") if from_ else 0
@@ -418,10 +410,6 @@ async def preview(
         return
     for number, (title, preview) in enumerate(previews):
         print_preview(target, title, preview, first=number == 0)
-
-
-def split_batches(requests: Sequence[Preview], size: int) -> Iterator[Sequence[Preview]]:
-    return (requests[start : start + size] for start in range(0, len(requests), size))
 
 
 def collect_schedules(
@@ -489,9 +477,7 @@ async def history(
             print("\n".join(lines) + "\n")
 
 
-async def fetch_revisions(
-    target: Target, channel: grpc.aio.Channel, tenant: str, name: str
-) -> list[job_pb2.JobRevision]:
+async def fetch_revisions(target: Target, channel: Channel, tenant: str, name: str) -> list[job_pb2.JobRevision]:
     request = job_pb2.ListJobRevisionsRequest(tenant=tenant, name=name)
     response = await calls.send(target, request, channel)
     return list(response.revisions)
@@ -502,9 +488,7 @@ async def rollback(
     target: Target,
     job: JobName,
     actor: Actor,
-    to: Annotated[
-        int, Option("--to", metavar="REVISION", min=0, help="The revision to restore.", show_default="the previous one")
-    ] = 0,
+    to: ToRevision = 0,
     reason: ReasonUnlessDryRun = "",
     dry_run: DryRun = False,
     keep_budgets: Annotated[bool, Option("--keep-budgets", help="Leave the job's budgets as they are.")] = False,

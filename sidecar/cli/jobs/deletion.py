@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from sidecar.cli.terminal import calls, job_groups, job_helpers
 from sidecar.cli.terminal.batches import Batch, Item
@@ -13,12 +12,9 @@ from sidecar.cli.terminal.job_groups import FailedSince, Filters, Labels, Owner,
 from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun
 from sidecar.cli.terminal.options import Actor
 from sidecar.cli.terminal.patterns import JobOrPattern
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 
 @calling
@@ -67,7 +63,7 @@ async def delete(
 
 
 async def delete_and_block(
-    target: Target, request: job_pb2.DeleteJobRequest, channel: grpc.aio.Channel | None = None
+    target: Target, request: job_pb2.DeleteJobRequest, channel: Channel | None = None
 ) -> job_pb2.DeleteJobResponse:
     """Delete a job, and stop agents from creating it again with the same definitions.
 

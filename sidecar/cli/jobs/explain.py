@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from sidecar.cli.approval_facts import fact_lines
 from sidecar.cli.jobs import review
@@ -15,15 +15,12 @@ from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.job_helpers import JobName, format_cap, format_cost, format_outcome, format_zoned_time, label
 from sidecar.cli.terminal.options import Form
-from sidecar.cli.terminal.stubs import approval_pb2, job_pb2
+from sidecar.cli.terminal.stubs import Channel, approval_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why
 from sidecar.files import times
 from sidecar.text import display, sentences
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 # If a clock change skips the local time that the user asked for, the job is due at another time instead. This many due
 # times are fetched to find that time.
@@ -56,8 +53,7 @@ async def explain(
         if time:
             zone = (await job_helpers.get_job(target, channel, tenant, name)).spec.schedule.zone
             due_ms = await resolve_due_time(target, channel, (tenant, name), zone, time)
-        request = job_pb2.ExplainOccurrenceRequest(tenant=tenant, job=name, due_wall_ms=due_ms)
-        response = await calls.send(target, request, channel)
+        response = await job_helpers.explain_at(target, channel, tenant, name, due_ms)
         flags = target.connection_flags
         approvals = await fetch_approvals(target, channel, response)
         if target.json:
@@ -79,7 +75,7 @@ async def explain(
 
 
 async def fetch_approvals(
-    target: Target, channel: grpc.aio.Channel, response: job_pb2.ExplainOccurrenceResponse
+    target: Target, channel: Channel, response: job_pb2.ExplainOccurrenceResponse
 ) -> list[approval_pb2.Approval]:
     """Return the approval requests that the explained occurrences are waiting for."""
     wanted = {each.approval_id for each in response.occurrences if each.approval_id}
@@ -126,9 +122,7 @@ def other_held_lines(
     return [f"{label('held')}Earlier occurrences of this job need review:", *commands]
 
 
-async def resolve_due_time(
-    target: Target, channel: grpc.aio.Channel, job: tuple[str, str], zone: str, time: str
-) -> int:
+async def resolve_due_time(target: Target, channel: Channel, job: tuple[str, str], zone: str, time: str) -> int:
     """Parse the TIME argument. If a clock change skips that local time, return when the job is due instead."""
     await sidecar_clock.adopt(target, channel)
     try:

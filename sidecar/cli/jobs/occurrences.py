@@ -7,7 +7,7 @@ import re
 import time
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from sidecar.cli.jobs import bulk_backfill, repairs, retry_advice, retry_selection, review
 from sidecar.cli.terminal import calls, job_groups, job_helpers, output, patterns, sidecar_clock
@@ -23,15 +23,12 @@ from sidecar.cli.terminal.job_helpers import (
     format_utc,
     format_zoned_time,
 )
-from sidecar.cli.terminal.options import Actor, AllTenants, Attempt, Limit, OneOf, Reason, duration
+from sidecar.cli.terminal.options import Actor, AllTenants, Attempt, EndedSince, Limit, OneOf, Reason, duration
 from sidecar.cli.terminal.patterns import JobOrPattern, Selection
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target, read_file
 from sidecar.files import times
 from sidecar.text import display, sentences
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 POLL_S = 0.25
 
@@ -108,13 +105,10 @@ async def trigger(
 
 
 async def fetch_explanation(
-    target: Target, channel: grpc.aio.Channel, occurrence: job_pb2.Occurrence
+    target: Target, channel: Channel, occurrence: job_pb2.Occurrence
 ) -> tuple[job_pb2.Occurrence, str]:
     """Return the current state of the occurrence and the sidecar's explanation of it."""
-    request = job_pb2.ExplainOccurrenceRequest(
-        tenant=occurrence.tenant, job=occurrence.job, due_wall_ms=occurrence.due_wall_ms
-    )
-    response = await calls.send(target, request, channel)
+    response = await job_helpers.explain_at(target, channel, occurrence.tenant, occurrence.job, occurrence.due_wall_ms)
     fitting = [each for each in response.occurrences if each.sequence == occurrence.sequence]
     if not fitting:  # the job was deleted, and its history has expired
         return occurrence, ""
@@ -122,7 +116,7 @@ async def fetch_explanation(
 
 
 async def wait_for_outcome(
-    target: Target, channel: grpc.aio.Channel, occurrence: job_pb2.Occurrence, limit_s: float
+    target: Target, channel: Channel, occurrence: job_pb2.Occurrence, limit_s: float
 ) -> tuple[job_pb2.Occurrence, str]:
     """Poll the occurrence until it ends or ``limit_s`` has passed, and return it with its explanation.
 
@@ -258,9 +252,7 @@ async def occurrences(
         State | None,
         Option("--state", metavar="STATE", parser=OneOf(State), help=f"Only those in this state: {', '.join(State)}."),
     ] = None,
-    since: Annotated[
-        str, Option("--since", metavar="WHEN", help="Only those that ended since then: a duration (2h) or a time.")
-    ] = "",
+    since: EndedSince = "",
     limit: Limit = 100,
     everywhere: AllTenants = False,
 ) -> None:
@@ -304,14 +296,14 @@ async def list_held(target: Target, job: Jobs = "", limit: Limit = 0, everywhere
         output.lines(["", *repairs.list_footer(found, selection, "held", flags)])
 
 
-async def select_jobs(target: Target, channel: grpc.aio.Channel, job: str, *, everywhere: bool) -> Selection:
+async def select_jobs(target: Target, channel: Channel, job: str, *, everywhere: bool) -> Selection:
     if job:
         return await patterns.select(target, channel, job)
     return Selection("" if everywhere else target.tenant, "*", is_pattern=True)
 
 
 async def fetch_occurrences(
-    target: Target, channel: grpc.aio.Channel, jobs: Selection, request: job_pb2.ListOccurrencesRequest, limit: int
+    target: Target, channel: Channel, jobs: Selection, request: job_pb2.ListOccurrencesRequest, limit: int
 ) -> list[job_pb2.Occurrence]:
     """Return up to ``limit`` occurrences of the selected jobs that pass the request's filters."""
     retry_selection.restrict(request, jobs)
@@ -343,13 +335,10 @@ def format_due_range(occurrence: job_pb2.Occurrence) -> str:
 
 
 async def fetch_doubts(
-    target: Target, channel: grpc.aio.Channel, occurrence: job_pb2.Occurrence
+    target: Target, channel: Channel, occurrence: job_pb2.Occurrence
 ) -> tuple[job_pb2.Occurrence, job_pb2.Job]:
     """Return the occurrence with its effects in doubt, and its job. The list RPC returns only the number of effects."""
-    request = job_pb2.ExplainOccurrenceRequest(
-        tenant=occurrence.tenant, job=occurrence.job, due_wall_ms=occurrence.due_wall_ms
-    )
-    response = await calls.send(target, request, channel)
+    response = await job_helpers.explain_at(target, channel, occurrence.tenant, occurrence.job, occurrence.due_wall_ms)
     current = next((each for each in response.occurrences if each.sequence == occurrence.sequence), occurrence)
     if doubts := review.list_doubts(current):
         occurrence.progress.CopyFrom(current.progress)
@@ -408,21 +397,18 @@ async def resolve(
         result=result.encode(), error=error, actor=actor, reason=reason, request_id=calls.new_request_id(),
     )  # fmt: skip
     response = await calls.send(target, request)
-    if target.json:
-        target.print(calls.as_dict(response))
-    else:
-        settled = response.occurrence
-        output.line(f"{tenant}/{name} due {format_zoned_time(settled.due_wall_ms, zone)} is {format_outcome(settled)}")
+    settled = response.occurrence
+    summary = f"{tenant}/{name} due {format_zoned_time(settled.due_wall_ms, zone)} is {format_outcome(settled)}"
+    calls.print_result(target, response, summary)
 
 
-async def find_held_sequence(target: Target, channel: grpc.aio.Channel, tenant: str, name: str, due_ms: int) -> int:
+async def find_held_sequence(target: Target, channel: Channel, tenant: str, name: str, due_ms: int) -> int:
     """Return the sequence number of the occurrence that is held for review at this due time.
 
     Raise CliError if several are held. If none is held, return 0, which selects the scheduled occurrence. The sidecar
     then either accepts the request or explains why it rejects it.
     """
-    request = job_pb2.ExplainOccurrenceRequest(tenant=tenant, job=name, due_wall_ms=due_ms)
-    response = await calls.send(target, request, channel)
+    response = await job_helpers.explain_at(target, channel, tenant, name, due_ms)
     held = [each for each in response.occurrences if each.held]
     if len(held) > 1:
         choices = " or ".join(str(each.sequence) for each in held)

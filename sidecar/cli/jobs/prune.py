@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import click
 
@@ -18,12 +18,9 @@ from sidecar.cli.terminal.dry_runs import DryRuns, reason_of
 from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.job_helpers import DryRun
 from sidecar.cli.terminal.options import Actor
-from sidecar.cli.terminal.stubs import budget_pb2, job_pb2
+from sidecar.cli.terminal.stubs import Channel, budget_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 
 @calling
@@ -96,13 +93,12 @@ async def prune(
             )
             for job in gone
         ]
+        removals = [
+            limits.build_request(type(each)(tenant=each.tenant, name=each.name), actor, reason) for each in limits_gone
+        ]
         if dry_run:
             dry_runs = DryRuns(target, channel)
-            for limit in limits_gone:
-                await dry_runs.send(
-                    limits.build_request(type(limit)(tenant=limit.tenant, name=limit.name), actor, reason)
-                )
-            for request in deletes:
+            for request in (*removals, *deletes):
                 await dry_runs.send(request)
             for budget in budgets_gone:
                 try:
@@ -113,7 +109,8 @@ async def prune(
                     await reject_if_still_used(target, channel, budget, gone, budgets_gone)
         if dry_run or not count or not (yes or confirm_removal(count)):
             return
-        await limits.remove(target, channel, limits_gone, actor, reason)
+        for removal in removals:
+            await calls.send(target, removal, channel)
         cancelled = interrupted = 0
         for request in deletes:
             response = await calls.send(target, request, channel)
@@ -127,7 +124,7 @@ async def prune(
 
 async def reject_if_still_used(
     target: Target,
-    channel: grpc.aio.Channel,
+    channel: Channel,
     budget: budget_pb2.Budget,
     jobs_gone: Sequence[job_pb2.Job],
     budgets_gone: Sequence[budget_pb2.Budget],

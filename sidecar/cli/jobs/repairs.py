@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from sidecar.cli.jobs import review
 from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, has_outcome
@@ -12,12 +11,9 @@ from sidecar.cli.terminal import calls, job_helpers, prompts
 from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
 from sidecar.cli.terminal.patterns import Selection
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 # Before a trigger, the command checks this many recent occurrences of each outcome for unfinished work.
 CHECKED_MAX = 10
@@ -34,7 +30,7 @@ def list_footer(occurrences: Sequence[job_pb2.Occurrence], selection: Selection,
     return [f"To preview and retry the {state or 'failed, missed and held'} occurrences:", *commands]
 
 
-async def warn_before_trigger(target: Target, channel: grpc.aio.Channel, job: Selection, *, ask: bool) -> None:
+async def warn_before_trigger(target: Target, channel: Channel, job: Selection, *, ask: bool) -> None:
     """Warn if a trigger could repeat the effects of an unsuccessful occurrence. In a terminal, ask to confirm."""
     occurrence = None if target.json else await _find_unrepaired(target, channel, job)
     if occurrence is None:
@@ -54,7 +50,7 @@ async def warn_before_trigger(target: Target, channel: grpc.aio.Channel, job: Se
         raise CliError("the job was not triggered", reason="NOT_CONFIRMED")
 
 
-async def _find_unrepaired(target: Target, channel: grpc.aio.Channel, job: Selection) -> job_pb2.Occurrence | None:
+async def _find_unrepaired(target: Target, channel: Channel, job: Selection) -> job_pb2.Occurrence | None:
     """Return the latest occurrence that may have had effects, did not succeed, and can still be continued.
 
     Ignore a scheduled occurrence if a later occurrence has succeeded, unless it is held for review.

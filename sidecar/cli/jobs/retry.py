@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from sidecar.cli.jobs import retry_advice, retry_batch, retry_selection, review
 from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, Outcome
@@ -11,13 +11,10 @@ from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import DONE, CliError, UsageError
 from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_outcome, format_utc
-from sidecar.cli.terminal.options import Actor
+from sidecar.cli.terminal.options import Actor, EndedSince
 from sidecar.cli.terminal.patterns import JobOrPattern
-from sidecar.cli.terminal.stubs import cluster_pb2, job_pb2
+from sidecar.cli.terminal.stubs import Channel, cluster_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 
 @calling
@@ -43,9 +40,7 @@ async def retry(
             show_default=",".join(DEFAULT_OUTCOMES),
         ),
     ] = None,
-    since: Annotated[
-        str, Option("--since", metavar="WHEN", help="Only those that ended since then: a duration (2h) or a time.")
-    ] = "",
+    since: EndedSince = "",
     repeat_at_most_once: Annotated[
         bool, Option("--repeat-at-most-once", help="Allow an at_most_once handler that has started to start again.")
     ] = False,
@@ -105,7 +100,7 @@ async def retry(
             await retry_one(target, channel, found[0], template)
 
 
-async def require_retries(target: Target, channel: grpc.aio.Channel) -> None:
+async def require_retries(target: Target, channel: Channel) -> None:
     """Raise CliError if the sidecar or the cluster is too old for retries."""
     from sidecar.core.kernel.levels import RELEASES, Feature
 
@@ -122,7 +117,7 @@ async def require_retries(target: Target, channel: grpc.aio.Channel) -> None:
 
 
 async def retry_one(
-    target: Target, channel: grpc.aio.Channel, occurrence: job_pb2.Occurrence, template: job_pb2.RetryOccurrenceRequest
+    target: Target, channel: Channel, occurrence: job_pb2.Occurrence, template: job_pb2.RetryOccurrenceRequest
 ) -> None:
     import grpc
 

@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from sidecar.cli.jobs import review
 from sidecar.cli.terminal import calls, prompts
 from sidecar.cli.terminal.failures import UNKNOWN, CliError
-from sidecar.cli.terminal.stubs import job_pb2, switch_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2, switch_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 SWITCHES_SHOWN_MAX = 3
 
 
 async def notes(
     target: Target,
-    channel: grpc.aio.Channel,
+    channel: Channel,
     occurrences: Sequence[job_pb2.Occurrence],
     request: job_pb2.RetryOccurrenceRequest,
 ) -> list[str]:
@@ -36,9 +32,7 @@ async def notes(
     return lines + await _switch_lines(target, channel, occurrences)
 
 
-async def _switch_lines(
-    target: Target, channel: grpc.aio.Channel, occurrences: Sequence[job_pb2.Occurrence]
-) -> list[str]:
+async def _switch_lines(target: Target, channel: Channel, occurrences: Sequence[job_pb2.Occurrence]) -> list[str]:
     """Name the pauses and drains that keep the retried work from starting."""
     tenant, jobs = occurrences[0].tenant, {"", *(each.job for each in occurrences)}
     active = await calls.fetch_all(target, switch_pb2.ListSwitchesRequest(), "switches", channel)

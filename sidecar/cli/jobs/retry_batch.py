@@ -8,20 +8,17 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sidecar.cli.jobs import retry_advice, review
 from sidecar.cli.terminal import calls, failures, output, prompts
 from sidecar.cli.terminal.batches import CONCURRENCY, NOT_SENT
 from sidecar.cli.terminal.failures import DONE, REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError
 from sidecar.cli.terminal.options import Form
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display, sentences
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 # The number of groups, and of single occurrences, that a preview shows without -o wide.
 GROUPS_MAX, EXAMPLES_MAX = 8, 5
@@ -64,7 +61,7 @@ def build_request(
 
 async def retry_all(
     target: Target,
-    channel: grpc.aio.Channel,
+    channel: Channel,
     occurrences: Sequence[job_pb2.Occurrence],
     template: job_pb2.RetryOccurrenceRequest,
     *,
@@ -96,7 +93,7 @@ async def retry_all(
 
 async def _send_all(
     target: Target,
-    channel: grpc.aio.Channel,
+    channel: Channel,
     items: Sequence[Item],
     template: job_pb2.RetryOccurrenceRequest,
     *,
@@ -125,7 +122,7 @@ async def _send_all(
             raise result
 
 
-async def _send_with_backoff(target: Target, channel: grpc.aio.Channel, request: job_pb2.RetryOccurrenceRequest) -> Any:
+async def _send_with_backoff(target: Target, channel: Channel, request: job_pb2.RetryOccurrenceRequest) -> Any:
     """Send the request, and repeat it while the sidecar asks to try again later, for up to --timeout."""
     import grpc
 

@@ -4,18 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
-from sidecar.cli.terminal import calls
+from sidecar.cli.terminal import calls, job_helpers
 from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.options import OneOf
 from sidecar.cli.terminal.patterns import Selection
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 
 class Outcome(StrEnum):
@@ -56,7 +52,7 @@ def restrict(request: job_pb2.ListOccurrencesRequest, jobs: Selection) -> None:
 
 
 async def find_all(
-    target: Target, channel: grpc.aio.Channel, selection: Selection, outcomes: Collection[Outcome], since_ms: int
+    target: Target, channel: Channel, selection: Selection, outcomes: Collection[Outcome], since_ms: int
 ) -> list[job_pb2.Occurrence]:
     """Return the selected occurrences, oldest first. A due time that was also backfilled appears once."""
     found: list[job_pb2.Occurrence] = []
@@ -70,7 +66,7 @@ async def find_all(
     return list({(each.job, each.idempotency_key, each.count): each for each in selected}.values())
 
 
-async def find_latest(target: Target, channel: grpc.aio.Channel, job: Selection) -> job_pb2.Occurrence | None:
+async def find_latest(target: Target, channel: Channel, job: Selection) -> job_pb2.Occurrence | None:
     """Return the job's latest unsuccessful occurrence. Return a skipped one only if there is no other.
 
     An occurrence that was already retried is treated as unsuccessful, whatever its state is now. Otherwise, running
@@ -89,11 +85,10 @@ async def find_latest(target: Target, channel: grpc.aio.Channel, job: Selection)
 
 
 async def find_at(
-    target: Target, channel: grpc.aio.Channel, job: Selection, due_ms: int, sequence: int | None
+    target: Target, channel: Channel, job: Selection, due_ms: int, sequence: int | None
 ) -> job_pb2.Occurrence:
     """Return the occurrence at a due time. Raise CliError if there is none, or if the time is ambiguous."""
-    request = job_pb2.ExplainOccurrenceRequest(tenant=job.tenant, job=job.name, due_wall_ms=due_ms)
-    response: job_pb2.ExplainOccurrenceResponse = await calls.send(target, request, channel)
+    response = await job_helpers.explain_at(target, channel, job.tenant, job.name, due_ms)
     found = [each for each in response.occurrences if sequence in (None, each.sequence)]
     if not found:
         why = f"none has the sequence number {sequence}" if response.occurrences else response.explanation

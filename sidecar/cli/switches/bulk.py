@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from typing import TYPE_CHECKING
 
 from sidecar.cli.jobs.deletion import count_lines
 from sidecar.cli.switches import kills, reports
@@ -15,12 +14,9 @@ from sidecar.cli.terminal.failures import NEXT_STEPS, CliError
 from sidecar.cli.terminal.job_groups import Filters
 from sidecar.cli.terminal.options import Form
 from sidecar.cli.terminal.patterns import Selection
-from sidecar.cli.terminal.stubs import switch_pb2
+from sidecar.cli.terminal.stubs import Channel, switch_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 # The number of different reasons that the preview of a resume shows without -o wide.
 REASONS_MAX = 8
@@ -28,7 +24,7 @@ REASONS_MAX = 8
 
 async def stop(
     target: Target,
-    channel: grpc.aio.Channel,
+    channel: Channel,
     selection: Selection,
     filters: Filters,
     template: switch_pb2.SetSwitchRequest,
@@ -114,7 +110,7 @@ def _fits_reserve(used: int, beyond: int, limit: int) -> bool:
 
 async def resume(
     target: Target,
-    channel: grpc.aio.Channel,
+    channel: Channel,
     selection: Selection,
     filters: Filters,
     actor: str,

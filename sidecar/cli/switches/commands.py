@@ -7,7 +7,7 @@ TENURE_TENANT. bulk.py handles patterns.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from sidecar.cli.cluster.status import get_status
 from sidecar.cli.switches import bulk, kills, reports
@@ -32,13 +32,10 @@ from sidecar.cli.terminal.job_groups import FailedSince, Filters, Labels, Owner,
 from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_utc
 from sidecar.cli.terminal.options import Actor, Limit, Reason, duration
 from sidecar.cli.terminal.patterns import Selection
-from sidecar.cli.terminal.stubs import switch_pb2
+from sidecar.cli.terminal.stubs import Channel, switch_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 # Default for --wait-max. The wait need not be unlimited, because the cluster ends an interrupted run after its grace
 # period even if the agent never acknowledges the interrupt.
@@ -66,7 +63,7 @@ Expiry = Annotated[
 
 
 async def select_many(
-    target: Target, channel: grpc.aio.Channel, scope: Scope, filters: Filters, *, dry_run: bool
+    target: Target, channel: Channel, scope: Scope, filters: Filters, *, dry_run: bool
 ) -> Selection | None:
     """Return the selection if the command works on a group of jobs, or None if it works on exactly ``scope``."""
     if scope.job:
@@ -214,7 +211,7 @@ async def resume(
         await clear_switch(target, channel, found, actor, reason)
 
 
-async def find_active_switch(target: Target, channel: grpc.aio.Channel, scope: Scope) -> switch_pb2.Switch:
+async def find_active_switch(target: Target, channel: Channel, scope: Scope) -> switch_pb2.Switch:
     """Return the active switch of exactly this scope.
 
     If there is none, raise an error that lists the tenant's and the fleet's switches.
@@ -226,9 +223,7 @@ async def find_active_switch(target: Target, channel: grpc.aio.Channel, scope: S
     raise no_switch_error(str(scope), scope.tenant, active)
 
 
-async def clear_switch(
-    target: Target, channel: grpc.aio.Channel, switch: switch_pb2.Switch, actor: str, reason: str
-) -> None:
+async def clear_switch(target: Target, channel: Channel, switch: switch_pb2.Switch, actor: str, reason: str) -> None:
     response = await calls.send(target, build_clear_request(switch, actor, reason), channel)
     calls.print_result(target, response, *reports.cleared_lines(target, response))
 
@@ -290,7 +285,7 @@ async def show(target: Target, switch: SwitchId) -> None:
         output.line(f"{line('runs')}{found.runs_left} in its scope have not ended")
 
 
-async def find(target: Target, channel: grpc.aio.Channel, switch_id: str) -> switch_pb2.Switch:
+async def find(target: Target, channel: Channel, switch_id: str) -> switch_pb2.Switch:
     """Find a switch by id across all tenants, so that the user need not know its tenant."""
     request = switch_pb2.ListSwitchesRequest(include_ended=True)
     found = await calls.fetch_all(target, request, "switches", channel)

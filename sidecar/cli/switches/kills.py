@@ -6,18 +6,14 @@ import asyncio
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from sidecar.cli.switches.runs import fetch_runs
-from sidecar.cli.terminal import calls
-from sidecar.cli.terminal.stubs import job_pb2, switch_pb2
+from sidecar.cli.terminal import calls, job_helpers
+from sidecar.cli.terminal.stubs import Channel, job_pb2, switch_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 POLL_S = 0.1
 # Maximum number of interrupted runs that 'tenure kill' checks for a missing acknowledgement.
@@ -47,7 +43,7 @@ class Effect:
 
 
 async def observe(
-    target: Target, channel: grpc.aio.Channel, switches: Sequence[switch_pb2.Switch], wait_s: float | None
+    target: Target, channel: Channel, switches: Sequence[switch_pb2.Switch], wait_s: float | None
 ) -> Effect:
     """Wait at most ``wait_s`` for the interrupted runs to end, and fetch the latest state of the switches.
 
@@ -75,7 +71,7 @@ async def observe(
 
 
 async def fetch_interrupted_runs(
-    target: Target, channel: grpc.aio.Channel, switches: Sequence[switch_pb2.Switch]
+    target: Target, channel: Channel, switches: Sequence[switch_pb2.Switch]
 ) -> list[job_pb2.Run]:
     """Return the runs that the switches have interrupted. All switches must belong to one tenant.
 
@@ -95,14 +91,11 @@ def format_stop_deadline(runs: list[job_pb2.Run]) -> str:
     return f"  an unreachable agent stops on its own by {times.rfc3339(until_ms)}"
 
 
-async def find_unacknowledged(
-    target: Target, channel: grpc.aio.Channel, interrupted: list[job_pb2.Run]
-) -> list[job_pb2.Run]:
+async def find_unacknowledged(target: Target, channel: Channel, interrupted: list[job_pb2.Run]) -> list[job_pb2.Run]:
     """Return the runs that have not acknowledged their interrupt, judging by the state of their occurrences."""
     unacknowledged = []
     for run in interrupted[:ACK_CHECKS_MAX]:
-        request = job_pb2.ExplainOccurrenceRequest(tenant=run.tenant, job=run.job, due_wall_ms=run.due_wall_ms)
-        response = await calls.send(target, request, channel)
+        response = await job_helpers.explain_at(target, channel, run.tenant, run.job, run.due_wall_ms)
         for occurrence in response.occurrences:
             unknown = occurrence.state == job_pb2.OCCURRENCE_STATE_UNKNOWN or occurrence.run_id == run.run_id
             if occurrence.sequence == run.sequence and unknown:

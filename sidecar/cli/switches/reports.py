@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from sidecar.cli.switches.scopes import (
-    NO_REASON,
-    Scope,
-    format_scope,
-)
+from sidecar.cli.switches.scopes import NO_REASON, Scope, format_scope
 from sidecar.cli.terminal.job_helpers import format_utc
 from sidecar.cli.terminal.stubs import switch_pb2
 from sidecar.cli.terminal.target import Target

@@ -2,29 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
-from sidecar.cli.switches.scopes import (
-    NO_REASON,
-)
+from sidecar.cli.switches.scopes import NO_REASON
 from sidecar.cli.terminal import calls, job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.completion import name_completer
 from sidecar.cli.terminal.options import Actor, AllTenants, Limit
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
 
-if TYPE_CHECKING:
-    import grpc.aio
 
-
-async def fetch_runs(
-    target: Target, channel: grpc.aio.Channel, tenant: str, job: str, limit: int = 0
-) -> list[job_pb2.Run]:
+async def fetch_runs(target: Target, channel: Channel, tenant: str, job: str, limit: int = 0) -> list[job_pb2.Run]:
     request = job_pb2.ListRunsRequest(tenant=tenant, job=job)
     return await calls.fetch_all(target, request, "runs", channel, limit=limit)
 

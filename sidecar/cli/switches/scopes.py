@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
 
 from sidecar.cli.terminal import calls, job_helpers
 from sidecar.cli.terminal.failures import CliError, UsageError
-from sidecar.cli.terminal.stubs import switch_pb2
+from sidecar.cli.terminal.stubs import Channel, switch_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 # The reason is optional, so that an emergency stop is quick. 'tenure switch reason' adds it later.
 NO_REASON = "(no reason given)"
@@ -84,7 +80,7 @@ def build_clear_request(switch: switch_pb2.Switch, actor: str, reason: str) -> s
     )
 
 
-async def fetch_active(target: Target, channel: grpc.aio.Channel, tenant: str) -> list[switch_pb2.Switch]:
+async def fetch_active(target: Target, channel: Channel, tenant: str) -> list[switch_pb2.Switch]:
     """Return the active switches of the tenant, of its jobs and of the fleet. Tenant "" returns all switches."""
     found = await calls.fetch_all(target, switch_pb2.ListSwitchesRequest(), "switches", channel)
     return [each for each in found if each.active and (not tenant or each.tenant in ("", tenant))]

@@ -5,21 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sidecar.cli.terminal import calls, failures, output, prompts
 from sidecar.cli.terminal.dry_runs import DryRuns
 from sidecar.cli.terminal.failures import REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError
 from sidecar.cli.terminal.options import Form
 from sidecar.cli.terminal.patterns import Selection
-from sidecar.cli.terminal.stubs import tenant_pb2
+from sidecar.cli.terminal.stubs import Channel, tenant_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 
-if TYPE_CHECKING:
-    import grpc.aio
-
-Call = Callable[[Target, Any, "grpc.aio.Channel"], Awaitable[Any]]
+Call = Callable[[Target, Any, Channel], Awaitable[Any]]
 
 CONCURRENCY = 32
 # The number of job names that a list shows without -o wide.
@@ -46,7 +43,7 @@ class Batch:
     """The requests of one command. ``verb`` names the action in messages, such as "delete"."""
 
     target: Target
-    channel: grpc.aio.Channel
+    channel: Channel
     selection: Selection
     verb: str
     items: list[Item]
@@ -102,7 +99,7 @@ class Batch:
         """Send the active requests as dry runs, and record only their rejections."""
         dry_runs = DryRuns(self.target, self.channel)
 
-        async def call(target: Target, request: Any, channel: grpc.aio.Channel) -> None:
+        async def call(target: Target, request: Any, channel: Channel) -> None:
             await dry_runs.send(request)
 
         await self.send(call)

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.failures import explain
-from sidecar.cli.terminal.stubs import cluster_pb2
+from sidecar.cli.terminal.stubs import Channel, cluster_pb2
 from sidecar.cli.terminal.target import Target
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 TOO_OLD = "tenure: warning: this sidecar is older than 0.3.0, so the dry run cannot make all checks"
 
@@ -19,7 +16,7 @@ TOO_OLD = "tenure: warning: this sidecar is older than 0.3.0, so the dry run can
 class DryRuns:
     """Sends the dry runs of one command, for requests whose ``dry_run`` field is new in 0.3.0."""
 
-    def __init__(self, target: Target, channel: grpc.aio.Channel) -> None:
+    def __init__(self, target: Target, channel: Channel) -> None:
         self._target, self._channel = target, channel
         self._is_supported: bool | None = None
         self._lock = asyncio.Lock()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import click
 
@@ -13,13 +13,10 @@ from sidecar.cli.terminal.commands import Option
 from sidecar.cli.terminal.dry_runs import reason_of
 from sidecar.cli.terminal.failures import CliError, UsageError
 from sidecar.cli.terminal.patterns import Selection
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 FailedSince = Annotated[
     str,
@@ -64,7 +61,7 @@ class Filters:
         return job_helpers.parse_since(self.failed_since, "UTC", "--failed-since") if self.failed_since else 0
 
     async def apply(
-        self, target: Target, channel: grpc.aio.Channel, selection: Selection, jobs: Sequence[job_pb2.Job]
+        self, target: Target, channel: Channel, selection: Selection, jobs: Sequence[job_pb2.Job]
     ) -> list[job_pb2.Job]:
         """Return the jobs that meet all conditions. ``jobs`` must belong to ``selection``."""
         labels = [label.partition("=") for label in self.labels or ()]
@@ -95,7 +92,7 @@ class Filters:
 
 
 async def select_group(
-    target: Target, channel: grpc.aio.Channel, argument: str, filters: Filters, *, dry_run: bool = False
+    target: Target, channel: Channel, argument: str, filters: Filters, *, dry_run: bool = False
 ) -> Selection | None:
     """Parse a JOB argument into a selection of jobs.
 
@@ -105,9 +102,7 @@ async def select_group(
     return selection if selection.is_pattern or filters or dry_run else None
 
 
-async def find_jobs(
-    target: Target, channel: grpc.aio.Channel, selection: Selection, filters: Filters
-) -> list[job_pb2.Job]:
+async def find_jobs(target: Target, channel: Channel, selection: Selection, filters: Filters) -> list[job_pb2.Job]:
     """Return the selected jobs that pass the filters, ordered by name. Raise CliError if there are none."""
     jobs = await patterns.list_jobs(target, channel, selection)
     if not jobs:

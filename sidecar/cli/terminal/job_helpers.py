@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from sidecar.cli.terminal import output, sidecar_clock, stale
 from sidecar.cli.terminal.commands import REQUIRED_UNLESS_DRY_RUN, Argument, Option
 from sidecar.cli.terminal.completion import name_completer
 from sidecar.cli.terminal.failures import UsageError
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 JobName = Annotated[str, Argument("JOB", help="The job: NAME, or TENANT/NAME.", complete=name_completer("job"))]
 ReasonUnlessDryRun = Annotated[
@@ -34,10 +31,18 @@ def split_name(target: Target, name: str) -> tuple[str, str]:
     return tenant, rest
 
 
-async def get_job(target: Target, channel: grpc.aio.Channel, tenant: str, name: str) -> job_pb2.Job:
+async def get_job(target: Target, channel: Channel, tenant: str, name: str) -> job_pb2.Job:
     request = job_pb2.GetJobRequest(tenant=tenant, name=name)
     response: job_pb2.GetJobResponse = await stale.call(target, channel, request)
     return response.job
+
+
+async def explain_at(
+    target: Target, channel: Channel, tenant: str, job: str, due_ms: int
+) -> job_pb2.ExplainOccurrenceResponse:
+    request = job_pb2.ExplainOccurrenceRequest(tenant=tenant, job=job, due_wall_ms=due_ms)
+    response: job_pb2.ExplainOccurrenceResponse = await stale.call(target, channel, request)
+    return response
 
 
 def parse_time(text: str, zone: str, what: str) -> int:

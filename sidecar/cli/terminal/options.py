@@ -128,3 +128,11 @@ Actor = Annotated[
     ),
 ]  # fmt: skip
 Reason = Annotated[str, Option("--reason", help="The reason, for the audit log.")]
+
+
+ToRevision = Annotated[
+    int, Option("--to", metavar="REVISION", min=0, help="The revision to restore.", show_default="the previous one")
+]
+EndedSince = Annotated[
+    str, Option("--since", metavar="WHEN", help="Only those that ended since then: a duration (2h) or a time.")
+]

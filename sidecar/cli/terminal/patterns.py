@@ -9,16 +9,13 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from sidecar.cli.terminal import calls, failures, job_helpers
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.completion import name_completer
-from sidecar.cli.terminal.stubs import job_pb2
+from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 _WILDCARD = re.compile(r"[*?\[]")
 
@@ -56,7 +53,7 @@ def has_wildcard(text: str) -> bool:
     return _WILDCARD.search(text) is not None
 
 
-async def select(target: Target, channel: grpc.aio.Channel, argument: str) -> Selection:
+async def select(target: Target, channel: Channel, argument: str) -> Selection:
     """Parse a JOB argument. Call the sidecar only if the argument could be either a name or a pattern."""
     tenant, name = job_helpers.split_name(target, argument)
     if not has_wildcard(name):
@@ -65,13 +62,13 @@ async def select(target: Target, channel: grpc.aio.Channel, argument: str) -> Se
     return Selection(tenant, name, is_pattern=name.endswith("*") or not await _exists(target, channel, tenant, name))
 
 
-async def list_jobs(target: Target, channel: grpc.aio.Channel, selection: Selection) -> list[job_pb2.Job]:
+async def list_jobs(target: Target, channel: Channel, selection: Selection) -> list[job_pb2.Job]:
     """Return the selected jobs, ordered by name."""
     request = job_pb2.ListJobsRequest(tenant=selection.tenant, prefix=selection.prefix)
     return [job for job in await calls.fetch_all(target, request, "jobs", channel) if selection.matches(job.name)]
 
 
-async def _exists(target: Target, channel: grpc.aio.Channel, tenant: str, name: str) -> bool:
+async def _exists(target: Target, channel: Channel, tenant: str, name: str) -> bool:
     import grpc
 
     try:

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 
-from sidecar.cli.terminal.stubs import cluster_pb2, find_rpc
+from sidecar.cli.terminal.stubs import Channel, cluster_pb2, find_rpc
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 # How far the sidecar's clock is ahead of this machine's. The value lasts until the command's task ends.
 _offset_ms = ContextVar("offset_ms", default=0)
 
 
-async def adopt(target: Target, channel: grpc.aio.Channel) -> None:
+async def adopt(target: Target, channel: Channel) -> None:
     """Make ``now_ms`` follow the sidecar's clock for the rest of the command."""
     import grpc
 

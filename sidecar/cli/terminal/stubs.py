@@ -11,8 +11,8 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    import grpc.aio
     from google.protobuf.message import Message
+    from grpc.aio import Channel
     from tenure.v1 import (
         access_pb2,
         approval_pb2,
@@ -28,10 +28,12 @@ if TYPE_CHECKING:
         switch_pb2,
         tenant_pb2,
     )
+else:
+    Channel = Any  # only for annotations, so that a command that sends nothing does not load gRPC
 
 __all__ = [
-    "access_pb2", "approval_pb2", "audit_pb2", "budget_pb2", "cluster_pb2", "dedup_pb2", "find_rpc", "job_pb2",
-    "lease_pb2", "limit_pb2", "overview_pb2", "session_pb2", "switch_pb2", "tenant_pb2",
+    "Channel", "access_pb2", "approval_pb2", "audit_pb2", "budget_pb2", "cluster_pb2", "dedup_pb2", "find_rpc",
+    "job_pb2", "lease_pb2", "limit_pb2", "overview_pb2", "session_pb2", "switch_pb2", "tenant_pb2",
 ]  # fmt: skip
 
 
@@ -48,7 +50,7 @@ class _LazyModule:
 globals().update({name: _LazyModule(name) for name in __all__ if name.endswith("_pb2")})
 
 
-def find_rpc(channel: grpc.aio.Channel, request: Message) -> Any:
+def find_rpc(channel: Channel, request: Message) -> Any:
     """Return the stub method that takes ``request``: ``LeaseServiceStub(channel).GetLease`` for a GetLeaseRequest."""
     file = request.DESCRIPTOR.file
     (service,) = file.services_by_name.values()

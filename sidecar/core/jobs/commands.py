@@ -14,17 +14,7 @@ from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.specification_checks import job_name_problem, specification_problem
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.field_bounds import (
-    Actor,
-    Bound,
-    Error,
-    JobName,
-    Name,
-    Outcome,
-    ReasonText,
-    SessionId,
-    Tenant,
-)
+from sidecar.core.kernel.field_bounds import Actor, Bound, Error, JobName, Name, Outcome, ReasonText, SessionId, Tenant
 from sidecar.core.kernel.levels import Feature, Since
 
 

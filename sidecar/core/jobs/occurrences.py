@@ -71,11 +71,7 @@ from sidecar.core.jobs.occurrence_rows import (
     progress_key,
     spread,
 )
-from sidecar.core.jobs.occurrence_table import (
-    JobIndex,
-    OccurrenceTable,
-    history_age_ms,
-)
+from sidecar.core.jobs.occurrence_table import JobIndex, OccurrenceTable, history_age_ms
 from sidecar.core.jobs.reasons import SWITCHED, Waiting, Why
 from sidecar.core.jobs.runs.commands import FailRun
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind

@@ -7,14 +7,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from sidecar.proposer import Failed, Failure
+from sidecar.runtime import Runtime
 from sidecar.services.calls.caller import Operation, Peer
 from sidecar.services.calls.errors import error_from_failure
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 RETRY_DELAY_MS = 200
 

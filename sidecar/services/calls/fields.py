@@ -93,17 +93,17 @@ def url(value: str, field: str) -> str:
     return value
 
 
-def job_patterns(values: Sequence[str], field: str = "jobs") -> tuple[str, ...]:
+def job_patterns(values: Sequence[str]) -> tuple[str, ...]:
     """Validate job names and prefixes ending in ``*``. Return them in order, without duplicates."""
-    number(len(values), field, 0, field_bounds.SERVED_JOBS_MAX)
+    number(len(values), "jobs", 0, field_bounds.SERVED_JOBS_MAX)
     for index, value in enumerate(values):
         if value.endswith("*"):
             start = value[:-1]
             if size_of(start) > JOB_NAME_BYTES_MAX or not start.isprintable() or "/" in start or start[-1:] == "*":
                 allowed = "a job name, or a prefix followed by one '*'"
-                raise invalid(Problem.NAME_INVALID, f"{field}[{index}]", value, allowed)
+                raise invalid(Problem.NAME_INVALID, f"jobs[{index}]", value, allowed)
         else:
-            job_name(value, f"{field}[{index}]")
+            job_name(value, f"jobs[{index}]")
     return tuple(dict.fromkeys(values))
 
 

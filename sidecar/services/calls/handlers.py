@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
+from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.authentication import OPEN, Authenticator
 from sidecar.services.calls.access.authentication import Context as Context
@@ -25,9 +26,6 @@ from sidecar.services.calls.batching import Batcher
 from sidecar.services.calls.caller import Admission, Caller, Operation
 from sidecar.services.calls.errors import ApiError, Problem, problem
 from sidecar.services.calls.waiting import Running
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 log = logging.getLogger("tenure.services")
 

@@ -6,12 +6,10 @@ All of them share one subscription. An event that concerns none of them costs on
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from sidecar.core.kernel.events import Event, Kind
-
-if TYPE_CHECKING:
-    from sidecar.proposer import AsyncProposer
+from sidecar.proposer import AsyncProposer
 
 K = TypeVar("K", bound=Hashable)
 

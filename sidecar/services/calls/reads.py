@@ -9,17 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 from tenure.v1 import lease_pb2
 
 from sidecar.proposer import Failed, Failure
+from sidecar.runtime import Runtime
 from sidecar.services.calls.caller import Answer, build_or_error
 from sidecar.services.calls.errors import ApiError, Problem, error_from_failure, problem
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 # A callback that receives None once the read barrier has passed, or an error if the barrier failed.
 Confirmed = Callable[[ApiError | None], None]

@@ -9,14 +9,10 @@ Repeated reports of a run's outcome are much more common, so ended_runs.py handl
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from sidecar.core.commands import CloseSession, Command, FailRecord, ReleaseLease, TransferLease
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.results import Done, LeaseTransferred
-
-if TYPE_CHECKING:
-    from sidecar.core.machine import Machine
+from sidecar.core.machine import Machine
 
 EVENTS_MAX = 10_000
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from google.protobuf.message import Message
 from tenure.v1 import lease_pb2
@@ -17,6 +17,7 @@ from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import required_level
 from sidecar.core.kernel.results import Rejected
 from sidecar.proposer import Failed, Outcome
+from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import object_of, with_audit_log, write_audit_line
 from sidecar.services.calls.caller import Answer, Caller, build_or_error
@@ -25,9 +26,6 @@ from sidecar.services.calls.notices import Notices
 from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.repeats import find_original_result
 from sidecar.services.calls.waiting import propose_change
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 # Builds the response from a command's result. May raise ApiError.
 BuildResponse = Callable[[Any], Message]

@@ -25,7 +25,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
@@ -40,15 +40,12 @@ from sidecar.core.commands import (
     FailRun,
     RequestKey,
 )
+from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Reason, Rejected
-from sidecar.proposer import Failed, Failure, Outcome
+from sidecar.core.machine import Machine
+from sidecar.proposer import AsyncProposer, Failed, Failure, Outcome
 from sidecar.services.calls.caller import Answer
 from sidecar.services.calls.errors import ApiError
-
-if TYPE_CHECKING:
-    from sidecar.core.kernel.identity import Author
-    from sidecar.core.machine import Machine
-    from sidecar.proposer import AsyncProposer
 
 RETRY_TIMEOUT_MS = 5_000
 RETRY_PAUSE_S = 0.5

@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from math import ceil
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from tenure.v1 import overview_pb2
 
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.kernel.events import Event, Kind
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
+from sidecar.runtime import Runtime
 
 EVERY_MS, BUCKETS = 5 * 60_000, 36
 SCAN_STEP, SCAN_MAX = 40, 1_000

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING
 
 from tenure.v1 import overview_pb2
 
 from sidecar.duties.vitals import Note, PeerReport, Vitals
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
+from sidecar.runtime import Runtime
 
 NOTES_MAX, LIMITS_MAX = 12, 3
 

@@ -18,14 +18,7 @@ from sidecar.proposer import Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller
-from sidecar.services.calls.errors import (
-    ApiError,
-    Problem,
-    error_from_outcome,
-    problem,
-    rejection,
-    session_gone,
-)
+from sidecar.services.calls.errors import ApiError, Problem, error_from_outcome, problem, rejection, session_gone
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, respond_to_outcome
 from sidecar.services.sessions.pushes import Notifications

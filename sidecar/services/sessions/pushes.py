@@ -16,19 +16,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from tenure.v1 import session_pb2
 
+from sidecar.core.coordination.leases import Lease
+from sidecar.core.coordination.sessions import Session
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.machine import Machine
 from sidecar.services.translate.budget_views import run_allowance
-
-if TYPE_CHECKING:
-    from sidecar.core.coordination.leases import Lease
-    from sidecar.core.coordination.sessions import Session
-    from sidecar.core.machine import Machine
 
 NOTIFICATIONS_MAX = 4_096
 REPEAT_FOR_TTLS = 3

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from tenure.v1 import job_pb2, session_pb2
 
@@ -25,11 +24,9 @@ from sidecar.core.commands import DeliverRun
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.machine import Machine
 from sidecar.services.sessions.pushes import build_allowance_changed, build_run_interrupted
 from sidecar.services.translate.job_views import Views
-
-if TYPE_CHECKING:
-    from sidecar.core.machine import Machine
 
 # The maximum total size of the runs in the attach response, which is the first response on a stream. That response
 # lists any further runs only by id, and they are pushed in full later.

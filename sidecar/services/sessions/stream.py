@@ -31,7 +31,7 @@ import secrets
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
@@ -46,17 +46,11 @@ from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Done, Reason, Rejected, SessionsRenewed
 from sidecar.proposer import Failed, Failure, Outcome
+from sidecar.runtime import Runtime
 from sidecar.services.calls import disconnects
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Admission, Answer, Caller, Operation, Peer
-from sidecar.services.calls.errors import (
-    ApiError,
-    Problem,
-    error_from_outcome,
-    problem,
-    rejection,
-    session_gone,
-)
+from sidecar.services.calls.errors import ApiError, Problem, error_from_outcome, problem, rejection, session_gone
 from sidecar.services.calls.handlers import Context, require_parsed
 from sidecar.services.calls.notices import FLEET, Notices
 from sidecar.services.calls.unknown_fields import find_unknown_field, reject_unknown_fields
@@ -68,9 +62,6 @@ from sidecar.services.sessions.outbox import Outbox
 from sidecar.services.sessions.pushes import LOSSES, build_lease_killed, build_lease_lost, is_killed
 from sidecar.services.sessions.run_feed import RUN_EVENTS, RunFeed
 from sidecar.services.translate.job_views import Views
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 OPERATIONS_MAX = 1_024
 KEEPALIVE_TIMEOUT_MAX_MS = 5_000

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from tenure.v1 import job_pb2, session_pb2, switch_pb2
 
 from sidecar.core.commands import JobDefinition, SwitchMode
@@ -13,14 +11,12 @@ from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.specification import JobSpec, Overlap
 from sidecar.core.kernel.results import AppliedJob, JobChange
+from sidecar.runtime import Runtime
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.progress import count_progress
 from sidecar.services.translate import budget_views, job_specs, limit_warnings, traces, webhooks
 from sidecar.services.translate.budget_specs import cost_message
-
-if TYPE_CHECKING:
-    from sidecar.runtime import Runtime
 
 RECENT_MAX = 5
 # The number of occurrences to scan for a job's recent results. Unfinished occurrences are skipped.

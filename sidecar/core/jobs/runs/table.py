@@ -13,13 +13,9 @@ from typing import Any
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
-from sidecar.core.jobs.occurrence_rows import (
-    Occurrence,
-)
+from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.runs.commands import (
-    HolderCommand,
-)
+from sidecar.core.jobs.runs.commands import HolderCommand
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
