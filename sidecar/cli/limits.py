@@ -23,9 +23,6 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
     """List the limits of the tenant and the fleet, with their usage and any holds."""
     request = limit_pb2.ListLimitsRequest(tenant="" if everywhere else target.tenant)
     response: limit_pb2.ListLimitsResponse = await calls.send(target, request)
-    if target.json:
-        target.print([calls.as_dict(limit) for limit in response.limits])
-        return
     rows = [
         (
             limit.name,
@@ -40,12 +37,8 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
     ]
     none = "there are no limits" if everywhere else f"tenant {target.tenant} has no limits"
     empty = f"{none}: 'tenure limit set --help' shows how to create one"
-    target.print_table(
-        ("limit", "scope", "runs", "starts/min", "requests/min", "tokens/min", "held"),
-        rows,
-        empty=empty,
-        extra=("held",),
-    )
+    headings = ("limit", "scope", "runs", "starts/min", "requests/min", "tokens/min", "held")
+    calls.print_list(target, response.limits, headings, rows, empty=empty, extra=("held",))
 
 
 def _format_holds(limit: limit_pb2.Limit) -> str:

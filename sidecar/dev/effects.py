@@ -128,6 +128,11 @@ class Recorded(NamedTuple):
     # means that the switch may have hit the occurrence while it was waiting or running.
     killed: Literal["no", "perhaps", "yes"] = "no"
 
+    @property
+    def state(self) -> str:
+        """The first outcome without its reason."""
+        return self.outcomes[0].partition(":")[0]
+
 
 @dataclass(frozen=True)
 class Violation:
@@ -155,7 +160,7 @@ def find_violations(recorded: Recorded | None, history: EffectHistory | None) ->
         yield Violation("no-outcome", "never", "nothing is recorded of it: it was silently left out")
     elif len(recorded.outcomes) > 1:
         yield Violation("two-outcomes", "twice", f"it has {len(recorded.outcomes)} outcomes: {outcomes_text}")
-    elif outcomes_text.partition(":")[0] in OPEN:
+    elif recorded.state in OPEN:
         yield Violation("no-end", "partially", f"it is still {outcomes_text} at the end")
     elif recorded.noted:
         yield from _compare(recorded, outcomes_text, history)
@@ -163,7 +168,7 @@ def find_violations(recorded: Recorded | None, history: EffectHistory | None) ->
 
 def _compare(recorded: Recorded, outcomes_text: str, history: EffectHistory | None) -> Iterator[Violation]:
     """Compare an occurrence's final outcome with its effects."""
-    outcome = outcomes_text.partition(":")[0]
+    outcome = recorded.state
     done = history.done if history is not None else set()
     if history is None or not done or history.newest is None:
         if outcome == "succeeded":

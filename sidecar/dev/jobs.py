@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
 import grpc
 import grpc.aio
@@ -15,6 +16,8 @@ from sidecar.dev.cluster import ACTOR
 from sidecar.dev.effects import Due, Recorded
 from sidecar.dev.errors import DevError
 from sidecar.files import job_files
+
+T = TypeVar("T")
 
 TENANT = "default"
 CALL_TIMEOUT_S = 5.0
@@ -46,7 +49,7 @@ class JobsSnapshot:
         at_work = {(run.job, run.due_wall_ms) for job in self.jobs.values() for run in job.runs}
         return {
             (name, each.due_wall_ms): Recorded(
-                (outcome_of(each),), killed="perhaps" if "killed" in each.reason else "no"
+                (outcome_of(each),), killed="perhaps" if may_have_been_killed(each) else "no"
             )
             for name, job in self.jobs.items()
             for each in job.recent
@@ -90,10 +93,7 @@ class Jobs:
         request = job_pb2.TriggerJobRequest(
             tenant=TENANT, name=job, actor=ACTOR, reason=REASON, request_id=request_id()
         )
-        try:
-            return (await self._jobs.TriggerJob(request, timeout=CALL_TIMEOUT_S)).occurrence
-        except grpc.aio.AioRpcError as error:
-            raise to_dev_error(error) from error
+        return (await _command(self._jobs.TriggerJob(request, timeout=CALL_TIMEOUT_S))).occurrence
 
     async def set_switch(self, job: str, mode: str) -> switch_pb2.Switch:
         """Set a switch on a job. ``mode`` is "pause", "drain" or "kill"."""
@@ -101,20 +101,14 @@ class Jobs:
             scope=switch_pb2.SWITCH_SCOPE_JOB, tenant=TENANT, job=job, mode=MODES[mode],
             actor=ACTOR, reason=REASON, request_id=request_id(),
         )  # fmt: skip
-        try:
-            return (await self._switches.SetSwitch(request, timeout=CALL_TIMEOUT_S)).switch
-        except grpc.aio.AioRpcError as error:
-            raise to_dev_error(error) from error
+        return (await _command(self._switches.SetSwitch(request, timeout=CALL_TIMEOUT_S))).switch
 
     async def clear_switch(self, switch: switch_pb2.Switch) -> switch_pb2.Switch:
         """Clear a switch and return its final state."""
         request = switch_pb2.ClearSwitchRequest(
             switch_id=switch.switch_id, tenant=switch.tenant, actor=ACTOR, reason=REASON, request_id=request_id()
         )
-        try:
-            return (await self._switches.ClearSwitch(request, timeout=CALL_TIMEOUT_S)).switch
-        except grpc.aio.AioRpcError as error:
-            raise to_dev_error(error) from error
+        return (await _command(self._switches.ClearSwitch(request, timeout=CALL_TIMEOUT_S))).switch
 
     async def explain(self, job: str, due_ms: int) -> job_pb2.ExplainOccurrenceResponse:
         """Fetch the history of an occurrence from the leader. Raise AioRpcError on failure."""
@@ -137,8 +131,16 @@ def outcome_of(occurrence: job_pb2.Occurrence) -> str:
     return f"{state_of(occurrence)}: {occurrence.reason}".removesuffix(": ")
 
 
-def to_dev_error(error: grpc.aio.AioRpcError) -> DevError:
-    return DevError(error.details() or error.code().name)
+def may_have_been_killed(occurrence: job_pb2.Occurrence) -> bool:
+    """Return whether any part of the occurrence's reason names a kill."""
+    return "killed" in occurrence.reason
+
+
+async def _command(call: Awaitable[T]) -> T:
+    try:
+        return await call
+    except grpc.aio.AioRpcError as error:
+        raise DevError(error.details() or error.code().name) from error
 
 
 def request_id() -> str:

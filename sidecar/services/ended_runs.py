@@ -46,11 +46,8 @@ class EndedRuns:
     def find_matching_end(self, command: CompleteRun | FailRun | AcknowledgeInterrupt) -> Event | None:
         """Return the event that ended the run, if the same holder ended it with a matching report."""
         event = self._by_run.get(command.run)
-        if event is None or (event.tenant, event.session, event.token) != (
-            command.tenant,
-            command.session,
-            command.token,
-        ):
+        holder = (command.tenant, command.session, command.token)
+        if event is None or (event.tenant, event.session, event.token) != holder:
             return None
         if not isinstance(command, CompleteRun):
             return event if event.cause != EndCause.SUCCEEDED else None

@@ -224,7 +224,7 @@ class Jobs(Resource):
 
     @list_across_tenants("jobs")
     def list_jobs(self, request: job_pb2.ListJobsRequest, caller: Caller, answer: Answer) -> None:
-        prefix = check.prefix(request.prefix, field_bounds.NAME_BYTES_MAX)
+        prefix = check.text(request.prefix, "prefix", field_bounds.NAME_BYTES_MAX)
         page = Page(("jobs", caller.tenant, prefix), request.page_size, request.page_token)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:

@@ -152,7 +152,7 @@ class Leases(Resource):
 
     @list_across_tenants("leases")
     def list_leases(self, request: lease_pb2.ListLeasesRequest, caller: Caller, answer: Answer) -> None:
-        prefix = check.prefix(request.prefix, field_bounds.NAME_BYTES_MAX)
+        prefix = check.text(request.prefix, "prefix", field_bounds.NAME_BYTES_MAX)
         page = Page(("leases", caller.tenant, prefix), request.page_size, request.page_token)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:

@@ -138,7 +138,7 @@ class Occurrences(Resource):
         job = check.job_name(request.job, "job") if request.job else ""
         state = OccurrenceState(request.state) if check.enum(request, "state", required=False) else None
         held = bool(request.held_only)
-        prefix = "" if job else check.prefix(request.job_prefix, field_bounds.NAME_BYTES_MAX)
+        prefix = "" if job else check.text(request.job_prefix, "prefix", field_bounds.NAME_BYTES_MAX)
         since_ms = check.wall_ms(request.ended_since_wall_ms, "ended_since_wall_ms")
         filters = (prefix, str(since_ms)) if prefix or since_ms else ()
         scope = ("occurrences", caller.tenant, job, str(request.state), str(held), *filters)

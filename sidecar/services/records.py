@@ -138,7 +138,7 @@ class Records(Resource):
 
     @list_across_tenants("records")
     def list_records(self, request: dedup_pb2.ListRecordsRequest, caller: Caller, answer: Answer) -> None:
-        prefix = check.prefix(request.prefix, field_bounds.KEY_BYTES_MAX)
+        prefix = check.text(request.prefix, "prefix", field_bounds.KEY_BYTES_MAX)
         state = RecordState(request.state) if check.enum(request, "state", required=False) else None
         page = Page(("records", caller.tenant, prefix, str(request.state)), request.page_size, request.page_token)
 

@@ -91,7 +91,7 @@ async def test_code_takes_requests_and_says_when_there_were_too_many(cluster: Cl
         assert limit.used == limit_pb2.Bounds(requests_per_minute=1, tokens_per_minute=4_000)
         with pytest.raises(tenure.LimitReached, match="9001 tokens are more than"):
             await client.limit("openai").take(tokens=9_001)
-        with pytest.raises(tenure.LimitReached, match="no room"):
+        with pytest.raises(tenure.LimitReached, match="no capacity"):
             await client.limit("openai").take(tokens=9_000, wait=1)
         with pytest.raises(tenure.NotNow):
             async with client.limit("db"):

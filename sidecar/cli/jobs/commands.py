@@ -312,9 +312,8 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     for run in job.runs:
         output.line(f"{line('')}{run_line(run)}")
     if job.flag_age_ms:
-        output.line(
-            f"{line('flag')}{'shadow' if spec.mode == job_pb2.JOB_MODE_SHADOW else 'canary'}, for {format_age(job.flag_age_ms)}"
-        )
+        flag = "shadow" if spec.mode == job_pb2.JOB_MODE_SHADOW else "canary"
+        output.line(f"{line('flag')}{flag}, for {format_age(job.flag_age_ms)}")
     output.line(f"{line('totals')}{format_totals(job)}")
     if job.HasField("cost"):
         total, last, estimate = map(format_cost, (job.cost.total, job.cost.last, job.cost.estimate))

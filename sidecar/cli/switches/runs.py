@@ -35,9 +35,6 @@ async def runs(
     tenant, name = job_helpers.split_name(target, job) if job else ("" if everywhere else target.tenant, "")
     async with target.channel() as channel:
         found = await fetch_runs(target, channel, tenant, name, limit)
-    if target.json:
-        target.print([calls.as_dict(run) for run in found])
-        return
     rows = (
         (r.run_id, display.qualified_name(r, r.job, everywhere=not tenant),
          times.rfc3339(r.due_wall_ms), r.attempt, r.agent or "-", r.host or "-",
@@ -46,9 +43,8 @@ async def runs(
         for r in found
     )  # fmt: skip
     headings = ("run", "job", "due (UTC)", "attempt", "agent", "host", "session", "state", "left")
-    target.print_table(
-        headings, rows, empty="no runs are in progress", extra=("host", "agent", "left", "attempt", "state", "session")
-    )
+    extra = ("host", "agent", "left", "attempt", "state", "session")
+    calls.print_list(target, found, headings, rows, empty="no runs are in progress", extra=extra)
 
 
 @calling

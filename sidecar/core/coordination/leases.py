@@ -25,6 +25,7 @@ import heapq
 from bisect import bisect_left, insort
 from collections.abc import Container
 from itertools import islice
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -542,22 +543,10 @@ class Leases(Part):
                 return waiter, session
         return None
 
-    def _end_hold(
-        self,
-        key: LeaseKey,
-        holder: Holder,
-        kind: Kind,
-        *,
-        cause: str,
-        actor: str = "",
-        reason: str = "",
-        delay_ends_ms: int = 0,
-    ) -> None:
+    def _end_hold(self, key: LeaseKey, holder: Holder, kind: Kind, *, delay_ends_ms: int = 0, **facts: Any) -> None:
         """Free a holder's slot, either now or at ``delay_ends_ms`` if that is in the future."""
         self._take_from(key, holder)
-        self._context.emit(
-            kind, *key, session=holder.session, token=holder.token, cause=cause, actor=actor, reason=reason
-        )
+        self._context.emit(kind, *key, session=holder.session, token=holder.token, **facts)
         if delay_ends_ms > self._context.now_ms:
             lease = self.table[key]
             delays = tuple(sorted((*lease.delays, delay_ends_ms)))

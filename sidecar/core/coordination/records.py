@@ -173,13 +173,8 @@ class Records(Part):
         self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
         for key, row in self.table.items():
             self._rows.add(row.tenant, 1)
-            self._bytes.add(row.tenant, _size(row))
             keys_by_state[row.state].append(key)
-            self._index_effect(key, row)
-            if row.state is RecordState.IN_PROGRESS:
-                self._running.setdefault(row.owner, {})[key] = None
-            if row.expires_ms:
-                self.expiries.arm(key, row.expires_ms)
+            self._index(key, row)
         self._order = {state: SortedKeys(keys) for state, keys in keys_by_state.items()}
 
     def handlers(self) -> Handlers:
@@ -505,15 +500,15 @@ class Records(Part):
         else:
             self._rows.add(record.tenant, 1)
         self.table[key] = record
-        self._bytes.add(record.tenant, _size(record))
         self._order[record.state].add(key)
-        self._index_effect(key, record)
+        self._index(key, record)
+
+    def _index(self, key: RecordKey, record: Record) -> None:
+        self._bytes.add(record.tenant, _size(record))
         if record.state is RecordState.IN_PROGRESS:
             self._running.setdefault(record.owner, {})[key] = None
         if record.expires_ms:
             self.expiries.arm(key, record.expires_ms)
-
-    def _index_effect(self, key: RecordKey, record: Record) -> None:
         if record.effect is not None:
             self._effects.setdefault(record.effect.occurrence, {})[key] = None
             if record.state is RecordState.UNKNOWN:

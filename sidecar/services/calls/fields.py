@@ -107,11 +107,6 @@ def job_patterns(values: Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(values))
 
 
-def prefix(value: str, bytes_max: int) -> str:
-    """Validate a name or key prefix, which may be empty."""
-    return text(value, "prefix", bytes_max)
-
-
 def key(value: str) -> str:
     if not value or size_of(value) > field_bounds.KEY_BYTES_MAX or value.isspace():
         allowed = f"1 to {field_bounds.KEY_BYTES_MAX} bytes of UTF-8, not only white space"

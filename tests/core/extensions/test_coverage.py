@@ -14,7 +14,7 @@ from sidecar.core.jobs.specification import Decision, Overlap
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.results import Rejected
-from sidecar.services.translate.budget_views import run_share
+from sidecar.services.translate.budget_views import run_allowance
 from tests.core.job_world import WHO, World
 
 
@@ -115,7 +115,7 @@ def test_a_new_unit_is_withdrawn_alone():
     world = Running(WIDE, budget="lab")
     world.ask(needed=4_000)
     world.do(budget("money", 1_000, Unit.USD_MICROS, all_jobs=True, default_estimate=Cost(30)))
-    share = run_share(world.machine, world.run)
+    share = run_allowance(world.machine, world.run)
     assert (share.HasField("usd_micros"), share.usd_micros, share.tokens) == (True, 0, 4_000)
     assert share.reserved.usd_micros == 30
 
@@ -173,7 +173,7 @@ def test_a_budget_that_is_removed_and_created_again_starts_empty():
     world.ask(spent=1_000, needed=3_000)
     world.do(budget(amount=0))
     assert world.machine.budgets.reserved(("t", "lab")) == NOTHING
-    assert not run_share(world.machine, world.run).HasField("tokens")
+    assert not run_allowance(world.machine, world.run).HasField("tokens")
     world.ask(spent=1_500, in_use=1_500)
     world.do(budget(amount=600, all_jobs=True))
     assert (world.notices, world.run.allowance) == (2, tokens(1_500))
@@ -268,7 +268,7 @@ def test_reservations_cover_what_holders_may_spend_and_allowances_fit_under_the_
             holders[subject].receive(messages[max(0, len(messages) - 1 - amount)])
         rows = [machine.run(holder.run) for holder in holders]
         for holder, row in zip(holders, rows, strict=True):
-            sent[row.run].append(run_share(machine, row))
+            sent[row.run].append(run_allowance(machine, row))
             assert max(holder.spent, holder.allowed) <= row.share.granted.tokens
         for name, spent in charged.items():
             row = machine.budgets.table["t", name]

@@ -83,7 +83,7 @@ def test_a_first_run_reserves_within_the_cap_and_is_charged_if_it_is_lost():
 def test_a_first_run_that_reserves_only_tokens_is_not_free_under_a_cap_of_money():
     world = BudgetWorld(DOLLARS)
     world.trigger()
-    share = budget_views.run_share(world.machine, world.machine.run(world.row.run))
+    share = budget_views.run_allowance(world.machine, world.machine.run(world.row.run))
     assert share.HasField("tokens") and (share.tokens, share.fallback.usd_micros) == (0, 50)
     world.extend(Cost(0, 300))
     world.lose()
@@ -152,7 +152,7 @@ def test_the_tokens_of_a_free_job_do_not_stop_it_under_a_cap_of_money():
 def test_no_money_is_assumed_for_the_tokens_of_a_free_job():
     world = BudgetWorld(DOLLARS, free=True)
     world.trigger()
-    assert not budget_views.run_share(world.machine, world.machine.run(world.row.run)).HasField("fallback")
+    assert not budget_views.run_allowance(world.machine, world.machine.run(world.row.run)).HasField("fallback")
     world.extend(Cost(0, 300))
     world.lose()
     assert world.spent == Cost(0, 300)

@@ -40,7 +40,7 @@ def test_a_run_fails_at_its_cap_although_its_budget_has_more(options):
 
 def test_a_cap_needs_no_budget_and_limits_only_its_unit():
     world = started(max_cost_micros=0, max_tokens=100)
-    share = budget_views.run_share(world.machine, world.machine.run(world.row.run))
+    share = budget_views.run_allowance(world.machine, world.machine.run(world.row.run))
     assert [field.name for field, _ in share.ListFields()] == ["tokens"]
     assert not world.extend(Cost(10**9, 100)).refused_by
     assert world.extend(Cost(0, 101)).refused_by == "max_tokens"
