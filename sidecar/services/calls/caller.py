@@ -400,7 +400,7 @@ def _not_allowed(peer: Peer, operation: str, why: str, needs: Role = Role.NOBODY
 def reject_caller(peer: Peer, operation: str, message: str, **facts: Any) -> ApiError:
     """Return a NOT_ALLOWED error and log a warning, because the caller may be probing its permissions."""
     who = {"identity": peer.access.identity, "address": peer.address, "call": operation}
-    log.warning(f"refused {peer.access.identity}", extra={"facts": who | {"reason": message}})
+    log.warning(f"rejected {peer.access.identity}", extra={"facts": who | {"reason": message}})
     return problem(Problem.NOT_ALLOWED, message, **facts)
 
 
