@@ -11,8 +11,8 @@ Rules:
   run with GetRun before the handler starts, and counts from when it sent that request.
 * The worker also confirms a run if the process was paused since the last confirmation. The run may have been killed or
   taken away in the meantime, long before its deadline.
-* An interrupt may lack the cluster time. After a pause, the grace period then counts from when the
-  last confirmed keepalive was sent. Otherwise it counts from the interrupt's arrival.
+* An interrupt may lack the cluster time. After a pause, the grace period then counts from when the last confirmed
+  keepalive was sent. Otherwise it counts from the interrupt's arrival.
 * A handler starts only if its run is valid at that moment, in the thread or task that calls the handler.
 """
 
