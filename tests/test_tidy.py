@@ -358,7 +358,10 @@ LEVEL_NUMBER = re.compile(
 def test_feature_levels_are_used_by_name() -> None:
     assert all(map(LEVEL_NUMBER.search, ("self.level >= 3", "before < 3 <= context.level", "Since(2)", "LEVEL = 2")))
     for path in product_files():
-        if path.suffix in (".py", ".ts") and not {"_compat", "compat", "compat.ts"} & set(path.parts):
+        if path.suffix in (".py", ".ts") and not {"_compat", "compat", "kernel/levels.py"} & {
+            *path.parts,
+            "/".join(path.parts[-2:]),
+        }:
             assert not LEVEL_NUMBER.search(path.read_text()), f"{path.relative_to(ROOT)}: name the feature"
 
 
@@ -372,6 +375,39 @@ def test_current_rules_of_the_core_name_no_older_release() -> None:
 def test_legacy_explains_what_each_level_lacks() -> None:
     for name, level in Feature.__members__.items():
         assert name in (ROOT / f"sidecar/core/legacy/level_{level - 1}.py").read_text(), name
+
+
+def private_members(tree: ast.AST) -> set[str]:
+    """Return the names that a file's classes define in their bodies, or assign on ``self`` or ``cls``."""
+    bodies = [each for node in ast.walk(tree) if isinstance(node, ast.ClassDef) for each in node.body]
+    names = {each.name for each in bodies if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)}
+    assigned = [node for each in bodies if isinstance(each, ast.Assign | ast.AnnAssign) for node in ast.walk(each)]
+    names |= {node.id for node in assigned if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    names |= {node.attr for node in ast.walk(tree) if is_own(node) and isinstance(node.ctx, ast.Store)}
+    return {name for name in names if name.startswith("_") and not name.endswith("__")}
+
+
+def is_own(node: ast.AST) -> bool:
+    return isinstance(node, ast.Attribute) and ast.unparse(node.value) in ("self", "cls", "super()")
+
+
+# Members of the standard library, of httpx and of Slack's SDK that have the same name as one of ours.
+FOREIGN = {"os._exit", "loop._selector", "made._transport", "error.response._client"}
+
+
+def test_no_file_uses_a_private_member_of_another() -> None:
+    packages = ("tenure", "sidecar")
+    trees = {name: ast.parse(path.read_text()) for name, path in modules() if any(fits(name, p) for p in packages)}
+    members = {name: private_members(tree) for name, tree in trees.items()}
+    ours = set().union(*members.values()) - {"_replace", "_fields"}  # these are public in named tuples
+    found = {
+        f"{name}: {ast.unparse(node)}"
+        for name, tree in trees.items()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Attribute) and node.attr in ours - members[name]
+        if not is_own(node) and ast.unparse(node) not in FOREIGN
+    }
+    assert not found
 
 
 def test_the_core_is_pure() -> None:

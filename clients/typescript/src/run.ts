@@ -124,7 +124,7 @@ export class Run<Payload = unknown> {
         await session.call("checkpointRun", { runId: this.id, token: this.token, state: data });
       } catch (cause) {
         if (!(cause instanceof SessionLost)) throw cause;
-        throw new RunEnded(`${label} must end: ${cause.message}`, { reason: cause.reason, cause });
+        throw new RunEnded(`${label} must stop: ${cause.message}`, { reason: cause.reason, cause });
       }
       this.#checkpoint = data;
       this.#account.checkpointed();

@@ -103,7 +103,7 @@ describe("a worker", { concurrency: true }, () => {
     agent.job("slow", { ...JOB, runTimeout: "2s", attemptsMax: 1 }, obey);
     await serve();
     await agent.triggerJob("slow");
-    await logs("must end: timeout");
+    await logs("must stop: timeout");
     assert.match(JSON.stringify(await reaches("slow", "failed")), /timeout/);
   });
 
@@ -120,7 +120,7 @@ describe("a worker", { concurrency: true }, () => {
     await agent.triggerJob("killed");
     await eventually(() => run);
     await sidecar.cli("kill", "killed", "--reason", "test", "--no-wait");
-    await logs("must end: killed");
+    await logs("must stop: killed");
     assert.deepEqual([run?.signal.aborted, run?.valid, (run?.remainingMs() ?? 0) > 0], [true, false, true]);
     await reaches("killed", "running");
     assert.ok(!lines.some((line) => line.includes("has stopped as requested")));
@@ -135,7 +135,7 @@ describe("a worker", { concurrency: true }, () => {
     agent.job("next", JOB, () => {});
     await serve();
     await agent.triggerJob("stuck");
-    await logs("begins");
+    await logs("starts: attempt");
     await sidecar.cli("kill", "stuck", "--reason", "test", "--no-wait");
     await logs("0 at once");
     await agent.triggerJob("next");
@@ -151,7 +151,7 @@ describe("a worker", { concurrency: true }, () => {
     agent.job("paused", JOB, (run) => opened.then(() => run.throwIfEnded()));
     await serve();
     await agent.triggerJob("paused");
-    await logs("begins");
+    await logs("starts: attempt");
     await sidecar.cli("pause", "paused", "--reason", "test");
     open();
     assert.equal((await reaches("paused", "succeeded")).attempt, 1);
@@ -195,7 +195,7 @@ test("a worker aborts its run when the session is lost, and serves again in a ne
   agent.job("outage", { ...JOB, attemptsMax: 10 }, (run) => (++starts === 1 ? obey(run) : undefined));
   await serve();
   await agent.triggerJob("outage");
-  await logs("begins");
+  await logs("starts: attempt");
   sidecar.signal("SIGSTOP");
   await logs("has stopped; it had already been lost").finally(() => sidecar.signal("SIGCONT"));
   assert.ok((await reaches("outage", "succeeded")).attempt > 1);

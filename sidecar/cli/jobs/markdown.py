@@ -12,7 +12,8 @@ from sidecar.text import display, sentences
 if TYPE_CHECKING:
     from sidecar.cli.jobs.budget_changes import Change
 
-# The risk of changing each key of a job. The keys that are not listed are only informational.
+INFORMATIONAL = ("owner", "runbook_url", "description", "labels", "history_count", "history_age")
+# The risk of changing a key of a job. Any other key that is not informational gets a general sentence.
 RISKS = {
     "schedule": "It runs at other times. An edit never repeats or loses an occurrence.",
     "jitter": "It starts earlier or later within its jitter.",
@@ -97,7 +98,8 @@ def list_risks(before: dict[str, Any], after: dict[str, Any], *, created: bool) 
     changed = [key for key in {**before, **after} if before.get(key) != after.get(key)]
     kinds = dict.fromkeys("payload" if key.startswith("payload") else key for key in changed)
     known = {key: after.get(key, "the default") for key in RISKS}
-    return [RISKS[kind].format(**known) for kind in kinds if kind in RISKS] or ["None: it runs as before."]
+    risks = [RISKS.get(kind, f"Its {kind} changes.").format(**known) for kind in kinds if kind not in INFORMATIONAL]
+    return risks or ["None: it runs as before."]
 
 
 def format_inline_code(text: str) -> str:

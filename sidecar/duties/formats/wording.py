@@ -23,7 +23,7 @@ _PHRASES = {
     kinds.FAILED: ("failed", "failed"),
     kinds.MISSED: ("missed a run", "missed a run"),
     kinds.LATE: ("is late", "are late"),
-    kinds.HELD: ("is kept from running", "are kept from running"),
+    kinds.HELD: ("is blocked", "are blocked"),
     kinds.RECOVERED: ("recovered", "recovered"),
     kinds.NEEDS_APPROVAL: ("needs approval", "need approval"),
     kinds.BUDGET_WARNING: ("is nearly exhausted", "are nearly exhausted"),

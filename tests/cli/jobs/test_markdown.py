@@ -5,7 +5,7 @@ from __future__ import annotations
 from tenure.jobs import JobOptions, job_spec
 from tenure.v1 import job_pb2
 
-from sidecar.cli.jobs.markdown import RISKS, markdown
+from sidecar.cli.jobs.markdown import RISKS, list_risks, markdown
 
 OWNED: JobOptions = {"owner": "team-a", "runbook_url": "https://example.org/r"}
 
@@ -41,4 +41,6 @@ def test_of_every_key_the_risk_is_told() -> None:
     assert all(text.format(**dict.fromkeys(RISKS, "x")) for text in RISKS.values())
     keys = {field.name.removesuffix("_ms") for field in job_pb2.JobSpec.DESCRIPTOR.fields}
     for_people = {"owner", "runbook_url", "description", "labels", "history_count", "history_age"}
-    assert keys - for_people == set(RISKS)
+    assert set(RISKS) <= keys - for_people
+    for key in (*keys, "added_later"):
+        assert (list_risks({}, {key: 1}, created=False) == ["None: it runs as before."]) == (key in for_people), key

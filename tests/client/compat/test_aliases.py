@@ -14,6 +14,7 @@ from unittest import mock
 
 import pytest
 import tenure
+from tenure import testing
 from tenure._compat.aliases import ALIASES
 
 from chaos.sim import releases
@@ -126,6 +127,25 @@ def test_exported_classes_keep_their_public_methods(release: str) -> None:
         if not method.startswith("_") and not hasattr(getattr(import_module(f"tenure.{module}"), name), method)
     ]
     assert not missing
+
+
+def test_released_attributes_of_a_run_can_be_assigned() -> None:
+    values = {
+        "interrupt_cause": "timeout",
+        "interrupt_reason": "r",
+        "interrupted_by_sidecar": True,
+        "switch_id": "k1",
+    }
+    seen = {}
+
+    def handler(run: tenure.SyncRun) -> None:
+        for name, value in values.items():
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(run, name, value)
+                seen[name] = getattr(run, name)
+
+    testing.run(handler)
+    assert seen == values
 
 
 def test_the_table_is_sorted_and_leads_from_released_paths_to_current_ones() -> None:

@@ -71,7 +71,7 @@ def test_a_group_counts_every_job_and_keeps_the_order_of_each(chat):
 @pytest.mark.parametrize(
     ("what", "kind", "line"),
     [
-        (kinds.HELD, "job.held", "Job t/nightly_sync is kept from running: why."),
+        (kinds.HELD, "job.held", "Job t/nightly_sync is blocked: why."),
         (kinds.BUDGET_WARNING, "budget.warning", "Budget t/llm is nearly exhausted: why."),
         (kinds.BUDGET_EXHAUSTED, "budget.exhausted", "Budget t/llm is exhausted: why."),
         (kinds.BUDGET_RECOVERED, "budget.recovered", "Budget t/llm has capacity again: why."),

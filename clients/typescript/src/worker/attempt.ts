@@ -73,7 +73,7 @@ export class Attempt implements RunContext {
   throwIfEnded(): void {
     this.signal.throwIfAborted();
     if (this.#over) throw this.#ended("its handler has returned. Await every step and effect in the handler");
-    if (!this.valid) throw this.#ended(this.expired ? "its time is over" : "its session may have expired");
+    if (!this.valid) throw this.#ended(this.expired ? "its deadline has passed" : "its session may have expired");
   }
 
   track<T>(work: Promise<T>): Promise<T> {
@@ -125,7 +125,7 @@ export class Attempt implements RunContext {
   abort(cause: string, reason = ""): void {
     if (this.#over || this.cause !== undefined) return;
     this.cause = cause;
-    if (this.working) this.log.info(`${this.label} must end: ${cause}`);
+    if (this.working) this.log.info(`${this.label} must stop: ${cause}`);
     this.#abort.abort(this.#ended(reason ? `${cause} (${JSON.stringify(reason)})` : cause));
     this.onChange();
   }
@@ -177,6 +177,6 @@ export class Attempt implements RunContext {
   }
 
   #ended(why: string): RunEnded {
-    return new RunEnded(`${this.label} must end: ${why}`, { reason: "RUN_INTERRUPTED" });
+    return new RunEnded(`${this.label} must stop: ${why}`, { reason: "RUN_INTERRUPTED" });
   }
 }

@@ -92,7 +92,7 @@ async function callHandler(attempt: Attempt, account: Account, served: Served): 
   };
   attempt.working = true;
   activeRuns.add(attempt);
-  log.info(`${label} begins: attempt ${run.attempt}, due ${run.due.toISOString()}`);
+  log.info(`${label} starts: attempt ${run.attempt}, due ${run.due.toISOString()}`);
   try {
     return {
       value: await currentRun.run({ context: attempt, account, calls, journal }, () => inSpan(attempt, run, work)),

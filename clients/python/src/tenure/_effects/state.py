@@ -75,6 +75,7 @@ class RunState:
         self.interrupt_cause: str | None = None
         self.interrupt_reason = self.switch_id = ""
         self._grace_until: float | None = None  # set once the sidecar has interrupted the run
+        self.interrupted_by_sidecar = False
         # Handlers in threads cannot be cancelled, so they check or wait for this event.
         self.cancel_event = threading.Event()
         self.account = Account(connection, session, message)
@@ -114,10 +115,6 @@ class RunState:
         return self.deadline if self._grace_until is None else self._grace_until
 
     @property
-    def interrupted_by_sidecar(self) -> bool:
-        return self._grace_until is not None
-
-    @property
     def cancelled(self) -> bool:
         return self.cancel_event.is_set()
 
@@ -138,6 +135,7 @@ class RunState:
         if self.ended or self.interrupted_by_sidecar:
             return
         self.interrupt_reason, self.switch_id = message.reason, message.switch_id
+        self.interrupted_by_sidecar = True
         self._grace_until = min(until, self.session.clock() + message.grace_ms / 1000)
         if self.interrupt_cause is None:
             self.cancel(message.cause)

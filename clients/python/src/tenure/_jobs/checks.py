@@ -16,6 +16,7 @@ from tenure import errors
 from tenure._jobs.cron import LEAP_YEAR, minutes_of_day
 from tenure._jobs.messages import format_duration, format_value, option_of, reword
 from tenure._jobs.zones import describe_unknown_zone, is_surely_unknown_zone
+from tenure._marks import Mark
 from tenure.v1 import job_pb2
 from tenure.v1._job_ranges import INTERVAL_MS, RANGES, SELECTOR_VALUES_MAX, WALL_MAX_MS
 
@@ -68,7 +69,7 @@ def _name_option(
 
 
 def _mark_reworded(error: errors.InvalidArgument) -> errors.InvalidArgument:
-    error._is_about_option = True
+    Mark.ABOUT_OPTION.put_on(error)
     return error
 
 

@@ -6,6 +6,7 @@ import re
 from types import TracebackType
 
 from tenure import errors
+from tenure._marks import Mark
 
 __all__ = ["ShortTraceback", "format_duration", "format_value", "option_of", "reword"]
 
@@ -63,6 +64,6 @@ class ShortTraceback:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        is_rejection = isinstance(error, errors.InvalidArgument) and error._is_about_option
+        is_rejection = isinstance(error, errors.InvalidArgument) and Mark.ABOUT_OPTION.is_on(error)
         if isinstance(error, (TypeError, ValueError)) and (is_rejection or not self._only_rejections):
             error.__traceback__ = error.__cause__ = None  # setting the cause also hides the context
