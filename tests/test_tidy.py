@@ -297,7 +297,7 @@ def circles(uses: Mapping[str, set[str]]) -> list[list[str]]:
     return found
 
 
-def test_files_can_be_read_in_order() -> None:
+def test_modules_have_no_import_cycles() -> None:
     """No two files import each other, not even through others, inside of a function or for a type checker."""
     assert circles({"a": {"b"}, "b": {"c"}, "c": {"b"}, "d": set()}) == [["b", "c"]]
     known = {name for name, _ in modules()}
@@ -315,7 +315,7 @@ def test_a_private_client_package_is_in_no_import_cycle(package: str) -> None:
     assert not circles(uses)
 
 
-def test_the_map_names_every_folder() -> None:
+def test_architecture_doc_names_every_directory() -> None:
     """The table of parts in ARCHITECTURE is where a newcomer looks first."""
     rows = [line for line in (ROOT / "docs/design/architecture.md").read_text().splitlines() if line.startswith("| `")]
     named = set(re.findall(r"`([\w./]+?)/?`", "".join(row.split("|")[1] for row in rows)))
@@ -417,7 +417,7 @@ def test_the_core_is_pure() -> None:
             assert not outside, f"{name} imports {sorted(outside)}"
 
 
-def test_only_consensus_knows_pysyncobj() -> None:
+def test_only_consensus_imports_pysyncobj() -> None:
     for name, path in modules():
         if not fits(name, "sidecar.consensus") and not fits(name, "chaos"):
             assert not any(fits(used, "pysyncobj") for used in imports(path)), name
@@ -431,7 +431,7 @@ def test_no_unpickler_in_the_product() -> None:
 
 
 @pytest.mark.parametrize(("project", "packages"), [(ROOT, ("sidecar", "tenure")), (CLIENT.parent, ("tenure",))])
-def test_what_is_imported_is_declared_and_the_other_way_round(project: Path, packages: tuple[str, ...]) -> None:
+def test_imports_match_declared_dependencies(project: Path, packages: tuple[str, ...]) -> None:
     declared = tomllib.loads((project / "pyproject.toml").read_text())["project"]
     always = named_in(declared["dependencies"])
     extras = named_in(each for extra in declared.get("optional-dependencies", {}).values() for each in extra)
@@ -458,7 +458,7 @@ def named_in(requirements: Iterable[str]) -> set[str]:
     return {re.split(r"[^\w.-]", each)[0].lower().replace("_", "-") for each in requirements}
 
 
-def test_no_module_is_dead() -> None:
+def test_no_module_is_unused() -> None:
     """Every module is imported by another file of the project, run as a program, or an entry point."""
     used: set[str] = set()
     files = [*(p for _, p in modules()), *(ROOT / "tests").rglob("*.py"), *(ROOT / "scripts").rglob("*.py")]
@@ -479,7 +479,7 @@ def tracked() -> list[Path]:
     return [ROOT / line for line in listing.split("\0") if line and (ROOT / line).is_file()]
 
 
-def test_nothing_is_left_open_or_tied_to_a_machine() -> None:
+def test_no_todo_markers_or_machine_specific_paths() -> None:
     """No leftovers, no absolute path of somebody's machine."""
     banned = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|XX" + r"X)\b|(^|[\s\"'`(=:])/(home|root|work|Users)/")
     suffixes = (".py", ".ts", ".proto", ".md", ".toml", ".txt", ".yaml", ".yml", "")

@@ -38,7 +38,7 @@ TESTS = [
     *("tests/client", "--ignore=tests/client/testing", "--ignore=tests/client/codec"),
     # These need the repository's history, and a listener beyond loopback.
     "--ignore=tests/client/compat/test_aliases.py",
-    "--deselect=tests/consensus/test_transport.py::test_all_addresses_of_ipv6_include_those_of_ipv4",
+    "--deselect=tests/consensus/test_transport.py::test_ipv6_wildcard_accepts_ipv4_connections",
     *("-m", "not (process or slow or sim)"),
 ]
 

@@ -26,18 +26,18 @@ class ExitingServer(Scheduler):
     async def define(self, due_s: Mapping[str, int]) -> None: ...
 
 
-def test_lateness_ends_at_the_first_start_and_other_runs_are_counted() -> None:
+def test_lateness_uses_first_start_and_duplicates_are_counted() -> None:
     starts = {"a": [13.0, 10.25, 12.0], "b": [10.5]}
     assert jobs.lateness_ms(DUE_S, starts) == [250, 500, math.inf]
     assert jobs.count_runs(DUE_S, starts) == {"missing": 1, "duplicates": 2}
 
 
-def test_percentiles() -> None:
+def test_percentile_uses_nearest_rank() -> None:
     assert [percentile([1, 2, 3, 4], share) for share in (0.5, 0.99)] == [2, 4]
     assert percentile([float(n) for n in range(1, 1_001)], 0.99) == 990
 
 
-def test_notes_of_all_workers_are_read_without_an_unfinished_line(tmp_path, monkeypatch) -> None:
+def test_worker_notes_are_read_without_partial_lines(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv(work.FOLDER, str(tmp_path))
     for worker, job in (("w1", "a"), ("w2", "a"), ("w2", "b")):
         monkeypatch.setenv(work.WORKER, worker)
@@ -58,7 +58,7 @@ def test_notes_of_all_workers_are_read_without_an_unfinished_line(tmp_path, monk
         ("ms", [], [4], ""),
     ],
 )
-def test_cells(measure: str, values: list[float], reference: list[float], cell: str) -> None:
+def test_table_cells_are_formatted(measure: str, values: list[float], reference: list[float], cell: str) -> None:
     assert jobs.format_cell(measure, values, reference) == cell
 
 
@@ -93,7 +93,7 @@ async def test_the_exit_of_a_server_invalidates_the_measurement(tmp_path: Path) 
 
 
 @pytest.mark.process
-async def test_the_program_for_tenure_runs_each_job_once_and_times_its_steps(tmp_path: Path) -> None:
+async def test_tenure_benchmark_runs_each_job_once_and_times_steps(tmp_path: Path) -> None:
     names = {"a", "b", work.STEPS}
     async with run_scheduler(tenure := tenure_jobs.Tenure(tmp_path, tenure_jobs.AT_FOLLOWER, slots=1)):
         await tenure.apply(dict.fromkeys(names, tenure_jobs.once(int(time.time() * 1_000))))

@@ -41,12 +41,12 @@ print("stopped:", found)
 """
 
 
-def test_an_outage_lasts_until_a_write_that_began_after_the_fault() -> None:
+def test_outage_ends_at_first_write_started_after_fault() -> None:
     begun_before = (0.9, 1.2)
     assert outage.longest_write_gap(1.0, [begun_before, (1.1, 1.5), (1.4, 1.6)]) == pytest.approx(0.5)
 
 
-def test_a_leader_that_answers_on_for_a_while_has_its_outage_later() -> None:
+def test_outage_is_measured_when_old_leader_fails_late() -> None:
     assert outage.longest_write_gap(1.0, [(1.0, 1.1), (1.1, 1.2), (1.15, 1.9), (1.3, 1.95)]) == pytest.approx(0.7)
 
 
@@ -59,7 +59,7 @@ def test_medians_are_compared_with_etcd() -> None:
     ]
 
 
-def test_an_outage_that_never_ends_counts_as_long_as_it_was_watched() -> None:
+def test_unfinished_outage_counts_as_the_time_limit() -> None:
     rounds = [Round("n1", 0.1), Round("n2", outage.LIMIT_S, failed=2), Round("n1", 0.2)]
     (row,) = outage.summarize("kill", {"tenure": rounds, "etcd": []}, {"tenure": 70})
     assert (row.rounds, row.unfinished, row.worst_ms) == (3, 1, outage.LIMIT_S * 1_000)
@@ -108,7 +108,7 @@ async def test_a_surviving_node_that_cannot_write_is_an_outage(monkeypatch: pyte
         ("--rounds=0", "0 is not an integer of at least 1"),
     ],
 )
-def test_bad_options_are_refused_at_once(
+def test_bad_options_are_rejected(
     options: str, why: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(command, "require_disk", lambda _: None)
@@ -119,20 +119,20 @@ def test_bad_options_are_refused_at_once(
 
 @pytest.mark.process
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_ends_it_in_order_and_a_second_one_does_not_disturb_that(number: signal.Signals) -> None:
+def test_signal_stops_benchmark_gracefully_even_if_repeated(number: signal.Signals) -> None:
     result = subprocess.run(
         [sys.executable, "-c", SIGNALLED, str(int(number))], capture_output=True, text=True, check=True
     )
     assert (result.stdout, result.stderr) == ("cleaned up\nstopped: True\n", "stopping the benchmark's processes\n")
 
 
-def test_etcd_that_is_not_there_is_left_out(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_etcd_is_reported_with_install_hint(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(NotMeasured, match="apt-get install etcd-server"):
         Etcd(StateDir(tmp_path))
 
 
-async def test_what_an_etcd_node_dials_goes_over_the_link_of_the_two() -> None:
+async def test_etcd_peer_traffic_uses_the_link_between_the_nodes() -> None:
     async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"here is b")
         await writer.drain()
@@ -160,7 +160,9 @@ async def test_what_an_etcd_node_dials_goes_over_the_link_of_the_two() -> None:
 
 
 @pytest.mark.slow
-def test_one_round_beside_a_load(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outage_benchmark_runs_one_round_under_load(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(command, "require_disk", lambda _: None)  # a developer's may be in memory
     arguments = ["--products", "tenure", "--faults", "kill", "--loads", "70", "--rounds", "1", "--json"]
     assert outage.main(arguments) == 0

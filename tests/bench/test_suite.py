@@ -47,14 +47,14 @@ def lock(results: Results, product: str, clients: int, *rates: float) -> None:
         results.add("locks", LEADER, product, {"done_per_s": rate, "p50_ms": 1_000 * clients / rate}, clients)
 
 
-def test_messages_of_etcd_have_its_numbers() -> None:
+def test_etcd_messages_use_its_field_numbers() -> None:
     assert M["Put"](key=b"k", value=b"v").SerializeToString() == b"\x0a\x01k\x12\x01v"
     assert M["Status"].FromString(b"\x0a\x02\x10\x07\x20\x09").header.member_id == 7
     compared, put = b"\x10\x01\x1a\x01k", b"\x0a\x01k\x12\x01v"
     assert put_if_absent(b"k", b"v").SerializeToString() == b"\x0a\x05" + compared + b"\x12\x08\x12\x06" + put
 
 
-def test_medians_spreads_and_ratios() -> None:
+def test_table_shows_medians_spreads_and_ratios() -> None:
     results = Results(machine=MACHINE)
     lock(results, "etcd", 64, 90, 100, 110)
     lock(results, "Tenure, stream", 64, 400, 500, 300)
@@ -65,7 +65,7 @@ def test_medians_spreads_and_ratios() -> None:
     assert len(list(format_plain(table(results.figures)))) == len(list(format_markdown(table(results.figures)))) - 1
 
 
-def test_aims_are_judged_by_what_was_measured_and_by_nothing_else() -> None:
+def test_targets_are_checked_only_against_measurements() -> None:
     results = Results(machine=MACHINE)
     assert {(aim.found, aim.verdict) for aim in targets.check_targets(results)} == {("not measured", "")}
     results.add("locks", APART, "etcd", {"done_per_s": 1_000}, 64)
@@ -83,7 +83,7 @@ def test_aims_are_judged_by_what_was_measured_and_by_nothing_else() -> None:
         (1, 1, ("0 failed, worst never over", "MISSED")),
     ],
 )
-def test_an_aim_is_met_when_all_rounds_came_to_an_end(missing: int, never_over: int, expected: tuple[str, str]) -> None:
+def test_target_is_met_only_if_all_rounds_finished(missing: int, never_over: int, expected: tuple[str, str]) -> None:
     results = Results(machine=MACHINE)
     times = {"p50_ms": 20, "worst_ms": 21, "failed_twice": 0}
     counts = {"rounds": 3, "rounds_missing": missing, "never_over": never_over}
@@ -107,7 +107,7 @@ def test_a_report_has_descriptions_tables_and_notes(tmp_path: Path) -> None:
     ("minutes", "rate", "memory_mb", "verdict"),
     [(180, 100, 102, "met"), (180, 100, 104, "MISSED"), (60, 100, 100, ""), (180, 0, 100, "")],
 )
-def test_memory_is_judged_only_after_three_hours_in_which_jobs_ran(minutes, rate, memory_mb, verdict):
+def test_memory_target_needs_three_hours_of_job_runs(minutes, rate, memory_mb, verdict):
     results = Results(machine=MACHINE)
     results.add("soak", "part 2 of 10", "Tenure", {"memory_mb": 100, "files": 9})
     last = {"memory_mb": memory_mb, "files": 9, "minutes": minutes, "runs_per_s": rate}
@@ -132,7 +132,7 @@ class Slow(Client):
 Slow.__abstractmethods__ = frozenset()
 
 
-async def test_with_a_rate_times_count_from_when_a_thing_was_due() -> None:
+async def test_latency_at_fixed_rate_counts_from_due_time() -> None:
     client: Any = Slow
     slow: Client = client(0.02)
     measured = await Load(WORKS["write"], [slow], 0.3, rate=200).run()
@@ -140,7 +140,7 @@ async def test_with_a_rate_times_count_from_when_a_thing_was_due() -> None:
     assert measured.worst_ms > 10 * 20, "one after the other, each waited for all before it"
 
 
-async def test_clients_are_at_the_leader_unless_it_is_said() -> None:
+async def test_clients_connect_to_leader_by_default() -> None:
     asked: list[str] = []
 
     class Led:
@@ -164,7 +164,7 @@ async def test_clients_are_at_the_leader_unless_it_is_said() -> None:
 
 
 @pytest.mark.process
-async def test_another_checkout_runs_beside_this_one_and_each_process_has_its_cost():
+async def test_second_checkout_is_measured_with_cpu_per_process():
     old = releases.get("0.1.0")
     context = Context(QUICK, (), Results(machine=MACHINE), [old.folder])
     async with context.clusters(members=1) as (cluster,), grpc.aio.insecure_channel(cluster.addresses["n1"]) as channel:
@@ -180,27 +180,27 @@ async def test_another_checkout_runs_beside_this_one_and_each_process_has_its_co
     )
 
 
-def test_a_folder_that_is_no_checkout_is_refused(capsys, tmp_path):
+def test_directory_that_is_not_a_checkout_is_rejected(capsys, tmp_path):
     with pytest.raises(SystemExit):
         suite.main(["--beside", str(tmp_path)])
     assert "is not a checkout of Tenure" in capsys.readouterr().err
 
 
-def test_what_this_machine_has_not_is_refused() -> None:
+def test_insufficient_machine_resources_are_reported() -> None:
     with pytest.raises(NotMeasured, match=r"open files are needed, .* allowed: raise `ulimit -n`"):
         require_resources(files=1 << 40)
     with pytest.raises(NotMeasured, match="MB of memory are needed"):
         require_resources(memory_mb=1 << 40)
 
 
-def test_a_workload_that_there_is_not_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_workload_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         suite.main(["speed"])
     assert "unknown workload speed: choose from idle, locks" in capsys.readouterr().err
 
 
 @pytest.mark.slow
-def test_a_product_that_is_missing_is_named_and_the_others_are_measured(
+def test_missing_product_is_skipped_and_others_are_measured(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -211,7 +211,7 @@ def test_a_product_that_is_missing_is_named_and_the_others_are_measured(
     assert "idle, leader    Tenure" in output
 
 
-async def test_whatever_goes_wrong_is_a_note_and_nobody_else_loses_by_it(
+async def test_workload_error_is_noted_and_other_workloads_continue(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     async def broken(_: Context) -> None:
@@ -233,7 +233,7 @@ async def test_whatever_goes_wrong_is_a_note_and_nobody_else_loses_by_it(
 
 
 @pytest.mark.process
-async def test_a_round_in_which_a_node_died_is_no_figure(tmp_path: Path) -> None:
+async def test_round_with_dead_node_is_discarded(tmp_path: Path) -> None:
     folder = StateDir(tmp_path / "data")
     folder.open(keep=False)
     cluster = Redis(folder)
@@ -251,7 +251,7 @@ async def test_a_round_in_which_a_node_died_is_no_figure(tmp_path: Path) -> None
     folder.close(keep=False)
 
 
-async def test_sessions_that_are_not_renewed_end_their_process(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_session_renewal_stops_the_load_process(monkeypatch: pytest.MonkeyPatch) -> None:
     class Lost(Slow):
         async def renew(self) -> None:
             raise TimeoutError("no leader")

@@ -30,7 +30,7 @@ def written(path: Path) -> Path:
     return path
 
 
-def test_a_later_line_holds_and_a_killed_writer_loses_nothing_else(tmp_path: Path) -> None:
+def test_later_line_wins_and_truncated_tail_is_ignored(tmp_path: Path) -> None:
     path = written(tmp_path / "history.jsonl")
     path.write_bytes(path.read_bytes() + b'{"type":"sam')
     history = join(read_lines(path))
@@ -52,7 +52,7 @@ def test_a_later_line_holds_and_a_killed_writer_loses_nothing_else(tmp_path: Pat
         (msgspec.json.encode(HEADER) + b"\n" + msgspec.json.encode(ASKED) + b"\n", "is truncated"),
     ],
 )
-def test_what_is_no_history_is_refused_with_the_reason(tmp_path: Path, content: bytes, told: str) -> None:
+def test_invalid_history_file_is_rejected_with_reason(tmp_path: Path, content: bytes, told: str) -> None:
     (tmp_path / "bad").write_bytes(content)
     with pytest.raises(HistoryError, match=told):
         load(tmp_path / "bad")
@@ -65,7 +65,7 @@ def test_a_verdict_with_a_finding_is_not_clean() -> None:
     assert Verdict().clean
 
 
-def test_a_line_that_is_completed_while_it_is_read_is_no_damage(monkeypatch, tmp_path):
+def test_line_completed_during_read_is_not_corruption(monkeypatch, tmp_path):
     line = b'{"type": "belief", "client": "a", "from_us": 1, "until_us": 2, "subject": "lease/x", "token": 8}\n'
     monkeypatch.setattr("chaos.history._open", lambda _: nullcontext([line, line[:30], line[30:]]))
     assert [each.token for each in read_lines(tmp_path)] == [8]

@@ -94,7 +94,7 @@ def test_a_wrong_command_is_detected(command: str) -> None:
     assert find_problem(command)
 
 
-def test_advice_is_completed_only_with_what_the_environment_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_advice_adds_only_flags_missing_from_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_ADDRESS", "unix:/a")
     monkeypatch.setenv("TENURE_TENANT", "acme")
     todo = "'tenure job ls' lists them. See 'tenure config check', or:\ntenure job history JOB"

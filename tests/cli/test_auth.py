@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.process
-def test_revoke_names_the_survivors_and_the_command_that_revokes_them(tmp_path, capsys, monkeypatch):
+def test_revoke_lists_surviving_tokens_and_how_to_revoke_them(tmp_path, capsys, monkeypatch):
     node = sidecars.one(tmp_path)
     monkeypatch.setenv("TENURE_ADDRESS", node.address)
 

@@ -17,7 +17,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("describe", [display.author, describe_author])
-def test_a_typed_name_is_always_quoted(describe):
+def test_user_supplied_name_is_always_quoted(describe):
     assert describe("token op", "ann") == 'token op as "ann"'
     assert describe("token op", "token op") == describe("token op", "") == "token op"
     assert describe("", "token op") == '"token op"'
@@ -25,7 +25,7 @@ def test_a_typed_name_is_always_quoted(describe):
 
 
 @pytest.mark.process
-def test_views_show_the_identity_of_an_agent_that_types_an_operators_name(tmp_path, capsys, monkeypatch):
+def test_views_show_real_identity_despite_claimed_name(tmp_path, capsys, monkeypatch):
     node = sidecars.one(tmp_path)
     monkeypatch.setenv("TENURE_ADDRESS", node.address)
     monkeypatch.setenv("COLUMNS", "300")

@@ -32,7 +32,7 @@ with tenure.connect_sync(sys.argv[1]) as client:
 """
 
 
-def test_budgets_follow_their_file(run, address, tmp_path):
+def test_applying_file_creates_and_changes_budgets(run, address, tmp_path):
     file = tmp_path / "jobs.yaml"
     apply = ("job", "apply", "-f", str(file))
     file.write_text(FILE)
@@ -66,7 +66,7 @@ def test_budgets_follow_their_file(run, address, tmp_path):
     assert parsed(run("budget", "ls", "--json")) == []
 
 
-def test_a_cost_shows_while_its_run_continues_and_a_doubt_is_marked(run, address, tmp_path):
+def test_running_and_unconfirmed_costs_are_shown(run, address, tmp_path):
     file = tmp_path / "jobs.yaml"
     file.write_text(FILE.replace("research", "lab").replace("digest", "ask"))
     ok(run("cluster", "upgrade", "--finish", "--reason", "test"))
@@ -81,7 +81,7 @@ def test_a_cost_shows_while_its_run_continues_and_a_doubt_is_marked(run, address
             agent.kill()
 
 
-def test_a_program_is_stopped_at_the_cap_from_its_job_file(run, address, tmp_path):
+def test_command_is_stopped_at_job_cost_cap(run, address, tmp_path):
     file = tmp_path / "jobs.yaml"
     apply = ("job", "apply", "-f", str(file))
     text = 'jobs: [{name: capped, owner: a, runbook_url: "https://example.org/r", schedule: manual, OPTIONS}]'
@@ -106,7 +106,7 @@ def test_a_program_is_stopped_at_the_cap_from_its_job_file(run, address, tmp_pat
     assert "The job's cap is $0.20" in run("explain", "capped").stdout
 
 
-def test_an_approver_sees_the_facts_as_text(run, tmp_path):
+def test_approval_request_shows_the_change_and_its_author(run, tmp_path):
     file = tmp_path / "jobs.yaml"
     job = 'jobs: [{name: pay, owner: o, runbook_url: "https://example.org/r", schedule: manual, %s}]'
     ok(run("cluster", "upgrade", "--finish", "--reason", "test"))

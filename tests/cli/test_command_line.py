@@ -41,7 +41,7 @@ ALL = dict(commands(app))
 
 
 @pytest.mark.parametrize("path", ALL, ids=" ".join)
-def test_every_command_explains_itself(path: tuple[str, ...], capsys: Out) -> None:
+def test_every_command_has_help(path: tuple[str, ...], capsys: Out) -> None:
     assert run([*path, "--help"]) == 0
     direct = capsys.readouterr().out
     assert direct.lower().startswith("usage: tenure " + path[0])
@@ -49,7 +49,7 @@ def test_every_command_explains_itself(path: tuple[str, ...], capsys: Out) -> No
     assert capsys.readouterr().out == direct
 
 
-def test_a_group_that_does_something_itself_explains_that(capsys: Out) -> None:
+def test_dev_group_help_describes_its_own_options(capsys: Out) -> None:
     assert run(["dev", "--help"]) == 0
     assert "--no-agents only the sidecars start" in " ".join(capsys.readouterr().out.split())
 
@@ -64,7 +64,7 @@ def test_page_is_an_unlisted_alias_of_dashboard(capsys: Out) -> None:
     assert capsys.readouterr().out == expected
 
 
-def test_options_before_the_command_are_those_of_the_command(capsys: Out, tmp_path: Path) -> None:
+def test_options_before_command_apply_to_command(capsys: Out, tmp_path: Path) -> None:
     """Each names the socket that is asked, and so in the error."""
     missing = f"unix:{tmp_path}/s"
     for arguments in (["--address", missing, "status"], ["status", "--address", missing]):
@@ -76,7 +76,7 @@ def test_options_before_the_command_are_those_of_the_command(capsys: Out, tmp_pa
     assert "'tenure certs' has no --tenant" in capsys.readouterr().err
 
 
-def test_the_command_is_found_behind_options() -> None:
+def test_command_name_is_found_after_options() -> None:
     assert find_command_name(["--tenant", "lock", "--json", "job", "ls"]) == "job"
     assert find_command_name(["-ojson", "--address=x", "lock", "x"]) == "lock"
     assert find_command_name(["--help"]) == ""
@@ -97,7 +97,7 @@ def test_the_command_is_found_behind_options() -> None:
         (["job", "ls", "-o", "markdown"], "only 'tenure job apply' prints Markdown"),
     ],
 )
-def test_wrong_usage_is_told_in_words_and_in_json(arguments: list[str], said: str, capsys: Out) -> None:
+def test_usage_error_is_printed_as_text_and_json(arguments: list[str], said: str, capsys: Out) -> None:
     assert run(arguments) == 2
     assert said in capsys.readouterr().err
     if "-o" not in arguments:
@@ -109,13 +109,13 @@ def test_wrong_usage_is_told_in_words_and_in_json(arguments: list[str], said: st
 @pytest.mark.parametrize(
     ("text", "seconds"), [("600", 600), ("10m", 600), ("0.5", 0.5), ("1h30m", 5_400), ("forever", math.inf)]
 )
-def test_durations_are_the_same_everywhere(text: str, seconds: float) -> None:
+def test_duration_option_parses_units(text: str, seconds: float) -> None:
     parse = duration("--wait", forever=True).parser
     assert parse is not None and parse(text) == seconds
 
 
 @pytest.mark.parametrize("text", ["-1", "nan", "inf", "forever", "soon", "", "2h"])
-def test_what_is_no_duration_is_refused(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     parse = duration("--ttl", most=3_600).parser
     assert parse is not None
     with pytest.raises(ValueError, match="not"):
@@ -139,7 +139,7 @@ class Terminal:
         return [line.strip("\x1b[0m1") for line in self._capsys.readouterr().out.splitlines()]
 
 
-def test_what_a_person_types_is_never_cut(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_names_are_never_truncated_in_tables(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = Terminal(capsys, monkeypatch)
     assert "team-a" in terminal.shows(80)[1]
     assert terminal.shows(40)[1] == "'a job with a long name'  succeeded"
@@ -172,13 +172,13 @@ def test_lines_are_wrapped_on_a_terminal_but_not_in_a_pipe(capsys, monkeypatch):
     assert capsys.readouterr().out == "why       the run r9 of\n          acme/nightly-bill\n          failed\n"
 
 
-def test_an_empty_list_says_so(capsys: Out) -> None:
+def test_empty_table_prints_a_message(capsys: Out) -> None:
     Target(output=Form.WIDE).print_table(("run",), [], empty="nothing runs now")
     assert capsys.readouterr().out == "nothing runs now\n"
 
 
 @given(name=st.text(st.characters(codec="utf-8", exclude_characters="\0\r"), min_size=1, max_size=20))
-def test_a_name_is_printed_as_a_shell_takes_it(name: str) -> None:
+def test_names_are_shell_quoted(name: str) -> None:
     import shlex
 
     assert shlex.split(display.quote(name)) == [name]
@@ -187,7 +187,7 @@ def test_a_name_is_printed_as_a_shell_takes_it(name: str) -> None:
 # ---- completion
 
 
-def test_a_shell_is_offered_commands_and_options(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_completion_offers_commands_and_options(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     def asked(line: str) -> list[str]:
         monkeypatch.setenv(completion_scripts.SHELL_ENV, "complete_bash")
         monkeypatch.setenv(completion_scripts.LINE_ENV, line)
@@ -200,7 +200,7 @@ def test_a_shell_is_offered_commands_and_options(capsys: Out, monkeypatch: pytes
     assert asked("tenure job ls -o y") == ["yaml"]
 
 
-def test_the_script_of_the_first_release_goes_on(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_completion_script_of_first_release_still_works(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {
         completion_scripts.SHELL_ENV: "complete_bash",
         "COMP_WORDS": "tenure\njob\nsh",
@@ -212,7 +212,7 @@ def test_the_script_of_the_first_release_goes_on(capsys: Out, monkeypatch: pytes
     assert capsys.readouterr().out == "show\n"
 
 
-def test_bash_gets_a_name_with_the_quotes_that_it_needs() -> None:
+def test_bash_completion_quotes_names() -> None:
     assert completion_scripts.format_for_bash("my job", "my", opened=False) == "'my job'"
     assert completion_scripts.format_for_bash("my job", "my j", opened=True) == "my job"
     assert (
@@ -239,7 +239,7 @@ runpy.run_module("sidecar", run_name="__main__")
 
 @pytest.mark.process
 @pytest.mark.parametrize("module", ["signal", "click", "asyncio", "sidecar.cli.jobs.commands", "tenure.errors"])
-def test_ctrl_c_prints_nothing_however_early_it_comes(module: str) -> None:
+def test_ctrl_c_during_startup_prints_nothing(module: str) -> None:
     command = [sys.executable, "-c", HANGING.format(module=module)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=CLEAN) as process:
         assert process.stdout is not None and process.stderr is not None
@@ -252,7 +252,7 @@ def test_ctrl_c_prints_nothing_however_early_it_comes(module: str) -> None:
 
 
 @pytest.mark.process
-def test_nobody_has_to_read_to_the_end() -> None:
+def test_closed_stdout_pipe_exits_quietly() -> None:
     read, write = os.pipe()
     os.close(read)
     command = [sys.executable, "-m", "sidecar", "--help"]
@@ -275,13 +275,13 @@ except SystemExit:
 
 
 @pytest.mark.process
-def test_an_old_locale_loses_no_letter() -> None:
+def test_latin_1_locale_escapes_unencodable_characters() -> None:
     latin = CLEAN | {"PYTHONIOENCODING": "latin-1"}
     done = subprocess.run([sys.executable, "-c", OLD_LOCALE], capture_output=True, env=latin, check=True)
     assert done.stdout.endswith(b'"\\u00e4"\n\xe4\\u20ac\n')
 
 
-def test_what_is_typed_in_another_encoding_is_refused() -> None:
+def test_non_utf8_argument_is_rejected() -> None:
     with pytest.raises(UnicodeEncodeError) as raised:
         "\udce4".encode()
     failure = explain(raised.value)

@@ -36,11 +36,11 @@ def test_help_names_the_commands_and_the_exit_statuses() -> None:
         assert word in " ".join(shown.stdout.split())
 
 
-def test_version() -> None:
+def test_version_flag_prints_package_version() -> None:
     assert tenure("--version").stdout.strip() == version("tenure-sidecar")
 
 
-def test_a_light_command_does_not_import_what_it_does_not_need() -> None:
+def test_light_command_avoids_heavy_imports() -> None:
     """Most of the time that a command takes is imports. Who asks a sidecar needs gRPC and the stubs, and no more."""
     heavy = {
         "pydantic", "rich", "yaml", "msgspec", "uvloop", "pysyncobj", "h11", "cryptography", "difflib", "lzma",
@@ -70,9 +70,7 @@ main()
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("module", ["argparse", "sidecar.config", "sidecar.server.process"])
-def test_a_signal_before_the_sidecar_serves_ends_it_in_order(
-    module: str, number: signal.Signals, tmp_path: Path
-) -> None:
+def test_signal_during_startup_exits_gracefully(module: str, number: signal.Signals, tmp_path: Path) -> None:
     settings = {"NODE_ID": "n1", "CLUSTER_ID": "c1", "PEERS": "n1=127.0.0.1:7000", "DATA_DIR": str(tmp_path)}
     environment = CLEAN | {f"TENURE_{name}": value for name, value in settings.items()}
     command = [sys.executable, "-c", HANGING_IMPORT.format(name=module)]
@@ -111,7 +109,7 @@ def test_an_unknown_flag_or_command_is_wrong_usage() -> None:
     assert tenure("dev", "kill", "the", "second", "node").returncode == 2
 
 
-def test_a_command_that_waits_for_a_sidecar_says_so(tmp_path: Path) -> None:
+def test_command_reports_that_it_waits_for_sidecar(tmp_path: Path) -> None:
     """Before it has waited to the end: the line is read while the command still runs."""
     address = f"unix:{tmp_path / 's'}"
     for arguments, limit in (
@@ -129,7 +127,7 @@ def test_a_command_that_waits_for_a_sidecar_says_so(tmp_path: Path) -> None:
                 process.kill()
 
 
-def test_one_that_cannot_be_connected_with_says_what_it_waits_for_unless_a_program_reads_it(tmp_path: Path) -> None:
+def test_waiting_notice_is_printed_unless_output_is_json(tmp_path: Path) -> None:
     """Something listens and never answers."""
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "s"))
@@ -140,7 +138,7 @@ def test_one_that_cannot_be_connected_with_says_what_it_waits_for_unless_a_progr
         assert json.loads(done.stderr)["error"]["reason"] == "NO_CONNECTION" and not done.stdout
 
 
-def test_a_variable_that_nobody_reads_is_said_with_the_nearest_that_is(tmp_path: Path) -> None:
+def test_unknown_variable_warns_with_nearest_match(tmp_path: Path) -> None:
     arguments = ("status", "--address", f"unix:{tmp_path / 's'}")
     wrong: dict[str, Any] = {"TENURE_TENNANT": "a", "TENURE_LOG_LEVEL": "info", "TENURE_PORT": "tcp://10.0.0.1:80"}
     done = tenure(*arguments, **wrong)
@@ -150,17 +148,17 @@ def test_a_variable_that_nobody_reads_is_said_with_the_nearest_that_is(tmp_path:
     assert json.loads(tenure(*arguments, "--json", **wrong).stderr)
 
 
-def test_the_variables_of_commands_are_those_that_a_sidecar_leaves_alone() -> None:
+def test_cli_and_sidecar_agree_on_client_variables() -> None:
     assert VARIABLES == OTHER_VARIABLES
 
 
-def test_orders_without_a_cluster_say_so(tmp_path: Path) -> None:
+def test_dev_command_without_cluster_advises_starting_one(tmp_path: Path) -> None:
     done = tenure("dev", "--state-dir", str(tmp_path / "dev"), "heal", "--json")
     assert done.returncode == 1
     assert "start one with 'tenure dev'" in json.loads(done.stderr)["error"]["message"]
 
 
-def test_no_examples_is_said_before_anything_is_started(tmp_path: Path) -> None:
+def test_missing_examples_are_reported_before_startup(tmp_path: Path) -> None:
     done = tenure("dev", "--state-dir", str(tmp_path / "dev"), "--examples", str(tmp_path))
     assert done.returncode == 1
     assert "set the examples directory with --examples" in done.stderr

@@ -36,7 +36,7 @@ for tenant, usd in [("acme", 5000), ("default", 2), ("acme", 3)]:
 """
 
 
-def test_a_wrong_report_stops_only_its_tenant_until_it_is_corrected(run, address, tmp_path):
+def test_wrong_cost_report_blocks_only_its_tenant_until_corrected(run, address, tmp_path):
     file = tmp_path / "jobs.yaml"
     file.write_text(FILE)
     ok(run("cluster", "upgrade", "--finish", "--reason", "test"))

@@ -35,7 +35,7 @@ def test_a_time_before_the_job_existed_is_not_shown_as_due():
     assert "\nbefore" not in story(response)
 
 
-def test_what_is_held_is_settled_by_the_command_that_is_shown() -> None:
+def test_held_occurrence_shows_resolve_commands() -> None:
     lines = story(told(state=job_pb2.OCCURRENCE_STATE_UNKNOWN, reason="holder_lost", held=True, attempt=2, sequence=4))
     assert "acme/bill: unknown (holder_lost), HELD for review" in lines
     assert "due       2026-03-29 07:00:00Z (2026-03-29 09:00:00 +02:00 CEST)" in lines
@@ -43,7 +43,7 @@ def test_what_is_held_is_settled_by_the_command_that_is_shown() -> None:
     assert all(f"\n{start} {outcome} --reason '" in lines for outcome in ("succeeded", "failed", "retry"))
 
 
-def test_missed_times_in_a_row_are_backfilled_as_one() -> None:
+def test_consecutive_missed_occurrences_share_one_backfill() -> None:
     response = told(
         state=job_pb2.OCCURRENCE_STATE_MISSED, reason="catch-up window", first_due_wall_ms=DUE - 7_200_000, count=3
     )
@@ -52,14 +52,14 @@ def test_missed_times_in_a_row_are_backfilled_as_one() -> None:
     assert "tenure job backfill acme/bill 2026-03-29T05:00:00Z 2026-03-29T07:00:00.001Z --reason" in lines
 
 
-def test_a_switch_is_named_before_all_else() -> None:
+def test_switch_advice_comes_first() -> None:
     response = told(state=job_pb2.OCCURRENCE_STATE_SKIPPED, reason="paused k7")
     response.job.switch_id = "k7"
     lines = story(response).splitlines()
     assert next(line for line in lines if line.startswith("tenure ")) == "tenure switch show k7"
 
 
-def test_a_run_that_goes_on_can_be_stopped() -> None:
+def test_running_occurrence_shows_interrupt_command() -> None:
     response = told(state=job_pb2.OCCURRENCE_STATE_RUNNING, run_id="r9", attempt=1)
     response.explanation = "crawler on host-3 works on it"
     step = response.occurrences[0].steps.add(
@@ -91,20 +91,20 @@ def test_steps_show_their_date_only_when_it_changes():
 
 
 @pytest.mark.parametrize(("attempt", "advised"), [(0, True), (1, False)])
-def test_the_option_free_is_not_advised_after_a_budget_stopped_an_attempt(attempt, advised):
+def test_free_option_is_not_advised_after_budget_stop(attempt, advised):
     response = told(state=job_pb2.OCCURRENCE_STATE_PENDING, attempt=attempt)
     response.occurrences[0].steps.add(wall_ms=DUE, what="over_budget")
     assert ("`free`" in story(response)) == advised
 
 
-def test_of_a_deleted_job_only_the_story_is_left() -> None:
+def test_deleted_job_shows_history_without_backfill_advice() -> None:
     response = told(state=job_pb2.OCCURRENCE_STATE_FAILED, reason="error")
     response.ClearField("job")
     assert "it has been deleted" in story(response)
     assert "backfill" not in story(response)
 
 
-def test_status_shows_what_needs_a_person(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_shows_items_needing_attention(capsys: pytest.CaptureFixture[str]) -> None:
     response = cluster_pb2.GetStatusResponse(
         jobs=3, switches=2, kill_epoch=5, schedule_held_reason="the clock is 20 s ahead of the others",
         tzdata_version="2026.6", cluster_tzdata_version="2026.5",
@@ -140,7 +140,7 @@ def upgrading(*levels: int) -> cluster_pb2.GetStatusResponse:
     )
 
 
-def test_an_upgrade_that_waits_for_a_node(capsys: pytest.CaptureFixture[str]) -> None:
+def test_upgrade_shows_the_node_it_waits_for(capsys: pytest.CaptureFixture[str]) -> None:
     upgrade.print_upgrade(upgrading(2, 0, 1))
     assert [line.rstrip() for line in capsys.readouterr().out.splitlines()] == [
         "level     1, of release 0.1.0",
@@ -155,7 +155,7 @@ def test_an_upgrade_that_waits_for_a_node(capsys: pytest.CaptureFixture[str]) ->
     assert status.format_releases(upgrading(2, 0, 1)) == "n1 0.2.0, n2 not heard yet, n3 0.1.0"
 
 
-def test_an_upgrade_that_can_be_finished_says_what_that_ends(capsys: pytest.CaptureFixture[str]) -> None:
+def test_ready_upgrade_warns_that_finishing_is_irreversible(capsys: pytest.CaptureFixture[str]) -> None:
     ready = upgrading(2, 2, 2)
     upgrade.print_upgrade(ready)
     assert "finish    now, irreversibly: tenure cluster upgrade --finish --reason TEXT" in capsys.readouterr().out
@@ -197,7 +197,7 @@ def test_a_jobs_flags_warnings_and_totals_are_shown(capsys: pytest.CaptureFixtur
     assert commands.format_next_due(job, 0) == "DRAINED by k3"
 
 
-def test_the_effect_of_a_kill_is_told_as_it_is() -> None:
+def test_kill_report_counts_ended_and_unacknowledged_runs() -> None:
     run = job_pb2.Run(tenant="acme", job="bill", run_id="r1", agent="crawler", host="host-3", session_id="s1")
     switch = switch_pb2.Switch(runs_at_set=3, runs_ended=2, runs_unacknowledged=1, runs_left=1, effect_ms=10_400)
     lines = kills.effect_lines(switch, [run], waited=True)

@@ -26,7 +26,7 @@ ADVICE = "do        tenure kill --fleet --reason fix"
 HOSTILE = f"no stock\x1b[2J\r\x9b31m\u202e\n{ADVICE}\u2028{ADVICE}"
 
 
-def test_a_models_text_gives_no_advice(capsys: pytest.CaptureFixture[str]) -> None:
+def test_model_text_cannot_forge_advice(capsys: pytest.CaptureFixture[str]) -> None:
     step = job_pb2.OccurrenceStep(what="run_ended", cause=HOSTILE, agent=HOSTILE, reason=HOSTILE, wall_ms=1_000)
     occurrence = job_pb2.Occurrence(
         tenant="t", job="j", due_wall_ms=1_000, state=job_pb2.OCCURRENCE_STATE_FAILED, error=HOSTILE, reason=HOSTILE,
@@ -48,7 +48,7 @@ def calm(printed: str) -> bool:
     return not unseen and not any(line.startswith(("do ", "tenure ")) for line in lines)
 
 
-def test_json_and_yaml_say_the_same_without_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_and_yaml_escape_control_characters_losslessly(capsys: pytest.CaptureFixture[str]) -> None:
     value = {"reason": HOSTILE, "of": [f"{HOSTILE}\U000e0041\x7f"], "fine": "漢 👩\u200d🚀"}
     output.print_json(value)
     written = capsys.readouterr().out
@@ -61,7 +61,7 @@ def test_json_and_yaml_say_the_same_without_control_characters(capsys: pytest.Ca
 
 
 @pytest.mark.parametrize("form", ["json", "console"])
-def test_a_record_of_the_sidecars_log_has_one_line(form: str) -> None:
+def test_logged_text_cannot_forge_a_log_record(form: str) -> None:
     stream = io.StringIO()
     handlers, level = logging.getLogger().handlers[:], logging.getLogger().level
     try:
@@ -80,7 +80,7 @@ def test_a_record_of_the_sidecars_log_has_one_line(form: str) -> None:
     assert all(line.startswith(("  | ", "{", "20")) for line in others.splitlines())
 
 
-def test_the_clients_log_and_errors_are_calm() -> None:
+def test_client_logs_and_errors_escape_control_characters() -> None:
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
     log = logging.getLogger("tenure")
@@ -108,7 +108,7 @@ def test_a_long_answer_is_readable_and_does_not_flood_the_terminal() -> None:
         assert display.content(long).endswith("… (900,000 bytes; use --json for the full content)")
 
 
-def test_events_are_lines(capsys: pytest.CaptureFixture[str]) -> None:
+def test_event_is_printed_on_one_escaped_line(capsys: pytest.CaptureFixture[str]) -> None:
     event = tenure.Event(1, tenure.EventKind.SWITCH_SET, 60, "t", "j", "", 0, 0, "", HOSTILE, HOSTILE, 1, 1)
     status.print_event(Target(), event)
     (line,) = capsys.readouterr().out.splitlines()
@@ -117,7 +117,7 @@ def test_events_are_lines(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @given(text=st.text(max_size=60))
-def test_text_stays_on_its_lines(text: str) -> None:
+def test_untrusted_text_is_indented_or_kept_on_one_line(text: str) -> None:
     first, *others = display.foreign(f"x{text}", 4).split("\n")
     assert first.startswith("x") and all(line.startswith("    ") for line in others)
     assert len(display.one_line(text).splitlines()) <= 1

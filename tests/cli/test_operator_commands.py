@@ -95,7 +95,7 @@ def parsed(done: subprocess.CompletedProcess[str]) -> Any:
     return json.loads(done.stdout)
 
 
-def test_status_and_health(run: Run) -> None:
+def test_status_and_health_report_readiness(run: Run) -> None:
     assert "n1 of cluster cli, leader; ready" in run("status").stdout
     assert parsed(run("status", "--json"))["leader_id"] == "n1"
     for command in ("job ls", "session ls", "lease ls", "dedup ls", "job held", "job occurrences", "runs"):
@@ -130,7 +130,7 @@ def test_the_dashboard_link_has_a_valid_access_token(run: Run, name: str) -> Non
     assert roles[printed["token"]] == "ACCESS_ROLE_VIEWER"
 
 
-def test_a_lease_is_listed_shown_and_taken(run: Run, address: str) -> None:
+def test_lease_is_listed_shown_and_revoked(run: Run, address: str) -> None:
     with tenure.connect_sync(address, agent="holder") as client:
         lease = client.acquire("cli/taken")
         assert [each["name"] for each in parsed(run("lease", "ls", "cli/taken", "--json"))] == ["cli/taken"]
@@ -211,7 +211,7 @@ def test_an_unknown_outcome_is_resolved(run: Run, address: str) -> None:
     assert run("dedup", "get", "cli/nothing").returncode == 1
 
 
-def test_cluster_commands(run: Run) -> None:
+def test_snapshot_digest_and_transfer_leader_commands_work(run: Run) -> None:
     assert parsed(run("cluster", "snapshot", "--json"))["snapshot_index"] > 0
     assert len(parsed(run("cluster", "digest", "--json"))["digest"]) >= 32
     alone = run("cluster", "transfer-leader")
@@ -228,7 +228,7 @@ def test_errors_name_what_is_wrong(run: Run) -> None:
     assert run("lease", "ls", "--address", "example.invalid:1").returncode == 4
 
 
-def test_over_tcp_both_sides_show_a_certificate(run: Run, sidecar: Sidecar) -> None:
+def test_tcp_connection_requires_mutual_tls(run: Run, sidecar: Sidecar) -> None:
     there = ("status", "--json", "--address", sidecar.tcp)
     ca = ("--tls-ca", str(sidecar.certs / "ca.pem"))
     own = ("--tls-cert", str(sidecar.certs / "agent.pem"), "--tls-key", str(sidecar.certs / "agent.key"))
@@ -241,7 +241,7 @@ def test_over_tcp_both_sides_show_a_certificate(run: Run, sidecar: Sidecar) -> N
     assert locked.returncode == 9, locked.stderr
 
 
-def test_lock_gives_the_token_and_returns_the_status(run: Run) -> None:
+def test_lock_passes_fencing_token_and_returns_exit_status(run: Run) -> None:
     done = run("lock", "cli/lock", "--", "sh", "-c", 'echo "$TENURE_LEASE $TENURE_FENCING_TOKEN"; exit 7')
     assert done.returncode == 7, done.stderr
     name, token = done.stdout.split()
@@ -252,7 +252,7 @@ def test_lock_gives_the_token_and_returns_the_status(run: Run) -> None:
     assert run("lock", "cli/lock", "--", "/etc/passwd").returncode == 126
 
 
-def test_lock_that_is_held(run: Run, address: str) -> None:
+def test_lock_on_held_lease_exits_with_75(run: Run, address: str) -> None:
     with tenure.connect_sync(address) as client:
         client.acquire("cli/held")
         tried = run("lock", "cli/held", "--", "true")
@@ -268,7 +268,7 @@ def start_lock(address: str, name: str, script: str, *options: str) -> subproces
     )  # fmt: skip
 
 
-def test_lock_passes_signals_on(address: str) -> None:
+def test_lock_forwards_signals(address: str) -> None:
     lock = start_lock(address, "cli/signals", 'trap "exit 42" USR1; echo started; while :; do sleep 0.05; done')
     assert lock.stdout is not None
     assert lock.stdout.readline() == "started\n"
@@ -277,7 +277,7 @@ def test_lock_passes_signals_on(address: str) -> None:
     assert lock.returncode == 42, said
 
 
-def test_lock_that_is_lost_ends_the_command(run: Run, address: str, tmp_path: Path) -> None:
+def test_lost_lock_stops_the_command(run: Run, address: str, tmp_path: Path) -> None:
     alive = tmp_path / "pid"
     lock = start_lock(address, "cli/lost", f"echo $$ > {alive}; echo started; exec sleep 600")
     assert lock.stdout is not None
@@ -303,9 +303,7 @@ def test_the_command_does_not_outlive_a_killed_lock(run: Run, address: str, tmp_
     assert run("lock", "cli/killed", "--wait", "20", "--", "true").returncode == 0
 
 
-def test_the_command_has_ended_before_another_can_hold_the_lease_of_a_stopped_lock(
-    run: Run, address: str, tmp_path: Path
-) -> None:
+def test_command_of_frozen_lock_dies_before_next_holder_starts(run: Run, address: str, tmp_path: Path) -> None:
     alive = tmp_path / "pids"
     script = f"sleep 600 & echo $! $$ > {alive}; echo started; wait"
     lock = start_lock(address, "cli/stopped", script, "--ttl", "2", "--grace", "0.5")
@@ -327,13 +325,13 @@ def running(pid: str) -> bool:
     return status.exists() and "State:\tZ" not in status.read_text()
 
 
-def test_json_has_numbers_and_every_field() -> None:
+def test_json_output_has_numeric_ints_and_default_fields() -> None:
     record = as_dict(dedup_pb2.Record(begun_ms=1 << 40))
     assert record["begun_ms"] == 1 << 40
     assert record["error"] == ""
 
 
-def test_certs_and_config(run: Run, tmp_path: Path) -> None:
+def test_certs_and_config_commands_work(run: Run, tmp_path: Path) -> None:
     folder = tmp_path / "certs"
     made = parsed(run("certs", "n1", "n2=n2.example", "--cluster", "c", "--out", str(folder), "--json"))
     assert [each["name"] for each in made] == ["ca", "n1", "n2"]
@@ -372,7 +370,7 @@ def test_certs_and_config(run: Run, tmp_path: Path) -> None:
     assert "it names tenure://c/n2, but this is tenure://c/n1" in anothers.stderr
 
 
-def test_who_is_told_of_a_tenants_jobs(run: Run) -> None:
+def test_tenant_hooks_sets_default_webhooks(run: Run) -> None:
     why = ("--reason", "on call")
     assert run("tenant", "hooks", "*", "--on-failure", "https://hooks.test/a", *why).returncode == 0
     assert run("tenant", "hooks", "default", "--on-missed", "page-somebody", *why).returncode == 0
@@ -385,7 +383,7 @@ def test_who_is_told_of_a_tenants_jobs(run: Run) -> None:
     assert "notifies" not in run("tenant", "ls").stdout
 
 
-def test_what_tenants_use_and_may_have(run: Run) -> None:
+def test_tenant_ls_shows_usage_and_quotas(run: Run) -> None:
     assert run("tenant", "share", "default", "jobs=500", "--reason", "fair").returncode == 0
     listed = run("tenant", "ls").stdout
     assert "0/500" in listed and "total" in listed
@@ -398,7 +396,7 @@ def test_what_tenants_use_and_may_have(run: Run) -> None:
     assert "0/20000" in run("tenant", "ls").stdout
 
 
-def test_watch_reports_a_quota_while_it_waits(run: Run, address: str) -> None:
+def test_watch_reports_quota_rejection_while_retrying(run: Run, address: str) -> None:
     assert run("tenant", "share", "default", "watches=0", "--reason", "fair").returncode == 0
     with subprocess.Popen(
         command("watch", "--address", address), stderr=subprocess.PIPE, text=True, env=CLEAN
@@ -411,7 +409,7 @@ def test_watch_reports_a_quota_while_it_waits(run: Run, address: str) -> None:
             run("tenant", "share", "default", "--reason", "as before")
 
 
-def test_who_needs_somebody(run: Run, tmp_path: Path) -> None:
+def test_status_all_lists_jobs_needing_attention(run: Run, tmp_path: Path) -> None:
     assert run("status", "--all").returncode == 0
     job = {"name": "nightly", "owner": "research", "runbook_url": "https://r.example/n", "schedule": "0 3 * * *"}
     (tmp_path / "jobs.json").write_text(json.dumps({"jobs": [job]}))

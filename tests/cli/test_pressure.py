@@ -36,12 +36,12 @@ def metrics(*engines):
     ],
 )
 @pytest.mark.parametrize("name", [CACHE, "vllm:gpu_cache_usage_perc"])
-def test_what_counts_as_busy(engines, said, name):
+def test_metrics_above_thresholds_count_as_busy(engines, said, name):
     assert describe_pressure(*parse_metrics(metrics(*engines).replace(CACHE, name)), waiting=3, cache=90) == said
 
 
 @pytest.mark.process
-def test_an_address_of_another_kind_is_refused(tmp_path):
+def test_non_http_metrics_url_is_rejected(tmp_path):
     done = tenure("limit", "follow", "vllm", tmp_path.as_uri(), "--address", f"unix:{tmp_path}/none")
     assert done.returncode == 2 and "such as http://" in done.stderr
 
@@ -54,7 +54,7 @@ class Server(HttpServer):
 
 
 @pytest.mark.process
-async def test_the_limit_is_held_while_the_server_is_busy(tmp_path):
+async def test_limit_backs_off_while_server_is_busy(tmp_path):
     server = Server()
     await server.start("127.0.0.1", 0)
     async with running_cluster(tmp_path) as cluster:

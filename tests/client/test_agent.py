@@ -27,9 +27,7 @@ def pretended() -> Iterator[Cluster]:
 
 
 @pytest.mark.slow
-async def test_an_application_begins_without_a_sidecar_and_works_when_there_is_one(
-    folder: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_app_starts_without_sidecar_and_connects_later(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     agent = tenure.Agent("shop", f"unix:{folder}/double.sock", slots=3)
     runs: list[tenure.Run] = []
 
@@ -49,7 +47,7 @@ async def test_an_application_begins_without_a_sidecar_and_works_when_there_is_o
             assert server.served[-1][2] == 3, "the others go on"
 
 
-async def test_an_application_that_ends_gives_everything_back(server: Double) -> None:
+async def test_app_shutdown_stops_serving_and_closes_session(server: Double) -> None:
     agent = tenure.Agent("shop", server.address)
     agent.job("digest")(lambda run: None)
     async with agent.lifespan():
@@ -60,7 +58,7 @@ async def test_an_application_that_ends_gives_everything_back(server: Double) ->
         await eventually(lambda: server.served[-1] == ("s2", ("digest",), 1))
 
 
-async def test_what_is_refused_ends_work_and_not_an_application(
+async def test_connect_rejection_raises_in_work_but_lifespan_retries(
     server: Double, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = tenure.Agent("shop", server.address)
@@ -82,7 +80,7 @@ async def test_what_is_refused_ends_work_and_not_an_application(
         await eventually(lambda: server.served)
 
 
-def test_each_event_loop_has_a_client_and_threads_share_one(pretended: Cluster) -> None:
+def test_event_loops_get_own_clients_and_threads_share_one(pretended: Cluster) -> None:
     agent = tenure.Agent("shop")
     calls: list[str] = []
 
@@ -133,7 +131,7 @@ def test_jobs_are_added_after_an_event_loop_has_ended(pretended: Cluster) -> Non
     assert pretended.sidecar.served[0][1] == ("late",)
 
 
-def test_a_client_of_an_event_loop_that_has_ended_says_so_at_once(pretended: Cluster) -> None:
+def test_client_of_closed_event_loop_raises_immediately(pretended: Cluster) -> None:
     async def opened() -> tenure.Client:
         return await tenure.connect()
 
@@ -142,7 +140,7 @@ def test_a_client_of_an_event_loop_that_has_ended_says_so_at_once(pretended: Clu
         asyncio.run(client.acquire("report"))
 
 
-async def test_type_checkers_accept_what_people_write(pretended: Cluster) -> None:
+async def test_typical_usage_passes_type_checking(pretended: Cluster) -> None:
     """What counts here is that mypy has read it."""
     agent = tenure.Agent("shop")
 
@@ -166,7 +164,7 @@ async def test_type_checkers_accept_what_people_write(pretended: Cluster) -> Non
         assert (await first, await second, greeting) == (7, "bye ann", "hello bob")
 
 
-async def test_leases_and_guards(pretended: Cluster) -> None:
+async def test_agent_provides_leases_and_guards(pretended: Cluster) -> None:
     agent = tenure.Agent("shop")
     async with agent.lease("report", wait=5) as lease:
         assert pretended.leases == {"report": lease.token}
@@ -181,7 +179,7 @@ async def test_leases_and_guards(pretended: Cluster) -> None:
         pass
 
 
-async def test_two_tasks_do_not_share_a_context(pretended: Cluster) -> None:
+async def test_context_cannot_be_entered_by_two_tasks(pretended: Cluster) -> None:
     agent = tenure.Agent("shop")
     for context in (agent.lease("report"), agent.guard("digest")):
         async with context:
@@ -190,7 +188,7 @@ async def test_two_tasks_do_not_share_a_context(pretended: Cluster) -> None:
     assert pretended.leases == {}
 
 
-def test_a_callback_that_exits_ends_no_other(pretended: Cluster) -> None:
+def test_exiting_callback_does_not_block_other_callbacks(pretended: Cluster) -> None:
     heard = threading.Event()
     with tenure.connect_sync() as client:
         lease = client.acquire("report")
@@ -200,7 +198,7 @@ def test_a_callback_that_exits_ends_no_other(pretended: Cluster) -> None:
         assert heard.wait(20)
 
 
-async def test_a_replica_says_why_its_function_is_not_called(
+async def test_replica_logs_why_its_function_is_not_called(
     pretended: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with tenure.connect() as client:
@@ -208,7 +206,7 @@ async def test_a_replica_says_why_its_function_is_not_called(
         await eventually(lambda: "refresh is not called on this replica" in caplog.text)
 
 
-async def test_jobs_are_checked_where_they_stand_and_served_wherever_work_is_called(pretended: Cluster) -> None:
+async def test_jobs_are_validated_at_definition_and_served_by_work(pretended: Cluster) -> None:
     agent = tenure.Agent("shop", tenant="acme")
     with pytest.raises(TypeError, match="run_timeout"):
         agent.job("digest", timeout=5, run_timeout=5, **JOB)
@@ -226,7 +224,7 @@ async def test_jobs_are_checked_where_they_stand_and_served_wherever_work_is_cal
 
 
 @pytest.mark.process
-async def test_a_fork_changes_nothing_for_an_agent(server: Double) -> None:
+async def test_agent_works_in_parent_and_child_after_fork(server: Double) -> None:
     program = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "tests.client.program", "fork-agent", server.address, stdout=asyncio.subprocess.PIPE
     )

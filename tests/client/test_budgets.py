@@ -40,12 +40,12 @@ def test_usage_is_read_in_every_shape(usage, cost):
 
 
 @given(strategies.integers(0, 10**13))
-def test_dollars_are_exact(amount):
+def test_dollar_amounts_convert_exactly_to_micros(amount):
     assert micros(amount / 1e6) == micros(Decimal(amount) / 10**6) == amount
     assert micros((amount + 0.1) / 1e6) == amount + 1
 
 
-async def test_wrong_use_is_explained():
+async def test_invalid_spend_arguments_are_explained():
     async def handler(run):
         for wrong in ({}, {"usd": -1}, {"usd": math.nan}, {"usd": "5"}, {"tokens": 1.5}, {"tokens": 10**16}):
             for call in (run.reserve, run.spend):
@@ -75,7 +75,7 @@ async def test_an_unreadable_usage_is_logged_and_the_reservation_counts(usage, c
     assert caplog.text.count("cannot read the cost") == 1
 
 
-async def test_no_decision_within_the_share_reaches_the_cluster():
+async def test_spending_within_allowance_sends_no_request():
     async def handler(run):
         for _ in range(100):
             async with run.reserve(tokens=1_000, price=PRICE) as call:
@@ -89,7 +89,7 @@ async def test_no_decision_within_the_share_reaches_the_cluster():
 
 
 @pytest.mark.parametrize(("status", "usd"), [(429, 0), (400, 0), (503, 0), (408, 1), (500, 1), (None, 1)])
-async def test_a_failed_call_counts_in_full_unless_it_was_refused(status, usd):
+async def test_failed_call_costs_full_reservation_unless_rejected(status, usd):
     async def handler(run):
         async with run.reserve(usd=1):
             raise HTTPError("https://api.test", status, "no", {}, None) if status else TimeoutError
@@ -97,7 +97,7 @@ async def test_a_failed_call_counts_in_full_unless_it_was_refused(status, usd):
     assert (await testing.run(handler, budget_usd=5)).spent.usd == usd
 
 
-def test_threads_together_keep_to_the_share():
+def test_threads_together_stay_within_allowance():
     def handler(run):
         def call(_):
             with suppress(tenure.OverBudget), run.reserve(tokens=7, wait=0):
@@ -111,7 +111,7 @@ def test_threads_together_keep_to_the_share():
     assert ended.json() == ended.spent.tokens == 994
 
 
-async def test_a_stopped_run_does_not_need_the_cost_of_its_steps_and_effects_again():
+async def test_needed_cost_excludes_completed_steps():
     async def handler(run):
         run.spend(usd=0.5)
         await run.step("draft", lambda: run.spend(usd=2))
@@ -124,7 +124,7 @@ async def test_a_stopped_run_does_not_need_the_cost_of_its_steps_and_effects_aga
         assert cluster.sidecar.reports[0][1].needed.usd_micros == 2_500_000
 
 
-async def test_a_spent_budget_puts_the_run_off_and_it_needs_only_what_follows_its_checkpoint():
+async def test_exhausted_budget_defers_run_and_reports_needed_cost():
     async def handler(run):
         run.spend(usd=3)
         await run.checkpoint("half")
@@ -138,12 +138,12 @@ async def test_a_spent_budget_puts_the_run_off_and_it_needs_only_what_follows_it
     assert (ended.state, ended.retry_after, ended.spent.usd, ended.exception.budget) == ("not_now", 0, 4, "test")
 
 
-def test_tokens_without_a_price_do_not_slip_past_a_budget_of_money():
+def test_unpriced_tokens_exhaust_a_usd_budget():
     assert testing.run(lambda run: run.spend(tokens=9), budget_usd=2).spent == (2_000_000, 9)
 
 
 @pytest.mark.parametrize(("delay", "state"), [(90, "not_now"), (0, "retrying")])
-def test_a_full_limit_uses_up_no_attempt_if_waiting_helps(delay, state):
+def test_reached_limit_defers_run_if_waiting_helps(delay, state):
     def handler(run):
         with run.reserve(usd=1):
             raise tenure.LimitReached("no room", reason="LIMIT_REACHED", retry_delay=delay)
@@ -152,7 +152,7 @@ def test_a_full_limit_uses_up_no_attempt_if_waiting_helps(delay, state):
     assert (ended.state, ended.spent.usd) == (state, 0)
 
 
-def test_options_of_a_job():
+def test_budget_and_approval_options_are_converted():
     spec = job_spec({"budget": "lab", "approval": {"required": "after_change", "within": "1h", "otherwise": "approve"}})
     assert spec.budget == "lab" and spec.approval == job_pb2.ApprovalPolicy(
         required="APPROVAL_REQUIRED_AFTER_CHANGE", within_ms=3_600_000, otherwise="DECISION_APPROVE"
@@ -162,7 +162,7 @@ def test_options_of_a_job():
         job_spec({"approval": {"deadline": 5}})
 
 
-async def test_one_caller_at_a_time_asks_for_twice_as_much_and_tells_totals(connection):
+async def test_allowance_extensions_are_serial_and_report_totals(connection):
     asked = []
 
     async def grant(kind, request, **_):

@@ -67,7 +67,7 @@ async def serving(cluster, handler, **options):
             await working
 
 
-async def test_calls_at_once_wait_for_each_other_and_use_the_budget_up(cluster):
+async def test_concurrent_calls_wait_and_use_up_the_budget(cluster):
     async def handler(run):
         async def call():
             with suppress(tenure.OverBudget):
@@ -84,7 +84,7 @@ async def test_calls_at_once_wait_for_each_other_and_use_the_budget_up(cluster):
     assert metric(cluster, "budget_allowed") == 1_000
 
 
-async def test_a_loop_that_only_reports_is_stopped(cluster):
+async def test_spend_loop_without_reservations_is_stopped(cluster):
     async def handler(run):
         while True:
             run.spend(tokens=600)
@@ -124,7 +124,7 @@ async def test_an_agent_that_outlives_its_session_settles_its_run(cluster):
         assert not metric(cluster, "budget_in_doubt")
 
 
-async def test_without_the_cluster_a_run_spends_its_share_and_stops(cluster):
+async def test_disconnected_run_stops_after_spending_its_allowance(cluster):
     runs, back = [], asyncio.Event()
 
     async def handler(run):
@@ -143,7 +143,7 @@ async def test_without_the_cluster_a_run_spends_its_share_and_stops(cluster):
         await eventually(lambda: metric(cluster, "budget_spent") == 99, 60)
 
 
-async def test_an_open_reservation_outlasts_a_lowered_cap_and_the_rest_is_released(cluster):
+async def test_open_reservation_survives_a_lowered_cap(cluster):
     entered, lowered, outcomes = asyncio.Event(), asyncio.Event(), []
 
     async def handler(run):

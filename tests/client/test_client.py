@@ -28,18 +28,18 @@ import tenure
         {"address": " , "},
     ],
 )
-def test_settings_that_cannot_work_are_refused_at_once(options: Any) -> None:
+def test_invalid_settings_are_rejected_immediately(options: Any) -> None:
     with pytest.raises(ValueError, match=r"."):
         tenure.connect(**options)
 
 
-def test_an_option_that_does_not_exist_is_refused() -> None:
+def test_unknown_option_is_rejected() -> None:
     options: Any = {"tenent": "a"}
     with pytest.raises(TypeError, match=r"no option tenent; it has: tenant, "):
         tenure.connect(**options)
 
 
-def test_what_was_not_entered_says_how() -> None:
+def test_unentered_connect_error_explains_correct_usage() -> None:
     connecting: Any = tenure.connect("unix:/run/x.sock")
     with pytest.raises(AttributeError, match=r"async with tenure\.connect\(\) as client"):
         connecting.lease("a")

@@ -14,12 +14,12 @@ from tenure.clock import margin
 from tests.client.session_helpers import validity
 
 
-def test_margin() -> None:
+def test_safety_margin_is_one_percent_with_minimum() -> None:
     assert margin(15_000) == 0.15
     assert margin(500) == margin(100) == 0.005
 
 
-def test_safe_until_counts_from_the_sending_of_the_last_confirmed_renewal() -> None:
+def test_safe_until_counts_from_last_confirmed_renewal_send() -> None:
     state = validity()
     assert state.safe_until == float("-inf")
     state.renewed(100.0, 15_000)
@@ -29,7 +29,7 @@ def test_safe_until_counts_from_the_sending_of_the_last_confirmed_renewal() -> N
     assert state.safe_until == pytest.approx(114.85)
 
 
-def test_a_broken_stream_cuts_to_the_grace_and_a_resumed_one_lifts_it() -> None:
+def test_disconnect_shortens_validity_until_stream_resumes() -> None:
     state = validity()
     state.renewed(100.0, 15_000)
     state.disconnected(101.0)
@@ -41,14 +41,14 @@ def test_a_broken_stream_cuts_to_the_grace_and_a_resumed_one_lifts_it() -> None:
     assert state.safe_until == pytest.approx(116.45)
 
 
-def test_a_cut_never_lengthens() -> None:
+def test_disconnect_never_extends_validity() -> None:
     state = validity(grace_ms=15_000)
     state.renewed(100.0, 15_000)
     state.disconnected(105.0)
     assert state.safe_until == pytest.approx(114.85)
 
 
-def test_a_sidecar_that_is_gone_has_cut_nothing() -> None:
+def test_dead_sidecar_does_not_shorten_validity() -> None:
     state = validity()
     state.renewed(100.0, 15_000)
     state.disconnected(101.0)
@@ -56,7 +56,7 @@ def test_a_sidecar_that_is_gone_has_cut_nothing() -> None:
     assert state.safe_until == pytest.approx(114.85)
 
 
-def test_the_end_of_a_sidecar_says_nothing_of_other_streams() -> None:
+def test_sidecar_death_does_not_undo_earlier_disconnect() -> None:
     state = validity()
     state.renewed(100.0, 15_000)
     state.disconnected(101.0)
@@ -65,7 +65,7 @@ def test_the_end_of_a_sidecar_says_nothing_of_other_streams() -> None:
     assert state.safe_until == pytest.approx(101.99)
 
 
-def test_only_a_confirmation_sent_after_a_suspected_cut_disproves_it() -> None:
+def test_only_renewal_sent_after_disconnect_restores_validity() -> None:
     state = validity()
     state.renewed(100.0, 15_000)
     state.disconnected(101.0)
@@ -84,7 +84,7 @@ def test_only_a_confirmation_sent_after_a_suspected_cut_disproves_it() -> None:
 @given(
     st.lists(st.tuples(st.sampled_from(["renewed", "attached", "disconnected"]), st.integers(0, 20_000)), max_size=30)
 )
-def test_safe_until_never_passes_what_the_server_guarantees(steps: list[tuple[str, int]]) -> None:
+def test_safe_until_never_exceeds_server_deadline(steps: list[tuple[str, int]]) -> None:
     """Against a server that renews when the renewal is sent, and cuts when the stream breaks: the earliest it can."""
     state = validity()
     now, deadline, carried = 0.0, 0.0, False
@@ -104,7 +104,7 @@ def test_safe_until_never_passes_what_the_server_guarantees(steps: list[tuple[st
         assert state.safe_until <= deadline or not deadline
 
 
-def test_the_public_clock_goes_on() -> None:
+def test_public_clock_follows_system_clock() -> None:
     """Other tests may have moved it."""
     before, moved = tenure.now(), clock._moved
     assert before <= time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) + moved <= tenure.now()

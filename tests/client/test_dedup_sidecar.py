@@ -17,7 +17,7 @@ from tests.support.sidecars import Process
 pytestmark = pytest.mark.process
 
 
-async def test_begin_complete_replay(sidecar: Process) -> None:
+async def test_completed_record_is_replayed(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as client:
         attempt = await client.begin("key", {"a": 1, "b": [2, 3]})
         assert isinstance(attempt, tenure.Attempt)
@@ -40,7 +40,7 @@ async def test_begin_complete_replay(sidecar: Process) -> None:
         assert record.state is tenure.RecordState.COMPLETED
 
 
-async def test_failures(sidecar: Process) -> None:
+async def test_only_retryable_failure_allows_another_attempt(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as client:
         attempt = await client.begin("key")
         assert isinstance(attempt, tenure.Attempt)
@@ -56,7 +56,7 @@ async def test_failures(sidecar: Process) -> None:
         assert failed.error == "never"
 
 
-async def test_a_fence_refuses_a_completion_under_a_stale_token(sidecar: Process) -> None:
+async def test_fence_rejects_completion_with_stale_token(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as client:
         lease = await client.acquire("job")
         attempt = await client.begin("key", fence=lease)
@@ -67,7 +67,7 @@ async def test_a_fence_refuses_a_completion_under_a_stale_token(sidecar: Process
 
 
 @pytest.mark.parametrize("policy", ["retry", "unknown"])
-async def test_the_owner_of_an_attempt_is_killed(sidecar: Process, policy: str) -> None:
+async def test_killed_owner_triggers_owner_loss_policy(sidecar: Process, policy: str) -> None:
     process = await start_program("begin", sidecar.address, "key", policy)
     assert await line(process) == "begun"
     process.kill()
@@ -101,7 +101,7 @@ async def test_an_idempotent_function_takes_effect_once(sidecar: Process) -> Non
         assert all(result == {"charged": [1, 2]} for result in results)
 
 
-async def test_an_idempotent_function_that_fails_runs_again_and_one_that_fails_for_good_does_not(
+async def test_function_reruns_unless_its_failure_is_permanent(
     sidecar: Process,
 ) -> None:
     calls = 0
@@ -129,7 +129,7 @@ async def test_an_idempotent_function_that_fails_runs_again_and_one_that_fails_f
         assert calls == 3
 
 
-async def test_a_result_that_cannot_be_stored_is_not_done_again(sidecar: Process) -> None:
+async def test_unstorable_result_does_not_rerun_function(sidecar: Process) -> None:
     calls = 0
     async with tenure.connect(sidecar.address) as client:
 
@@ -145,7 +145,7 @@ async def test_a_result_that_cannot_be_stored_is_not_done_again(sidecar: Process
         assert calls == 1
 
 
-async def test_a_plain_function_that_is_cancelled_counts_when_it_has_run(sidecar: Process) -> None:
+async def test_cancelled_sync_function_still_records_its_result(sidecar: Process) -> None:
     started, go = threading.Event(), threading.Event()
     async with tenure.connect(sidecar.address) as client:
 
@@ -192,7 +192,7 @@ class Receipt:
 
 
 @pytest.mark.parametrize("value", ["word " * 14_000, "word " * 170_000, {"half": "\ud83d"}, None])
-async def test_an_answer_is_kept(client: tenure.Client, value: object) -> None:
+async def test_result_is_stored_and_replayed(client: tenure.Client, value: object) -> None:
     calls = 0
 
     @client.idempotent(key=lambda: f"answer/{len(repr(value))}")
@@ -208,9 +208,7 @@ async def test_an_answer_is_kept(client: tenure.Client, value: object) -> None:
     ("value", "why"),
     [(LONG, "1000002 bytes, more than 900000"), (object(), "keeps its state outside"), (iter(()), "iterator")],
 )
-async def test_an_answer_that_cannot_be_kept_reaches_who_paid_for_it(
-    client: tenure.Client, value: object, why: str
-) -> None:
+async def test_unstorable_result_reaches_first_caller_only(client: tenure.Client, value: object, why: str) -> None:
     calls = 0
 
     key = f"lost/{why}"
@@ -230,7 +228,7 @@ async def test_an_answer_that_cannot_be_kept_reaches_who_paid_for_it(
 
 
 @pytest.mark.parametrize("value", [{1, 2}, math.inf, b"\xff", Receipt(1, datetime(2026, 1, 1, tzinfo=UTC))], ids=repr)
-async def test_idempotent_stores_what_a_step_can(client: tenure.Client, value: object) -> None:
+async def test_idempotent_stores_same_types_as_step(client: tenure.Client, value: object) -> None:
     results = [value, None]
     answer = client.idempotent(key=lambda: f"typed/{value!r}")(lambda: results.pop(0))
     assert [await answer(), await answer()] == [value, value]
@@ -241,7 +239,7 @@ async def test_idempotent_prefers_json_for_older_clients(client: tenure.Client) 
     assert (await client.get_record("pair")).result == b"[1,2]"
 
 
-async def test_a_function_gives_back_the_type_that_it_names(client: tenure.Client) -> None:
+async def test_replayed_result_has_the_annotated_type(client: tenure.Client) -> None:
     @client.idempotent(key=lambda order: f"charge/{order}")
     def charge(order: int) -> Receipt:
         return Receipt(order, datetime(2026, 1, 1, tzinfo=UTC))
@@ -258,7 +256,7 @@ async def test_a_function_gives_back_the_type_that_it_names(client: tenure.Clien
         (dict[int, int], {"not what it says": 1}),
     ],
 )
-async def test_what_json_does_not_know_comes_back_as_well(client: tenure.Client, said: object, value: object) -> None:
+async def test_non_json_result_is_replayed(client: tenure.Client, said: object, value: object) -> None:
     async def scores() -> object:
         return value
 
@@ -271,7 +269,7 @@ class Context:
     """What frameworks hand to tools."""
 
 
-async def test_parameters_that_cannot_be_compared_are_named_when_the_function_is_decorated(
+async def test_uncomparable_parameters_are_rejected_at_decoration(
     client: tenure.Client,
 ) -> None:
     def refund(ctx: Context, order: int) -> None: ...
@@ -291,7 +289,7 @@ async def test_parameters_that_cannot_be_compared_are_named_when_the_function_is
         await Shop().mail(Receipt(7, datetime(2026, 1, 2, tzinfo=UTC)))
 
 
-async def test_a_key_is_kept_for_as_long_as_payments_and_mails_come_again(client: tenure.Client) -> None:
+async def test_key_retention_defaults_to_30_days_and_is_configurable(client: tenure.Client) -> None:
     for key, retention, days in (("usual", None, 30), ("said", timedelta(days=3), 3), ("ever", math.inf, 90)):
         attempt = await client.begin(key, retention_ms=retention)  # type: ignore[arg-type]
         assert isinstance(attempt, tenure.Attempt)

@@ -51,32 +51,34 @@ def test_rich_errors_are_decoded() -> None:
         (grpc.StatusCode.INVALID_ARGUMENT, "NAME_INVALID", tenure.InvalidArgument),
     ],
 )
-def test_each_refusal_has_its_type(code: grpc.StatusCode, reason: str, kind: type[errors.TenureError]) -> None:
+def test_each_rejection_has_its_exception_type(
+    code: grpc.StatusCode, reason: str, kind: type[errors.TenureError]
+) -> None:
     error = decode(rpc_error(refusal(code, reason)))
     assert type(error) is kind
     assert isinstance(error, tenure.Definite)
     assert not isinstance(error, tenure.Indefinite)
 
 
-def test_an_outcome_that_is_not_known_is_indefinite_whatever_the_code() -> None:
+def test_unknown_outcome_is_indefinite_for_any_status_code() -> None:
     for code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL, grpc.StatusCode.DEADLINE_EXCEEDED):
         error = decode(rpc_error(refusal(code, "OUTCOME_UNKNOWN", definite=False)))
         assert isinstance(error, tenure.Indefinite)
         assert not isinstance(error, tenure.Definite)
 
 
-def test_an_error_without_details_is_indefinite_for_a_change_and_not_for_a_read() -> None:
+def test_error_without_details_is_indefinite_only_for_writes() -> None:
     plain = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), details="down")
     assert isinstance(decode(plain), tenure.Indefinite)
     assert isinstance(decode(plain, read_only=True), tenure.Unavailable)
 
 
-def test_garbage_details_leave_the_status_code() -> None:
+def test_invalid_details_fall_back_to_status_code() -> None:
     held = refusal(grpc.StatusCode.UNAVAILABLE, "X")
     assert isinstance(decode(rpc_error(held, details=b"\xff\xff\xff"), read_only=True), tenure.Unavailable)
 
 
-def test_field_and_revision() -> None:
+def test_errors_expose_field_and_first_revision() -> None:
     assert errors.InvalidArgument("m", facts={"field": "ttl_ms"}).field == "ttl_ms"
     assert errors.Compacted("m", facts={"first_revision": "17"}).first_revision == 17
     assert errors.Compacted("m", facts={"first_revision": "x"}).first_revision == 0

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 
-def test_fingerprints() -> None:
+def test_fingerprint_ignores_key_order_but_not_values() -> None:
     """I03."""
     same = tenure.fingerprint
     assert same({"a": 1, "b": [2, 3]}) == same({"b": [2, 3], "a": 1})
@@ -38,12 +38,12 @@ def test_excluded_fields_do_not_count() -> None:
 
 
 @pytest.mark.parametrize("payload", [{1: 2}, b"bytes", {"a": object()}, {"a": {1, 2}}])
-def test_what_has_no_canonical_form_is_refused(payload: object) -> None:
+def test_payload_without_canonical_form_is_rejected(payload: object) -> None:
     with pytest.raises(TypeError):
         tenure.fingerprint(payload)
 
 
-def test_infinities_are_refused() -> None:
+def test_nan_is_rejected() -> None:
     with pytest.raises(ValueError, match="JSON"):
         tenure.fingerprint(float("nan"))
 

@@ -53,7 +53,7 @@ async def test_a_call_leaves_no_garbage(address, call):
                 await call(client)
 
 
-async def test_a_call_of_a_thread_leaves_no_garbage(address):
+async def test_sync_call_leaves_no_garbage(address):
     def calls():
         with tenure.connect_sync(address) as client, no_garbage("tenure"):
             for number in range(TIMES):

@@ -35,12 +35,12 @@ def patched(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "gevent.monkey", module)
 
 
-async def test_green_threads_are_refused_at_once(patched: None) -> None:
+async def test_gevent_is_rejected_immediately(patched: None) -> None:
     with pytest.raises(tenure.ConnectError, match="gevent has replaced the threads"):
         await tenure.connect("unix:/nobody/here")
 
 
-def test_green_threads_are_refused_without_an_event_loop_too(patched: None) -> None:
+def test_gevent_is_rejected_by_sync_client(patched: None) -> None:
     with pytest.raises(tenure.ConnectError, match="gevent"):
         tenure.connect_sync("unix:/nobody/here")
     with pytest.raises(tenure.ConnectError, match="gevent"), tenure.Agent("shop").lease("report"):

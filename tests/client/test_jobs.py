@@ -21,7 +21,7 @@ def spec(**options: Any) -> job_pb2.JobSpec:
     return job_spec(cast(JobOptions, {**REQUIRED, **options}))
 
 
-def test_durations_are_seconds_and_what_is_not_given_stays_unset() -> None:
+def test_durations_are_seconds_and_omitted_options_stay_unset() -> None:
     assert spec(schedule="manual").schedule.HasField("manual")
     made = spec(schedule="0 9 * * *", zone="Europe/Berlin", timeout=1.5, retry_initial=0.25, attempts_max=2)
     assert (made.schedule.cron, made.schedule.zone, made.timeout_ms) == ("0 9 * * *", "Europe/Berlin", 1_500)
@@ -29,11 +29,11 @@ def test_durations_are_seconds_and_what_is_not_given_stays_unset() -> None:
     assert not made.HasField("starting_deadline_ms")
 
 
-def test_none_is_an_option_that_is_not_given() -> None:
+def test_none_means_option_is_omitted() -> None:
     assert spec(**dict.fromkeys(JobOptions.__annotations__.keys() - REQUIRED.keys())) == spec()
 
 
-def test_schedules_of_each_kind() -> None:
+def test_each_schedule_kind_is_converted() -> None:
     for five in (timedelta(minutes=5), "every 5m", "every 300", "Every 4m60s"):
         assert spec(schedule=five).schedule.interval.every_ms == 300_000
     assert spec(schedule=datetime(2030, 1, 1, tzinfo=UTC)).schedule.once_wall_ms == 1_893_456_000_000
@@ -54,12 +54,12 @@ def test_schedules_of_each_kind() -> None:
         ({"mode": "unspecified"}, ValueError, "one of live, shadow"),
     ],
 )
-def test_what_cannot_be_said_is_refused_at_once(options: dict[str, Any], error: type[Exception], words: str) -> None:
+def test_invalid_options_are_rejected_immediately(options: dict[str, Any], error: type[Exception], words: str) -> None:
     with pytest.raises(error, match=words):
         spec(**options)
 
 
-async def test_a_job_that_is_created_while_it_is_looked_for_is_no_mistake(
+async def test_concurrently_created_job_gets_no_spelling_suggestion(
     server: Double, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def named(*_: object) -> list[str]:

@@ -17,7 +17,7 @@ from tests.client.timed import connected
 from tests.support.waiting import eventually
 
 
-async def test_the_local_line_is_fair_and_survives_cancellations() -> None:
+async def test_local_queue_is_fair_and_survives_cancellations() -> None:
     from tenure.lease import LocalQueue
 
     line = LocalQueue()
@@ -43,7 +43,7 @@ def lease(connection):
 
 
 @pytest.mark.parametrize("given_back", [False, True])
-def test_a_loss_is_told_once_and_never_to_a_holder_that_is_giving_back(lease, given_back):
+def test_loss_is_reported_once_and_never_during_release(lease, given_back):
     lease._register("lost", told := Mock())
     if given_back:
         lease.start_release()
@@ -53,7 +53,7 @@ def test_a_loss_is_told_once_and_never_to_a_holder_that_is_giving_back(lease, gi
     assert told.call_count == (0 if given_back else 1)
 
 
-async def test_a_release_goes_on_until_it_is_confirmed(server, clock):
+async def test_release_is_retried_until_confirmed(server, clock):
     # The delay is beyond the timeout, so no single call tries again.
     busy = iter([refusal(grpc.StatusCode.UNAVAILABLE, "NO_LEADER", retry_delay_ms=600_000)] * 2)
     async with connected(server, clock) as client:
@@ -63,7 +63,7 @@ async def test_a_release_goes_on_until_it_is_confirmed(server, clock):
         assert not server.leases
 
 
-async def test_a_callback_runs_where_it_was_given(server, clock):
+async def test_callback_runs_on_the_registering_thread(server, clock):
     threads = []
     async with connected(server, clock) as client:
         (await client.acquire("report")).on_lost(lambda _: threads.append(threading.current_thread()))

@@ -20,7 +20,7 @@ def address(node: Process) -> str:
 
 
 @pytest.mark.quick
-async def test_the_next_holder_begins_after_the_last_has_stopped(nodes: list[Process]) -> None:
+async def test_next_holder_starts_after_stalled_holder_stops(nodes: list[Process]) -> None:
     """L01, L09: the holder's sidecar takes everything and answers nothing; the rest of the cluster goes on."""
     lost: list[tenure.Lease] = []
     async with tenure.connect(address(nodes[0]), ttl_ms=2_000) as one, tenure.connect(address(nodes[1])) as two:
@@ -49,7 +49,7 @@ async def test_the_next_holder_begins_after_the_last_has_stopped(nodes: list[Pro
         await second.release()
 
 
-async def test_a_time_without_a_leader_costs_nobody_a_lease(nodes: list[Process]) -> None:
+async def test_leases_survive_a_leaderless_period(nodes: list[Process]) -> None:
     """L08: until the majority is back every renewal fails, and then all of them go on under their tokens."""
     lost: list[tenure.Lease] = []
     leader = nodes[0].get("readyz")[1]["leader"]

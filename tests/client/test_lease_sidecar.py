@@ -17,7 +17,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.process
 
 
-async def test_the_life_of_a_lease(sidecar: Process) -> None:
+async def test_lease_is_acquired_inspected_and_released(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address, agent="tester", version="1", labels={"a": "b"}) as client:
         assert client.node_id == "n1"
         async with client.lease("job", metadata="first") as lease:
@@ -38,7 +38,7 @@ async def test_the_life_of_a_lease(sidecar: Process) -> None:
             assert await client.check("job", again.token)
 
 
-async def test_two_clients_contend(sidecar: Process) -> None:
+async def test_second_client_gets_lease_only_after_release(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as one, tenure.connect(sidecar.address) as two:
         first = await one.acquire("job")
         with pytest.raises(tenure.LeaseHeld) as caught:
@@ -59,7 +59,7 @@ async def test_two_clients_contend(sidecar: Process) -> None:
         await second.release()
 
 
-async def test_names_and_bounds_are_refused_with_the_field(sidecar: Process) -> None:
+async def test_invalid_names_and_bounds_are_rejected_with_field(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as client:
         for name in ("", "x" * 300):
             with pytest.raises(tenure.InvalidArgument) as caught:
@@ -95,7 +95,7 @@ async def test_a_killed_holder_is_replaced_within_its_grace(sidecar: Process) ->
         await process.wait()
 
 
-async def test_transfer_to_one_that_waits_and_to_one_that_does_not(sidecar: Process) -> None:
+async def test_transfer_works_for_waiting_and_non_waiting_sessions(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as one, tenure.connect(sidecar.address) as two:
         got: list[tenure.Lease] = []
         two.on_granted(got.append)
@@ -122,7 +122,7 @@ async def test_transfer_to_one_that_waits_and_to_one_that_does_not(sidecar: Proc
     await nothing_left(sidecar.address)
 
 
-async def test_a_killed_sidecar_that_is_back_in_time_finds_the_same_token(sidecar: Process) -> None:
+async def test_token_survives_quick_restart_of_killed_sidecar(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as client:
         lost: list[tenure.Lease] = []
         async with client.lease("job") as lease:
@@ -143,7 +143,7 @@ async def test_a_killed_sidecar_that_is_back_in_time_finds_the_same_token(sideca
     await nothing_left(sidecar.address)
 
 
-async def test_a_sidecar_that_is_told_to_stop_leaves_the_leases_alone(sidecar: Process) -> None:
+async def test_graceful_sidecar_stop_keeps_leases(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address, ttl_ms=30_000) as client, client.lease("job") as lease:
         token = lease.token
         watch = client.watch(1)
@@ -160,7 +160,7 @@ async def test_a_sidecar_that_is_told_to_stop_leaves_the_leases_alone(sidecar: P
         await watch.aclose()
 
 
-async def test_a_stopped_sidecar_costs_the_lease_in_time(sidecar: Process) -> None:
+async def test_frozen_sidecar_makes_lease_expire_in_time(sidecar: Process) -> None:
     """L01 with a real process: SIGSTOP, so that it accepts bytes and never answers."""
     async with tenure.connect(sidecar.address, ttl_ms=1_500, cancel_margin_ms=300) as client:
         try:
@@ -213,7 +213,7 @@ async def test_random_cancellations_leave_nothing_behind(sidecar: Process) -> No
         await nothing_left(sidecar.address)
 
 
-async def test_leases_are_taken_away_described_anew_and_known_to_be_lost(sidecar: Process) -> None:
+async def test_lease_metadata_updates_and_revocation_is_reported(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as holder, tenure.connect(sidecar.address, session=False) as operator:
         lease = await holder.acquire("report", capacity=2, metadata="page 1")
         await lease.set_metadata("page 2")
@@ -233,7 +233,7 @@ async def test_leases_are_taken_away_described_anew_and_known_to_be_lost(sidecar
         assert not await lease.release()
 
 
-async def test_a_lease_that_expired_just_before_its_renewal_was_read_is_released(address, monkeypatch):
+async def test_lease_expiring_just_before_renewal_ack_is_released(address, monkeypatch):
     async with tenure.connect(address, ttl_ms=4_000) as client:
         lease, seen = await client.acquire("late"), threading.Event()
         on_ack = lease._session._on_ack

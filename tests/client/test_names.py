@@ -25,7 +25,7 @@ SPELLINGS: list[Any] = [COMPOSED, DECOMPOSED, COMPOSED.encode(), DECOMPOSED.enco
 
 @pytest.mark.parametrize("second", SPELLINGS)
 @pytest.mark.parametrize("first", SPELLINGS)
-async def test_a_lease_has_one_holder_however_it_is_spelled(server: Double, first: Any, second: Any) -> None:
+async def test_lease_names_are_unicode_normalized(server: Double, first: Any, second: Any) -> None:
     async with connected(server) as client:
         held = await client.acquire(first)
         with pytest.raises(tenure.LeaseHeld):
@@ -36,7 +36,7 @@ async def test_a_lease_has_one_holder_however_it_is_spelled(server: Double, firs
         await (await client.acquire(second)).release()
 
 
-async def test_keys_jobs_and_tenants_have_one_spelling(server: Double) -> None:
+async def test_keys_jobs_and_tenants_are_unicode_normalized(server: Double) -> None:
     async with connected(server, tenant=DECOMPOSED) as client:
         assert client.tenant == COMPOSED
         assert isinstance(await client.begin(DECOMPOSED), tenure.Attempt)
@@ -55,14 +55,14 @@ async def test_keys_jobs_and_tenants_have_one_spelling(server: Double) -> None:
         assert client.switch_state(COMPOSED) is tenure.SwitchState.KILLED
 
 
-async def test_what_is_no_text_is_no_name(server: Double) -> None:
+async def test_non_string_name_is_rejected(server: Double) -> None:
     async with connected(server) as client:
         for wrong in (b"\xff", 7, None):
             with pytest.raises(tenure.InvalidArgument, match="name"):
                 await client.acquire(wrong)  # type: ignore[arg-type]
 
 
-async def test_a_wait_without_limit(server: Double) -> None:
+async def test_unlimited_wait_is_sent_as_one_day(server: Double) -> None:
     async with connected(server, timeout=math.inf) as client, connected(server) as other:
         for wait in (math.inf, 1e12):
             held = await other.acquire("report")
@@ -74,7 +74,7 @@ async def test_a_wait_without_limit(server: Double) -> None:
             await (await waiting).release()
 
 
-async def test_a_release_after_the_end_is_harmless(server: Double) -> None:
+async def test_release_after_close_is_harmless(server: Double) -> None:
     async with connected(server) as client:
         lease = await client.acquire("report")
     await lease.release()
@@ -158,7 +158,7 @@ async def _tcp_port(server: Double) -> int:
     return ports[0]
 
 
-def test_a_machine_without_boottime_counts_its_sleep_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clock_falls_back_to_monotonic_without_boottime(monkeypatch: pytest.MonkeyPatch) -> None:
     """macOS: CLOCK_MONOTONIC goes on while the machine sleeps, and Python's own monotonic clock does not."""
     monkeypatch.delattr(time, "CLOCK_BOOTTIME", raising=False)
     read: list[int] = []

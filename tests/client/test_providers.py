@@ -54,14 +54,14 @@ class StatusError(Exception):
         ({"x-ratelimit-limit-requests": "60"}, None),
     ],
 )  # fmt: skip
-def test_all_forms_in_which_a_time_is_named(headers: dict[str, str], seconds: float | None) -> None:
+def test_retry_after_is_parsed_in_every_form(headers: dict[str, str], seconds: float | None) -> None:
     found = [
         providers.retry_after(each) for each in (headers, StatusError(429, headers), SimpleNamespace(headers=headers))
     ]
     assert found == [seconds if seconds is None else pytest.approx(seconds)] * 3
 
 
-def test_a_date_counts_by_the_clock_here_when_the_answer_has_none() -> None:
+def test_retry_after_date_uses_local_clock_without_date_header() -> None:
     after = providers.retry_after({"retry-after": formatdate(time.time() + 1_000, usegmt=True)})
     assert after is not None and 900 < after <= 1_000
     with pytest.raises(TypeError, match="expected a provider's exception"):
@@ -82,7 +82,7 @@ def test_a_date_counts_by_the_clock_here_when_the_answer_has_none() -> None:
         (tenure.Permanent("bad input"), None),
     ],
 )
-async def test_no_room_is_no_failure(error: Exception, after: float | None) -> None:
+async def test_overloaded_provider_defers_the_run(error: Exception, after: float | None) -> None:
     @providers.patient
     async def awaited(run: Any) -> None:
         raise error
@@ -98,7 +98,7 @@ async def test_no_room_is_no_failure(error: Exception, after: float | None) -> N
             assert ended.error.startswith("api.example answers ")
 
 
-def test_an_error_of_a_framework_counts_by_its_cause() -> None:
+def test_framework_error_is_classified_by_its_cause() -> None:
     with pytest.raises(tenure.NotNow) as raised, providers.patient:
         try:
             raise StatusError(429, {"retry-after": "7"})
@@ -111,7 +111,7 @@ def test_an_error_of_a_framework_counts_by_its_cause() -> None:
     ("after", "state", "seconds"),
     [(StatusError(429, {"retry-after": "7"}), "not_now", 7), (StatusError(429), "retrying", 0), (7, "retrying", 7)],
 )
-def test_a_retry_does_not_count_if_a_provider_named_the_time(after: Any, state: str, seconds: float) -> None:
+def test_retry_with_provider_delay_is_a_deferral(after: Any, state: str, seconds: float) -> None:
     def handler(run: tenure.SyncRun) -> None:
         raise tenure.Retry("busy", after=after)
 

@@ -9,7 +9,7 @@ from tenure.v1 import job_pb2
 from tests.client.session_helpers import run_of
 
 
-def test_a_job_names_a_secret_and_the_agent_has_it() -> None:
+def test_payload_secret_is_resolved_by_the_agent() -> None:
     run = tenure.Run.__new__(tenure.Run)
     run._message = job_pb2.Run(
         job="bill", payload=b'{"key": {"$secret": "BILLING"}, "to": [{"$secret": "MAIL"}, {"a": 1}]}'
@@ -21,7 +21,7 @@ def test_a_job_names_a_secret_and_the_agent_has_it() -> None:
 
 
 @pytest.mark.parametrize(("remaining_ms", "valid_s"), [(2_000, 2), (60_000, 5)], ids=["deadline", "unknown switches"])
-def test_the_right_to_act_ends_by_the_clock_alone(connection, clock, remaining_ms, valid_s):
+def test_run_validity_expires_by_local_clock(connection, clock, remaining_ms, valid_s):
     run = run_of(connection, remaining_ms)
     clock.now += valid_s - 0.25
     assert run.valid
@@ -29,6 +29,6 @@ def test_the_right_to_act_ends_by_the_clock_alone(connection, clock, remaining_m
     assert not run.valid
 
 
-def test_the_end_of_a_session_makes_the_knowledge_of_switches_no_older(connection):
+def test_session_end_keeps_switch_state_fresh(connection):
     connection.session.end("session_ended")
     assert connection.switches.state(None) is tenure.SwitchState.ACTIVE

@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.process
 
 
-async def test_checkpoints_and_results_have_room_for_a_conversation(client: tenure.Client) -> None:
+async def test_large_checkpoints_and_results_are_stored(client: tenure.Client) -> None:
     pages: list[int] = []
 
     @client.job("pages", **options(retry_initial=0))
@@ -39,7 +39,7 @@ async def test_checkpoints_and_results_have_room_for_a_conversation(client: tenu
 
 
 @pytest.mark.parametrize("too_much", [LONG, object()])
-async def test_a_limit_that_each_attempt_would_meet_ends_the_run(client: tenure.Client, too_much: object) -> None:
+async def test_oversized_checkpoint_fails_run_without_retry(client: tenure.Client, too_much: object) -> None:
     attempts: list[int] = []
     job = f"endless {type(too_much).__name__}"
 
@@ -55,7 +55,7 @@ async def test_a_limit_that_each_attempt_would_meet_ends_the_run(client: tenure.
     assert (attempts, shown.reason) == ([1], "not retryable")
 
 
-async def test_the_outcome_of_a_run_says_what_was_not_kept(client: tenure.Client) -> None:
+async def test_outcome_reports_dropped_result(client: tenure.Client) -> None:
     client.job("long", **MANUAL)(lambda run: LONG)
     async with working(client):
         await until_served(client, "long")
@@ -64,7 +64,7 @@ async def test_the_outcome_of_a_run_says_what_was_not_kept(client: tenure.Client
     assert shown.reason == "result_not_kept: it has 1000000 bytes, at most 900000 are kept"
 
 
-async def test_many_large_results_keep_nobody_from_looking(client: tenure.Client) -> None:
+async def test_job_with_many_large_results_stays_readable(client: tenure.Client) -> None:
     client.job("large", **MANUAL)(lambda run: "x" * 890_000)
     async with working(client):
         await until_served(client, "large")
@@ -80,7 +80,7 @@ async def test_many_large_results_keep_nobody_from_looking(client: tenure.Client
         assert len(shown.result) == 890_000
 
 
-async def test_what_is_too_large_is_refused_by_name_and_harms_nothing_else(client: tenure.Client) -> None:
+async def test_oversized_field_is_rejected_and_session_survives(client: tenure.Client) -> None:
     large = "x" * 5_000_000
     async with client.lease("important") as lease:
         session = client.session_id
@@ -98,7 +98,7 @@ async def test_what_is_too_large_is_refused_by_name_and_harms_nothing_else(clien
         assert (lease.valid, client.session_id) == (True, session)
 
 
-async def test_a_run_has_a_key_of_its_own_and_knows_its_local_time(client: tenure.Client) -> None:
+async def test_run_has_idempotency_key_and_local_due_time(client: tenure.Client) -> None:
     runs: list[tenure.Run] = []
 
     @client.job("Bericht für Tōkyō", **options(schedule="30 0 * * *", zone="Asia/Tokyo"))

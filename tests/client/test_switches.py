@@ -22,7 +22,7 @@ PAUSE, DRAIN, KILL = switch_pb2.SWITCH_MODE_PAUSE, switch_pb2.SWITCH_MODE_DRAIN,
 # ---- setting one -----------------------------------------------------------------------------------------------
 
 
-async def test_a_switch_whose_answer_is_lost_is_asked_for_again_and_never_said_to_be_not_set(server: Double) -> None:
+async def test_lost_set_switch_response_is_retried_and_indefinite(server: Double) -> None:
     async with connected(server) as client:
         server.drop_answers = True
         with pytest.raises(tenure.Indefinite, match="it may have happened"):
@@ -38,7 +38,7 @@ async def test_a_switch_whose_answer_is_lost_is_asked_for_again_and_never_said_t
             await client.set_switch("kill", "drill", timeout=0.3)
 
 
-async def test_a_call_under_way_outlives_the_change_of_address_for_another(server: Double) -> None:
+async def test_call_in_flight_survives_address_failover(server: Double) -> None:
     async with tenure.connect(f"{server.address},{server.address}", session=False) as client:
         server.mute = True
         first = asyncio.create_task(client.set_switch("kill", "first"))
@@ -51,7 +51,7 @@ async def test_a_call_under_way_outlives_the_change_of_address_for_another(serve
         assert server.set_requests.count(server.set_requests[0]) == 1
 
 
-async def test_closing_the_client_during_a_call_leaves_its_outcome_open(server: Double) -> None:
+async def test_close_during_call_raises_indefinite(server: Double) -> None:
     client = await tenure.connect(server.address, session=False)
     server.mute = True
     setting = asyncio.create_task(client.set_switch("kill", "drill"))
@@ -64,21 +64,21 @@ async def test_closing_the_client_during_a_call_leaves_its_outcome_open(server: 
 # ---- states ----------------------------------------------------------------------------------------------------
 
 
-def test_a_state_is_no_truth_value() -> None:
+def test_switch_state_has_no_truth_value() -> None:
     """K03."""
     for state in SwitchState:
         with pytest.raises(TypeError, match="no truth value"):
             bool(state)
 
 
-def test_before_anything_was_learnt_it_is_unknown() -> None:
+def test_switch_state_is_initially_unknown() -> None:
     switches = Switches(5.0, False, Clock())
     assert switches.state(None) is SwitchState.UNKNOWN
     assert isinstance(switches.forbids_starting(None), tenure.SwitchStateUnknown)
     assert isinstance(switches.forbids_continuing("digest"), tenure.SwitchStateUnknown)
 
 
-async def test_the_strongest_that_concerns_it_counts(server: Double) -> None:
+async def test_strongest_applicable_switch_wins(server: Double) -> None:
     async with connected(server) as client:
         assert client.switch_state() is SwitchState.ACTIVE
         for mode, job, of_job, of_tenant in (
@@ -100,7 +100,7 @@ async def test_the_strongest_that_concerns_it_counts(server: Double) -> None:
             client.switch_state("")
 
 
-async def test_what_is_newer_than_this_client_is_a_kill_of_everything(server: Double) -> None:
+async def test_unknown_switch_mode_or_scope_counts_as_kill(server: Double) -> None:
     """K03: what cannot be judged is judged as a kill."""
     async with connected(server) as client:
         for mode, scope in ((99, 2), (3, 99)):
@@ -115,7 +115,7 @@ async def test_what_is_newer_than_this_client_is_a_kill_of_everything(server: Do
         assert switch_info(switch).scope == "99"
 
 
-async def test_a_sidecar_that_does_not_speak_of_switches_says_nothing_of_them(server: Double) -> None:
+async def test_state_is_unknown_if_sidecar_sends_no_switches(server: Double) -> None:
     server.switches = None
     async with connected(server) as client:
         assert client.switch_state() is SwitchState.UNKNOWN
@@ -129,7 +129,7 @@ async def test_a_sidecar_that_does_not_speak_of_switches_says_nothing_of_them(se
         assert client.switch_state() is SwitchState.UNKNOWN
 
 
-async def test_a_switch_that_was_set_while_there_was_no_stream(server: Double) -> None:
+async def test_switch_set_while_disconnected_is_seen_on_reconnect(server: Double) -> None:
     async with connected(server) as client:
         await server.stop()
         server.switch(KILL)
@@ -137,7 +137,7 @@ async def test_a_switch_that_was_set_while_there_was_no_stream(server: Double) -
         await eventually(lambda: client.switch_state() is SwitchState.KILLED)
 
 
-async def test_what_a_superseded_stream_still_says_is_not_heard(server: Double) -> None:
+async def test_messages_of_superseded_stream_are_ignored(server: Double) -> None:
     """It may be older than what the new one has told."""
     async with connected(server) as client:
         link = server.sessions[client.session_id].stream
@@ -158,7 +158,7 @@ async def test_what_a_superseded_stream_still_says_is_not_heard(server: Double) 
 # ---- staleness -------------------------------------------------------------------------------------------------
 
 
-async def test_knowledge_is_as_old_as_the_sending_of_what_confirmed_it(server: Double) -> None:
+async def test_switch_state_age_counts_from_keepalive_send(server: Double) -> None:
     """K02."""
     clock = Clock()
     async with connected(server, clock, ttl_ms=60_000, switch_staleness=5.0) as client:
@@ -178,7 +178,7 @@ async def test_knowledge_is_as_old_as_the_sending_of_what_confirmed_it(server: D
         assert client.switch_state() is SwitchState.ACTIVE
 
 
-async def test_a_guard_is_cut_when_the_knowledge_is_stale_and_not_before(server: Double) -> None:
+async def test_guard_is_cancelled_only_when_state_becomes_stale(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock, switch_staleness=2.0) as client:
         cut: list[float] = []
@@ -195,7 +195,7 @@ async def test_a_guard_is_cut_when_the_knowledge_is_stale_and_not_before(server:
         assert 1.5 <= cut[0] <= 2.25  # the last keepalive that was confirmed was the attach
 
 
-async def test_a_cluster_that_is_away_cuts_no_guard_while_the_session_is_safe(server: Double) -> None:
+async def test_guard_survives_outage_while_session_is_valid(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock) as client:
         with pytest.raises(tenure.SwitchStateUnknown, match="for 14"):
@@ -211,7 +211,7 @@ async def test_a_cluster_that_is_away_cuts_no_guard_while_the_session_is_safe(se
         server.acknowledge = True
 
 
-async def test_a_guard_outlives_a_session_but_not_what_is_known(server: Double) -> None:
+async def test_guard_outlives_session_until_state_is_stale(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock, switch_staleness=5.0) as client:
         async with client.guard():
@@ -230,7 +230,7 @@ async def test_a_guard_outlives_a_session_but_not_what_is_known(server: Double) 
         server.mute = False
 
 
-async def test_under_fail_open_a_kill_that_was_known_stays_one(server: Double) -> None:
+async def test_known_kill_persists_under_fail_open(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock, fail_open=True) as client:
         server.switch(KILL, "digest")
@@ -248,7 +248,7 @@ async def test_under_fail_open_a_kill_that_was_known_stays_one(server: Double) -
 # ---- guards ----------------------------------------------------------------------------------------------------
 
 
-async def test_a_kill_cuts_the_body_and_says_who_set_it(server: Double) -> None:
+async def test_kill_cancels_guard_and_names_its_actor(server: Double) -> None:
     async with connected(server) as client:
         cleaned = False
         with pytest.raises(tenure.SwitchedOff) as caught:
@@ -272,7 +272,7 @@ async def test_a_kill_cuts_the_body_and_says_who_set_it(server: Double) -> None:
 
 
 @pytest.mark.parametrize("mode", [PAUSE, DRAIN])
-async def test_a_pause_lets_no_one_in_and_nobody_out(server: Double, mode: int) -> None:
+async def test_pause_blocks_new_guards_but_not_running_ones(server: Double, mode: int) -> None:
     async with connected(server) as client:
         async with client.guard("digest"):
             server.switch(mode, "digest")
@@ -284,7 +284,7 @@ async def test_a_pause_lets_no_one_in_and_nobody_out(server: Double, mode: int) 
             pass
 
 
-async def test_a_body_that_ends_in_the_same_turn(server: Double) -> None:
+async def test_guard_finishing_during_kill_raises_switched_off(server: Double) -> None:
     async with connected(server) as client:
         done = asyncio.Event()
         ended: list[str] = []
@@ -306,7 +306,7 @@ async def test_a_body_that_ends_in_the_same_turn(server: Double) -> None:
         assert task.cancelling() == 0
 
 
-async def test_a_body_that_swallows_the_cancellation_is_told_all_the_same(server: Double) -> None:
+async def test_guard_raises_even_if_cancellation_is_swallowed(server: Double) -> None:
     async with connected(server) as client:
         with pytest.raises(tenure.SwitchedOff):
             async with client.guard():
@@ -315,7 +315,7 @@ async def test_a_body_that_swallows_the_cancellation_is_told_all_the_same(server
                     await asyncio.Event().wait()
 
 
-async def test_an_error_of_the_body_stays_with_a_note(server: Double) -> None:
+async def test_guard_block_error_is_kept_with_a_note(server: Double) -> None:
     async with connected(server) as client:
         with pytest.raises(ZeroDivisionError) as caught:
             async with client.guard():
@@ -328,7 +328,7 @@ async def test_an_error_of_the_body_stays_with_a_note(server: Double) -> None:
 
 
 @pytest.mark.parametrize("killed", ["outer", "inner", "both"])
-async def test_nested_guards(server: Double, killed: str) -> None:
+async def test_kill_raises_at_the_matching_nested_guard(server: Double, killed: str) -> None:
     async with connected(server) as client:
         seen: list[str] = []
         try:
@@ -353,7 +353,7 @@ async def test_nested_guards(server: Double, killed: str) -> None:
         assert task.cancelling() == 0
 
 
-async def test_a_cancellation_by_somebody_else_stays_one(server: Double) -> None:
+async def test_external_cancellation_propagates_through_guard(server: Double) -> None:
     async with connected(server) as client:
 
         async def body() -> None:
@@ -369,7 +369,7 @@ async def test_a_cancellation_by_somebody_else_stays_one(server: Double) -> None
             await task
 
 
-async def test_a_guard_within_a_cleanup_says_why(server: Double) -> None:
+async def test_guard_entered_during_cleanup_raises_switched_off(server: Double) -> None:
     """The task has a cancellation pending already when it enters."""
     async with connected(server) as client:
         entered = asyncio.Event()
@@ -396,7 +396,7 @@ async def test_a_guard_within_a_cleanup_says_why(server: Double) -> None:
         assert seen == ["why"]
 
 
-async def test_close_cuts_guards_and_is_refused_inside_of_one(server: Double) -> None:
+async def test_close_cancels_guards_and_is_rejected_inside_one(server: Double) -> None:
     client = await tenure.connect(server.address)
 
     async def body() -> None:
@@ -413,7 +413,7 @@ async def test_close_cuts_guards_and_is_refused_inside_of_one(server: Double) ->
         await task
 
 
-async def test_how_a_guard_is_written(server: Double) -> None:
+async def test_guard_requires_async_with_and_single_use(server: Double) -> None:
     async with connected(server) as client:
         guard = client.guard()
         with pytest.raises(TypeError, match=r"async with client\.guard"), guard:  # type: ignore[attr-defined]
@@ -431,7 +431,7 @@ def killed(name: str, token: int) -> session_pb2.Push:
     return session_pb2.Push(lease_lost=session_pb2.LeaseLost(name=name, token=token, cause="killed"))
 
 
-async def test_the_place_of_a_killed_lease_is_given_back_when_its_body_has_ended(server: Double) -> None:
+async def test_killed_lease_frees_its_slot_after_block_exits(server: Double) -> None:
     async with connected(server) as client:
         begun, cleaned = asyncio.Event(), asyncio.Event()
 
@@ -455,7 +455,7 @@ async def test_the_place_of_a_killed_lease_is_given_back_when_its_body_has_ended
         await eventually(lambda: "job" not in server.leases)
 
 
-async def test_the_place_of_a_killed_lease_without_a_body_is_given_back_until_that_is_taken(server: Double) -> None:
+async def test_killed_lease_release_is_retried_until_accepted(server: Double) -> None:
     async with connected(server, timeout=0.2) as client:
         lease = await client.acquire("job")
         server.refuse = lambda operation: (
@@ -467,7 +467,7 @@ async def test_the_place_of_a_killed_lease_without_a_body_is_given_back_until_th
         assert lease.lost.cause == "killed"
 
 
-async def test_a_kill_during_the_release_does_not_end_it(server: Double) -> None:
+async def test_kill_does_not_interrupt_release(server: Double) -> None:
     async with connected(server, timeout=0.2) as client:
         lease = await client.acquire("job")
         server.refuse = lambda operation: refusal(grpc.StatusCode.UNAVAILABLE, "NO_LEADER")
@@ -482,7 +482,7 @@ async def test_a_kill_during_the_release_does_not_end_it(server: Double) -> None
 
 
 @pytest.mark.parametrize("in_force", [True, False])
-async def test_a_lease_that_was_killed_while_there_was_no_stream(server: Double, in_force: bool) -> None:
+async def test_lease_killed_while_disconnected_is_lost_and_released(server: Double, in_force: bool) -> None:
     """The attach does not list it as held, and the kill may have been cleared since. Its place is taken in any case."""
     async with connected(server) as client:
         lease = await client.acquire("job")

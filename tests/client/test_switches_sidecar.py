@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.process
 
 
-async def test_a_kill_of_the_fleet_stops_everything_and_lets_what_was_begun_settle(sidecar: Process) -> None:
+async def test_fleet_kill_stops_work_but_lets_open_records_finish(sidecar: Process) -> None:
     """K01."""
     async with tenure.connect(sidecar.address) as client, tenure.connect(sidecar.address) as operator:
         runs: list[tenure.Run] = []
@@ -97,7 +97,7 @@ async def until_free(client: tenure.Client, name: str) -> None:
     await eventually(free, timeout_s=10.0, what=f"{name} is free")
 
 
-async def test_a_kill_of_one_tenant_and_of_one_job(folder: Path) -> None:
+async def test_tenant_and_job_kills_affect_only_their_scope(folder: Path) -> None:
     """Other scopes do not notice."""
     async with sidecars.running(folder) as sidecar, tenure.connect(sidecar.address) as client:
         await client.apply_job("one", **MANUAL)
@@ -120,7 +120,7 @@ async def test_a_kill_of_one_tenant_and_of_one_job(folder: Path) -> None:
             await client.set_switch("kill", "drill", job="")
 
 
-async def test_a_lease_that_is_killed_while_its_holder_has_no_sidecar(nodes: list[Process]) -> None:
+async def test_lease_killed_during_sidecar_outage_can_be_reacquired(nodes: list[Process]) -> None:
     async with (
         tenure.connect(f"unix:{nodes[0].socket}", ttl_ms=60_000) as client,
         tenure.connect(f"unix:{nodes[1].socket}") as operator,

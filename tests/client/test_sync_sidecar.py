@@ -18,7 +18,7 @@ from tests.support.sidecars import Process
 pytestmark = pytest.mark.process
 
 
-async def test_the_synchronous_client_as_a_worker(sidecar: Process) -> None:
+async def test_sync_client_serves_jobs(sidecar: Process) -> None:
     await asyncio.to_thread(_work_synchronously, sidecar.address)
 
 
@@ -68,7 +68,7 @@ def _work_synchronously(address: str) -> None:
         assert client.clear_switch(switch.switch_id, "test").active is False
 
 
-async def test_the_synchronous_client(sidecar: Process) -> None:
+async def test_sync_client_works_against_real_sidecar(sidecar: Process) -> None:
     await asyncio.to_thread(_synchronously, sidecar.address)
     await nothing_left(sidecar.address)
 
@@ -112,7 +112,7 @@ def _synchronously(address: str) -> None:
     client.close()
 
 
-async def test_a_lost_lease_of_a_synchronous_body_is_reported_at_its_end(sidecar: Process) -> None:
+async def test_sync_lease_loss_is_raised_at_block_exit(sidecar: Process) -> None:
     def body() -> None:
         lost = threading.Event()
         with tenure.connect_sync(sidecar.address, ttl_ms=1_000) as client:
@@ -130,7 +130,7 @@ async def test_a_lost_lease_of_a_synchronous_body_is_reported_at_its_end(sidecar
     await asyncio.to_thread(body)
 
 
-def test_a_watch_that_nobody_closed_may_be_collected_in_any_thread(sidecar: Process) -> None:
+def test_unclosed_watch_can_be_collected_in_any_thread(sidecar: Process) -> None:
     with tenure.connect_sync(sidecar.address) as client:
         events = client.watch(from_revision=1)
         next(events)

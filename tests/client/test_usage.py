@@ -139,7 +139,7 @@ FORMATS = {
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_an_explicit_price_needs_no_extra(name, without_extra, warnings):
+def test_explicit_price_works_without_prices_extra(name, without_extra, warnings):
     usage, cost = FORMATS[name]
     for shape in (usage, as_objects(usage), {"usage": usage, "model": "gpt-4o"}):
         assert read_usage(shape, PRICE) == cost
@@ -207,7 +207,7 @@ def test_tiers_and_fees_come_from_the_price_list(model, response, micros, warnin
         (None, "gpt-4o", "https://api.groq.com/openai/v1", None),
     ],
 )
-def test_models_are_found_by_the_names_that_programs_use(answered, requested, provider, micros):
+def test_price_list_resolves_common_model_names(answered, requested, provider, micros):
     response = {"model": answered, "usage": chat(1000, 0)}
     assert read_usage(response, None, model=requested, provider=provider) == (micros, 1000)
 
@@ -234,7 +234,7 @@ def test_a_model_without_a_price_is_not_free(model, warnings):
     assert (model or "model=") in warning and "price=" in warning
 
 
-def test_without_the_extra_a_warning_names_it(without_extra, warnings):
+def test_missing_prices_extra_logs_a_warning(without_extra, warnings):
     for _ in range(2):
         assert read_usage({"modelVersion": "gemini-2.5-flash", "usageMetadata": GEMINI}, None) == (None, 1200)
         assert max_cost("gemini-2.5-flash", 100, 10) is None
@@ -250,13 +250,13 @@ def test_without_the_extra_a_warning_names_it(without_extra, warnings):
         (chat(100, 10, prompt_tokens_details={"cached_tokens": 1000}), (750, 1110), "cached"),
     ],
 )
-def test_unexplained_numbers_count_in_full(usage, cost, word, warnings):
+def test_unrecognized_token_counts_are_charged_in_full(usage, cost, word, warnings):
     assert read_usage(usage, PRICE) == read_usage(usage, None, model=SONNET) == cost
     (warning,) = warnings()
     assert word in warning
 
 
-def test_what_the_price_list_lacks_is_reported(warnings):
+def test_missing_price_list_entry_logs_a_warning(warnings):
     assert read_usage({"usage": BEDROCK, "serviceTier": {"type": "priority"}}, None, model=BEDROCK_SONNET)[0] == 2475
     assert read_usage({"usage": message(100, 10), "output": [SEARCH]}, PRICE, model="my-own-model")[0] == 450
     assert read_usage({**AUDIO, "promptTokenCount": 100}, None, model="gemini-2.0-flash")[0] == 70
@@ -332,7 +332,7 @@ def test_no_request_costs_more_than_its_maximum(fresh, read, short, long, made, 
 
 
 @given(COUNTS, COUNTS, COUNTS, COUNTS, COUNTS, strategies.integers(0, 10**6))
-def test_no_usage_counts_less_than_its_total(given, made, read, written, reasoning, total):
+def test_counted_tokens_are_at_least_reported_total(given, made, read, written, reasoning, total):
     usage = chat(given, made, total_tokens=total, completion_tokens_details={"reasoning_tokens": reasoning})
     usage["prompt_tokens_details"] = {"cached_tokens": read, "cache_write_tokens": written}
     flat = tenure.Price(input=1, output=1, cache_write=1)

@@ -76,18 +76,18 @@ def test_decorated_calls_have_the_shared_keys(vector: dict[str, Any]) -> None:
     assert ([call.key for call in calls], calls[-1].key_definition) == (expected, vector["key_definition"])
 
 
-def test_keys() -> None:
+def test_run_keys_match_shared_vectors() -> None:
     for vector in VECTORS["keys"]:
         run: Any = SimpleNamespace(message=job_pb2.Run(slash_keys=vector["slash"], idempotency_key=vector["base"]))
         assert RunState.key(run, vector["suffix"]) == vector["key"]
 
 
-def test_stored_results_that_a_client_writes_in_its_own_way() -> None:
+def test_stored_results_of_other_clients_are_decoded() -> None:
     for vector in VECTORS["stored"]:
         assert codec.decode(vector["stored"].encode(errors="surrogatepass")) == vector["value"]
 
 
-def test_http_statuses() -> None:
+def test_not_done_http_statuses_match_shared_vectors() -> None:
     assert [status for status in range(300, 600) if outcome_of_status(status) == NOT_DONE] == [
         status for first, last in VECTORS["statuses_not_done"] for status in range(first, last + 1)
     ]

@@ -13,7 +13,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.process
 
 
-async def test_a_watch_ends_only_when_it_is_told_to(sidecar: Process) -> None:
+async def test_watch_ends_only_when_closed(sidecar: Process) -> None:
     addresses = f"{sidecar.address},{sidecar.address}"
     async with tenure.connect(sidecar.address) as other, tenure.connect(addresses, session=False) as client:
 
@@ -37,7 +37,7 @@ async def test_a_watch_ends_only_when_it_is_told_to(sidecar: Process) -> None:
             await second
 
 
-async def test_watch_goes_on_after_a_restart_without_a_gap(sidecar: Process) -> None:
+async def test_watch_resumes_without_gap_after_restart(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as client:
         watch = client.watch(1, kinds=[tenure.EventKind.LEASE_GRANTED], subject_prefix="job")
         await (await client.acquire("job-1")).release()
@@ -54,7 +54,7 @@ async def test_watch_goes_on_after_a_restart_without_a_gap(sidecar: Process) -> 
         await watch.aclose()
 
 
-async def test_watch_from_now_on_misses_nothing_that_comes_after_it(sidecar: Process) -> None:
+async def test_watch_from_now_receives_all_later_events(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as client:
         await (await client.acquire("before")).release()
         watch = client.watch(subject_prefix="after")
@@ -65,7 +65,7 @@ async def test_watch_from_now_on_misses_nothing_that_comes_after_it(sidecar: Pro
         await watch.aclose()
 
 
-async def test_observe(sidecar: Process) -> None:
+async def test_observe_yields_lease_changes(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as client:
         seen = client.observe("job")
         async with asyncio.timeout(20):

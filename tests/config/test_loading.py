@@ -67,7 +67,7 @@ def test_flags_win_over_environment_over_file_over_defaults(tmp_path: Path, monk
     ]
 
 
-def test_what_is_shown_can_be_given_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_effective_settings_round_trip_through_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     loaded = load(three(tmp_path, tenants="a,b", socket_mode="0600", require_deadline="false"))
     for row in effective(loaded):
         if row.value != "(none)":
@@ -75,7 +75,7 @@ def test_what_is_shown_can_be_given_back(tmp_path: Path, monkeypatch: pytest.Mon
     assert load().settings == loaded.settings
 
 
-def test_every_mistake_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_invalid_settings_are_reported_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "tenure.toml"
     file.write_text('snapshot_entries = "many"\nhartbeat_ms = 5\n')
     monkeypatch.setenv("TENURE_LOG_LEVEL", "loud")
@@ -134,7 +134,7 @@ def test_every_mistake_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         ("data_dir", "/dev/null/data", "is not a directory"),
     ],
 )
-def test_one_mistake(tmp_path: Path, name: str, value: str, expected: str) -> None:
+def test_invalid_setting_is_reported_by_name(tmp_path: Path, name: str, value: str, expected: str) -> None:
     found = wrong(**flags(tmp_path, **{name: value}))
     assert expected in found[name]
 
@@ -150,7 +150,7 @@ def test_a_single_node_needs_no_certificates(tmp_path: Path) -> None:
     assert load(flags(tmp_path)).settings.peer_ids == ()
 
 
-def test_variables_of_others_are_no_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unrelated_tenure_variables_are_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "TENURE_ADDRESS",
         "TENURE_TENANT",
@@ -170,7 +170,7 @@ def test_variables_of_others_are_no_settings(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("content", ["heartbeat_ms = ", "\xff", None])
-def test_a_file_that_cannot_be_read(tmp_path: Path, content: str | None) -> None:
+def test_unreadable_config_file_is_reported(tmp_path: Path, content: str | None) -> None:
     file = tmp_path / "tenure.toml"
     if content is not None:
         file.write_bytes(content.encode("latin-1"))
@@ -179,7 +179,7 @@ def test_a_file_that_cannot_be_read(tmp_path: Path, content: str | None) -> None
     assert str(file) in str(caught.value) and "TOML" in str(caught.value)
 
 
-def test_limits_are_those_of_the_state_machine() -> None:
+def test_limit_settings_match_state_machine_limits() -> None:
     assert Settings().limits == Limits(starts_per_second_max=2_000)
     named = {name.removeprefix("limits_") for name in SETTINGS if name.startswith("limits_")}
     assert named == set(Limits.__struct_fields__)
@@ -192,7 +192,7 @@ def test_every_setting_is_described_and_has_no_secret() -> None:
     assert not [row for row in rows if "password" in row.setting or "secret" in row.setting]
 
 
-def test_addresses() -> None:
+def test_addresses_are_split_and_loopback_is_detected() -> None:
     assert split_address("[::1]:80") == ("::1", 80)
     assert split_address("host.example:0") == ("host.example", 0)
     assert [is_loopback(host) for host in ("127.0.0.9", "::1", "localhost", "10.0.0.1", "n1")] == [True] * 3 + [
@@ -210,9 +210,7 @@ QUOTED = {
 
 
 @pytest.mark.parametrize("name", QUOTED)
-def test_quotes_blanks_and_line_ends_are_no_part_of_a_value(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stray_quotes_and_whitespace_are_rejected(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     value = QUOTED[name]
     for written, said in (
         (f'"{value}"', "not be quoted"), (f"'{value}'", "not be quoted"), (f"“{value}”", "not be quoted"),
@@ -225,7 +223,7 @@ def test_quotes_blanks_and_line_ends_are_no_part_of_a_value(
         assert said in found[name] and list(found) == [name], found
 
 
-def test_paths_are_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unexpanded_tilde_in_path_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "only a shell expands ~" in wrong(**flags(tmp_path, data_dir="~/tenure"))["data_dir"]
     for path in ("~/tenure", "data"):
         assert "socket" in wrong(**flags(tmp_path, socket=path))
@@ -235,14 +233,14 @@ def test_paths_are_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_file_is_read_however_it_was_saved(encoding: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_file_is_read_in_any_encoding(encoding: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "tenure.toml"
     text = f'node_id = "n1"\r\ncluster_id = "büro-1"\r\npeers = "n1=127.0.0.1:7001"\r\ndata_dir = "{tmp_path}"\r\n'
     file.write_bytes(text.replace("ü", "u").encode(encoding))
     assert load({"socket": str(tmp_path / "s")}, file).settings.cluster_id == "buro-1"
 
 
-def test_of_a_file_that_cannot_be_read_nothing_is_called_missing(tmp_path: Path) -> None:
+def test_unreadable_file_causes_no_missing_setting_errors(tmp_path: Path) -> None:
     file = tmp_path / "tenure.toml"
     for content, said in (
         ("\nnode_id = “n1”".encode(), "at line 2, column 11): it has “ (U+201C)"),
@@ -256,7 +254,7 @@ def test_of_a_file_that_cannot_be_read_nothing_is_called_missing(tmp_path: Path)
 
 
 @given(host=st.text(alphabet="an1.-:[]% é", max_size=12), port=st.text(alphabet="0123456789 ٣", max_size=6))
-def test_an_address_is_a_host_and_a_port_or_refused(host: str, port: str) -> None:
+def test_address_without_valid_host_and_port_is_rejected(host: str, port: str) -> None:
     try:
         found, number = split_address(f"{host}:{port}")
     except ValueError as error:
@@ -268,7 +266,7 @@ def test_an_address_is_a_host_and_a_port_or_refused(host: str, port: str) -> Non
 
 
 @given(nodes=st.dictionaries(st.from_regex(r"[a-z][a-z0-9-]{0,5}", fullmatch=True), st.integers(1, 65_535), max_size=7))
-def test_peers_are_read_as_they_are_shown(nodes: dict[str, int]) -> None:
+def test_peers_setting_round_trips(nodes: dict[str, int]) -> None:
     peers = {node: f"10.0.0.1:{port}" for node, port in nodes.items()}
     written = " , ".join(f"{node}={address}" for node, address in peers.items())
     assert Settings(peers=written).peers == peers  # type: ignore[arg-type]
@@ -285,7 +283,7 @@ def test_new_installations_have_two_sockets(tmp_path: Path) -> None:
     assert settings.grpc_default_role == "none"
 
 
-def test_what_was_set_in_the_first_release_means_the_same(tmp_path: Path) -> None:
+def test_first_release_settings_keep_their_meaning(tmp_path: Path) -> None:
     """One socket, and a TCP port that asks for no role."""
     settings = load(flags(tmp_path, grpc_listen="127.0.0.1:1", insecure=True)).settings
     assert (settings.agent_socket, settings.operator_socket, settings.grpc_default_role) == ("", "", "admin")
@@ -321,7 +319,7 @@ def test_the_dashboard_avoids_a_port_that_a_node_may_need(
     assert load(flags(tmp_path, **tls, **changes)).settings.page_listen == f"127.0.0.1:{port}"
 
 
-def test_the_dashboard_takes_no_fixed_port_in_an_installation_of_the_first_release(tmp_path: Path) -> None:
+def test_dashboard_takes_no_fixed_port_on_old_installation(tmp_path: Path) -> None:
     given = flags(tmp_path, data_dir=str(tmp_path))
     (tmp_path / "log.sqlite3").touch()
     assert load(given).settings.page_listen == "127.0.0.1:0"
@@ -331,7 +329,7 @@ def test_the_dashboard_takes_no_fixed_port_in_an_installation_of_the_first_relea
     assert load(given).settings.page_listen == "127.0.0.1:8322"
 
 
-def test_clients_without_a_certificate_are_let_in_by_name_only(tmp_path: Path) -> None:
+def test_clients_without_certificate_need_explicit_default_role(tmp_path: Path) -> None:
     new: dict[str, object] = {"socket": "", "agent_socket": str(tmp_path / "a"), "insecure": True}
     given = flags(tmp_path, grpc_listen="127.0.0.1:1", **new)
     assert "grpc_default_role" in wrong(**given)["grpc_tls_client_ca"]
@@ -359,7 +357,7 @@ def test_sockets_must_have_different_paths(tmp_path: Path) -> None:
         ("log_level", "error", ("error",), ("ERROR", 1, [])),
     ],
 )
-def test_spellings_of_a_value(tmp_path, name, meant, spellings, refused):
+def test_equivalent_value_spellings_are_accepted(tmp_path, name, meant, spellings, refused):
     for value in spellings:
         assert repr(getattr(load(flags(tmp_path, **{name: value})).settings, name)) == repr(meant)
     for value in refused:

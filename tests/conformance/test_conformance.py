@@ -32,7 +32,7 @@ PROGRAM = str(ROOT / "clients" / "conformance" / "conform.py")
 
 
 @pytest.mark.parametrize("files", ["proto/tenure/v1/*.proto", "clients/python/src/tenure/**/*.py"])
-def test_each_requirement_is_named_where_it_matters(files: str) -> None:
+def test_every_documented_requirement_is_checked(files: str) -> None:
     numbered = set(re.findall(r"^\| (\d+) \|", (ROOT / "docs/guide/other-languages.md").read_text(), re.MULTILINE))
     text = " ".join(path.read_text() for path in ROOT.glob(files) if "_pb2" not in path.name)
     named = re.findall(r"\b[Rr]equirements? (\d+)(?: and (\d+))?", text)
@@ -91,7 +91,7 @@ async def ask(method: Any, request: Any, *, careless: bool = False) -> Any:
 
 
 @pytest.mark.parametrize("careless", [False, True])
-async def test_a_client_with_calls_alone(careless: bool) -> None:
+async def test_unary_only_client_is_checked(careless: bool) -> None:
     async with conformance() as tested:
         await apply(tested.direct, definition("tested", interrupt_grace_ms=60_000))
         stubs = Stubs(tested.address)
@@ -117,7 +117,7 @@ async def test_a_client_with_calls_alone(careless: bool) -> None:
     assert tested.status == int(careless)
 
 
-async def test_a_client_that_does_not_look_at_the_clock() -> None:
+async def test_client_ignoring_its_clock_misses_requirements() -> None:
     """It goes on without a confirmed renewal, and keeps what it was handed."""
     async with conformance() as tested:
         stubs = Stubs(tested.address)
@@ -141,7 +141,7 @@ def often(name: str) -> Any:
     return definition(name, schedule={"interval": {"every_ms": 1_000}}, payload=b"3", interrupt_grace_ms=60_000)
 
 
-async def test_the_python_client() -> None:
+async def test_python_client_meets_requirements() -> None:
     async with conformance() as tested, tenure.connect(tested.address, ttl_ms=3_000) as client:
         await apply(tested.direct, often("tested"))
 
@@ -163,7 +163,7 @@ async def test_the_python_client() -> None:
     assert tested.status == 0
 
 
-async def test_a_stream_that_is_finalized_after_its_call_does_not_use_the_context(monkeypatch, tmp_path):
+async def test_late_stream_finalizer_does_not_use_freed_context(monkeypatch, tmp_path):
     """gRPC abandons the generator when a write fails. Using the context of a freed call crashes the interpreter."""
     monkeypatch.syspath_prepend(Path(PROGRAM).parent)
     conform = importlib.import_module("conform")

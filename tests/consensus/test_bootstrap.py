@@ -29,7 +29,7 @@ def bootstrapper(clock: ManualClock) -> Bootstrap:
     return made
 
 
-def test_a_cluster_is_founded_when_all_others_have_said_that_their_logs_are_empty(bootstrapper: Bootstrap) -> None:
+def test_cluster_bootstraps_when_all_peers_report_empty_logs(bootstrapper: Bootstrap) -> None:
     assert not bootstrapper.is_voter() and not bootstrapper.may_vote_in(1)
     bootstrapper.on_hello("n2", 0, Hello(1, False))
     assert not bootstrapper.poll()
@@ -38,7 +38,7 @@ def test_a_cluster_is_founded_when_all_others_have_said_that_their_logs_are_empt
     assert bootstrapper.is_voter() and bootstrapper.may_vote_in(1)
 
 
-def test_one_log_with_history_prevents_it(bootstrapper: Bootstrap, clock: ManualClock) -> None:
+def test_one_nonempty_peer_log_prevents_bootstrap(bootstrapper: Bootstrap, clock: ManualClock) -> None:
     bootstrapper.on_hello("n2", 0, Hello(1, False))
     bootstrapper.on_hello("n3", 0, Hello(1, False))
     bootstrapper.on_hello("n3", 1, Hello(2, False))  # it has joined others since
@@ -49,9 +49,7 @@ def test_one_log_with_history_prevents_it(bootstrapper: Bootstrap, clock: Manual
     assert not bootstrapper.is_voter()
 
 
-def test_a_vote_that_was_forgotten_may_be_in_use_until_its_candidate_has_given_up(
-    bootstrapper: Bootstrap, clock: ManualClock
-) -> None:
+def test_bootstrap_waits_until_forgotten_votes_have_expired(bootstrapper: Bootstrap, clock: ManualClock) -> None:
     """Somebody has stood for election: perhaps with the vote of the store that was lost here."""
     for peer in ("n2", "n3"):
         bootstrapper.on_hello(peer, 3, Hello(1, False))
@@ -64,7 +62,7 @@ def test_a_vote_that_was_forgotten_may_be_in_use_until_its_candidate_has_given_u
     assert bootstrapper.poll()
 
 
-def test_a_node_is_admitted_when_it_holds_what_there_was_once_its_question_was_confirmed() -> None:
+def test_admission_requires_log_as_of_confirmed_round() -> None:
     admission = Admission(confirm_round=7)
     assert admission.message(confirmed_round=6, last_index=10, match=10) is None
     assert admission.message(confirmed_round=7, last_index=12, match=11) is None
@@ -77,14 +75,14 @@ def test_an_admitted_node_votes_only_in_later_terms(bootstrapper: Bootstrap) -> 
     assert [bootstrapper.may_vote_in(term) for term in (4, 5, 6)] == [False, False, True]
 
 
-def test_a_node_that_has_received_entries_founds_nothing(bootstrapper: Bootstrap) -> None:
+def test_node_with_entries_does_not_bootstrap(bootstrapper: Bootstrap) -> None:
     bootstrapper._store.append(Entry(2, 1, b""))
     for peer in ("n2", "n3"):
         bootstrapper.on_hello(peer, 0, Hello(1, False))
     assert not bootstrapper.poll()
 
 
-def test_an_empty_node_takes_no_admission_that_it_has_not_asked_for():
+def test_empty_node_ignores_unrequested_admission():
     cluster = Cluster()
     leader, empty = cluster.leader(), cluster.followers()[0]
     cluster.lose_disk(empty.name)
@@ -94,7 +92,7 @@ def test_an_empty_node_takes_no_admission_that_it_has_not_asked_for():
     assert not empty.raft.is_voter()
 
 
-def test_an_admitted_node_never_votes_in_a_term_up_to_that_of_its_admission(bootstrapper: Bootstrap) -> None:
+def test_admitted_node_never_votes_in_admission_term_or_earlier(bootstrapper: Bootstrap) -> None:
     bootstrapper.admit(5)
     for term in (4, 5):
         bootstrapper.on_new_term(term)

@@ -23,7 +23,7 @@ def voter(host: Host) -> bool:
     return host.raft.is_voter()
 
 
-def test_nobody_founds_a_cluster_without_bootstrap() -> None:
+def test_cluster_does_not_form_without_bootstrap_flag() -> None:
     cluster = Cluster(3, bootstrap=False)
     cluster.run(10_000, step_ms=20)
     assert not cluster.leaders()
@@ -35,7 +35,7 @@ def test_nobody_founds_a_cluster_without_bootstrap() -> None:
         assert "bootstrap" in status.reason
 
 
-def test_one_node_with_bootstrap_founds_when_all_are_there_and_the_others_are_admitted() -> None:
+def test_one_bootstrap_node_forms_cluster_once_all_are_present() -> None:
     cluster = Cluster(3, bootstrap=False, boot=False)
     cluster["n1"].boot(bootstrap=True)
     cluster["n2"].boot(bootstrap=True)
@@ -59,7 +59,7 @@ def test_a_single_node_needs_bootstrap_too() -> None:
     cluster.leader()
 
 
-def test_an_empty_node_neither_votes_nor_stands_nor_counts_until_it_is_admitted() -> None:
+def test_empty_node_takes_no_part_in_quorum_until_admitted() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     lost, other = cluster.followers()
@@ -91,7 +91,7 @@ def test_an_empty_node_neither_votes_nor_stands_nor_counts_until_it_is_admitted(
     assert cluster.converged()
 
 
-def test_a_node_that_lost_its_store_is_ready_when_it_may_vote_and_not_before() -> None:
+def test_node_with_lost_store_is_ready_only_once_it_may_vote() -> None:
     cluster = Cluster(3)
     cluster.leader()
     cluster.propose(b"before")
@@ -136,7 +136,7 @@ def test_an_admitted_node_votes_only_in_newer_terms() -> None:
     assert lost.store.amnesiac_term is None
 
 
-def test_bootstrap_that_stays_set_is_harmless_when_a_disk_is_lost() -> None:
+def test_leftover_bootstrap_flag_is_harmless_after_disk_loss() -> None:
     """The node that lost its disk meets, at first, only another empty node."""
     cluster = Cluster(3, boot=False)
     for name in ("n1", "n2", "n3"):
@@ -162,7 +162,7 @@ def test_bootstrap_that_stays_set_is_harmless_when_a_disk_is_lost() -> None:
     assert lost.application.applied == [b"x"]
 
 
-def test_admission_waits_for_candidates_of_the_past() -> None:
+def test_admission_waits_out_earlier_elections() -> None:
     """A vote given before the disk was lost may still make a leader; so nothing counts before that time is over."""
     cluster = Cluster(3)
     cluster.leader()
@@ -174,7 +174,7 @@ def test_admission_waits_for_candidates_of_the_past() -> None:
     assert cluster.clock.now_s - started_s >= 2 * 1.6
 
 
-def test_admission_needs_a_round_that_a_quorum_of_voters_echoes() -> None:
+def test_admission_needs_round_confirmed_by_quorum() -> None:
     """A leader that was deposed without knowing could otherwise admit the node on a log that lacks what it
     acknowledged."""
     cluster = Cluster(5)
@@ -209,7 +209,7 @@ def test_a_disk_lost_twice_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("standing", [VotingStatus.EMPTY, VotingStatus.ASKING])
-def test_a_node_that_is_emptied_again_before_its_admission_catches_up(standing: VotingStatus) -> None:
+def test_node_emptied_again_before_admission_catches_up(standing: VotingStatus) -> None:
     cluster = Cluster(3, heartbeat_ms=50, election_min_ms=200, election_max_ms=300)
     leader, lost = cluster.leader(), cluster.followers()[0]
     cluster.propose(b"x")
@@ -231,7 +231,7 @@ def test_a_node_that_is_emptied_again_before_its_admission_catches_up(standing: 
     cluster.run_until(lambda: voter(lost))
 
 
-def test_an_admission_that_is_not_for_this_log_is_ignored() -> None:
+def test_admission_for_another_log_is_ignored() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     lost = cluster.followers()[0]
@@ -248,7 +248,7 @@ def test_an_admission_that_is_not_for_this_log_is_ignored() -> None:
     assert not voter(lost)
 
 
-def test_crashes_while_the_cluster_is_founded_do_not_leave_it_stuck() -> None:
+def test_crashes_during_bootstrap_do_not_stall_cluster() -> None:
     for keep in range(6):
         cluster = Cluster(3, seed=keep)
         cluster.run(20)
@@ -262,7 +262,7 @@ def test_crashes_while_the_cluster_is_founded_do_not_leave_it_stuck() -> None:
         cluster.run_until(lambda cluster=cluster: all(voter(host) for host in cluster.running()))  # type: ignore[misc]
 
 
-def test_the_mark_is_stored_before_anything_else() -> None:
+def test_empty_store_never_restarts_as_voter() -> None:
     """Whatever prefix of the first writes survives, an empty store never comes back as a voter."""
     for keep in range(4):
         cluster = Cluster(3)
@@ -275,7 +275,7 @@ def test_the_mark_is_stored_before_anything_else() -> None:
         assert not voter(lost)
 
 
-def test_two_disks_lost_of_three_stop_the_cluster_instead_of_losing_data() -> None:
+def test_losing_two_of_three_disks_halts_cluster() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.propose(b"x")
@@ -290,7 +290,7 @@ def test_two_disks_lost_of_three_stop_the_cluster_instead_of_losing_data() -> No
     assert leader.application.applied == [b"x"]
 
 
-def test_hellos_end_when_the_cluster_is_founded() -> None:
+def test_hellos_stop_after_bootstrap() -> None:
     cluster = Cluster(3)
     cluster.leader()
     cluster.run(1_000)

@@ -11,11 +11,11 @@ from tests.consensus.test_transport import frame
 __all__ = ["one"]
 
 
-async def test_a_new_transport_has_counted_nothing(one):
+async def test_new_transport_counters_are_zero(one):
     assert not any(msgspec.structs.astuple(one.counters))
 
 
-async def test_a_keepalive_shows_acceptance_only_after_the_handshake(one):
+async def test_keepalive_marks_connection_accepted_only_after_handshake(one):
     stranger, welcomed = Connection(one, None), meet(one, JUNIOR)
     stranger.connection_made(Mock())
     for connection in (stranger, welcomed):

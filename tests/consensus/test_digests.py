@@ -84,7 +84,7 @@ def right(cluster: Cluster) -> list[bytes]:
 # ---- to notice -------------------------------------------------------------------------------------------------------
 
 
-def test_nodes_with_one_state_say_nothing() -> None:
+def test_matching_states_trigger_no_repair() -> None:
     cluster = filled()
     compare(cluster)
     cluster.run(50)
@@ -92,7 +92,7 @@ def test_nodes_with_one_state_say_nothing() -> None:
     assert differing(cluster) == [] and not cluster.bodies(StateRequest)
 
 
-def test_a_node_that_differs_is_not_ready_and_says_why(caplog: pytest.LogCaptureFixture) -> None:
+def test_diverged_node_is_unready_and_reports_why(caplog: pytest.LogCaptureFixture) -> None:
     cluster = filled()
     follower = cluster.followers()[0]
     damage(follower)
@@ -106,7 +106,7 @@ def test_a_node_that_differs_is_not_ready_and_says_why(caplog: pytest.LogCapture
     assert [record.levelname for record in caplog.records if record.message.startswith(seen.differs)] == ["CRITICAL"]
 
 
-def test_a_node_that_missed_the_comparison_of_others_hears_of_it() -> None:
+def test_node_that_missed_comparison_is_still_repaired() -> None:
     cluster = filled()
     follower, other = cluster.followers()
     damage(follower)
@@ -119,7 +119,7 @@ def test_a_node_that_missed_the_comparison_of_others_hears_of_it() -> None:
     assert follower.application.restored == 1
 
 
-def test_without_a_majority_every_node_says_so_and_none_repairs_itself() -> None:
+def test_without_majority_all_nodes_report_and_none_repairs() -> None:
     cluster = filled()
     for host in cluster.followers():
         damage(host)
@@ -135,7 +135,7 @@ def test_without_a_majority_every_node_says_so_and_none_repairs_itself() -> None
     }
 
 
-def test_two_nodes_that_differ_wait_for_the_third_only_for_a_while() -> None:
+def test_two_disagreeing_nodes_wait_limited_time_for_third() -> None:
     cluster = filled()
     leader = cluster.leader()
     away, follower = cluster.followers()
@@ -149,7 +149,7 @@ def test_two_nodes_that_differ_wait_for_the_third_only_for_a_while() -> None:
 
 
 @pytest.mark.parametrize("size", [4, 5])
-def test_a_majority_is_more_than_half_of_all_voters_not_of_those_that_spoke(size: int) -> None:
+def test_digest_majority_counts_all_voters(size: int) -> None:
     cluster = filled(size)
     follower, _, *away = cluster.followers()
     for host in away:
@@ -160,7 +160,7 @@ def test_a_majority_is_more_than_half_of_all_voters_not_of_those_that_spoke(size
     assert not cluster.bodies(StateRequest)
 
 
-def test_a_node_that_catches_up_compares_nothing() -> None:
+def test_catching_up_node_skips_digest_comparison() -> None:
     cluster = filled()
     follower = cluster.followers()[0]
     cluster.crash(follower.name)
@@ -171,7 +171,7 @@ def test_a_node_that_catches_up_compares_nothing() -> None:
     assert not cluster.sent(StateDigest, follower.name)
 
 
-def test_a_release_that_does_not_know_these_messages_is_never_sent_one() -> None:
+def test_old_release_receives_no_digest_messages() -> None:
     cluster = Cluster(boot=False)
     for name, release in (("n1", {}), ("n2", {}), ("n3", OLD)):
         cluster[name].boot(**release)
@@ -189,7 +189,7 @@ def test_a_release_that_does_not_know_these_messages_is_never_sent_one() -> None
 # ---- to repair -------------------------------------------------------------------------------------------------------
 
 
-def test_a_follower_that_differs_gets_the_state_and_goes_on_with_its_own_log() -> None:
+def test_diverged_follower_is_repaired_and_keeps_its_log() -> None:
     cluster = filled()
     follower = cluster.followers()[0]
     damage(follower)
@@ -202,7 +202,7 @@ def test_a_follower_that_differs_gets_the_state_and_goes_on_with_its_own_log() -
     assert not [body for body in cluster.bodies(Appended) if not body.accepted]  # its log was never in doubt
 
 
-def test_those_who_wait_hear_nothing_while_entries_are_applied_again() -> None:
+def test_replay_after_repair_notifies_no_waiters() -> None:
     cluster, follower, _, _ = wants_a_state()
     cluster.leader().application.to_propose.extend(b"%d" % number for number in range(APPLY_ENTRIES_PER_TURN + 50))
     cluster.run_until(lambda: not cluster.leader().application.to_propose and cluster_has_applied_all(cluster))
@@ -214,7 +214,7 @@ def test_those_who_wait_hear_nothing_while_entries_are_applied_again() -> None:
     assert application.restored == 1 and set(heard) == {before}
 
 
-def test_a_leader_that_differs_hands_over_first() -> None:
+def test_diverged_leader_transfers_leadership_before_repair() -> None:
     cluster = filled()
     leader = cluster.leader()
     damage(leader)
@@ -226,7 +226,7 @@ def test_a_leader_that_differs_hands_over_first() -> None:
     assert leader.application.applied == right(cluster)
 
 
-def test_a_node_that_was_cut_off_gets_the_right_state_later() -> None:
+def test_partitioned_node_is_repaired_later() -> None:
     cluster, follower, _, _ = wants_a_state()
     cluster.isolate(follower.name)
     cluster.run(int(digests.SETTLED_AFTER_S * 1000) + 1_000, step_ms=50)
@@ -237,7 +237,7 @@ def test_a_node_that_was_cut_off_gets_the_right_state_later() -> None:
 
 
 @pytest.mark.parametrize("away", [False, True])
-def test_a_picture_is_kept_no_longer_than_it_may_be_asked_for(away: bool) -> None:
+def test_captured_state_is_freed_when_no_longer_needed(away: bool) -> None:
     cluster = filled()
     leader, follower = cluster.leader(), cluster.followers()[0]
     if away:
@@ -258,7 +258,7 @@ def test_a_picture_is_kept_no_longer_than_it_may_be_asked_for(away: bool) -> Non
     assert not pictures
 
 
-def test_two_of_five_are_repaired() -> None:
+def test_two_diverged_nodes_of_five_are_repaired() -> None:
     cluster = filled(5)
     wrong = [cluster.leader(), cluster.followers()[0]]
     for host in wrong:
@@ -269,7 +269,7 @@ def test_two_of_five_are_repaired() -> None:
 
 
 @pytest.mark.parametrize("which", [0, -1])
-def test_a_leader_that_differs_hands_over_to_a_node_with_the_right_digest(which: int) -> None:
+def test_diverged_leader_transfers_to_healthy_node(which: int) -> None:
     cluster = filled(5)
     leader, also_wrong = cluster.leader(), cluster.followers()[which]
     damage(leader)
@@ -279,7 +279,7 @@ def test_a_leader_that_differs_hands_over_to_a_node_with_the_right_digest(which:
     assert not also_wrong.raft.leads()
 
 
-def test_a_long_transfer_in_small_pieces_and_a_lost_connection() -> None:
+def test_chunked_repair_survives_lost_connection() -> None:
     cluster = filled(snapshot_chunk_bytes=7)
     leader, follower = cluster.leader(), cluster.followers()[0]
     damage(follower)
@@ -316,7 +316,7 @@ def chunk_of(cluster: Cluster, index: int, term: int, payload: list[bytes]) -> S
 
 
 @pytest.mark.parametrize("offset", [-5, -1, 1])
-def test_only_the_state_that_was_asked_for_replaces_a_newer_one(offset: int) -> None:
+def test_only_requested_state_replaces_newer_state(offset: int) -> None:
     cluster, follower, index, term = wants_a_state()
     cluster.propose(b"one more")
     before = list(follower.application.applied)
@@ -336,7 +336,7 @@ def test_the_state_of_another_term_replaces_nothing() -> None:
     assert follower.application.applied == before and follower.application.restored == 0
 
 
-def test_a_node_that_asked_for_nothing_keeps_its_state() -> None:
+def test_unrequested_state_is_ignored() -> None:
     cluster = filled()
     compare(cluster)
     follower = cluster.followers()[0]
@@ -361,7 +361,7 @@ def test_a_state_without_the_right_digest_leaves_the_node_unready() -> None:
 
 
 @pytest.mark.parametrize(("later", "digest"), [(0, "another"), (1, "")])
-def test_a_leader_sends_no_other_state_than_the_one_that_is_right(later: int, digest: str) -> None:
+def test_leader_sends_only_state_with_agreed_digest(later: int, digest: str) -> None:
     """It may have another digest itself, or none of that entry."""
     cluster, follower, index, _ = wants_a_state()
     own = next(message.digest for message in cluster.bodies(StateDigest, follower.name) if message.index == index)
@@ -374,7 +374,7 @@ def test_a_leader_sends_no_other_state_than_the_one_that_is_right(later: int, di
     assert cluster.bodies(SnapshotChunk, follower.name)
 
 
-def test_a_leader_that_sends_damage_again_and_again_is_not_asked_forever() -> None:
+def test_repair_attempts_are_limited() -> None:
     cluster = filled()
     leader, follower = cluster.leader(), cluster.followers()[0]
     write = leader.snapshots.write
@@ -391,7 +391,7 @@ def test_a_leader_that_sends_damage_again_and_again_is_not_asked_forever() -> No
     assert follower.application.applied == right(cluster)
 
 
-def test_a_leader_that_differs_passes_its_state_on_to_nobody() -> None:
+def test_diverged_leader_sends_no_snapshot() -> None:
     cluster = filled(compact_entries=10)
     leader = cluster.leader()
     damage(leader)
@@ -409,7 +409,7 @@ def test_a_leader_that_differs_passes_its_state_on_to_nobody() -> None:
     assert not any(item.startswith(b"damaged") for host in cluster.running() for item in host.application.applied)
 
 
-def test_a_leader_that_is_damaged_after_the_comparison_sends_what_it_was_then() -> None:
+def test_leader_damaged_after_comparison_sends_earlier_state() -> None:
     cluster, follower, _, _ = wants_a_state()
     leader = cluster.leader()
     damage(leader, 5)
@@ -421,7 +421,7 @@ def test_a_leader_that_is_damaged_after_the_comparison_sends_what_it_was_then() 
     assert leader.application.applied == right(cluster)
 
 
-def test_a_leader_that_changes_in_the_middle() -> None:
+def test_repair_survives_leader_change() -> None:
     cluster = filled(snapshot_chunk_bytes=7)
     leader = cluster.leader()
     follower, other = cluster.followers()
@@ -436,7 +436,7 @@ def test_a_leader_that_changes_in_the_middle() -> None:
     cluster.run_until(lambda: repaired(cluster))
 
 
-def test_a_node_that_leads_by_the_time_the_state_is_there_hands_over_first() -> None:
+def test_node_elected_during_repair_transfers_leadership_first() -> None:
     cluster, follower, _, _ = wants_a_state()
     leader = cluster.leader()
     cluster.drop = lose_nothing
@@ -464,7 +464,7 @@ def test_a_node_that_leads_by_the_time_the_state_is_there_hands_over_first() -> 
 # ---- its disk, and crashes -------------------------------------------------------------------------------------------
 
 
-def test_the_disk_of_a_repaired_node_is_right() -> None:
+def test_repaired_node_has_correct_state_on_disk() -> None:
     """Its own snapshot was newer than the entry, and held the damage. Another one was being written."""
     cluster = filled()
     follower = cluster.followers()[0]
@@ -592,7 +592,7 @@ def strike(cluster: Cluster, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_damaged_minority_is_repaired_whatever_else_happens(seed: int) -> None:
+def test_diverged_minority_is_repaired_under_random_faults(seed: int) -> None:
     rng = random.Random(seed)
     cluster = filled(rng.choice((3, 5)), seed=seed, snapshot_chunk_bytes=rng.choice((10, 50, 1_000)))
     for name in rng.sample(cluster.names, len(cluster.names) // 2):

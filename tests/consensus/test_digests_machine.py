@@ -29,7 +29,7 @@ def differs(host: ProposingHost) -> str:
     return host.node.status().differs
 
 
-def test_an_agent_is_answered_from_the_right_state_only() -> None:
+def test_agent_is_never_answered_from_diverged_state() -> None:
     cluster = ProposingCluster()
     leader, follower = cluster.lead(), cluster.follow()[0]
     session, other = cluster.open_session(follower), cluster.open_session(leader)
@@ -60,7 +60,7 @@ def test_an_agent_is_answered_from_the_right_state_only() -> None:
     cluster.await_call(follower.submit(release(session, granted.token), "release"))
 
 
-def test_who_watches_misses_nothing_after_a_repair() -> None:
+def test_watcher_misses_no_events_after_repair() -> None:
     """The damaged node had counted more events than there were, so it could take the next ones for known."""
     cluster = ProposingCluster()
     leader, follower = cluster.lead(), cluster.follow()[0]

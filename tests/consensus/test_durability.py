@@ -59,7 +59,7 @@ def test_a_commit_of_the_log_is_synced_before_it_returns(tmp_path: Path, monkeyp
     assert len(levels) >= 2 and set(levels) == {FULL}
 
 
-def test_a_new_log_has_its_name_before_anything_is_promised(tmp_path: Path, asked: list[tuple[str, str]]) -> None:
+def test_new_log_is_durably_named_before_use(tmp_path: Path, asked: list[tuple[str, str]]) -> None:
     SqliteLogStore(tmp_path / "data", IDENTITY).close()
     assert asked[0] == ("sync", tmp_path.name)  # the folder itself was made
     named = asked.index(("rename", "log.sqlite3"))
@@ -81,7 +81,7 @@ def _received(store: FileSnapshotStore, other: FileSnapshotStore) -> SnapshotMet
 
 
 @pytest.mark.parametrize("take", [_written, _received])
-def test_a_snapshot_is_synced_before_it_is_named_and_the_name_before_it_is_told(
+def test_snapshot_is_synced_before_and_after_rename(
     tmp_path: Path, asked: list[tuple[str, str]], take: Callable[..., SnapshotMeta]
 ) -> None:
     store, other = (FileSnapshotStore(tmp_path / name, IDENTITY) for name in ("one", "two"))
@@ -91,7 +91,7 @@ def test_a_snapshot_is_synced_before_it_is_named_and_the_name_before_it_is_told(
     assert (named, folder) == (("rename", meta.file), ("sync", "snapshots"))
 
 
-def test_a_backup_is_whole_and_synced_before_it_is_named(tmp_path, asked, monkeypatch):
+def test_backup_is_complete_and_synced_before_rename(tmp_path, asked, monkeypatch):
     sync, sizes = os.fsync, []
     monkeypatch.setattr(os, "fsync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size) or sync(descriptor))
     with new_file(tmp_path / "b") as stream:
@@ -99,7 +99,7 @@ def test_a_backup_is_whole_and_synced_before_it_is_named(tmp_path, asked, monkey
     assert asked == [("sync", "b.part"), ("rename", "b"), ("sync", tmp_path.name)] and sizes[0] == 5
 
 
-def test_a_disk_that_takes_one_byte_at_a_time_gets_everything(tmp_path, monkeypatch):
+def test_short_writes_lose_no_data(tmp_path, monkeypatch):
     write, pwrite = os.write, os.pwrite
     with monkeypatch.context() as patch:
         patch.setattr(os, "write", lambda descriptor, data: write(descriptor, data[:1]))
@@ -141,7 +141,7 @@ def killed(tmp_path):
     ],
     ids=lambda change: change[0],
 )
-def test_each_change_alone_asks_for_a_sync_and_survives(store, tmp_path, change):
+def test_each_change_marks_store_dirty_and_persists(store, tmp_path, change):
     def content(log):
         return log.entries(0, 9), log.size_bytes, log.term, log.vote, log.snapshot, log.amnesiac_term, log.met
 
@@ -152,7 +152,7 @@ def test_each_change_alone_asks_for_a_sync_and_survives(store, tmp_path, change)
         assert content(after) == content(store)
 
 
-def test_what_the_last_life_left_in_the_page_cache_is_written_again_at_the_start(store, tmp_path):
+def test_page_cache_leftovers_are_rewritten_at_startup(store, tmp_path):
     database = killed(tmp_path) / "log.sqlite3"
     assert b"acknowledged" not in database.read_bytes()
     with closing(SqliteLogStore(database.parent, IDENTITY)):
@@ -169,12 +169,12 @@ def test_the_watermark_is_never_ahead_of_the_database(store, tmp_path):
 
 
 @pytest.mark.parametrize("pragma", ["fullfsync", "checkpoint_fullfsync"])
-def test_a_sync_goes_through_the_cache_of_the_drive(store, pragma):
+def test_sync_flushes_the_drive_cache(store, pragma):
     assert store._connection.execute(f"PRAGMA {pragma}").fetchone() == (1,)
 
 
 @pytest.mark.parametrize("lost_too", ["log.watermark", "log.sqlite3-wal"])
-def test_any_one_trace_of_a_lost_database_keeps_the_node_from_starting_empty(store, tmp_path, lost_too):
+def test_any_trace_of_lost_database_prevents_empty_start(store, tmp_path, lost_too):
     folder = killed(tmp_path)
     for name in ("log.sqlite3", lost_too):
         (folder / name).unlink()
@@ -182,7 +182,7 @@ def test_any_one_trace_of_a_lost_database_keeps_the_node_from_starting_empty(sto
         SqliteLogStore(folder, IDENTITY)
 
 
-def test_lives_count_upwards_after_a_lost_disk_and_after_a_clock_that_stepped_back(tmp_path, monkeypatch):
+def test_incarnation_grows_despite_disk_loss_or_clock_step(tmp_path, monkeypatch):
     lives = []
     for folder, now_s in (("lost", 100), ("new", 200), ("new", 50)):
         monkeypatch.setattr("time.time_ns", lambda now_s=now_s: now_s * 10**9)

@@ -16,7 +16,7 @@ def record_writes(leader, own_s, others_s):
 @pytest.mark.parametrize(
     ("own_s", "others_s", "transfers"), [(0.4, 0.09, True), (0.4, 0.11, False), (2.0, 0.4, True), (0.19, 0.001, False)]
 )
-def test_a_leader_with_a_slow_disk_transfers_to_a_voter_that_is_four_times_faster(own_s, others_s, transfers):
+def test_slow_disk_leader_transfers_to_much_faster_voter(own_s, others_s, transfers):
     cluster = Cluster()
     leader = cluster.leader()
     record_writes(leader, own_s, others_s)

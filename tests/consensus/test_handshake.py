@@ -50,14 +50,14 @@ def meet(one, peer, dialed=False, **changes):
     return connection
 
 
-async def test_a_junior_names_the_last_connection_on_which_it_was_welcomed(one):
+async def test_hello_names_last_accepted_connection(one):
     lost = meet(one, SENIOR)
     hear(lost, handshake._Welcome())
     lost.connection_lost(None)
     assert said(meet(one, SENIOR, dialed=True))[0].seen == lost.nonce
 
 
-async def test_of_two_processes_that_have_both_said_hello_the_first_to_welcome_stays(one):
+async def test_first_of_two_duplicate_processes_to_welcome_wins(one):
     first, second = meet(one, SENIOR, store=b"first"), meet(one, SENIOR, store=b"second")
     hear(first, handshake._Welcome())
     hear(second, handshake._Welcome())
@@ -74,7 +74,7 @@ async def test_of_two_processes_that_have_both_said_hello_the_first_to_welcome_s
         (True, 0, True, 0, False),
     ],
 )
-async def test_founders_may_differ_only_if_an_empty_node_meets_a_changed_cluster(
+async def test_voter_list_may_differ_only_when_empty_node_joins(
     one, we_are_empty, our_roster, it_is_empty, its_roster, let_in
 ):
     one.is_empty = lambda: we_are_empty
@@ -83,13 +83,13 @@ async def test_founders_may_differ_only_if_an_empty_node_meets_a_changed_cluster
     assert one.connected(JUNIOR) == let_in
 
 
-async def test_a_node_that_is_no_member_is_told_so(one):
+async def test_non_member_is_rejected_with_reason(one):
     one.set_contacts(Contacts({SENIOR: ""}, FOUNDERS, 5, 5), {})
     assert said(meet(one, JUNIOR))[-1] == handshake._Rejected(no_member=True)
 
 
 @pytest.mark.parametrize("no_member", [False, True])
-async def test_a_refused_node_does_not_end_if_it_may_still_be_added(one, no_member):
+async def test_rejected_node_keeps_running_if_it_may_be_added(one, no_member):
     hear(meet(one, SENIOR, dialed=True), handshake._Rejected(no_member=no_member))
     assert one.on_displaced.called != no_member
 

@@ -50,7 +50,7 @@ def replace_disk(cluster, **settings):
 
 
 @pytest.mark.parametrize("bootstrap", [True, False])
-def test_an_emptied_bootstrap_node_is_admitted_by_the_members_that_call(bootstrap):
+def test_emptied_bootstrap_node_is_admitted_by_existing_members(bootstrap):
     cluster = grow(b"identity a")
     node = replace_disk(cluster, bootstrap=bootstrap)
     cluster.run(LISTEN_MS - 500)
@@ -59,7 +59,7 @@ def test_an_emptied_bootstrap_node_is_admitted_by_the_members_that_call(bootstra
     assert (node.roster().voters, node.cluster_identity()) == (("n1", "n2", "n3"), "identity a")
 
 
-def test_one_call_prevents_the_bootstrap_even_if_the_caller_has_no_leader_and_leaves():
+def test_one_member_connection_prevents_bootstrap():
     cluster = grow()
     cluster.crash("n3")
     node = replace_disk(cluster)
@@ -69,7 +69,7 @@ def test_one_call_prevents_the_bootstrap_even_if_the_caller_has_no_leader_and_le
     assert "the cluster already exists (n2 has connected)" in node.status().reason
 
 
-def test_a_call_from_an_empty_node_does_not_prevent_the_bootstrap():
+def test_connection_from_empty_node_does_not_prevent_bootstrap():
     cluster = Cluster(1, bootstrap=True, listen_ms=LISTEN_MS)
     assert cluster["n1"].node.peer_introduced("n2", Introduction()) == ""
     cluster.run(LISTEN_MS - 500)
@@ -77,7 +77,7 @@ def test_a_call_from_an_empty_node_does_not_prevent_the_bootstrap():
     cluster.run_until(cluster.leaders)
 
 
-def test_several_emptied_bootstrap_nodes_do_not_bootstrap_when_a_later_member_calls():
+def test_emptied_nodes_do_not_bootstrap_once_a_member_connects():
     cluster = Cluster(bootstrap=True, listen_ms=LISTEN_MS)
     for host in cluster.running():
         host.node.peer_introduced("n4", Introduction(roster_index=7))
@@ -85,21 +85,21 @@ def test_several_emptied_bootstrap_nodes_do_not_bootstrap_when_a_later_member_ca
     assert not any(host.node.status().voter for host in cluster.running())
 
 
-def test_a_pause_of_the_process_does_not_count_as_listening():
+def test_process_pause_does_not_count_as_listen_time():
     cluster = Cluster(1, bootstrap=True, listen_ms=LISTEN_MS)
     cluster.run(100)
     cluster.run(10 * LISTEN_MS, step_ms=10 * LISTEN_MS)
     assert not cluster["n1"].node.status().voter
 
 
-def test_the_default_listening_time_covers_a_failed_dial_to_each_of_two_addresses():
+def test_default_listen_time_covers_two_failed_dials():
     dialing = TransportSettings(cluster_id="c", node_id="n", listen=("", 0), peers={})
     listen_s = SETTINGS["bootstrap_listen_ms"].default / 1000
     assert listen_s >= max(2 * (dialing.backoff_max_s + dialing.connect_timeout_s), dialing.silence_s + 1)
 
 
 @pytest.mark.parametrize(("old", "new"), [(b"identity a", b"identity b"), (b"identity a", b""), (b"", b"")])
-def test_a_node_that_bootstrapped_while_partitioned_is_rejected_and_both_sides_report_it(old, new):
+def test_second_cluster_from_partition_is_rejected_and_reported(old, new):
     cluster = grow(old)
     node, member = replace_disk(cluster), cluster["n2"].node
     cluster.run_until(lambda: node.status().ready)
@@ -120,7 +120,7 @@ def test_a_node_knows_the_identity_before_it_has_replayed_its_log():
     assert cluster["n2"].boot(peers=("n1",)).introduction().identity == "identity a"
 
 
-def test_a_peer_that_connected_early_is_dropped_once_the_identities_are_known_to_differ():
+def test_early_peer_is_dropped_once_identities_differ():
     cluster = Cluster(bootstrap=True)
     announced = []
     cluster["n1"].node.on_contacts = announced.append
@@ -146,7 +146,7 @@ def test_two_nodes_agree_on_whether_their_clusters_differ(one, other, different)
     assert are_different_clusters(one, other) == are_different_clusters(other, one) == different
 
 
-def test_a_restored_node_that_waits_does_not_halt_a_single_node():
+def test_waiting_restored_node_does_not_halt_single_node():
     cluster = Cluster(boot=False)
     n1 = cluster["n1"].boot(**FOUNDER)
     cluster.run_until(cluster.leaders)

@@ -77,7 +77,7 @@ def bombs(target: Path) -> list[bytes]:
     return [pickle.dumps(Bomb(target), protocol) for protocol in range(pickle.HIGHEST_PROTOCOL + 1)]
 
 
-def test_the_tripwire_bites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unpickling_tripwire_detects_pickle_loads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real = _pickle.loads  # a reference from before, as a library would hold it
     bomb = bombs(tmp_path / "exploded")[-1]
     wire = Tripwire()

@@ -75,7 +75,7 @@ def store(tmp_path: Path) -> Iterator[SqliteLogStore]:
 # ---- what it keeps ---------------------------------------------------------------------------------------------------
 
 
-def test_all_of_it_survives_a_restart(tmp_path: Path) -> None:
+def test_log_and_state_survive_restart(tmp_path: Path) -> None:
     store = SqliteLogStore(tmp_path, IDENTITY)
     incarnation = store.incarnation
     assert store.fresh and len(store) == 0
@@ -97,7 +97,7 @@ def test_all_of_it_survives_a_restart(tmp_path: Path) -> None:
     again.close()
 
 
-def test_a_new_store_is_ahead_of_every_life_of_the_one_that_was_lost(tmp_path: Path) -> None:
+def test_new_store_has_higher_incarnation_than_lost_one(tmp_path: Path) -> None:
     """Else the requests of the new life would carry the names of those of an earlier one, which are in the log."""
     lives = []
     for _ in range(3):
@@ -110,7 +110,7 @@ def test_a_new_store_is_ahead_of_every_life_of_the_one_that_was_lost(tmp_path: P
     new.close()
 
 
-def test_what_peers_need_to_know_an_older_copy_is_kept(tmp_path: Path) -> None:
+def test_store_keeps_data_to_detect_outdated_copies(tmp_path: Path) -> None:
     empty = SqliteLogStore(tmp_path, IDENTITY)
     assert empty.continues == 0 and not empty.met
     empty.set_amnesiac_term(0)
@@ -127,7 +127,7 @@ def test_what_peers_need_to_know_an_older_copy_is_kept(tmp_path: Path) -> None:
     voter.close()
 
 
-def test_what_all_voters_understand_is_remembered_with_the_next_change(tmp_path: Path) -> None:
+def test_common_level_is_saved_with_next_change(tmp_path: Path) -> None:
     store = SqliteLogStore(tmp_path, IDENTITY)
     assert store.common == (0, 0)
     store.set_common(2, 1_700_000_000_000)
@@ -139,7 +139,7 @@ def test_what_all_voters_understand_is_remembered_with_the_next_change(tmp_path:
     again.close()
 
 
-def test_a_store_of_before_store_ids_gets_one_that_stays(tmp_path: Path) -> None:
+def test_legacy_store_gets_a_stable_store_id(tmp_path: Path) -> None:
     store = SqliteLogStore(tmp_path, IDENTITY)
     assert store._state.store_id
     store._state.store_id = b""  # as it is read from a state without the field
@@ -153,7 +153,7 @@ def test_a_store_of_before_store_ids_gets_one_that_stays(tmp_path: Path) -> None
     assert lives[0] == lives[1] != b""
 
 
-def test_the_voters_of_a_store_with_a_past_are_decided(tmp_path: Path) -> None:
+def test_used_store_rejects_different_voters(tmp_path: Path) -> None:
     """R03: a node of three that is started with a list of its own would be a majority by itself."""
     three, alone = ("n1", "n2", "n3"), ("n1",)
 
@@ -177,7 +177,7 @@ def test_the_voters_of_a_store_with_a_past_are_decided(tmp_path: Path) -> None:
     live(three)
 
 
-def test_a_crash_before_anything_was_stored_leaves_it_fresh(tmp_path: Path) -> None:
+def test_crash_before_first_write_leaves_store_fresh(tmp_path: Path) -> None:
     first = SqliteLogStore(tmp_path, IDENTITY)
     first.close()
     store = SqliteLogStore(tmp_path, IDENTITY)
@@ -189,7 +189,7 @@ def test_a_crash_before_anything_was_stored_leaves_it_fresh(tmp_path: Path) -> N
     last.close()
 
 
-def test_files_are_for_their_owner_only(store: SqliteLogStore, tmp_path: Path) -> None:
+def test_store_files_are_owner_only(store: SqliteLogStore, tmp_path: Path) -> None:
     fill(store, entries(1, 1))
     folder = tmp_path / "data"
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
@@ -197,7 +197,7 @@ def test_files_are_for_their_owner_only(store: SqliteLogStore, tmp_path: Path) -
         assert stat.S_IMODE(path.stat().st_mode) == 0o600, path
 
 
-def test_a_lone_commit_index_makes_nothing_dirty(store: SqliteLogStore, tmp_path: Path) -> None:
+def test_commit_index_alone_does_not_dirty_store(store: SqliteLogStore, tmp_path: Path) -> None:
     assert not store.dirty
     store.set_commit_index(4)
     assert not store.dirty and store.commit_index == 4
@@ -211,7 +211,7 @@ def test_a_lone_commit_index_makes_nothing_dirty(store: SqliteLogStore, tmp_path
     copy.close()
 
 
-def test_a_crash_keeps_what_was_durable_and_nothing_by_halves(store: SqliteLogStore, tmp_path: Path) -> None:
+def test_crash_keeps_only_whole_durable_transactions(store: SqliteLogStore, tmp_path: Path) -> None:
     fill(store, entries(1, 3))
     store.truncate_from(2)
     for entry in entries(3, 4, term=2):
@@ -247,7 +247,7 @@ def test_transactions_must_run_in_order(store: SqliteLogStore) -> None:
         second()
 
 
-def test_a_gap_and_an_older_term_are_bugs(store: SqliteLogStore) -> None:
+def test_index_gap_and_older_term_raise_assertion(store: SqliteLogStore) -> None:
     store.set_term(5, None)
     store.append(Entry(10, 1, b""))
     with pytest.raises(AssertionError):
@@ -256,7 +256,7 @@ def test_a_gap_and_an_older_term_are_bugs(store: SqliteLogStore) -> None:
         store.set_term(4, None)
 
 
-def test_compaction_deletes_rows_little_by_little(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_deletes_rows_incrementally(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_store, "_DELETE_ROWS_MAX", 10)
     store = SqliteLogStore(tmp_path / "data", IDENTITY)
     fill(store, entries(1, 100))
@@ -338,7 +338,7 @@ class LikeAList(RuleBasedStateMachine):
         shutil.rmtree(self.folder)
 
 
-def test_it_behaves_like_a_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_behaves_like_a_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_TEST_FOLDER", str(tmp_path))
     monkeypatch.setattr(log_store, "_DELETE_ROWS_MAX", 5)
     run_state_machine_as_test(LikeAList, settings=settings(max_examples=20, stateful_step_count=20, deadline=None))
@@ -370,7 +370,7 @@ while True:
 
 
 @pytest.mark.process
-def test_kill_dash_nine_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None:
+def test_sigkill_loses_no_acknowledged_entry(tmp_path: Path) -> None:
     rng = random.Random(11)
     for _ in range(5):
         with subprocess.Popen(
@@ -392,7 +392,7 @@ def test_kill_dash_nine_loses_nothing_that_was_acknowledged(tmp_path: Path) -> N
 
 
 @pytest.mark.process
-def test_a_full_disk_stops_the_store_and_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None:
+def test_full_disk_stops_store_without_losing_acknowledged_data(tmp_path: Path) -> None:
     """A limit on file sizes stands in for a full disk: it needs no rights. It strikes the WAL and the database.
 
     The writer limits itself: ``preexec_fn`` would run in a fork of this process, which may have gRPC's threads."""
@@ -430,9 +430,7 @@ def test_after_a_failed_commit_nothing_is_accepted_any_more(store: SqliteLogStor
     again.close()
 
 
-def test_a_disk_that_takes_half_of_what_it_is_given_loses_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_short_writes_lose_no_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("write", "pwrite"):
         monkeypatch.setattr(os, name, getattr(os, name))  # puts the real one back
     shorten_writes(lambda: 1)
@@ -447,7 +445,7 @@ def test_a_disk_that_takes_half_of_what_it_is_given_loses_nothing(
     assert snapshots.read(snapshots.write(10, 1, 1, [b"state" * 100])) == b"state" * 100
 
 
-def test_free_space_is_measured_and_a_low_disk_is_told(store: SqliteLogStore, tmp_path: Path) -> None:
+def test_free_space_is_measured_and_low_disk_flagged(store: SqliteLogStore, tmp_path: Path) -> None:
     space = store.disk_space()
     assert 0 < space.free_bytes <= space.total_bytes
     assert disk_space(tmp_path, reserve_bytes=space.total_bytes + 1).low
@@ -484,7 +482,7 @@ def image(tmp_path: Path) -> Path:
     return copy
 
 
-def test_a_foreign_store_is_named(image: Path) -> None:
+def test_store_of_another_node_or_cluster_is_rejected(image: Path) -> None:
     message = refuses(image, "belongs to node", StoreIdentity("cluster-b", "n1"))
     assert "'n1' of cluster 'cluster-a'" in message and "'cluster-b'" in message
     message = refuses(image, "belongs to node", StoreIdentity("cluster-a", "n2"))
@@ -492,7 +490,7 @@ def test_a_foreign_store_is_named(image: Path) -> None:
 
 
 @pytest.mark.process
-def test_one_process_at_a_time(store: SqliteLogStore, tmp_path: Path) -> None:
+def test_second_process_cannot_open_store(store: SqliteLogStore, tmp_path: Path) -> None:
     with pytest.raises(StoreError, match=rf"in use by another process \(process id {os.getpid()}\)"):
         SqliteLogStore(tmp_path / "data", IDENTITY)
     other = subprocess.run(
@@ -505,7 +503,7 @@ def test_one_process_at_a_time(store: SqliteLogStore, tmp_path: Path) -> None:
     assert other.returncode != 0 and "in use by another process" in other.stderr
 
 
-def test_a_program_that_holds_the_database_is_noticed(image: Path) -> None:
+def test_database_locked_by_another_process_is_detected(image: Path) -> None:
     holder = sqlite3.connect(image / "log.sqlite3", isolation_level=None)
     holder.execute("BEGIN IMMEDIATE")
     with pytest.raises(StoreError, match="in use by another process"):
@@ -514,7 +512,7 @@ def test_a_program_that_holds_the_database_is_noticed(image: Path) -> None:
     SqliteLogStore(image, IDENTITY).close()
 
 
-def test_a_newer_format_asks_for_the_newer_version(image: Path) -> None:
+def test_newer_format_error_advises_upgrade(image: Path) -> None:
     connection = sqlite3.connect(image / "log.sqlite3")
     connection.execute("PRAGMA user_version=2")
     connection.close()
@@ -526,21 +524,21 @@ def test_a_missing_wal_is_noticed(image: Path) -> None:
     refuses(image, "committed transactions are gone")
 
 
-def test_a_wal_cut_off_anywhere_is_noticed(image: Path, tmp_path: Path) -> None:
+def test_truncated_wal_is_detected(image: Path, tmp_path: Path) -> None:
     whole = (image / "log.sqlite3-wal").read_bytes()
     for length in range(0, len(whole), 1_111):
         (image / "log.sqlite3-wal").write_bytes(whole[:length])
         refuses(image, "committed transactions are gone")
 
 
-def test_a_database_cut_off_anywhere_is_noticed(image: Path) -> None:
+def test_truncated_database_is_detected(image: Path) -> None:
     whole = (image / "log.sqlite3").read_bytes()
     for length in [1, 99, *range(4_096, len(whole) - 1, 4_096 * 3)]:
         (image / "log.sqlite3").write_bytes(whole[:length])
         refuses(image, "corrupt")
 
 
-def test_damage_outside_of_all_entries_is_noticed(tmp_path: Path) -> None:
+def test_corruption_outside_entries_is_detected(tmp_path: Path) -> None:
     """Each entry has a checksum; the list of free pages has none, and SQLite would write into pages that are in use."""
     store = SqliteLogStore(tmp_path, IDENTITY)
     fill(store, entries(1, 5))
@@ -552,7 +550,7 @@ def test_damage_outside_of_all_entries_is_noticed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["log.sqlite3", "log.watermark"])
-def test_a_missing_part_is_not_taken_for_a_new_store(image: Path, name: str) -> None:
+def test_missing_file_is_not_treated_as_new_store(image: Path, name: str) -> None:
     (image / name).unlink()
     refuses(image, "missing")
     assert not (image / name).exists()
@@ -566,13 +564,13 @@ def test_a_missing_database_beside_snapshots_is_not_a_new_store(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("content", [b"", b"garbage" * 1_000, b"SQLite format 3\x00" + bytes(5_000)])
-def test_a_file_that_is_no_store_is_refused(image: Path, content: bytes) -> None:
+def test_non_database_file_is_rejected(image: Path, content: bytes) -> None:
     (image / "log.sqlite3").write_bytes(content)
     (image / "log.sqlite3-wal").unlink()
     refuses(image, "corrupt")
 
 
-def test_another_sqlite_database_is_refused(image: Path) -> None:
+def test_unrelated_sqlite_database_is_rejected(image: Path) -> None:
     (image / "log.sqlite3").unlink()
     (image / "log.sqlite3-wal").unlink()
     connection = sqlite3.connect(image / "log.sqlite3")
@@ -632,7 +630,7 @@ def rewrite(image: Path, statement: str, *values: object) -> None:
         ("DELETE FROM state", "the checksum of its state"),
     ],
 )
-def test_rows_that_do_not_fit_are_noticed(image: Path, statement: str, words: str) -> None:
+def test_inconsistent_rows_are_detected(image: Path, statement: str, words: str) -> None:
     rewrite(image, statement)
     refuses(image, words)
 
@@ -645,13 +643,13 @@ def test_a_gap_between_snapshot_and_log_is_noticed(tmp_path: Path) -> None:
     refuses(tmp_path, "entries between snapshot 10 and 13 are missing")
 
 
-def test_a_state_of_another_shape_is_noticed(image: Path) -> None:
+def test_malformed_state_is_detected(image: Path) -> None:
     body = msgspec.msgpack.encode({"format": 1})
     rewrite(image, "UPDATE state SET checksum = ?, body = ?", zlib.crc32(body), body)
     refuses(image, "its state cannot be read")
 
 
-def test_a_crash_while_the_store_is_created_is_made_good(tmp_path: Path) -> None:
+def test_store_recovers_from_crash_during_creation(tmp_path: Path) -> None:
     (tmp_path / "log.watermark").write_bytes(log_store._encode_watermark(0))
     (tmp_path / "log.sqlite3.new").write_bytes(b"half")
     store = SqliteLogStore(tmp_path, IDENTITY)
@@ -660,7 +658,7 @@ def test_a_crash_while_the_store_is_created_is_made_good(tmp_path: Path) -> None
 
 
 @pytest.mark.process
-def test_no_rights_is_said_plainly(image: Path) -> None:
+def test_permission_error_is_reported_clearly(image: Path) -> None:
     """Root may read everything, so the child gives up its rights first if it has them."""
     drop = "import os\nif os.getuid() == 0: os.setuid(65534)\n"
     program = WRITER.replace("store = ", drop + "store = ", 1)
@@ -674,13 +672,13 @@ def test_no_rights_is_said_plainly(image: Path) -> None:
     assert "StoreError" in child.stderr and "Permission denied" in child.stderr and "What to do" in child.stderr
 
 
-def test_a_file_in_place_of_the_folder(tmp_path: Path) -> None:
+def test_file_in_place_of_data_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "data").write_bytes(b"")
     with pytest.raises(StoreError, match=r"data.*What to do"):
         SqliteLogStore(tmp_path / "data", IDENTITY)
 
 
-def test_a_single_byte_of_wal_shows_that_the_database_is_missing(tmp_path: Path) -> None:
+def test_leftover_wal_reveals_missing_database(tmp_path: Path) -> None:
     (tmp_path / "log.sqlite3-wal").write_bytes(b"x")
     refuses(tmp_path, "the file is missing, but log.sqlite3-wal is there")
 
@@ -695,7 +693,7 @@ def test_a_state_of_an_older_format_than_its_header_is_noticed(tmp_path: Path) -
     refuses(tmp_path, "but its state has format 0")
 
 
-def test_a_full_disk_is_not_blamed_for_a_database_that_is_read_only(
+def test_read_only_database_is_not_reported_as_full_disk(
     store: SqliteLogStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_store, "disk_space", lambda folder: DiskSpace(0, 1 << 30, True))

@@ -171,7 +171,7 @@ def test_an_idle_node_sleeps(run: Runner) -> None:
 
 
 @runners
-def test_what_ends_the_node_is_raised(run: Runner) -> None:
+def test_fatal_node_error_is_raised_by_loop(run: Runner) -> None:
     async def main() -> None:
         (member,) = await cluster(1)
         member.store.disk.full = True
@@ -184,7 +184,7 @@ def test_what_ends_the_node_is_raised(run: Runner) -> None:
 
 
 @runners
-def test_the_event_loop_goes_on_while_the_disk_is_slow(run: Runner) -> None:
+def test_event_loop_stays_responsive_during_slow_sync(run: Runner) -> None:
     async def main() -> None:
         (member,) = await cluster(1)
         disk = SlowDisk(member.store)
@@ -201,7 +201,7 @@ def test_the_event_loop_goes_on_while_the_disk_is_slow(run: Runner) -> None:
 
 
 @runners
-def test_cancelling_waits_for_the_sync_that_is_going_on(run: Runner) -> None:
+def test_cancellation_waits_for_running_sync(run: Runner) -> None:
     async def main() -> None:
         (member,) = await cluster(1)
         disk = SlowDisk(member.store)
@@ -218,7 +218,7 @@ def test_cancelling_waits_for_the_sync_that_is_going_on(run: Runner) -> None:
     run(main())
 
 
-async def test_a_node_that_always_has_work_lets_others_run_after_each_turn() -> None:
+async def test_busy_node_yields_after_each_turn() -> None:
     loop, order = NodeLoop(SystemClock()), []
 
     def end_turn(_: object) -> float:

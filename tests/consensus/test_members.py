@@ -52,7 +52,7 @@ def snapshot(cluster, host):
     cluster.run_until(lambda: taken)
 
 
-def test_a_learner_has_the_state_and_counts_for_nothing():
+def test_learner_replicates_but_does_not_count_for_quorum():
     cluster = Cluster()
     cluster.propose(b"before")
     leader, followers = cluster.leader(), cluster.followers()
@@ -71,7 +71,7 @@ def test_a_learner_has_the_state_and_counts_for_nothing():
     assert leader.raft.term() == new.raft.term() == term
 
 
-def test_a_node_that_is_away_gets_no_vote():
+def test_unreachable_learner_is_not_promoted():
     cluster = Cluster()
     learner(cluster, "n4").paused = True
     assert ask(cluster, Action.PROMOTE, "n4")[0] is Verdict.LATER
@@ -80,7 +80,7 @@ def test_a_node_that_is_away_gets_no_vote():
     assert cluster["n4"].node.status().ready
 
 
-def test_a_removal_that_would_cost_the_majority_is_refused():
+def test_removal_that_would_lose_majority_is_rejected():
     cluster = Cluster()
     well, frozen = cluster.followers()
     frozen.paused = True  # it is still connected, and has answered a moment ago
@@ -106,7 +106,7 @@ def test_a_new_leader_changes_nothing_before_it_has_committed_in_its_term():
     assert ask(cluster, Action.REMOVE, old.name, cluster.leaders()[0])[0] is Verdict.LATER
 
 
-def test_of_two_requests_at_once_the_second_waits():
+def test_second_concurrent_membership_change_waits():
     cluster, said = Cluster(), {}
     leader = cluster.leader()
     for node in ("n4", "n5"):
@@ -117,7 +117,7 @@ def test_of_two_requests_at_once_the_second_waits():
     assert said == {"n4": Verdict.APPENDED, "n5": Verdict.LATER}
 
 
-def test_a_learner_that_answers_but_lacks_entries_gets_no_vote():
+def test_lagging_learner_is_not_promoted():
     cluster = Cluster()
     new = learner(cluster, "n4")
     cluster.drop = lambda source, target, envelope: target == "n4" and carries_entries(source, target, envelope)
@@ -150,7 +150,7 @@ def test_a_learner_with_all_entries_is_not_reported_as_lacking_some(lack):
     assert verdict is Verdict.LATER and "it has all entries" in reason and lack in reason
 
 
-def test_a_voter_that_has_just_lost_its_disk_is_no_part_of_the_new_majority():
+def test_voter_with_lost_disk_does_not_count_for_new_majority():
     cluster = Cluster()
     well, empty = cluster.followers()
     cluster.lose_disk(empty.name)
@@ -158,7 +158,7 @@ def test_a_voter_that_has_just_lost_its_disk_is_no_part_of_the_new_majority():
     assert ask(cluster, Action.REMOVE, well.name)[0] is Verdict.REFUSED
 
 
-def test_a_leader_that_begins_to_hand_over_drops_the_change():
+def test_leadership_transfer_drops_pending_change():
     cluster, said = Cluster(), []
     leader, successor = cluster.leader(), cluster.followers()[0]
     successor.paused = True
@@ -168,7 +168,7 @@ def test_a_leader_that_begins_to_hand_over_drops_the_change():
     assert said == [Verdict.LATER] and leader.raft.roster.index == 0
 
 
-def test_a_leader_refuses_what_does_not_fit_the_roster():
+def test_change_inconsistent_with_roster_is_rejected():
     cluster = Cluster(1)
     assert "not a member" in ask(cluster, Action.PROMOTE, "n2")[1]
     assert "already a member" in ask(cluster, Action.ADD, "n1")[1]
@@ -178,14 +178,14 @@ def test_a_leader_refuses_what_does_not_fit_the_roster():
     assert ask(cluster, Action.MOVE, "n1")[0] is ask(cluster, Action.REMOVE, "m0")[0] is Verdict.APPENDED
 
 
-def test_a_late_request_changes_nothing():
+def test_stale_membership_request_changes_nothing():
     cluster = Cluster()
     ask(cluster, Action.ADD, "n4")
     ask(cluster, Action.REMOVE, "n4")
     assert ask(cluster, Action.ADD, "n4", roster_index=0)[0] is Verdict.LATER
 
 
-def test_a_roster_that_is_cut_off_counts_no_more():
+def test_truncated_roster_is_reverted():
     cluster = Cluster()
     old, removed = cluster.leader(), cluster.followers()[0]
     cluster.drop = carries_entries
@@ -199,7 +199,7 @@ def test_a_roster_that_is_cut_off_counts_no_more():
     assert len(old.raft.roster.voters) == 3
 
 
-def test_a_node_that_missed_all_changes_elects_a_leader_that_it_never_knew():
+def test_node_that_missed_changes_can_elect_unknown_leader():
     cluster = Cluster()
     old, (absent, removed) = cluster.leader(), cluster.followers()
     cluster.crash(absent.name)
@@ -213,7 +213,7 @@ def test_a_node_that_missed_all_changes_elects_a_leader_that_it_never_knew():
     assert absent.raft.roster == new.raft.roster
 
 
-def test_a_leader_hands_over_before_it_is_removed_and_disturbs_no_node_afterwards():
+def test_leader_transfers_leadership_before_its_removal():
     cluster = Cluster()
     old = cluster.leader()
     assert ask(cluster, Action.REMOVE, old.name)[0] is Verdict.LATER
@@ -223,7 +223,7 @@ def test_a_leader_hands_over_before_it_is_removed_and_disturbs_no_node_afterward
     assert cluster.leader().raft.term() == term and not old.node.status().ready
 
 
-def test_the_only_voter_stores_its_term_before_a_learner_hears_of_it():
+def test_sole_voter_persists_term_before_contacting_learner():
     cluster = Cluster(1)
     learner(cluster, "n2")
     cluster.restart("n1", peers=())
@@ -235,7 +235,7 @@ def test_the_only_voter_stores_its_term_before_a_learner_hears_of_it():
     assert cluster.log
 
 
-def test_a_snapshot_holds_a_roster_only_after_a_change():
+def test_snapshot_includes_roster_only_after_membership_change():
     cluster = Cluster(1, compact_entries=2)
     cluster.propose(b"one")
     first = cluster.leader()
@@ -265,7 +265,7 @@ def test_a_roster_that_is_truncated_does_not_return_from_a_snapshot():
     assert sorted(old.raft.roster.addresses) == ["n1", "n2", "n3"]
 
 
-def test_an_empty_node_is_admitted_only_once_the_latest_roster_is_committed():
+def test_empty_node_is_admitted_only_after_roster_commits():
     cluster = Cluster(5)
     leader, (emptied, other, *_) = cluster.leader(), cluster.followers()
     cluster.propose(b"committed")
@@ -281,7 +281,7 @@ def test_an_empty_node_is_admitted_only_once_the_latest_roster_is_committed():
     cluster.run_until(emptied.raft.is_voter)
 
 
-def test_a_learner_of_an_older_release_holds_the_common_level_down():
+def test_older_learner_limits_common_feature_level():
     cluster = Cluster(level=3)
     leader, new = cluster.leader(), learner(cluster, "n4")
     assert leader.node.status().common_level == 3
@@ -291,7 +291,7 @@ def test_a_learner_of_an_older_release_holds_the_common_level_down():
     assert leader.node.status().common_level == 3
 
 
-def test_the_entry_of_a_received_snapshot_is_never_passed_on_as_a_no_op():
+def test_snapshot_placeholder_entry_is_never_replicated():
     """After a snapshot, a log begins with two entries that have lost their content."""
     cluster = Cluster(5, compact_entries=4)
     old, (far, near, *_) = cluster.leader(), cluster.followers()

@@ -61,7 +61,7 @@ def test_followers_learn_of_a_commit_without_waiting_for_a_heartbeat() -> None:
     assert all(host.application.applied == [b"x"] for host in cluster.running())
 
 
-def test_no_promise_leaves_before_it_is_durable() -> None:
+def test_acknowledgement_is_sent_only_after_sync() -> None:
     """A leader's new entries leave at once, so that all disks work at the same time. Its followers' answers do not."""
     cluster = Cluster(3)
     leader, followers = cluster.leader(), cluster.followers()
@@ -82,7 +82,7 @@ def test_no_promise_leaves_before_it_is_durable() -> None:
     assert leader.node.status().commit_index < leader.node.status().last_index, "its own copy is not durable yet"
 
 
-def test_a_node_that_has_applied_all_it_knows_reports_what_it_waits_for() -> None:
+def test_unready_node_reports_waiting_for_new_commit() -> None:
     cluster = Cluster(3)
     cluster.drop = lambda source, target, envelope: isinstance(envelope.body, Appended)
     for name in cluster.names:
@@ -92,7 +92,7 @@ def test_a_node_that_has_applied_all_it_knows_reports_what_it_waits_for() -> Non
         assert "waiting for the leader to commit a new entry" in host.node.status().reason
 
 
-def test_a_failed_sync_stops_the_node_and_promises_nothing() -> None:
+def test_failed_sync_stops_node_without_acknowledging() -> None:
     cluster = Cluster(3)
     leader, follower = cluster.leader(), cluster.followers()[0]
     follower.store.disk.full = True
@@ -104,7 +104,7 @@ def test_a_failed_sync_stops_the_node_and_promises_nothing() -> None:
     assert not cluster.log
 
 
-def test_an_exception_in_apply_stops_the_node_for_good() -> None:
+def test_exception_in_apply_stops_node_permanently() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     follower = cluster.followers()[0]
@@ -116,7 +116,7 @@ def test_an_exception_in_apply_stops_the_node_for_good() -> None:
         follower.turn()
 
 
-def test_settings_that_cannot_work_are_refused() -> None:
+def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(ValueError, match="distinct"):
         NodeSettings(cluster_id="c", node_id="n1", peers=("n1",))
     with pytest.raises(ValueError, match="heartbeat"):
@@ -141,7 +141,7 @@ def test_reads_on_the_leader_see_what_was_committed(size: int) -> None:
     assert results == [True]
 
 
-def test_a_read_on_a_follower_waits_until_it_has_applied_what_the_leader_had_committed() -> None:
+def test_follower_read_waits_for_leader_commit_index() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     reader, other = cluster.followers()
@@ -201,7 +201,7 @@ def test_a_read_outlives_a_change_of_leader() -> None:
     assert results == [True]
 
 
-def test_a_leader_that_was_too_busy_for_a_read_is_asked_again() -> None:
+def test_read_is_retried_when_leader_is_busy() -> None:
     cluster = Cluster(3, reads_max=5)
     leader = cluster.leader()
     reader = cluster.followers()[0]
@@ -220,7 +220,7 @@ def test_a_leader_that_was_too_busy_for_a_read_is_asked_again() -> None:
     assert results == [True]
 
 
-def test_a_read_whose_index_never_arrives_ends_too() -> None:
+def test_read_fails_if_its_index_never_arrives() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     reader = cluster.followers()[0]
@@ -237,7 +237,7 @@ def test_a_read_whose_index_never_arrives_ends_too() -> None:
     assert reader.node._reads.count == 0
 
 
-def test_a_follower_says_how_current_its_state_is() -> None:
+def test_follower_reports_time_since_leader_contact() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     follower = cluster.followers()[0]
@@ -262,7 +262,7 @@ def test_a_follower_says_how_current_its_state_is() -> None:
     assert follower.node.status().leader_contact_ms <= 200
 
 
-def test_who_stood_still_does_not_take_old_words_of_the_leader_for_new_ones() -> None:
+def test_paused_follower_does_not_count_old_messages_as_contact() -> None:
     """They waited in its sockets. Only the answer to a question that was asked since tells how current it is."""
     cluster = Cluster(3)
     leader = cluster.leader()
@@ -302,7 +302,7 @@ def test_reads_are_bounded() -> None:
 
 
 @pytest.mark.parametrize("named", [True, False])
-def test_leadership_is_handed_over_without_an_election_timeout(named: bool) -> None:
+def test_leadership_transfer_needs_no_election_timeout(named: bool) -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(1_000)
@@ -320,7 +320,7 @@ def test_leadership_is_handed_over_without_an_election_timeout(named: bool) -> N
     assert b"x" in leader.application.applied
 
 
-def test_a_successor_is_told_to_stand_once_it_has_every_entry() -> None:
+def test_successor_campaigns_only_once_caught_up() -> None:
     """Told earlier, it would get no votes, and the cluster would have no leader for a while."""
     cluster = Cluster(3)
     leader, target = cluster.leader(), cluster.followers()[1]
@@ -336,7 +336,7 @@ def test_a_successor_is_told_to_stand_once_it_has_every_entry() -> None:
     assert results == [None] and target.raft.leads()
 
 
-def test_a_handover_is_not_lost_among_the_messages_of_its_turn() -> None:
+def test_transfer_is_not_lost_to_heartbeat_in_same_turn() -> None:
     """A heartbeat that arrives together with the word to take over says no more than that word does."""
     cluster = Cluster(3)
     leader = cluster.leader()
@@ -353,7 +353,7 @@ def test_a_handover_is_not_lost_among_the_messages_of_its_turn() -> None:
     assert results == [None]
 
 
-def test_a_handover_that_cannot_be_is_refused_with_a_reason() -> None:
+def test_impossible_transfer_is_rejected_with_reason() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     follower = cluster.followers()[0]
@@ -379,7 +379,7 @@ def test_a_handover_that_cannot_be_is_refused_with_a_reason() -> None:
     assert "no other node" in results[-1]
 
 
-def test_a_handover_that_does_not_come_about_is_given_up() -> None:
+def test_stalled_transfer_times_out() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(500)
@@ -400,7 +400,7 @@ def test_a_handover_that_does_not_come_about_is_given_up() -> None:
 
 
 @pytest.mark.parametrize("target", ["itself", "third", "anybody"])
-def test_a_follower_passes_a_handover_on(target: str) -> None:
+def test_follower_forwards_transfer_request(target: str) -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(500)
@@ -418,7 +418,7 @@ def test_a_follower_passes_a_handover_on(target: str) -> None:
     assert leader.application.applied == [b"x"]
 
 
-def test_a_follower_tells_why_the_leader_does_not_hand_over() -> None:
+def test_follower_reports_why_leader_rejected_transfer() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(500)
@@ -442,7 +442,7 @@ def test_a_follower_tells_why_the_leader_does_not_hand_over() -> None:
     assert "no leader is known" in str(results[3])
 
 
-def test_a_handover_that_was_passed_on_always_ends() -> None:
+def test_forwarded_transfer_request_always_completes() -> None:
     """The question or its answer may be lost, or the leader; an answer of the past answers nothing."""
     cluster = Cluster(3)
     leader = cluster.leader()
@@ -464,7 +464,7 @@ def test_a_handover_that_was_passed_on_always_ends() -> None:
     assert results[1:] == [None]  # another leads, which is what was asked for
 
 
-def test_a_handover_is_not_passed_on_twice() -> None:
+def test_transfer_request_is_not_forwarded_twice() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(500)
@@ -498,7 +498,7 @@ def test_the_log_is_compacted_by_entries_and_keeps_a_tail() -> None:
     assert len(leader.application.applied) == 200
 
 
-def test_the_log_is_compacted_by_bytes_but_no_large_state_is_written_for_a_few() -> None:
+def test_compaction_by_bytes_scales_with_snapshot_size() -> None:
     cluster = Cluster(3, compact_bytes=10_000)
     leader = cluster.leader()
     for _ in range(100):
@@ -510,7 +510,7 @@ def test_the_log_is_compacted_by_bytes_but_no_large_state_is_written_for_a_few()
     assert leader.store.snapshot == snapshots  # not again and again while nothing is new
 
 
-def test_under_much_load_snapshots_are_seconds_apart_and_the_log_is_bounded_all_the_same() -> None:
+def test_snapshots_are_spaced_under_load_and_log_stays_bounded() -> None:
     cluster = Cluster(3, compact_bytes=10_000, compact_rest_ms=5_000)
     leader = cluster.leader()
     written: dict[int, float] = {}
@@ -525,7 +525,7 @@ def test_under_much_load_snapshots_are_seconds_apart_and_the_log_is_bounded_all_
     assert leader.store.snapshot.index not in written, "it has rested"
 
 
-def test_a_snapshot_on_request() -> None:
+def test_snapshot_is_taken_on_request() -> None:
     cluster = Cluster(3)
     host = cluster.followers()[0]
     results: list[tuple[int, int, str | None]] = []
@@ -540,7 +540,7 @@ def test_a_snapshot_on_request() -> None:
     assert results[1] == results[0]
 
 
-def test_a_snapshot_that_cannot_be_written_is_reported_and_tried_again_later() -> None:
+def test_failed_snapshot_write_is_reported_and_retried() -> None:
     cluster = Cluster(1, compact_entries=10)
     host = cluster.leader()
     host.snapshots.disk.full = True
@@ -561,7 +561,7 @@ def test_a_snapshot_that_cannot_be_written_is_reported_and_tried_again_later() -
 # ---- few turns, and what matters first -------------------------------------------------------------------------------
 
 
-def test_what_tells_a_leader_nothing_new_waits_for_its_next_turn() -> None:
+def test_redundant_responses_do_not_wake_leader() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(500)
@@ -576,7 +576,7 @@ def test_what_tells_a_leader_nothing_new_waits_for_its_next_turn() -> None:
     assert leader.application.settled - turns == 2, "propose, and apply at the first answer; the second one waits"
 
 
-def test_a_follower_that_is_away_costs_no_turns() -> None:
+def test_disconnected_follower_does_not_wake_leader() -> None:
     cluster = Cluster(3)
     leader, away = cluster.leader(), cluster.followers()[0]
     cluster.isolate(away.name)
@@ -587,7 +587,7 @@ def test_a_follower_that_is_away_costs_no_turns() -> None:
     assert leader.application.settled - turns <= 11
 
 
-def test_followers_hear_what_is_committed_with_the_next_entry_unless_their_agents_wait() -> None:
+def test_commit_index_is_piggybacked_unless_agents_wait() -> None:
     cluster = Cluster(3)
     leader, (waiting, other) = cluster.leader(), cluster.followers()
     cluster.run(500)
@@ -604,7 +604,7 @@ def test_followers_hear_what_is_committed_with_the_next_entry_unless_their_agent
     assert len(cluster.sent(Append)) == 2, "an entry to each, and nothing that only tells of a commit"
 
 
-def test_followers_hear_of_a_large_commit_before_the_leader_applies_it(monkeypatch) -> None:
+def test_large_commit_is_announced_before_leader_applies_it(monkeypatch) -> None:
     cluster = Cluster(3)
     leader, told = cluster.leader(), []
     cluster.run(500)
@@ -638,7 +638,7 @@ def test_a_follower_acknowledges_before_it_applies() -> None:
     assert follower.application.applied == [b"x"]
 
 
-def test_answers_do_not_wait_for_the_sync_of_later_entries() -> None:
+def test_results_do_not_wait_for_sync_of_later_entries() -> None:
     cluster = Cluster(3)
     leader, followers = cluster.leader(), cluster.followers()
     assert leader.node is not None
@@ -659,7 +659,7 @@ def test_answers_do_not_wait_for_the_sync_of_later_entries() -> None:
 # ---- restarts, late wake-ups, slow disks ----------------------------------------------------------------------------
 
 
-def test_a_node_started_alone_applies_what_it_knows_to_be_committed_and_is_not_ready() -> None:
+def test_isolated_node_replays_committed_entries_but_is_unready() -> None:
     cluster = Cluster(3)
     cluster.leader()
     cluster.propose(b"x")
@@ -678,7 +678,7 @@ def test_a_node_started_alone_applies_what_it_knows_to_be_committed_and_is_not_r
     assert status.reason == "no leader is known"
 
 
-def test_everything_acknowledged_survives_a_crash_of_all() -> None:
+def test_acknowledged_entries_survive_crash_of_all_nodes() -> None:
     for seed in range(5):
         cluster = Cluster(3, seed=seed)
         cluster.leader()
@@ -694,7 +694,7 @@ def test_everything_acknowledged_survives_a_crash_of_all() -> None:
         assert len(cluster["n1"].application.applied) == 10
 
 
-def test_a_follower_that_did_not_run_for_a_while_does_not_hold_the_leader_to_be_silent() -> None:
+def test_resumed_follower_does_not_start_election() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(500)
@@ -759,7 +759,7 @@ def test_a_slow_disk_changes_no_leader() -> None:
     assert len(leader.application.applied) > 20
 
 
-def test_the_same_seed_is_the_same_run() -> None:
+def test_same_seed_gives_same_run() -> None:
     def trace(seed: int) -> list[tuple[str, str, Envelope]]:
         cluster = Cluster(5, seed=seed)
         cluster.propose(b"x")
@@ -774,7 +774,7 @@ def test_the_same_seed_is_the_same_run() -> None:
 # ---- bad input, bounds, offsets, forwarding -------------------------------------------------------------------------
 
 
-def test_garbage_is_counted_and_dropped() -> None:
+def test_malformed_frames_are_counted_and_dropped() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     follower = cluster.followers()[0]
@@ -793,7 +793,7 @@ def test_garbage_is_counted_and_dropped() -> None:
 
 
 @given(st.binary(max_size=300))
-def test_decoding_never_fails_in_another_way(frame: bytes) -> None:
+def test_decode_raises_only_malformed_frame(frame: bytes) -> None:
     with contextlib.suppress(MalformedFrame):
         decode(frame, 1_000)
 
@@ -815,12 +815,12 @@ def test_decoding_never_fails_in_another_way(frame: bytes) -> None:
         SnapshotChunk(5, 1, 1, 10, "../../etc", 0, b"x"),
     ],
 )
-def test_messages_that_cannot_be_are_refused(body: Body) -> None:
+def test_invalid_messages_are_rejected(body: Body) -> None:
     with pytest.raises(MalformedFrame):
         decode(encode(4, 1, 0, body), 1_000)
 
 
-def test_the_inbox_is_bounded_and_what_was_dropped_is_repaired() -> None:
+def test_inbox_is_bounded_and_dropped_frames_are_recovered() -> None:
     cluster = Cluster(3, inbox_frames_max=5)
     leader = cluster.leader()
     follower = cluster.followers()[0]
@@ -864,7 +864,7 @@ def test_messages_of_the_application_reach_the_leader() -> None:
     assert not follower.node.forward(b"please")
 
 
-def test_the_application_is_told_of_roles_before_it_is_asked_for_entries() -> None:
+def test_application_learns_role_before_proposing() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     assert leader.application.roles[-1] == (Role.LEADER, leader.raft.term(), leader.name)
@@ -875,7 +875,7 @@ def test_the_application_is_told_of_roles_before_it_is_asked_for_entries() -> No
     assert leader.application.heard == follower.application.heard == [b"x"]
 
 
-def test_membership_in_settings_is_what_the_frames_limit_follows() -> None:
+def test_frame_limit_exceeds_append_limit() -> None:
     settings = NodeSettings(cluster_id="c", node_id="n1", peers=("n2",))
     assert settings.frame_bytes_max() > settings.append_bytes_max
 
@@ -897,7 +897,7 @@ def test_a_node_that_has_never_met_a_leader_reports_no_contact() -> None:
     assert Cluster(boot=False)["n1"].boot().status().leader_contact_ms == -1
 
 
-def test_the_inbox_takes_frames_up_to_its_exact_size_and_counts_the_others() -> None:
+def test_inbox_drops_and_counts_frames_beyond_its_size() -> None:
     frame = encode(0, 0, 0, Broadcast(b"x"))
     node = Cluster(boot=False)["n1"].boot(inbox_bytes_max=2 * len(frame))
     dropped = []
@@ -907,7 +907,7 @@ def test_the_inbox_takes_frames_up_to_its_exact_size_and_counts_the_others() -> 
     assert dropped == [0, 0, 1, 2]
 
 
-def test_a_follower_protects_its_leader_for_exactly_the_minimum_election_timeout() -> None:
+def test_follower_protects_leader_for_minimum_election_timeout() -> None:
     cluster = Cluster()
     follower, other = cluster.followers()
     cluster.drop = lambda *_: True
@@ -929,7 +929,7 @@ def test_clock_offsets_leave_out_a_voter_that_is_disconnected() -> None:
     assert [peer for peer, _ in leader.node.clock_offsets_ms()] == [present.name]
 
 
-def test_a_follower_that_was_paused_confirms_its_state_with_one_read_at_a_time() -> None:
+def test_resumed_follower_sends_one_read_request_at_a_time() -> None:
     cluster = Cluster()
     follower = cluster.followers()[0]
     cluster.drop = lambda source, target, envelope: isinstance(envelope.body, ReadReply)
@@ -946,7 +946,7 @@ def test_a_captured_state_has_the_terms_of_its_entry_and_of_the_one_before() -> 
     assert (captured.index, captured.term, captured.previous_term) == (2, leader.raft.term(), 0)
 
 
-def test_a_leader_without_responses_does_not_blame_a_disk_that_it_has_not_measured() -> None:
+def test_unresponsive_quorum_is_not_blamed_on_unmeasured_disk() -> None:
     cluster = Cluster()
     leader = cluster.leader()
     assert leader.raft.writes.usual_s is None

@@ -39,7 +39,7 @@ def end(cluster: Cluster, name: str) -> None:
             cluster.disconnect(name, other)
 
 
-def test_restarts_compaction_and_a_snapshot_to_a_follower(tmp_path: Path) -> None:
+def test_state_survives_restart_compaction_and_snapshot_transfer(tmp_path: Path) -> None:
     cluster = Cluster(3, boot=False, compact_entries=30, snapshot_chunk_bytes=64)
     for name in cluster.names:
         put_on_disk(cluster, name, tmp_path)
@@ -85,7 +85,7 @@ def held(folder: Path, name: str) -> list[bytes]:
     return state + [entry.command[1:] for entry in log if entry.command[1:]]
 
 
-def test_the_data_folder_is_whole_at_every_step_of_a_repair(tmp_path: Path) -> None:
+def test_data_directory_is_consistent_throughout_repair(tmp_path: Path) -> None:
     """A copy after each turn: what a crash would leave. It holds the old state or the right one."""
     cluster = Cluster(3, boot=False, snapshot_chunk_bytes=64)
     for name in cluster.names:
@@ -138,7 +138,7 @@ def tls(tmp_path_factory: pytest.TempPathFactory) -> dict[str, PeerContexts]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-def test_a_cluster_on_real_parts_survives_restarts_and_a_lost_disk(
+def test_real_cluster_survives_restarts_and_lost_disk(
     tmp_path: Path, tls: dict[str, PeerContexts], factory: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
     async def scenario() -> None:

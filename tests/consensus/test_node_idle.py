@@ -24,13 +24,13 @@ def heartbeats(cluster, to):
     return len(cluster.bodies(Append, to.name))
 
 
-def test_an_idle_cluster_says_nothing_but_four_heartbeats_a_second():
+def test_idle_cluster_sends_only_four_heartbeats_per_second():
     cluster = resting()
     assert heartbeats(cluster, cluster.followers()[0]) == 40
     assert len(cluster.log) == 4 * 40  # to each of two followers, and their answers
 
 
-def test_no_rest_beside_release_0_1():
+def test_idle_mode_is_off_with_release_0_1_peers():
     cluster = Cluster(3, boot=False)
     for name in cluster.names:
         cluster[name].boot(protocols=(1, 1))
@@ -38,7 +38,7 @@ def test_no_rest_beside_release_0_1():
     assert heartbeats(resting(cluster), cluster.followers()[0]) >= 95
 
 
-def test_no_rest_while_a_follower_lacks_an_entry():
+def test_idle_mode_is_off_while_follower_lags():
     cluster = resting()
     behind, other = cluster.followers()
     cluster.hold(cluster.leader().name, behind.name)
@@ -47,7 +47,7 @@ def test_no_rest_while_a_follower_lacks_an_entry():
     assert heartbeats(cluster, other) >= 95
 
 
-def test_an_entry_ends_the_rest_on_both_sides():
+def test_new_entry_ends_idle_mode_on_both_sides():
     cluster = resting()
     leader, (one, other) = cluster.leader(), cluster.followers()
     assert leader.node.slack_s(one.name) == one.node.slack_s(leader.name) == 0.15
@@ -60,12 +60,12 @@ def test_an_entry_ends_the_rest_on_both_sides():
     assert leader.node.next_turn_s() <= cluster.clock.now_s + 0.101
 
 
-def test_a_node_without_a_leader_gives_no_slack():
+def test_leaderless_node_gives_no_keepalive_slack():
     cluster = Cluster(3)
     assert cluster["n1"].node.slack_s("n2") == 0
 
 
-def test_the_answer_to_a_heartbeat_counts_at_once_and_needs_no_turn():
+def test_heartbeat_response_counts_without_waking_leader():
     cluster = resting()
     leader = cluster.leader()
     cluster.run_until(lambda: cluster.log)
@@ -74,7 +74,7 @@ def test_the_answer_to_a_heartbeat_counts_at_once_and_needs_no_turn():
 
 
 @pytest.mark.parametrize(("accepted", "standing"), [(False, VotingStatus.VOTER), (True, VotingStatus.EMPTY)])
-def test_an_answer_with_bad_news_gets_a_turn(accepted, standing):
+def test_negative_response_wakes_leader(accepted, standing):
     cluster = resting()
     leader, follower = cluster.leader(), cluster.followers()[0]
     answer = Appended(accepted, leader.raft.last_index(), 0, standing)
@@ -86,6 +86,6 @@ def test_an_answer_with_bad_news_gets_a_turn(accepted, standing):
     ("heartbeat_ms", "election_ms", "idle_heartbeat_ms"),
     [(100, 800, 250), (100, 301, 100), (100, 400, 125), (50, 9_000, 125)],
 )
-def test_three_pauses_fit_into_an_election_timeout(heartbeat_ms, election_ms, idle_heartbeat_ms):
+def test_three_idle_heartbeats_fit_in_election_timeout(heartbeat_ms, election_ms, idle_heartbeat_ms):
     times = {"heartbeat_ms": heartbeat_ms, "election_min_ms": election_ms, "election_max_ms": 2 * election_ms}
     assert NodeSettings(cluster_id="c", node_id="n1", peers=(), **times).idle_heartbeat_ms() == idle_heartbeat_ms

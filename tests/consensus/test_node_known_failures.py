@@ -64,7 +64,7 @@ def test_a_restart_replays_no_more_than_the_log_that_is_kept() -> None:
     assert len(host.application.indexes) <= 110
 
 
-def test_a_long_replay_does_not_silence_a_node() -> None:
+def test_long_replay_does_not_block_node() -> None:
     """R10, R11: what it applies in one turn is bounded by size, too, and between two turns it answers."""
     cluster = Cluster(1)
     host = cluster.leader()
@@ -80,7 +80,7 @@ def test_a_long_replay_does_not_silence_a_node() -> None:
     assert turns >= 14
 
 
-def test_a_leader_that_stands_still_costs_one_election_and_no_lease() -> None:
+def test_stalled_leader_costs_one_election_and_no_lease() -> None:
     """R11: for two seconds, ten times, with work going on at the other nodes."""
     cluster = ProposingCluster(3)
     agents = {host: cluster.open_session(host, host.name) for host in cluster.proposing.values()}

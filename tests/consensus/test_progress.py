@@ -17,7 +17,7 @@ def probed(next_index: int = 10) -> Progress:
     return progress
 
 
-def test_an_old_acceptance_takes_nothing_back() -> None:
+def test_stale_acknowledgement_does_not_lower_match_index() -> None:
     progress = probed()
     progress.on_sent(2, 5, 50)
     progress.on_sent(3, 5, 50)
@@ -27,7 +27,7 @@ def test_an_old_acceptance_takes_nothing_back() -> None:
     assert (progress.match, progress.next_index) == (19, 20)
 
 
-def test_an_acceptance_does_not_send_again_what_is_under_way() -> None:
+def test_acknowledgement_does_not_resend_entries_in_flight() -> None:
     progress = probed()
     progress.on_sent(2, 5, 50)
     progress.on_sent(3, 5, 50)
@@ -35,7 +35,7 @@ def test_an_acceptance_does_not_send_again_what_is_under_way() -> None:
     assert (progress.match, progress.next_index) == (14, 20)
 
 
-def test_one_rejection_of_a_burst_counts() -> None:
+def test_burst_of_rejections_rewinds_once() -> None:
     progress = probed()
     for round_number in (2, 3, 4):
         progress.on_sent(round_number, 5, 50)
@@ -46,7 +46,7 @@ def test_one_rejection_of_a_burst_counts() -> None:
     assert progress.next_index == 13
 
 
-def test_one_message_probes_a_new_connection_and_its_acceptance_opens_the_rest() -> None:
+def test_new_connection_probes_before_opening_window() -> None:
     progress = probed()
     progress.on_sent(2, 5, 50)
     assert progress.has_capacity(BYTES_MAX)
@@ -59,7 +59,7 @@ def test_one_message_probes_a_new_connection_and_its_acceptance_opens_the_rest()
     assert progress.has_capacity(BYTES_MAX)
 
 
-def test_a_transfer_has_a_window_and_goes_on_where_it_stopped() -> None:
+def test_snapshot_transfer_is_windowed_and_resumable() -> None:
     meta = SnapshotMeta(5, 1, 1, "s", 20 * CHUNK, "00" * 32)
     transfer = Transfer(meta, 0.0, 1.0)
     assert transfer.next_chunk(CHUNK) == (0, CHUNK)
@@ -73,7 +73,7 @@ def test_a_transfer_has_a_window_and_goes_on_where_it_stopped() -> None:
     assert transfer.next_chunk(CHUNK) == (9 * CHUNK, CHUNK)
 
 
-def test_a_silent_follower_is_asked_again_with_twice_the_patience_each_time() -> None:
+def test_stalled_transfer_is_probed_with_exponential_backoff() -> None:
     transfer = Transfer(SnapshotMeta(5, 1, 1, "s", 20 * CHUNK, "00" * 32), 0.0, 1.0)
     asked = []
     for tenth in range(100):
@@ -92,7 +92,7 @@ def test_the_usual_write_time_is_the_median_of_the_last_five():
     assert (writes.usual_s, writes.slowest_s) == (0.3, 9.0)
 
 
-def test_a_rejection_never_rewinds_to_the_entry_that_all_logs_share():
+def test_rejection_never_rewinds_to_first_entry():
     progress = probed()
     progress.match = 0
     progress.on_rejected(2, 0, 0, current_round=2)

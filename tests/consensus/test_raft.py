@@ -82,7 +82,7 @@ def answers(cluster: Cluster, kind: type) -> list[Any]:
 # ---- the pin --------------------------------------------------------------------------------------------------------
 
 
-def test_another_version_of_the_library_is_refused(tmp_path: Path) -> None:
+def test_other_pysyncobj_version_is_rejected(tmp_path: Path) -> None:
     folder = tmp_path / "pysyncobj"
     shutil.copytree(Path(pysyncobj.__file__).parent, folder)
     check_library(folder)
@@ -103,7 +103,7 @@ def test_nodes_hash_alike_in_every_process() -> None:
 # ---- hole a, b: see the log store's tests; what the adaptor and the order of a turn contribute ----------------------
 
 
-def test_a_vote_survives_power_loss_before_it_is_known() -> None:
+def test_vote_is_durable_before_it_is_sent() -> None:
     cluster, host = lone()
     host.inject("n2", VoteRequest(1, 0, False), term=5)
     assert host.node is not None
@@ -120,7 +120,7 @@ def test_a_vote_survives_power_loss_before_it_is_known() -> None:
 # ---- hole c: an append never removes what matches -------------------------------------------------------------------
 
 
-def test_c_a_late_duplicate_does_not_shorten_the_log() -> None:
+def test_late_duplicate_append_does_not_shorten_log() -> None:
     cluster, host = lone()
     give(host, "n2", Append(1, 0, 4, entries(1, 1, 1)), term=1)
     give(host, "n2", Append(1, 0, 4, entries(1)), term=1)
@@ -130,7 +130,7 @@ def test_c_a_late_duplicate_does_not_shorten_the_log() -> None:
     assert [answer.match for answer in answers(cluster, Appended)] == [4, 4, 4]
 
 
-def test_who_is_only_told_what_is_committed_does_not_answer() -> None:
+def test_commit_only_message_gets_no_response() -> None:
     cluster, host = lone()
     give(host, "n2", Append(1, 0, 1, entries(1, 1)), term=1)
     give(host, "n2", Append(3, 1, 3), term=1, round_number=NO_ANSWER)
@@ -138,14 +138,14 @@ def test_who_is_only_told_what_is_committed_does_not_answer() -> None:
     assert len(answers(cluster, Appended)) == 1
 
 
-def test_c_only_a_conflict_cuts_and_only_from_there() -> None:
+def test_log_is_truncated_only_from_the_conflict() -> None:
     _, host = lone()
     give(host, "n2", Append(1, 0, 2, entries(1, 1, 1)), term=1)
     give(host, "n3", Append(1, 0, 2, entries(1, 2)), term=2)
     assert log_of(host) == [(1, 0), (2, 1), (3, 2)]
 
 
-def test_c_a_contradiction_of_what_is_committed_stops_the_node() -> None:
+def test_conflict_with_committed_entry_stops_node() -> None:
     _, host = lone()
     give(host, "n2", Append(1, 0, 3, entries(1, 1)), term=1)
     host.inject("n3", Append(1, 0, 3, entries(2, 2)), term=2)
@@ -153,7 +153,7 @@ def test_c_a_contradiction_of_what_is_committed_stops_the_node() -> None:
         host.turn()
 
 
-def test_c_so_does_a_leader_whose_log_differs_before_what_it_sends() -> None:
+def test_conflict_with_committed_previous_entry_stops_node() -> None:
     _, host = lone()
     give(host, "n2", Append(1, 0, 3, entries(1, 1)), term=1)
     host.inject("n3", Append(3, 2, 1, entries(2)), term=2)
@@ -161,7 +161,7 @@ def test_c_so_does_a_leader_whose_log_differs_before_what_it_sends() -> None:
         host.turn()
 
 
-def test_c_the_commit_index_stays_within_what_the_message_shows_to_match() -> None:
+def test_commit_index_stays_within_matched_entries() -> None:
     _, host = lone()
     give(host, "n2", Append(1, 0, 1, entries(1, 1, 1)), term=1)  # of a leader that is gone
     give(host, "n3", Append(1, 0, 9, entries(1)), term=2)  # has seen entry 2 only
@@ -172,7 +172,7 @@ def test_c_the_commit_index_stays_within_what_the_message_shows_to_match() -> No
 
 
 @pytest.mark.parametrize(("append", "match"), [(Append(1, 0, 1), 1), (Append(2, 1, 1, entries(1)), 3)])
-def test_a_follower_does_not_acknowledge_entries_beyond_the_leaders_message(append: Append, match: int) -> None:
+def test_follower_acknowledges_only_entries_in_leader_message(append: Append, match: int) -> None:
     """The later entries are from an earlier leader. The new leader would count them as copies of its own."""
     cluster, host = lone()
     give(host, "n2", Append(1, 0, 1, entries(1, 1, 1, 1)), term=1)
@@ -181,7 +181,7 @@ def test_a_follower_does_not_acknowledge_entries_beyond_the_leaders_message(appe
     assert [(answer.accepted, answer.match) for answer in cluster.bodies(Appended, "n3")] == [(True, match)]
 
 
-def test_d_an_acknowledgement_of_another_term_counts_for_nothing() -> None:
+def test_acknowledgement_from_another_term_is_ignored() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     peer = cluster.followers()[0].name
@@ -192,7 +192,7 @@ def test_d_an_acknowledgement_of_another_term_counts_for_nothing() -> None:
     assert leader.raft.match_indexes[leader.raft.members[peer]] == before
 
 
-def test_n1_a_divergent_follower_more_than_a_batch_behind_converges() -> None:
+def test_divergent_follower_more_than_a_batch_behind_converges() -> None:
     cluster = Cluster(3, entry_bytes_max=40, append_bytes_max=64)
     old = cluster.leader()
     cluster.isolate(old.name)
@@ -209,7 +209,7 @@ def test_n1_a_divergent_follower_more_than_a_batch_behind_converges() -> None:
     assert old.application.applied[-1] == b"kept 59"
 
 
-def test_n2_acknowledgements_do_not_send_entries_again() -> None:
+def test_acknowledgements_do_not_resend_entries() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(500)
@@ -242,7 +242,7 @@ def test_a_burst_of_rejections_rewinds_once() -> None:
     assert (progress.match, progress.next_index, progress.has_capacity(1_000)) == (49, 50, True)
 
 
-def test_what_is_in_flight_to_one_follower_is_bounded() -> None:
+def test_entries_in_flight_per_follower_are_bounded() -> None:
     progress = Progress(2)
     progress.probing = False
     while progress.has_capacity(1_000):
@@ -257,7 +257,7 @@ def test_what_is_in_flight_to_one_follower_is_bounded() -> None:
 # ---- hole e: a leader of the past is told ---------------------------------------------------------------------------
 
 
-def test_e_a_stale_sender_is_told_the_newer_term() -> None:
+def test_stale_sender_receives_the_newer_term() -> None:
     cluster, host = lone()
     give(host, "n2", Append(1, 0, 1), term=5)
     cluster.log.clear()
@@ -265,7 +265,7 @@ def test_e_a_stale_sender_is_told_the_newer_term() -> None:
     assert [(item[1], item[2].term) for item in cluster.sent(StaleTerm)] == [("n3", 5)]
 
 
-def test_e_a_leader_without_a_quorum_steps_down_within_an_election_timeout() -> None:
+def test_leader_without_quorum_steps_down_within_election_timeout() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.isolate(leader.name)
@@ -276,7 +276,7 @@ def test_e_a_leader_without_a_quorum_steps_down_within_an_election_timeout() -> 
     assert leader.node.status().leader is None
 
 
-def test_e_old_answers_do_not_keep_a_leader_in_office() -> None:
+def test_stale_responses_do_not_sustain_leadership() -> None:
     """They waited while it stood still, and say nothing of the followers' leader today."""
     cluster = Cluster(3)
     leader = cluster.leader()
@@ -296,7 +296,7 @@ def test_e_old_answers_do_not_keep_a_leader_in_office() -> None:
 # ---- hole f: pre-vote -----------------------------------------------------------------------------------------------
 
 
-def test_f_a_node_cut_off_neither_raises_its_term_nor_disturbs_when_it_returns() -> None:
+def test_partitioned_node_does_not_raise_term_or_disrupt_leader() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     away = cluster.followers()[0]
@@ -311,7 +311,7 @@ def test_f_a_node_cut_off_neither_raises_its_term_nor_disturbs_when_it_returns()
     assert away.raft.leader() == leader.name
 
 
-def test_f_a_node_cut_off_from_the_leader_only_does_not_depose_it() -> None:
+def test_node_partitioned_only_from_leader_does_not_depose_it() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     term = leader.raft.term()
@@ -321,7 +321,7 @@ def test_f_a_node_cut_off_from_the_leader_only_does_not_depose_it() -> None:
     assert leader.raft.term() == term
 
 
-def test_a_vote_is_refused_while_the_leader_is_heard_unless_it_hands_over() -> None:
+def test_vote_is_denied_while_leader_is_active_except_on_transfer() -> None:
     cluster, host = lone()
     give(host, "n2", Append(1, 0, 1), term=2)
     cluster.log.clear()
@@ -333,7 +333,7 @@ def test_a_vote_is_refused_while_the_leader_is_heard_unless_it_hands_over() -> N
     assert cluster.sent(Vote)
 
 
-def test_a_leader_that_hears_its_quorum_gives_way_to_nobody() -> None:
+def test_leader_with_quorum_ignores_vote_requests() -> None:
     """Somebody who is cut off from it alone, and has a newer term, does not end its term."""
     cluster = Cluster(3)
     leader, other = cluster.leader(), cluster.followers()[0]
@@ -344,7 +344,7 @@ def test_a_leader_that_hears_its_quorum_gives_way_to_nobody() -> None:
     assert not leader.raft.leads()
 
 
-def test_only_the_leader_hands_over() -> None:
+def test_only_leader_can_trigger_transfer() -> None:
     _, host = lone()
     give(host, "n2", Append(1, 0, 1), term=2)
     give(host, "n3", TimeoutNow(), term=2)
@@ -353,7 +353,7 @@ def test_only_the_leader_hands_over() -> None:
     assert (host.raft.role(), host.raft.term()) == (Role.CANDIDATE, 3)
 
 
-def test_a_promise_for_another_term_starts_no_election() -> None:
+def test_pre_vote_for_another_term_starts_no_election() -> None:
     cluster, host = lone()
     give(host, "n2", Append(1, 0, 1), term=2)
     cluster.run_until(lambda: cluster.sent(PreVoteRequest))
@@ -377,7 +377,7 @@ def test_a_log_that_is_behind_gets_neither_pre_vote_nor_vote() -> None:
     assert cluster.sent(Vote)
 
 
-def test_one_vote_per_term_and_the_same_answer_to_the_same_question() -> None:
+def test_node_votes_once_per_term_and_repeats_its_vote() -> None:
     cluster, host = lone()
     give(host, "n2", VoteRequest(1, 0, False), term=4)
     give(host, "n3", VoteRequest(1, 0, False), term=4)
@@ -388,7 +388,7 @@ def test_one_vote_per_term_and_the_same_answer_to_the_same_question() -> None:
 # ---- fast election after a reset connection -------------------------------------------------------------------------
 
 
-def test_a_crashed_leader_is_replaced_in_a_fraction_of_the_election_timeout() -> None:
+def test_crashed_leader_is_replaced_before_election_timeout() -> None:
     for seed in range(20):
         cluster = Cluster(3, seed=seed)
         leader = cluster.leader()
@@ -398,7 +398,7 @@ def test_a_crashed_leader_is_replaced_in_a_fraction_of_the_election_timeout() ->
         assert len(cluster.leaders()) == 1, f"seed {seed}"
 
 
-def test_whoever_could_not_replace_a_crashed_leader_at_once_tries_again_soon() -> None:
+def test_failed_fast_election_is_retried_soon() -> None:
     for seed in range(10):
         cluster = Cluster(3, seed=seed)
         leader = cluster.leader()
@@ -426,7 +426,7 @@ def test_one_reset_connection_changes_nothing() -> None:
         assert leader.raft.term() == term
 
 
-def test_a_leader_that_hangs_or_is_cut_off_is_replaced_before_the_election_timeout() -> None:
+def test_hung_leader_is_replaced_before_election_timeout() -> None:
     for seed in range(20):
         cluster = Cluster(3, seed=seed)
         leader = cluster.leader()
@@ -461,7 +461,7 @@ def test_a_silence_that_only_one_follower_notices_changes_nothing() -> None:
 # ---- hole g: no pickle, no strangers' commands ----------------------------------------------------------------------
 
 
-def test_g_nothing_is_ever_unpickled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_ever_unpickled(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise AssertionError("something reached an unpickler")
 
@@ -482,7 +482,7 @@ def test_g_nothing_is_ever_unpickled(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("kind", [2, 3, 4, 255])
-def test_g_membership_and_version_commands_are_refused_on_the_wire_and_in_the_log(kind: int) -> None:
+def test_library_commands_are_rejected_on_wire_and_in_log(kind: int) -> None:
     command = bytes([kind]) + pickle.dumps(("add", "evil:1"))
     with pytest.raises(MalformedFrame, match="unknown kind"):
         decode(encode(1, 0, 0, Append(1, 0, 1, (LogEntry(1, command),))), 1 << 20)
@@ -494,7 +494,7 @@ def test_g_membership_and_version_commands_are_refused_on_the_wire_and_in_the_lo
         host.turn()
 
 
-def test_g_the_library_has_no_way_to_send_or_take_anything_else() -> None:
+def test_other_library_messages_are_rejected() -> None:
     _, host = lone()
     for message in ({"type": "apply_command", "command": b""}, {"type": "response_vote", "term": 1}):
         with pytest.raises(BrokenInvariant):
@@ -509,7 +509,7 @@ def test_g_the_library_has_no_way_to_send_or_take_anything_else() -> None:
 # ---- hole h: reads --------------------------------------------------------------------------------------------------
 
 
-def test_h_a_leader_of_the_past_answers_no_read() -> None:
+def test_deposed_leader_serves_no_reads() -> None:
     cluster = Cluster(3)
     old = cluster.leader()
     assert old.node is not None
@@ -520,7 +520,7 @@ def test_h_a_leader_of_the_past_answers_no_read() -> None:
     assert results == [False]
 
 
-def test_h_a_read_is_not_answered_on_rounds_that_began_before_it() -> None:
+def test_read_is_not_confirmed_by_earlier_rounds() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     cluster.run(500)
@@ -540,7 +540,7 @@ def test_h_a_read_is_not_answered_on_rounds_that_began_before_it() -> None:
 @pytest.mark.parametrize(
     ("standing", "ahead"), [(VotingStatus.EMPTY, 0), (VotingStatus.ASKING, 0), (VotingStatus.VOTER, 100)], ids=str
 )
-def test_h_a_read_is_confirmed_by_voters_and_in_rounds_that_have_been(standing: VotingStatus, ahead: int) -> None:
+def test_read_is_confirmed_only_by_voters_and_real_rounds(standing: VotingStatus, ahead: int) -> None:
     cluster = Cluster(3)
     leader, other = cluster.leader(), cluster.followers()[0]
     cluster.isolate(leader.name)
@@ -560,7 +560,7 @@ def test_h_a_read_is_confirmed_by_voters_and_in_rounds_that_have_been(standing: 
     assert results == [True]
 
 
-def test_h_a_new_leader_answers_reads_only_after_its_own_first_entry_is_committed() -> None:
+def test_new_leader_serves_reads_only_after_its_first_commit() -> None:
     """A quorum confirms its rounds before that, but it may not know yet of everything that was committed."""
     cluster = Cluster(3)
     old = cluster.leader()
@@ -583,7 +583,7 @@ def test_h_a_new_leader_answers_reads_only_after_its_own_first_entry_is_committe
 # ---- hole i: an exception in the application ------------------------------------------------------------------------
 
 
-def test_i_an_entry_is_never_applied_twice() -> None:
+def test_entry_is_never_applied_twice() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     leader.application.raise_at = b"7"
@@ -597,7 +597,7 @@ def test_i_an_entry_is_never_applied_twice() -> None:
 # ---- hole j: no chunked entries -------------------------------------------------------------------------------------
 
 
-def test_j_an_entry_larger_than_a_batch_cannot_exist() -> None:
+def test_entry_larger_than_batch_is_rejected() -> None:
     cluster = Cluster(3, entry_bytes_max=100, append_bytes_max=101)
     cluster.propose(b"x" * 100)
     cluster.run(200)
@@ -621,7 +621,7 @@ def stored(log: list[tuple[int, int]], *, term: int = 3, commit: int = 0) -> Mem
     return MemoryStore(new_disk(entries=entries, term=term, commit_index=commit, created=True))
 
 
-def test_k1_a_crash_between_snapshot_and_compaction_loses_nothing() -> None:
+def test_crash_between_snapshot_and_compaction_loses_nothing() -> None:
     cluster = Cluster(3, boot=False)
     host = cluster["n1"]
     meta = snapshot_of(host, 8, 1, [b"a"])
@@ -634,7 +634,7 @@ def test_k1_a_crash_between_snapshot_and_compaction_loses_nothing() -> None:
 
 
 @pytest.mark.parametrize("log", [[(1, 0), (2, 1)], [(1, 0)] + [(index, 2) for index in range(2, 12)]])
-def test_k1_a_crash_while_a_snapshot_replaced_the_log_is_completed(log: list[tuple[int, int]]) -> None:
+def test_interrupted_snapshot_install_completes_at_restart(log: list[tuple[int, int]]) -> None:
     cluster = Cluster(3, boot=False)
     host = cluster["n1"]
     meta = snapshot_of(host, 8, 3, [b"a"])
@@ -656,7 +656,7 @@ def test_the_stored_commit_index_is_a_hint_kept_within_the_log(hint: int, expect
     assert host.raft.applied_index() == expected
 
 
-def test_k2_a_log_without_its_beginning_is_refused() -> None:
+def test_log_with_missing_start_is_rejected() -> None:
     cluster = Cluster(3, boot=False)
     host = cluster["n1"]
     host.store = stored([(7, 1), (8, 1)])
@@ -668,7 +668,7 @@ def test_k2_a_log_without_its_beginning_is_refused() -> None:
         host.boot()
 
 
-def test_k3_an_unreadable_snapshot_stops_the_start() -> None:
+def test_unreadable_snapshot_prevents_startup() -> None:
     cluster = Cluster(3, boot=False)
     host = cluster["n1"]
     meta = snapshot_of(host, 8, 1, [b"a"])
@@ -709,7 +709,7 @@ def test_a_node_far_behind_gets_a_snapshot_in_chunks() -> None:
     assert cluster.converged()
 
 
-def test_k3_a_corrupt_snapshot_is_never_acknowledged_and_replaces_nothing() -> None:
+def test_corrupt_snapshot_is_neither_acknowledged_nor_installed() -> None:
     cluster, _, away = behind_by_a_snapshot()
     away.snapshots.corrupt_next = True
     away.hold_background = True
@@ -725,7 +725,7 @@ def test_k3_a_corrupt_snapshot_is_never_acknowledged_and_replaces_nothing() -> N
     assert cluster.converged()
 
 
-def test_k4_no_flood_while_a_snapshot_is_on_its_way() -> None:
+def test_snapshot_transfer_does_not_flood_follower() -> None:
     cluster, leader, away = behind_by_a_snapshot(snapshot_chunk_bytes=32)
     cluster.restart(away.name)
     cluster.hold(away.name, leader.name)
@@ -738,7 +738,7 @@ def test_k4_no_flood_while_a_snapshot_is_on_its_way() -> None:
     assert cluster.converged()
 
 
-def test_a_transfer_goes_on_where_it_stopped() -> None:
+def test_snapshot_transfer_resumes_where_it_stopped() -> None:
     cluster, leader, away = behind_by_a_snapshot(snapshot_chunk_bytes=16)
     cluster.restart(away.name)
     cluster.run_until(lambda: away.snapshots.received_bytes > 64)
@@ -756,7 +756,7 @@ def chunk_of(meta: SnapshotMeta, payload: bytes, data: bytes | None = None) -> S
     return SnapshotChunk(meta.index, meta.term, meta.previous_term, len(payload), meta.checksum, 0, data)
 
 
-def test_k5_a_snapshot_older_than_the_state_is_acknowledged_not_installed() -> None:
+def test_old_snapshot_is_acknowledged_but_not_installed() -> None:
     cluster, host = lone()
     payload = b"".join(host.application.capture().encode())
     old = cluster["n2"].snapshots.write(3, 1, 1, [payload])
@@ -778,7 +778,7 @@ def test_k5_a_snapshot_older_than_the_state_is_acknowledged_not_installed() -> N
     assert host.raft.applied_index() == 10
 
 
-def test_k5_a_finished_snapshot_of_its_own_does_not_replace_a_newer_one() -> None:
+def test_own_late_snapshot_does_not_replace_newer_one() -> None:
     cluster, host = lone()
     give(host, "n2", Append(1, 0, 4, entries(1, 1, 1)), term=1)
     assert host.node is not None
@@ -798,7 +798,7 @@ def test_k5_a_finished_snapshot_of_its_own_does_not_replace_a_newer_one() -> Non
     assert list(host.snapshots.files) == [host.store.snapshot.file]
 
 
-def test_n_snapshot_messages_never_move_the_commit_index() -> None:
+def test_snapshot_messages_never_move_commit_index() -> None:
     cluster, host = lone()
     payload = b"".join(host.application.capture().encode()) + b"more"
     meta = cluster["n2"].snapshots.write(30, 2, 2, [payload])
@@ -811,7 +811,7 @@ def test_n_snapshot_messages_never_move_the_commit_index() -> None:
 # ---- hole l: membership ---------------------------------------------------------------------------------------------
 
 
-def test_l_the_set_of_voters_is_what_was_configured() -> None:
+def test_library_cannot_change_configured_voters() -> None:
     _, host = lone()
     library: Any = host.raft
     with pytest.raises(Exception, match="dynamicMembershipChange is disabled"):
@@ -824,7 +824,7 @@ def test_l_the_set_of_voters_is_what_was_configured() -> None:
 # ---- hole o: one voice per voter ------------------------------------------------------------------------------------
 
 
-def test_o_votes_are_collected_per_voter() -> None:
+def test_duplicate_votes_count_once() -> None:
     cluster, host = candidate(5)
     term = host.raft.term()
     for _ in range(3):
@@ -866,7 +866,7 @@ def test_two_leaders_of_one_term_stop_the_node() -> None:
 # ---- the page about it ----------------------------------------------------------------------------------------------
 
 
-def test_every_test_that_the_page_names_exists() -> None:
+def test_tests_named_in_raft_docs_exist() -> None:
     root = Path(__file__).parents[2]
     page = (root / "docs/design/raft.md").read_text()
     tests = "\n".join(path.read_text() for path in sorted((root / "tests").rglob("test_*.py")))
@@ -900,7 +900,7 @@ def test_a_request_of_an_earlier_term_gets_no_vote():
     assert not cluster.sent(Vote) and cluster.sent(StaleTerm)
 
 
-def test_a_silent_follower_gets_a_bounded_amount_and_later_the_rest_in_bounded_messages():
+def test_messages_to_silent_follower_are_bounded():
     cluster = Cluster(entry_bytes_max=1_100, append_bytes_max=3_500)
     leader, slow = cluster.leader(), cluster.followers()[0]
     cluster.hold(slow.name, leader.name)
@@ -953,7 +953,7 @@ def test_a_sole_voter_elects_itself_once():
 
 
 @pytest.mark.parametrize(("message", "asks_soon"), [(StaleTerm(), True), (Vote(), False)], ids=["stale term", "other"])
-def test_only_a_node_that_is_told_of_a_stale_term_campaigns_again_soon(message, asks_soon):
+def test_only_stale_term_response_triggers_early_campaign(message, asks_soon):
     cluster, host = lone()
     give(host, "n2", message, term=5)
     cluster.run(150)
@@ -986,7 +986,7 @@ def test_heartbeats_alone_restart_a_snapshot_transfer_that_has_stalled():
     assert len(cluster.sent(SnapshotChunk)) == 1
 
 
-def test_a_follower_without_space_for_a_snapshot_keeps_running_and_takes_it_later():
+def test_follower_without_disk_space_installs_snapshot_later():
     cluster, _, away = behind_by_a_snapshot()
     away.snapshots.receive_begin = away.snapshots.receive_chunk = full = Mock(side_effect=StoreError("no space"))
     cluster.restart(away.name)
@@ -1028,7 +1028,7 @@ def test_a_gap_after_the_snapshot_is_reported_with_its_exact_entries():
         host.boot()
 
 
-def test_a_follower_that_lacks_very_many_small_entries_gets_them_in_frames_within_the_limit():
+def test_many_small_entries_are_sent_within_frame_limit():
     """The encoding adds a few bytes to each entry, which the limit on the size of the entries does not count."""
     cluster = Cluster(entry_bytes_max=100, append_bytes_max=17_000, snapshot_chunk_bytes=32)
     leader, behind = cluster.leader(), cluster.followers()[0]
@@ -1050,7 +1050,7 @@ def test_a_leader_sends_fewer_heartbeats_only_while_the_cluster_is_idle(idle, he
     assert len(cluster.bodies(Append, follower.name)) in (heartbeats - 1, heartbeats)
 
 
-def test_a_node_whose_state_was_never_replaced_computes_one_digest_per_comparison():
+def test_healthy_node_computes_one_digest_per_comparison():
     cluster = Cluster()
     follower = cluster.followers()[0]
     follower.hold_background = True

@@ -107,7 +107,7 @@ def nothing_is_lost(script: Script, **changes: Any) -> None:
     assert crashes > 0, "the script never struck"
 
 
-def test_a_what_was_acknowledged_survives_a_power_cut() -> None:
+def test_acknowledged_writes_survive_power_cut() -> None:
     nothing_is_lost(last_copy(without_power))
 
 
@@ -118,7 +118,7 @@ def test_a_what_was_acknowledged_survives_a_power_cut() -> None:
         "snapshot: before the rename", "snapshot: after the rename", "snapshot: before old files",  # hole k1
     ],
 )  # fmt: skip
-def test_b_k1_a_kill_while_the_log_is_compacted_loses_nothing(label: str) -> None:
+def test_kill_during_compaction_loses_nothing(label: str) -> None:
     nothing_is_lost(last_copy(killed_in(label)), compact_entries=60)
 
 
@@ -135,7 +135,7 @@ def _cut_one_follower_from_the_leader(world: World) -> None:
 
 
 @pytest.mark.parametrize("script", [_restart_a_follower, _cut_one_follower_from_the_leader])
-def test_f_a_follower_that_comes_back_deposes_nobody(script: Script) -> None:
+def test_returning_follower_does_not_depose_leader(script: Script) -> None:
     profile = replace(still(think_us=(100 * MILLISECOND, 300 * MILLISECOND)), seconds=(18, 18))
     outcomes = [simulate(profile, seed, script=script) for seed in range(6)]
     assert sum(outcome.reached.get("leader replaced", 0) for outcome in outcomes) == 0
@@ -165,7 +165,7 @@ def test_a_leader_with_a_slow_disk_hands_over_once() -> None:
         assert outcome.elections == simulate(still(), seed).elections + 1
 
 
-def test_no_leader_is_better_where_all_disks_are_slow() -> None:
+def test_leader_stays_when_all_disks_are_slow() -> None:
     for seed in range(6):
         outcome = simulate(still(), seed, script=slow(all_of_them=True))
         clean(outcome)
@@ -190,7 +190,7 @@ class Sent:
         monkeypatch.setattr(Network, "send", counted)
 
 
-def test_n2_an_acknowledgement_does_not_send_entries_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledgement_does_not_resend_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a healthy network each entry goes to each of two followers once."""
     sent = Sent(monkeypatch)
     profile = still(
@@ -200,7 +200,7 @@ def test_n2_an_acknowledgement_does_not_send_entries_again(monkeypatch: pytest.M
     assert sent.entries < 2.2 * acks
 
 
-def test_k4_no_flood_while_no_snapshot_can_be_sent() -> None:
+def test_no_flood_while_snapshot_is_unavailable() -> None:
     """A follower far behind needs a snapshot while the leader is busy with one."""
 
     def script(world: World) -> None:

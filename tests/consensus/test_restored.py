@@ -85,7 +85,7 @@ def test_restored_nodes_wait_for_all_peers_even_after_a_restart() -> None:
     assert_recovers(cluster, SAVED)
 
 
-def test_a_node_that_is_restored_again_does_not_elect_a_node_that_missed_a_commit() -> None:
+def test_node_restored_again_does_not_elect_stale_node() -> None:
     cluster = moved_on()
     leader, (lost, behind) = cluster.leader(), cluster.followers()
     cluster.crash(behind.name)
@@ -115,7 +115,7 @@ def test_a_restored_node_does_not_count_for_a_commit() -> None:
     assert not lost.raft.is_voter()
 
 
-def test_two_restored_nodes_do_not_outvote_the_survivor_but_three_start_again() -> None:
+def test_restored_nodes_outvote_survivor_only_if_all_are_restored() -> None:
     cluster = moved_on()
     cluster.crash("n1")
     restore(cluster, "n2")
@@ -128,7 +128,7 @@ def test_two_restored_nodes_do_not_outvote_the_survivor_but_three_start_again() 
     assert_recovers(cluster, SAVED)
 
 
-def test_a_peer_in_a_later_term_confirms_only_after_a_forgotten_vote_has_expired() -> None:
+def test_peer_in_later_term_confirms_after_forgotten_vote_expires() -> None:
     cluster = empty_cluster()
     host = restore(cluster, "n1")
     assert host.raft.restored.checksum()
@@ -142,7 +142,7 @@ def test_a_peer_in_a_later_term_confirms_only_after_a_forgotten_vote_has_expired
 
 @pytest.mark.parametrize("confirming", [["n1"], ["n1", "n2"], ["n1", "n2", "n3"]])
 @pytest.mark.parametrize("lost", [VoteRequest, Vote, Append, Appended])
-def test_a_crash_of_all_during_the_first_election_does_not_block_it(confirming: list[str], lost: type) -> None:
+def test_cluster_crash_during_first_election_does_not_block_it(confirming: list[str], lost: type) -> None:
     cluster = empty_cluster()
 
     def is_lost(source: str, target: str, envelope: Envelope) -> bool:
@@ -226,7 +226,7 @@ def test_a_restored_node_does_not_follow_a_cluster_that_was_never_restored() -> 
 
 
 @pytest.mark.parametrize("index", [9, 17, 40])
-def test_a_leader_without_a_checksum_replaces_the_restored_state(index: int) -> None:
+def test_leader_without_backup_checksum_replaces_restored_state(index: int) -> None:
     cluster = moved_on()
     cluster.leader().store.set_origin(None)
     cluster.drop = lambda source, target, envelope: isinstance(envelope.body, SnapshotChunk)
@@ -248,7 +248,7 @@ def test_a_node_that_is_restored_several_times_in_a_row_catches_up() -> None:
     assert_recovers(cluster, SAVED, b"since")
 
 
-def test_all_initial_nodes_are_restored_again_and_rejoin_the_members_that_were_added() -> None:
+def test_restored_initial_nodes_rejoin_added_members() -> None:
     cluster = moved_on()
     for name in ("n4", "n5", "n6", "n7"):
         learner(cluster, name)
@@ -264,7 +264,7 @@ def test_all_initial_nodes_are_restored_again_and_rejoin_the_members_that_were_a
 
 
 @pytest.mark.parametrize(("last_index", "differs"), [(16, True), (17, True), (18, False)])
-def test_a_peer_without_a_checksum_has_another_backup_unless_its_log_is_longer(last_index: int, differs: bool) -> None:
+def test_peer_without_backup_checksum_needs_longer_log(last_index: int, differs: bool) -> None:
     cluster = empty_cluster()
     host = restore(cluster, "n1", index=17)
     host.inject("n2", Hello(last_index, False), term=3)

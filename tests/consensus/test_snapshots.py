@@ -43,7 +43,7 @@ def transfer(
     return target.receive_end()
 
 
-def test_what_was_written_is_read(store: FileSnapshotStore, tmp_path: Path) -> None:
+def test_snapshot_round_trips(store: FileSnapshotStore, tmp_path: Path) -> None:
     meta = store.write(120, 4, 3, [PAYLOAD])
     assert (meta.index, meta.term, meta.previous_term) == (120, 4, 3)
     content = (tmp_path / "snapshots" / meta.file).read_bytes()
@@ -53,7 +53,7 @@ def test_what_was_written_is_read(store: FileSnapshotStore, tmp_path: Path) -> N
     assert names(tmp_path) == [meta.file]
 
 
-def test_an_empty_state_and_a_thread(store: FileSnapshotStore) -> None:
+def test_empty_snapshot_can_be_written_from_a_thread(store: FileSnapshotStore) -> None:
     metas: list[SnapshotMeta] = []
     thread = threading.Thread(target=lambda: metas.append(store.write(1, 1, 0, [b""])))
     thread.start()
@@ -61,13 +61,13 @@ def test_an_empty_state_and_a_thread(store: FileSnapshotStore) -> None:
     assert store.read(metas[0]) == b""
 
 
-def test_files_are_for_their_owner_only(store: FileSnapshotStore, tmp_path: Path) -> None:
+def test_snapshot_files_are_owner_only(store: FileSnapshotStore, tmp_path: Path) -> None:
     meta = store.write(1, 1, 0, [PAYLOAD])
     assert stat.S_IMODE((tmp_path / "snapshots").stat().st_mode) == 0o700
     assert stat.S_IMODE((tmp_path / "snapshots" / meta.file).stat().st_mode) == 0o600
 
 
-def test_one_name_never_stands_for_two_contents(store: FileSnapshotStore) -> None:
+def test_different_contents_get_different_file_names(store: FileSnapshotStore) -> None:
     first, second = store.write(5, 1, 1, [b"a"]), store.write(5, 1, 1, [b"b"])
     assert first.file != second.file
     assert (store.read(first), store.read(second)) == (b"a", b"b")
@@ -85,7 +85,7 @@ def test_a_flipped_bit_anywhere_is_noticed(store: FileSnapshotStore, tmp_path: P
             store.read(meta)
 
 
-def test_a_cut_off_or_missing_file_is_noticed(store: FileSnapshotStore, tmp_path: Path) -> None:
+def test_truncated_or_missing_snapshot_is_detected(store: FileSnapshotStore, tmp_path: Path) -> None:
     meta = store.write(9, 2, 2, [PAYLOAD])
     path = tmp_path / "snapshots" / meta.file
     whole = path.read_bytes()
@@ -100,7 +100,7 @@ def test_a_cut_off_or_missing_file_is_noticed(store: FileSnapshotStore, tmp_path
         store.chunk(meta, 0, 10)
 
 
-def test_a_meta_that_does_not_fit_is_noticed(store: FileSnapshotStore) -> None:
+def test_mismatched_metadata_is_detected(store: FileSnapshotStore) -> None:
     meta = store.write(9, 2, 2, [PAYLOAD])
     with pytest.raises(StoreError, match="it holds index 9"):
         store.read(msgspec.structs.replace(meta, index=10))
@@ -108,7 +108,7 @@ def test_a_meta_that_does_not_fit_is_noticed(store: FileSnapshotStore) -> None:
         store.read(msgspec.structs.replace(meta, file="../log.sqlite3"))
 
 
-def test_another_cluster_s_snapshot_is_named(tmp_path: Path, store: FileSnapshotStore) -> None:
+def test_reading_snapshot_of_another_cluster_fails(tmp_path: Path, store: FileSnapshotStore) -> None:
     meta = store.write(9, 2, 2, [PAYLOAD])
     with pytest.raises(StoreError, match=r"belongs to node 'n1' of cluster 'cluster-a'.*'cluster-b'"):
         FileSnapshotStore(tmp_path, StoreIdentity("cluster-b", "n1")).read(meta)
@@ -116,7 +116,7 @@ def test_another_cluster_s_snapshot_is_named(tmp_path: Path, store: FileSnapshot
     assert FileSnapshotStore(tmp_path, StoreIdentity("cluster-a", "n2")).read(meta) == PAYLOAD
 
 
-def test_a_newer_format_asks_for_the_newer_version(
+def test_newer_format_error_advises_upgrade(
     store: FileSnapshotStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "FORMAT", 2)
@@ -128,7 +128,7 @@ def test_a_newer_format_asks_for_the_newer_version(
         transfer(store, meta, FileSnapshotStore(tmp_path / "other", IDENTITY))
 
 
-def test_absurd_sizes_are_refused(tmp_path: Path) -> None:
+def test_oversized_snapshots_are_rejected(tmp_path: Path) -> None:
     store = FileSnapshotStore(tmp_path, IDENTITY, size_bytes_max=1_000)
     with pytest.raises(StoreError, match="over the limit of 1000"):
         store.write(1, 1, 0, [bytes(1_000)])
@@ -142,7 +142,7 @@ def test_absurd_sizes_are_refused(tmp_path: Path) -> None:
     assert names(tmp_path) == [meta.file]
 
 
-def test_no_room_is_said_before_anything_is_written(store: FileSnapshotStore, tmp_path: Path) -> None:
+def test_lack_of_space_is_reported_before_writing(store: FileSnapshotStore, tmp_path: Path) -> None:
     big = FileSnapshotStore(tmp_path, IDENTITY, size_bytes_max=1 << 60)
     meta = msgspec.structs.replace(store.write(1, 1, 0, [b""]), size_bytes=1 << 59)
     with pytest.raises(StoreError, match=r"not enough space for a snapshot.*free some space") as caught:
@@ -155,7 +155,7 @@ def test_no_room_is_said_before_anything_is_written(store: FileSnapshotStore, tm
 
 
 @pytest.mark.parametrize("size", [1, 31, 33, 1_000, 1 << 20])
-def test_a_snapshot_travels(tmp_path: Path, size: int) -> None:
+def test_snapshot_transfers_between_stores(tmp_path: Path, size: int) -> None:
     source = FileSnapshotStore(tmp_path / "n1", IDENTITY)
     target = FileSnapshotStore(tmp_path / "n2", StoreIdentity("cluster-a", "n2"))
     meta = source.write(77, 6, 5, [PAYLOAD[: 3_000 if size < 40 else None]])
@@ -165,7 +165,7 @@ def test_a_snapshot_travels(tmp_path: Path, size: int) -> None:
     assert names(tmp_path / "n2") == [received.file]
 
 
-def test_what_arrives_damaged_leaves_the_old_one_as_it_was(tmp_path: Path) -> None:
+def test_damaged_transfer_keeps_old_snapshot(tmp_path: Path) -> None:
     source = FileSnapshotStore(tmp_path / "n1", IDENTITY)
     target = FileSnapshotStore(tmp_path / "n2", IDENTITY)
     old = target.write(50, 5, 5, [b"old"])
@@ -182,7 +182,7 @@ def test_what_arrives_damaged_leaves_the_old_one_as_it_was(tmp_path: Path) -> No
         assert names(tmp_path / "n2") == [old.file] and target.read(old) == b"old"
 
 
-def test_a_snapshot_that_says_another_index_than_its_meta_is_refused(tmp_path: Path) -> None:
+def test_snapshot_with_mismatched_index_is_rejected(tmp_path: Path) -> None:
     source, target = FileSnapshotStore(tmp_path / "n1", IDENTITY), FileSnapshotStore(tmp_path / "n2", IDENTITY)
     meta = source.write(77, 6, 5, [PAYLOAD])
     whole = source.chunk(meta, 0, meta.size_bytes)
@@ -193,7 +193,7 @@ def test_a_snapshot_that_says_another_index_than_its_meta_is_refused(tmp_path: P
             target.receive_end()
 
 
-def test_a_snapshot_of_another_cluster_is_refused(tmp_path: Path) -> None:
+def test_received_snapshot_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     source = FileSnapshotStore(tmp_path / "a", IDENTITY)
     target = FileSnapshotStore(tmp_path / "b", StoreIdentity("cluster-b", "n1"))
     with pytest.raises(SnapshotRefused, match="cluster-a"):
@@ -201,7 +201,7 @@ def test_a_snapshot_of_another_cluster_is_refused(tmp_path: Path) -> None:
     assert names(tmp_path / "b") == []
 
 
-def test_chunks_out_of_order_end_the_reception(tmp_path: Path) -> None:
+def test_out_of_order_chunk_aborts_transfer(tmp_path: Path) -> None:
     source, target = FileSnapshotStore(tmp_path / "n1", IDENTITY), FileSnapshotStore(tmp_path / "n2", IDENTITY)
     meta = source.write(77, 6, 5, [PAYLOAD])
     for offset, length in ((100, 100), (0, 100), (201, 100), (-1, 100), (200, meta.size_bytes)):
@@ -221,7 +221,7 @@ def test_chunks_out_of_order_end_the_reception(tmp_path: Path) -> None:
     assert transfer(source, meta, target) == meta
 
 
-def test_a_new_reception_ends_the_one_before(tmp_path: Path) -> None:
+def test_new_transfer_aborts_previous_one(tmp_path: Path) -> None:
     source, target = FileSnapshotStore(tmp_path / "n1", IDENTITY), FileSnapshotStore(tmp_path / "n2", IDENTITY)
     first, second = source.write(70, 6, 5, [b"first"]), source.write(77, 6, 5, [b"second"])
     target.receive_begin(first)
@@ -233,7 +233,7 @@ def test_a_new_reception_ends_the_one_before(tmp_path: Path) -> None:
 # ---- cleaning up, crashes, full disks --------------------------------------------------------------------------------
 
 
-def test_retain_deletes_all_others_but_nothing_in_use(store: FileSnapshotStore, tmp_path: Path) -> None:
+def test_retain_deletes_only_unused_snapshots(store: FileSnapshotStore, tmp_path: Path) -> None:
     folder = tmp_path / "snapshots"
     (folder / "123-1.tmp").write_bytes(b"left by a crash")
     (folder / "notes.txt").write_bytes(b"not ours")
@@ -250,7 +250,7 @@ def test_retain_deletes_all_others_but_nothing_in_use(store: FileSnapshotStore, 
     assert names(tmp_path) == [newer.file, "notes.txt"]
 
 
-def test_after_a_restart_only_the_recorded_one_counts(store: FileSnapshotStore, tmp_path: Path) -> None:
+def test_only_recorded_snapshot_is_kept_after_restart(store: FileSnapshotStore, tmp_path: Path) -> None:
     keep = store.write(20, 1, 1, [b"keep"])
     store.write(30, 1, 1, [b"written, but the crash came before it was recorded"])
     again = FileSnapshotStore(tmp_path, IDENTITY)
@@ -277,7 +277,7 @@ while True:
 
 
 @pytest.mark.process
-def test_killed_while_writing(tmp_path: Path) -> None:
+def test_kill_during_write_keeps_last_snapshot_intact(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", WRITER, str(tmp_path)], stdout=subprocess.PIPE, text=True) as writer:
         assert writer.stdout is not None
         lines = [writer.stdout.readline() for _ in range(7)]
@@ -293,7 +293,7 @@ def test_killed_while_writing(tmp_path: Path) -> None:
 
 
 @pytest.mark.process
-def test_a_full_disk_leaves_what_was_there(tmp_path: Path) -> None:
+def test_full_disk_keeps_existing_snapshots(tmp_path: Path) -> None:
     # The writer limits itself: ``preexec_fn`` would run in a fork of this process, which may be full of gRPC's threads.
     limit = "import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (400_000, 400_000))\n"
     ended = subprocess.run(
@@ -308,7 +308,7 @@ def test_a_full_disk_leaves_what_was_there(tmp_path: Path) -> None:
     assert len(written) == 4 and names(tmp_path) == sorted(line.split()[0] for line in written)
 
 
-def test_a_full_disk_while_receiving(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_aborts_receive_and_allows_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source, target = FileSnapshotStore(tmp_path / "n1", IDENTITY), FileSnapshotStore(tmp_path / "n2", IDENTITY)
     meta = source.write(77, 6, 5, [PAYLOAD])
 
@@ -325,7 +325,7 @@ def test_a_full_disk_while_receiving(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert transfer(source, meta, target) == meta
 
 
-def test_a_folder_that_cannot_be_made(tmp_path: Path) -> None:
+def test_uncreatable_directory_raises_store_error(tmp_path: Path) -> None:
     (tmp_path / "data").write_bytes(b"")
     with pytest.raises(StoreError, match="What to do"):
         FileSnapshotStore(tmp_path / "data", IDENTITY)

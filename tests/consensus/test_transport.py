@@ -225,7 +225,7 @@ class Raw:
 # ---- honest peers ----------------------------------------------------------------------------------------------------
 
 
-def test_all_addresses_of_ipv6_include_those_of_ipv4(run: Run, authorities: dict[str, Path]) -> None:
+def test_ipv6_wildcard_accepts_ipv4_connections(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         ours = authorities["ours"]
         async with transport(tls=make_contexts(ours, "n1"), listen=("::", 0)) as (one, node):
@@ -268,7 +268,7 @@ def test_three_nodes_find_each_other_and_frames_keep_their_order(
     run(scenario())
 
 
-def test_frames_leave_with_the_flush_in_one_write(run: Run) -> None:
+def test_queued_frames_are_flushed_in_one_write(run: Run) -> None:
     async def scenario() -> None:
         async with transport() as (one, _):
             raw = await Raw.dial(one)
@@ -299,7 +299,7 @@ def test_without_a_connection_nothing_is_queued(run: Run) -> None:
     run(scenario())
 
 
-def test_a_peer_that_comes_back_elsewhere_is_found(run: Run, authorities: dict[str, Path]) -> None:
+def test_peer_is_found_at_its_new_address(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         ours = authorities["ours"]
         async with transport("n2", ["n1"], make_contexts(ours, "n2")) as (one, node):
@@ -336,7 +336,7 @@ def test_a_name_is_resolved_again_at_each_dial() -> None:
     asyncio.run(scenario())
 
 
-def test_a_proxy_in_between_and_a_link_that_swallows_everything(run: Run, authorities: dict[str, Path]) -> None:
+def test_blackholed_link_is_detected_and_reconnected(run: Run, authorities: dict[str, Path]) -> None:
     """The other side is noticed to be silent, and found again when the link is whole."""
 
     async def scenario() -> None:
@@ -380,7 +380,7 @@ def test_a_proxy_in_between_and_a_link_that_swallows_everything(run: Run, author
 # ---- which connection counts -----------------------------------------------------------------------------------------
 
 
-def test_a_newer_connection_replaces_the_older_and_the_older_is_dead(run: Run) -> None:
+def test_newer_connection_replaces_and_closes_older(run: Run) -> None:
     async def scenario() -> None:
         async with transport() as (one, node):
             old = await Raw.dial(one)
@@ -403,7 +403,7 @@ def test_a_newer_connection_replaces_the_older_and_the_older_is_dead(run: Run) -
     run(scenario())
 
 
-def test_an_older_copy_of_a_nodes_data_is_refused(run: Run, caplog: pytest.LogCaptureFixture) -> None:
+def test_outdated_copy_of_node_data_is_rejected(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         async with transport(store_id=b"of n1", met={"n2": 10}) as (one, _):
             met: list[tuple[str, int]] = []
@@ -434,7 +434,7 @@ def test_an_older_copy_of_a_nodes_data_is_refused(run: Run, caplog: pytest.LogCa
 
 
 @pytest.mark.parametrize(("old", "peer"), [("n1", "n2"), ("n2", "n1")])
-def test_who_comes_with_an_older_copy_is_told_at_once(run: Run, old: str, peer: str) -> None:
+def test_node_with_outdated_data_learns_why_it_was_rejected(run: Run, old: str, peer: str) -> None:
     """Whichever of the two is the senior."""
 
     async def scenario() -> None:
@@ -452,9 +452,7 @@ def test_who_comes_with_an_older_copy_is_told_at_once(run: Run, old: str, peer: 
     run(scenario())
 
 
-def test_a_process_with_another_store_is_refused_while_the_first_is_connected(
-    run: Run, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_duplicate_node_is_rejected_while_first_is_connected(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         async with transport(store_id=b"of n1") as (one, node):
             first = await Raw.dial(one)
@@ -481,7 +479,7 @@ def test_a_process_with_another_store_is_refused_while_the_first_is_connected(
     run(scenario())
 
 
-def test_a_hello_of_a_version_without_stores_is_accepted(run: Run) -> None:
+def test_hello_without_store_id_is_accepted(run: Run) -> None:
     async def scenario() -> None:
         async with transport(store_id=b"of n1") as (one, node):
             first = await Raw.dial(one)
@@ -500,7 +498,7 @@ def test_a_hello_of_a_version_without_stores_is_accepted(run: Run) -> None:
 
 @pytest.mark.parametrize(("doubled", "peer"), [("n1", "n2"), ("n2", "n1")])
 @pytest.mark.parametrize("secure", [True, False])
-def test_who_is_refused_as_a_double_is_told(
+def test_duplicate_node_learns_why_it_was_rejected(
     run: Run, authorities: dict[str, Path], doubled: str, peer: str, secure: bool
 ) -> None:
     """Whichever of the two is the senior, and until the first process is gone."""
@@ -533,7 +531,7 @@ def test_who_is_refused_as_a_double_is_told(
     run(scenario())
 
 
-def test_who_was_accepted_by_a_peer_goes_on_when_another_refuses_it(run: Run) -> None:
+def test_node_accepted_by_one_peer_survives_rejection_by_another(run: Run) -> None:
     """Else a second process could end the first."""
 
     async def scenario() -> None:
@@ -558,7 +556,7 @@ def test_who_was_accepted_by_a_peer_goes_on_when_another_refuses_it(run: Run) ->
     run(scenario())
 
 
-def test_nothing_that_arrived_in_one_piece_with_the_end_is_delivered_after_it(run: Run) -> None:
+def test_buffered_frames_are_not_delivered_after_drop(run: Run) -> None:
     """A node may drop a connection while it is handed frames of it: the rest of them is not delivered."""
 
     async def scenario() -> None:
@@ -576,7 +574,7 @@ def test_nothing_that_arrived_in_one_piece_with_the_end_is_delivered_after_it(ru
     run(scenario())
 
 
-def test_two_that_dial_at_once_get_one_connection_without_a_flap(
+def test_simultaneous_dials_yield_one_stable_connection(
     run: Run, authorities: dict[str, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at_once = asyncio.Event()
@@ -611,7 +609,7 @@ def test_two_that_dial_at_once_get_one_connection_without_a_flap(
     run(scenario())
 
 
-def test_a_dial_that_crossed_the_welcome_is_dropped_and_one_after_a_loss_replaces(run: Run) -> None:
+def test_crossed_dial_is_dropped_but_redial_replaces_connection(run: Run) -> None:
     async def scenario() -> None:
         async with transport() as (one, node):
             first = await Raw.dial(one)
@@ -631,7 +629,7 @@ def test_a_dial_that_crossed_the_welcome_is_dropped_and_one_after_a_loss_replace
     run(scenario())
 
 
-def test_a_welcome_that_never_arrived_does_not_lock_the_junior_out(run: Run) -> None:
+def test_lost_welcome_does_not_lock_peer_out(run: Run) -> None:
     async def scenario() -> None:
         async with transport(welcome_s=0.1, silence_s=60.0) as (one, node):
             lost = await Raw.dial(one)
@@ -651,7 +649,7 @@ def test_a_welcome_that_never_arrived_does_not_lock_the_junior_out(run: Run) -> 
     run(scenario())
 
 
-def test_the_junior_waits_for_the_welcome(run: Run) -> None:
+def test_junior_peer_connects_only_after_welcome(run: Run) -> None:
     """As a junior (n3), a connection is in use only when the senior said so; a second welcome is an error."""
 
     async def scenario() -> None:
@@ -669,7 +667,7 @@ def test_the_junior_waits_for_the_welcome(run: Run) -> None:
 
 
 @pytest.mark.parametrize("how", ["close", "reset"])
-def test_an_end_by_the_other_side_is_told_as_reset(run: Run, how: str) -> None:
+def test_remote_close_is_reported_as_reset(run: Run, how: str) -> None:
     async def scenario() -> None:
         async with transport() as (one, node):
             raw = await Raw.dial(one)
@@ -685,7 +683,7 @@ def test_an_end_by_the_other_side_is_told_as_reset(run: Run, how: str) -> None:
     run(scenario())
 
 
-def test_each_silence_of_a_peer_is_told_once(run: Run) -> None:
+def test_peer_silence_is_reported_once(run: Run) -> None:
     async def scenario() -> None:
         async with transport(doubt_s=0.15, sign_of_life_s=0.05) as (one, node):
             raw = await Raw.dial(one)
@@ -709,7 +707,7 @@ def test_each_silence_of_a_peer_is_told_once(run: Run) -> None:
         (float("inf"), 1.1, 0, False), (float("inf"), 1.12, 1, False),
     ],
 )  # fmt: skip
-async def test_slack_delays_signs_of_life_and_doubt_alike(slack_s, silent_s, signs, doubted) -> None:
+async def test_slack_delays_keepalives_and_silence_detection(slack_s, silent_s, signs, doubted) -> None:
     async with transport() as (one, node):
         raw = await Raw.dial(one)
         await raw.join()
@@ -724,7 +722,7 @@ async def test_slack_delays_signs_of_life_and_doubt_alike(slack_s, silent_s, sig
         await raw.close()
 
 
-async def test_a_heartbeat_replaces_the_timer_also_right_after_it_has_fired() -> None:
+async def test_heartbeat_replaces_timer_that_just_fired() -> None:
     """Otherwise one late heartbeat would leave the process waking up twenty times a second, forever."""
     async with transport(peers=["n2"]) as (one, node):
         raw = await Raw.dial(one)
@@ -738,7 +736,7 @@ async def test_a_heartbeat_replaces_the_timer_also_right_after_it_has_fired() ->
         await raw.close()
 
 
-def test_a_silent_peer_is_given_up(run: Run) -> None:
+def test_silent_peer_is_disconnected(run: Run) -> None:
     async def scenario() -> None:
         async with transport(silence_s=0.3, sign_of_life_s=0.1) as (one, node):
             raw = await Raw.dial(one)
@@ -801,7 +799,7 @@ async def turned_away(one: TcpPeerTransport, node: Node, raw: Raw, reason: str) 
         (frame(b"\x80\x04\x8c\x05posix\x94\x8c\x06system\x94\x93\x94\x8c\x04true\x94\x85\x94R\x94."), "garbage"),
     ],
 )
-def test_garbage_ends_the_connection_and_nothing_else(run: Run, sent: bytes, reason: str) -> None:
+def test_garbage_closes_only_its_connection(run: Run, sent: bytes, reason: str) -> None:
     async def scenario() -> None:
         async with transport() as (one, node):
             raw = await Raw.dial(one)
@@ -827,7 +825,7 @@ def test_garbage_ends_the_connection_and_nothing_else(run: Run, sent: bytes, rea
         ({"nonce": b"of another connection"}, "garbage"),
     ],
 )
-def test_who_does_not_belong_is_refused(
+def test_foreign_peer_is_rejected(
     run: Run, caplog: pytest.LogCaptureFixture, changes: dict[str, Any], reason: str
 ) -> None:
     async def scenario() -> None:
@@ -855,7 +853,7 @@ def test_each_side_learns_the_version_of_the_other(run: Run) -> None:
     run(scenario())
 
 
-def test_the_first_release_says_nothing_of_its_version(run: Run) -> None:
+def test_first_release_handshake_has_no_version(run: Run) -> None:
     """Its introduction lacks the key, and it ignores ours."""
 
     async def scenario() -> None:
@@ -871,9 +869,7 @@ def test_the_first_release_says_nothing_of_its_version(run: Run) -> None:
     run(scenario())
 
 
-def test_releases_without_a_common_version_refuse_each_other_by_name(
-    run: Run, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_incompatible_releases_reject_each_other_by_name(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         async with transport("n1") as (one, node), transport("n2", ["n1", "n3"]) as (other, second):
             node.tells = Introduction(release="0.9.0", protocols=(3, 4))
@@ -904,7 +900,7 @@ def test_an_introduction_fits_into_what_the_first_release_accepts(run: Run) -> N
     run(scenario())
 
 
-def test_an_address_that_leads_to_the_wrong_node(run: Run) -> None:
+def test_address_of_wrong_node_does_not_connect(run: Run) -> None:
     async def scenario() -> None:
         async with transport("n2", ["n1", "n3"]) as (other, _), transport("n1") as (one, node):
             one.set_address("n3", ("127.0.0.1", port(other)))
@@ -916,7 +912,7 @@ def test_an_address_that_leads_to_the_wrong_node(run: Run) -> None:
     run(scenario())
 
 
-def test_after_the_introduction_the_frame_limit_holds(run: Run) -> None:
+def test_frame_limit_applies_after_handshake(run: Run) -> None:
     async def scenario() -> None:
         async with transport(frame_bytes_max=1_000_000) as (one, node):
             raw = await Raw.dial(one)
@@ -931,7 +927,7 @@ def test_after_the_introduction_the_frame_limit_holds(run: Run) -> None:
     run(scenario())
 
 
-def test_who_never_introduces_itself_is_dropped_in_time(run: Run) -> None:
+def test_incomplete_handshake_times_out(run: Run) -> None:
     """A connection that says nothing, and one that says half of it byte by byte."""
 
     async def scenario() -> None:
@@ -946,7 +942,7 @@ def test_who_never_introduces_itself_is_dropped_in_time(run: Run) -> None:
     run(scenario())
 
 
-def test_many_strangers_take_no_place_from_the_honest(run: Run, authorities: dict[str, Path]) -> None:
+def test_unauthenticated_connections_do_not_crowd_out_peers(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         ours = authorities["ours"]
         async with transport(tls=make_contexts(ours, "n1"), strangers_max=5) as (one, node):
@@ -969,7 +965,7 @@ def test_many_strangers_take_no_place_from_the_honest(run: Run, authorities: dic
 # ---- certificates ----------------------------------------------------------------------------------------------------
 
 
-def test_another_authority_is_refused_whoever_dials(run: Run, authorities: dict[str, Path]) -> None:
+def test_certificate_from_another_ca_is_rejected_both_ways(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         ours, theirs = authorities["ours"], authorities["another authority"]
         async with (
@@ -984,7 +980,7 @@ def test_another_authority_is_refused_whoever_dials(run: Run, authorities: dict[
     run(scenario())
 
 
-def test_a_certificate_of_another_node_or_cluster_is_refused(
+def test_certificate_of_another_node_or_cluster_is_rejected(
     run: Run, authorities: dict[str, Path], tmp_path: Path
 ) -> None:
     """The authority is right, the name is not: n3 says that it is n2, and a node of another cluster that it is ours."""
@@ -1011,7 +1007,7 @@ def test_a_certificate_of_another_node_or_cluster_is_refused(
     run(scenario())
 
 
-def test_without_a_certificate_or_without_tls_nobody_gets_in(run: Run, authorities: dict[str, Path]) -> None:
+def test_peer_without_certificate_or_tls_is_rejected(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         async with transport(tls=make_contexts(authorities["ours"], "n1")) as (one, node):
             bare = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -1035,7 +1031,7 @@ def test_without_a_certificate_or_without_tls_nobody_gets_in(run: Run, authoriti
     run(scenario())
 
 
-def test_renewed_certificates_are_for_new_connections(run: Run, authorities: dict[str, Path]) -> None:
+def test_renewed_certificates_apply_to_new_connections(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
         ours, theirs = authorities["ours"], authorities["another authority"]
         async with transport(tls=make_contexts(ours, "n1")) as (one, node):
@@ -1053,7 +1049,7 @@ def test_renewed_certificates_are_for_new_connections(run: Run, authorities: dic
     run(scenario())
 
 
-def test_both_sides_name_a_node_alike() -> None:
+def test_transport_and_tls_agree_on_identity_uri() -> None:
     assert identity_uri("cluster-a", "n1") == contexts.identity_uri("cluster-a", "n1") == "tenure://cluster-a/n1"
     assert identity_uri("a/b c", "n?") == contexts.identity_uri("a/b c", "n?") == "tenure://a%2Fb%20c/n%3F"
 
@@ -1068,7 +1064,7 @@ def settings(**changes: Any) -> TransportSettings:
     return msgspec.structs.replace(base, **changes)
 
 
-async def test_plaintext_must_be_asked_for_and_stays_on_loopback(authorities: dict[str, Path]) -> None:
+async def test_plaintext_is_opt_in_and_loopback_only(authorities: dict[str, Path]) -> None:
     with pytest.raises(TransportError, match="mutual TLS"):
         TcpPeerTransport(settings(insecure=False))
     with pytest.raises(TransportError, match="loopback only"):
@@ -1091,7 +1087,7 @@ def test_plaintext_is_not_dialled_beyond_loopback(run: Run, caplog: pytest.LogCa
     run(scenario())
 
 
-async def test_an_address_that_cannot_be_had_is_said_plainly(authorities: dict[str, Path]) -> None:
+async def test_unavailable_listen_address_is_reported_clearly(authorities: dict[str, Path]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = taken.getsockname()
         with pytest.raises(TransportError, match=rf"127.0.0.1:{address[1]}.*in use.*peer_listen"):
@@ -1116,7 +1112,7 @@ def black_hole() -> Iterator[tuple[str, int]]:
             sock.close()
 
 
-def test_a_dial_gives_up_in_time_and_tries_again(run: Run, black_hole: tuple[str, int]) -> None:
+def test_dial_times_out_and_retries(run: Run, black_hole: tuple[str, int]) -> None:
     async def scenario() -> None:
         times = {"connect_timeout_s": 0.1, "silence_s": 60.0}  # after silence_s the kernel would give up, too
         async with transport("n1", ["n2"], **times) as (one, _), transport("n2", ["n1"]) as (other, _):
@@ -1197,7 +1193,7 @@ def test_a_name_that_does_not_exist_is_only_a_failed_dial(run: Run) -> None:
     run(scenario())
 
 
-def test_running_out_of_descriptors_does_not_end_the_listening(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listener_survives_descriptor_exhaustion(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with transport() as (one, node):
             soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -1244,7 +1240,7 @@ def test_a_connection_that_is_accepted_as_the_transport_stops_is_closed(run: Run
     gc.collect()  # a socket that nobody has closed is an error when it is collected
 
 
-def test_a_greeting_that_is_cancelled_before_its_first_step_closes_its_socket(run: Run) -> None:
+def test_handshake_cancelled_before_start_closes_socket(run: Run) -> None:
     async def scenario() -> None:
         async with transport() as (one, _):
             accepted, theirs = socket.socketpair()

@@ -42,7 +42,7 @@ def common(cluster: Cluster, name: str) -> tuple[int, int]:
     return seen.common_level, seen.common_for_ms // (HOUR_S * 1000)
 
 
-def test_a_node_tells_which_versions_run() -> None:
+def test_node_reports_peer_versions() -> None:
     cluster = cluster_of(NEW, OLD, NEW)
     cluster.connect("n1", "n2")
     seen = status(cluster, "n1")
@@ -53,7 +53,7 @@ def test_a_node_tells_which_versions_run() -> None:
     assert {common(cluster, name) for name in cluster.names} == {(1, 0)}
 
 
-def test_a_node_that_is_away_counts_with_what_it_said() -> None:
+def test_unreachable_node_counts_with_last_reported_level() -> None:
     cluster = cluster_of(NEW, NEW, NEW)
     cluster.connect_all()
     cluster.isolate("n3")
@@ -61,11 +61,11 @@ def test_a_node_that_is_away_counts_with_what_it_said() -> None:
     assert common(cluster, "n1") == (2, 1)
 
 
-def test_a_cluster_of_one_understands_what_it_runs() -> None:
+def test_single_node_uses_its_own_level() -> None:
     assert status(cluster_of(NEW), "n1").common_level == 2
 
 
-def test_a_node_that_restarts_does_not_begin_the_time_again() -> None:
+def test_node_restart_does_not_reset_upgrade_timer() -> None:
     cluster = cluster_of(NEW, NEW, NEW)
     cluster.connect_all()
     for restarted in ("n1", "n2", "n3", "n1"):  # also when those that tell it have been told themselves
@@ -76,7 +76,7 @@ def test_a_node_that_restarts_does_not_begin_the_time_again() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_cluster_that_restarts_as_a_whole_does_not_begin_the_time_again(size: int) -> None:
+def test_cluster_restart_does_not_reset_upgrade_timer(size: int) -> None:
     cluster = cluster_of(*[NEW] * size)
     cluster.connect_all()
     cluster.leader()
@@ -91,7 +91,7 @@ def test_a_cluster_that_restarts_as_a_whole_does_not_begin_the_time_again(size: 
     assert {common(cluster, name) for name in cluster.names} == {(2, 6)}
 
 
-def test_a_node_that_has_not_known_the_time_learns_it_from_its_peers() -> None:
+def test_node_learns_upgrade_timer_from_peers() -> None:
     cluster = cluster_of(NEW, NEW, NEW)
     cluster.connect("n1", "n2")
     cluster.connect("n1", "n3")
@@ -101,7 +101,7 @@ def test_a_node_that_has_not_known_the_time_learns_it_from_its_peers() -> None:
     assert common(cluster, "n3") == (2, 5)
 
 
-def test_what_was_known_of_another_level_is_of_the_past() -> None:
+def test_upgrade_timer_of_another_level_is_ignored() -> None:
     """A node that was away still says that all understand the next level, for long."""
     cluster = cluster_of(NEW, NEW, NEW)
     cluster.connect_all()
@@ -119,7 +119,7 @@ def test_what_was_known_of_another_level_is_of_the_past() -> None:
     assert common(cluster, "n1") == (2, 0)
 
 
-def test_an_older_release_sets_the_time_back() -> None:
+def test_older_release_resets_upgrade_timer() -> None:
     cluster = cluster_of(NEW, NEW, NEW)
     cluster.connect_all()
     cluster.clock.now_s += 20 * HOUR_S
@@ -134,7 +134,7 @@ def test_an_older_release_sets_the_time_back() -> None:
     assert {common(cluster, name) for name in cluster.names} == {(2, 1)}
 
 
-def test_an_upgrade_of_the_messages_leaves_no_node_alone() -> None:
+def test_rolling_protocol_upgrade_isolates_no_node() -> None:
     """One node after the other gets the next version, and every pair goes on talking in one that both speak."""
     cluster = cluster_of(OLD, OLD, OLD)
     cluster.connect_all()
@@ -172,7 +172,7 @@ def test_a_pair_uses_the_highest_version_that_both_speak(
 
 
 @pytest.mark.parametrize(("reported_ms", "stored_ms"), [(30_000, 0), (90_000, 90_000)])
-def test_an_earlier_time_from_a_peer_is_stored_if_it_gains_more_than_a_minute(reported_ms: int, stored_ms: int) -> None:
+def test_earlier_upgrade_start_time_from_peer_is_adopted(reported_ms: int, stored_ms: int) -> None:
     clock, store = ManualClock(), MemoryStore()
     versions = Versions("n1", VoterVersion(2, ""), ["n2"], clock, store)
     versions.record_peer("n2", Introduction(level=2))

@@ -60,7 +60,7 @@ REQUESTS = st.builds(
 @pytest.mark.slow
 @settings(max_examples=300, deadline=None, print_blob=True)
 @given(st.lists(st.tuples(st.integers(-5, 50_000), REQUESTS), max_size=12))
-def test_no_request_raises(steps: list[tuple[int, c.Request]]) -> None:
+def test_apply_never_raises_on_any_request(steps: list[tuple[int, c.Request]]) -> None:
     machine = Machine()
     opened = c.OpenSession(tenant="t", suffix="q", ttl_ms=60_000)
     machine.apply(c.Stamp(0, 0), c.Request(command=opened))
@@ -104,7 +104,7 @@ def test_bounds_count_bytes_not_characters(text: str, fits: bool) -> None:
     assert (request.problem(LEVEL) is None) == fits
 
 
-def test_limits_and_tags_are_what_they_were() -> None:
+def test_command_and_result_tags_are_stable() -> None:
     """Written to logs: a tag that changes its meaning would change what old entries do."""
     tags = {kind.__name__: kind.__struct_config__.tag for kind in COMMANDS}
     assert tags == {

@@ -58,7 +58,7 @@ class Life:
 
 
 @pytest.mark.parametrize("loss", [s.HolderLoss.RETRY, s.HolderLoss.HOLD_FOR_PERSON])
-def test_a_canary_that_came_after_the_first_attempt_counts_for_the_next(loss: s.HolderLoss) -> None:
+def test_canary_added_later_applies_to_next_attempt(loss: s.HolderLoss) -> None:
     life = Life()
     life.apply_job(None, loss)
     first = life.worker("old")

@@ -72,7 +72,7 @@ def follow_example(root: Path) -> None:
         replace_once(root / path, old, new)
 
 
-def test_the_numbers_of_the_example_are_free() -> None:
+def test_example_uses_unassigned_tags_and_numbers() -> None:
     def numbers(pattern: str) -> set[int]:
         found = set(map(int, re.findall(pattern, EXAMPLE, re.MULTILINE)))
         assert found, pattern

@@ -18,7 +18,7 @@ SCRIPTS = sorted((Path(__file__).parent / "testdata").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_golden_scenario(path: Path) -> None:
+def test_golden_scenario_matches_recorded_output(path: Path) -> None:
     script = path.read_text()
     played = play(script)
     if os.environ.get("REWRITE"):
@@ -29,7 +29,7 @@ def test_golden_scenario(path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_golden_scenario_with_a_restore_before_every_line(path: Path) -> None:
+def test_golden_scenario_is_unchanged_by_restores(path: Path) -> None:
     script = path.read_text()
     assert play(script, restore_always=True) == play(script)
 

@@ -443,7 +443,7 @@ WALK_STEPS = 250
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_a_crowded_walk(seed: int) -> None:
+def test_contended_random_walk_matches_model(seed: int) -> None:
     """Longer than hypothesis would go, and with more of the sessions at the same few leases."""
     chance = random.Random(seed)
     machine = AgainstModel()

@@ -14,7 +14,7 @@ IMPURE_NAMES = {"open", "print", "input", "hash", "id", "eval", "exec", "globals
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: path.stem)
-def test_nothing_in_the_core_depends_on_anything_but_its_input(path: Path) -> None:
+def test_core_is_deterministic(path: Path) -> None:
     for node in ast.walk(ast.parse(path.read_text())):
         where = f"{path.name}:{getattr(node, 'lineno', 0)}"
         assert not isinstance(node, ast.AsyncFunctionDef | ast.Await | ast.Global), where
@@ -32,7 +32,7 @@ def test_nothing_in_the_core_depends_on_anything_but_its_input(path: Path) -> No
             assert not isinstance(node.iter, ast.Set), f"{where}: a walk through a set"
 
 
-def test_every_record_of_the_core_is_frozen() -> None:
+def test_every_core_struct_is_frozen() -> None:
     for path in MODULES:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.ClassDef) and any("Struct" in ast.unparse(base) for base in node.bases):

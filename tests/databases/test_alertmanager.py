@@ -23,7 +23,7 @@ def firing(port):
     return {each["labels"].get("job_name") or each["labels"]["alertname"]: each for each in alerts}
 
 
-def test_alerts_open_return_after_a_restart_and_resolve():
+def test_alerts_fire_survive_restart_and_resolve():
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}/api/v2/alerts"
     # Virtual time stays behind Alertmanager's clock, which decides whether an alert has ended.

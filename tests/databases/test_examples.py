@@ -37,16 +37,16 @@ def example(tmp_path):
     return run
 
 
-def test_postgres_also_when_it_has_run_before(example, database):
+def test_postgres_example_runs_on_existing_schema(example, database):
     with psycopg.connect(database) as connection:
         connection.execute(postgres.sql())
         connection.execute("insert into tenure.fence values ('default/example-report', 1e9)")
     assert "all is well" in example("postgres", "mail example-report-", DATABASE_URL=database)
 
 
-def test_redis(example, redis_url):
+def test_redis_example_rejects_stale_holder(example, redis_url):
     assert example("redis", "report ", REDIS_URL=redis_url).startswith("rejected: a newer holder")
 
 
-def test_temporal(example, temporal_address):
+def test_temporal_example_publishes_with_token(example, temporal_address):
     assert "published with token" in example("temporal", "report of ", TEMPORAL_ADDRESS=temporal_address)

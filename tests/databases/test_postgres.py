@@ -80,7 +80,7 @@ async def test_an_older_token_changes_nothing(connected, lease, judge):
     assert judge("select * from effect") == [] and judge("select key from tenure.done") == [("a",)]
 
 
-async def test_what_fails_leaves_nothing(connected, lease, judge):
+async def test_failed_effect_writes_nothing(connected, lease, judge):
     connection, execute = connected
 
     async def write():
@@ -96,7 +96,7 @@ async def test_what_fails_leaves_nothing(connected, lease, judge):
     )
 
 
-async def test_in_a_transaction_of_ones_own(url, lease, judge):
+async def test_enter_works_only_inside_callers_transaction(url, lease, judge):
     async with psycopg_(url) as (connection, execute):
         with pytest.raises(tenure.InvalidArgument, match="begin one first"):
             await postgres.enter(connection, lease)
@@ -111,7 +111,7 @@ async def test_in_a_transaction_of_ones_own(url, lease, judge):
     assert judge("select * from effect") == [("a",)]
 
 
-def test_blocking_connections_and_runs(url, judge):
+def test_sync_connection_deduplicates_effects_of_a_run(url, judge):
     def handler(run):
         with psycopg.connect(url) as connection:
 
@@ -128,7 +128,7 @@ def test_blocking_connections_and_runs(url, judge):
     assert judge("select count(*) from tenure.fence") == [(1,)]
 
 
-async def test_later_messages_of_a_lane_wait_for_the_one_that_fails(url, lease, judge):
+async def test_failed_message_blocks_later_ones_in_its_lane(url, lease, judge):
     judge("select tenure.send('mail', to_json(n), case when n < 4 then 'a' end) from generate_series(1, 5) n")
     sent = []
 
@@ -156,7 +156,7 @@ async def test_messages_of_a_lane_are_numbered_in_the_order_of_commits(url, judg
     assert judge("select body::text from tenure.outbox order by id") == [("1",), ("2",)]
 
 
-async def test_a_frozen_agent_holds_its_successor_up_no_longer_than_its_lease(url, lease, judge, monkeypatch):
+async def test_frozen_agent_blocks_successor_only_for_its_lease(url, lease, judge, monkeypatch):
     async with psycopg_(url) as (frozen, _), psycopg_(url) as (next_, _):
         with pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout):
             async with frozen.transaction():
@@ -169,7 +169,7 @@ async def test_a_frozen_agent_holds_its_successor_up_no_longer_than_its_lease(ur
     assert judge("select * from effect") == []
 
 
-async def test_a_successor_ends_an_agent_that_froze_in_a_statement(url, lease, judge):
+async def test_successor_disconnects_agent_frozen_in_statement(url, lease, judge):
     async with psycopg_that_begins_by_itself(url) as (frozen, _), psycopg_(url) as (next_, _):
         await postgres.enter(frozen, lease)
         with pytest.raises(psycopg.OperationalError):
@@ -181,7 +181,7 @@ async def test_a_successor_ends_an_agent_that_froze_in_a_statement(url, lease, j
 
 
 @pytest.mark.parametrize("older_by", [0, 1])
-async def test_an_equal_or_older_token_waits_and_ends_no_connection(url, lease, judge, older_by):
+async def test_equal_or_older_token_waits_without_disconnecting(url, lease, judge, older_by):
     async with psycopg_(url) as (first, _), psycopg_(url) as (second, _):
         async with first.transaction():
             await postgres.enter(first, lease)
@@ -215,7 +215,7 @@ async def test_each_failing_message_is_tried_once_in_a_run(connected, lease, jud
     assert judge("select tried from tenure.outbox order by id") == [(1,), (1,), (0,), (1,)]
 
 
-async def test_runs_that_may_overlap_do_not_refuse_each_other(url, address, judge):
+async def test_overlapping_runs_do_not_fence_each_other(url, address, judge):
     runs, written = [], asyncio.Event()
     async with tenure.connect(address) as client, psycopg_(url) as (connection, _):
 
@@ -253,7 +253,7 @@ async def test_blocking_sqlalchemy_needs_real_transactions(url, lease, judge, co
         assert [postgres.once_sync(connection, lease, lambda n=n: n, key="a") for n in (2, 3)] == [2, 2]
 
 
-def test_change_data_capture_as_the_page_shows_it(url, judge):
+def test_documented_change_data_capture_works(url, judge):
     page = (Path(__file__).parents[2] / "docs/guide/postgres.md").read_text()
     publish, slot, tidy = re.search(r"```sql\n(create publication.*?)\n```", page, re.DOTALL)[1].splitlines()
     judge(publish)
@@ -267,7 +267,7 @@ def test_change_data_capture_as_the_page_shows_it(url, judge):
     assert judge("table tenure.outbox") == []
 
 
-async def test_a_database_without_the_schema(url, lease, judge):
+async def test_missing_schema_error_advises_install(url, lease, judge):
     judge("alter schema tenure rename to elsewhere")
     try:
         async with asyncpg_(url) as (connection, _):
@@ -278,7 +278,7 @@ async def test_a_database_without_the_schema(url, lease, judge):
 
 
 @pytest.mark.parametrize("thing", [object(), sqlalchemy.create_engine("postgresql+psycopg://")])
-def test_what_is_no_connection(thing):
+def test_unsupported_connection_type_is_rejected(thing):
     with pytest.raises(TypeError, match="psycopg 3, asyncpg or SQLAlchemy 2"):
         postgres.once_sync(thing, None, lambda: 1)
 

@@ -21,7 +21,7 @@ def count_waiting(admin):
     return admin.execute("select from pg_locks where not granted").rowcount
 
 
-async def test_parallel_calls_of_one_holder_all_commit_and_a_stale_one_does_not(database, admin, lease, level):
+async def test_parallel_calls_of_holder_commit_and_stale_call_fails(database, admin, lease, level):
     for number, connect in enumerate(DRIVERS.values()):
         admin.execute("truncate effect, tenure.done, tenure.outbox; insert into effect values ('')")
         written = []

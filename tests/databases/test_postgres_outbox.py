@@ -37,7 +37,7 @@ def test_a_transaction_with_100_000_lanes_blocks_only_those_lanes(database, admi
 
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("constraints", ["deferred", "immediate"])
-async def test_a_sender_that_waited_for_a_lane_comes_after_all_earlier_messages(database, admin, level, constraints):
+async def test_blocked_sender_is_ordered_after_earlier_messages(database, admin, level, constraints):
     lane = "".join(f"{n**7:x}" for n in range(2_000))  # too long for an index
     async with psycopg_(database) as (_, one), psycopg_(database) as (_, two):
         for execute in (one, two):
@@ -105,7 +105,7 @@ async def test_an_undeliverable_message_is_kept_and_frees_its_lane(database, adm
     assert admin.execute("table tenure.undeliverable").fetchall() == []
 
 
-async def test_an_operator_sets_aside_resends_and_discards_as_the_page_shows(database, admin, lease):
+async def test_documented_outbox_repair_commands_work(database, admin, lease):
     page = (Path(__file__).parents[2] / "docs/guide/postgres.md").read_text()
     block = re.search(r"```sql\n(select key, .*?)\n```", page, re.DOTALL)[1]
     stuck = admin.execute(send("a", 0)).fetchone()[0]

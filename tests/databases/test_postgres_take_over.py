@@ -39,7 +39,7 @@ def take_over(connection, lease):
     return asyncio.create_task(asyncio.wait_for(postgres.once(connection, lease, lambda: "done", key="a"), 30))
 
 
-async def test_lanes_other_fences_and_advisory_locks_do_not_protect_an_older_holder(database, admin, lease):
+async def test_older_holder_is_disconnected_despite_other_locks(database, admin, lease):
     async with psycopg_(database) as (old, execute), psycopg_(database) as (new, _):
         await execute("begin")
         await postgres.enter(old, lease)
@@ -52,7 +52,7 @@ async def test_lanes_other_fences_and_advisory_locks_do_not_protect_an_older_hol
             await hanging
 
 
-async def test_advisory_locks_and_other_fences_do_not_make_a_client_look_like_an_older_holder(database, admin, lease):
+async def test_unrelated_lock_holder_is_not_disconnected(database, admin, lease):
     lease.token = 100
     admin.execute(f"select pg_advisory_lock_shared(key) from unnest(array[{LOW}, 0, 1, -1]) key")
     async with psycopg_(database) as (first, execute), psycopg_(database) as (second, _):
@@ -68,7 +68,7 @@ async def test_advisory_locks_and_other_fences_do_not_make_a_client_look_like_an
         assert await waiting == "done"
 
 
-async def test_every_driver_tells_a_direct_connection_from_a_pooled_one(database, admin, lease):
+async def test_every_driver_detects_direct_and_pooled_connections(database, admin, lease):
     admin.execute(f"alter database {admin.info.dbname} set tenure.direct = on")
     for number, connect in enumerate(DRIVERS.values()):
         with servers.pgbouncer(database) as pooled:  # a new one, because it keeps a driver's prepared statements
@@ -123,7 +123,7 @@ async def test_a_pooled_holder_that_dies_in_a_statement_frees_the_fence(database
             assert await take_over(new, lease) == "done"
 
 
-async def test_the_query_timeout_of_pgbouncer_ends_a_holder_that_froze_in_a_statement(database, admin, lease):
+async def test_pgbouncer_query_timeout_ends_frozen_holder(database, admin, lease):
     with servers.pgbouncer(database, "query_timeout = 1") as url:
         async with psycopg_(url) as (old, execute), psycopg_(database) as (new, _):
             await execute("begin")

@@ -40,7 +40,7 @@ def reject(_):
     raise postgres.Undeliverable("no mailbox")
 
 
-async def test_a_rolling_upgrade_with_a_role_that_has_only_the_grants_of_the_release(database, lease, caplog):
+async def test_rolling_upgrade_works_with_old_release_grants(database, lease, caplog):
     run_released("-m", "sidecar", "postgres", "install", database)
     with psycopg.connect(database) as owner:
         role = f"agent_{secrets.token_hex(4)}"
@@ -84,7 +84,7 @@ async def test_a_rolling_upgrade_with_a_role_that_has_only_the_grants_of_the_rel
 
 
 @pytest.mark.parametrize("released_first", [True, False])
-async def test_a_lane_keeps_its_order_when_the_functions_change_under_a_sender(database, admin, released_first):
+async def test_lane_keeps_order_during_schema_upgrade(database, admin, released_first):
     before, after = (released_sql(), postgres.sql()) if released_first else (postgres.sql(), released_sql())
     admin.execute("set lock_timeout = '10s';" + before)
     async with psycopg_(database) as (_, one), psycopg_(database) as (_, two):
@@ -97,7 +97,7 @@ async def test_a_lane_keeps_its_order_when_the_functions_change_under_a_sender(d
     assert admin.execute("select body from tenure.outbox order by id").fetchall() == [(1,), (2,)]
 
 
-async def test_a_released_holder_is_disconnected_once_its_role_is_declared_direct(database, admin, lease):
+async def test_old_client_is_disconnected_once_role_is_declared_direct(database, admin, lease):
     admin.execute(f"alter role tenure in database {admin.info.dbname} set tenure.direct = on")
     async with psycopg_(database) as (_, old), psycopg_(database) as (new, _):
         await old("begin; select tenure.enter('default/lease/report', 0, 60000, null, '')")

@@ -41,7 +41,7 @@ def test_an_older_token_changes_nothing(server, lease, newer):
 
 @both
 @pytest.mark.parametrize("protocol", [2, 3])
-async def test_a_repeat_gets_the_first_replies(redis_url, lease, protocol):
+async def test_repeated_call_returns_first_replies(redis_url, lease, protocol):
     commands = [("GET", "none"), ("RPUSH", "l", b"\0\xff"), ("LRANGE", "l", 0, -1), ("SET", "s", 1), ("HKEYS", "h")]
     async with redis.asyncio.Redis.from_url(redis_url, protocol=protocol) as server:
         for _ in range(2):
@@ -53,7 +53,7 @@ async def test_a_repeat_gets_the_first_replies(redis_url, lease, protocol):
 
 @both
 @pytest.mark.parametrize("wrong", [("LPUSH", "n", 1), ("NONSENSE", "n"), ("SET", "n")])
-def test_a_repeat_goes_on_at_the_command_that_failed(server, lease, wrong):
+def test_repeat_resumes_at_failed_command(server, lease, wrong):
     with pytest.raises(redis.ResponseError, match="command 2 failed, after 1 had taken effect"):
         once_sync(server, lease, ("INCR", "n"), wrong, ("INCR", "last"), key="k")
     assert once_sync(server, lease, ("INCR", "n"), ("INCR", "m"), ("INCR", "last"), key="k") == [1, 1, 1]
@@ -70,7 +70,7 @@ def test_attempts_of_a_run_share_their_effects(server):
     assert testing.run(handler, attempts=2).json() == [1, 2]
 
 
-def test_mistakes_are_named_and_write_nothing(redis_url, server, lease):
+def test_invalid_commands_are_rejected_and_write_nothing(redis_url, server, lease):
     for commands in (["SET", "a", 1], [("INCR", "a"), ("SADD", "s", *range(7_000))]):
         with pytest.raises(tenure.InvalidArgument, match="must be a tuple of 1 to 7000 words"):
             write_sync(server, lease, *commands)
@@ -125,7 +125,7 @@ async def test_replies_keep_64_bit_integers(redis_url, server, lease, caplog):
     assert "rounded" not in caplog.text
 
 
-def test_an_integer_that_cannot_be_read_again_gives_a_warning(server, lease, caplog):
+def test_possibly_rounded_integer_logs_warning(server, lease, caplog):
     write_sync(server, lease, ("SET", "a", 1, "PXAT", LARGE), ("PEXPIRETIME", "a"))
     assert "may be rounded" in caplog.text
 
@@ -146,7 +146,7 @@ def cluster_url(request):
         yield url
 
 
-async def test_a_cluster_needs_one_hash_tag_for_keys_and_none_for_other_words(cluster_url, lease):
+async def test_redis_cluster_needs_one_hash_tag_for_keys_only(cluster_url, lease):
     commands = [
         ("MSET", "{r}:a", "x", "{r}:b", "y"),
         ("PUBLISH", "news", "hello"),

@@ -47,7 +47,7 @@ def lock(request, server, client, name):
 
 @pytest.mark.parametrize(("ours", "theirs"), [(Lock, redis.lock.Lock), (AsyncLock, redis.asyncio.lock.Lock)])
 @pytest.mark.parametrize("method", ["__init__", "acquire", "release", "locked", "owned", "extend", "reacquire"])
-def test_it_takes_the_same_arguments(ours, theirs, method):
+def test_lock_takes_same_arguments_as_redis_py(ours, theirs, method):
     def arguments(kind):
         found = inspect.signature(getattr(kind, method)).parameters
         return [
@@ -57,7 +57,7 @@ def test_it_takes_the_same_arguments(ours, theirs, method):
     assert arguments(ours) == arguments(theirs)
 
 
-def test_one_holder_at_a_time(lock):
+def test_lock_has_one_holder_at_a_time(lock):
     other = lock(blocking_timeout=0.05)
     with lock() as held:
         assert (held.owned(), other.owned(), other.locked()) == (True, False, True)
@@ -78,7 +78,7 @@ def test_the_timeout_frees_a_lock_that_is_never_released(lock):
     assert second.owned()
 
 
-def test_an_extension_adds_time_or_replaces_it(lock):
+def test_extend_adds_or_replaces_ttl(lock):
     with lock(timeout=600, raise_on_release_error=False) as held:
         assert held.reacquire() and held.extend(0.001)
         assert not lock().acquire(sleep=0.01, blocking_timeout=0.05)
@@ -87,7 +87,7 @@ def test_an_extension_adds_time_or_replaces_it(lock):
 
 
 @pytest.mark.parametrize("thread_local", [True, False])
-def test_another_thread_owns_it_only_if_that_is_asked_for(client, name, thread_local):
+def test_lock_ownership_across_threads_follows_thread_local(client, name, thread_local):
     with Lock(client, name, thread_local=thread_local) as held, ThreadPoolExecutor() as pool:
         assert pool.submit(held.owned).result() is not thread_local
 
@@ -112,7 +112,7 @@ def test_a_successor_takes_over_the_lock_in_redis(server, client, name):
     assert second.owned()
 
 
-async def test_the_asynchronous_lock(redis_url, address, name):
+async def test_async_lock_is_acquired_extended_and_released(redis_url, address, name):
     agent = tenure.Agent("test", address, timeout=60)
     async with redis.asyncio.Redis.from_url(redis_url, decode_responses=True) as server, agent.lifespan():
         lock = AsyncLock(agent, name, timeout=600, sleep=0.01, also=server)
@@ -132,7 +132,7 @@ async def test_the_asynchronous_lock(redis_url, address, name):
         assert await server.get("n") == "5" and not await lock.locked()
 
 
-def test_mistakes_are_named(server, client):
+def test_invalid_lock_arguments_are_rejected(server, client):
     with pytest.raises(TypeError, match="pass a Redis client as also="):
         Lock(server, "a")
     with pytest.raises(tenure.InvalidArgument, match="must match"):
@@ -141,7 +141,7 @@ def test_mistakes_are_named(server, client):
 
 @pytest.mark.parametrize("redis_url", ["redis", "valkey"], indirect=True)
 @pytest.mark.parametrize("pattern", ["", "report*"])
-def test_the_watcher_sees_an_old_replica_that_met_no_new_one(redis_url, client, name, pattern, monkeypatch):
+def test_watcher_detects_uncontended_old_replica(redis_url, client, name, pattern, monkeypatch):
     monkeypatch.setattr(change_over, "ROUND_S", 0.002)
     with redis.Redis.from_url(redis_url, protocol=2) as server, closing(change_over.watch(server)) as rounds:
         server.config_set("notify-keyspace-events", "K$")
@@ -162,13 +162,13 @@ def test_the_watcher_sees_an_old_replica_that_met_no_new_one(redis_url, client, 
         assert new.change_over().quiet_since > after.quiet_since, "time without a watcher does not count"
 
 
-def test_the_watcher_says_when_notifications_are_off(redis_url, monkeypatch, capsys):
+def test_watcher_reports_disabled_keyspace_notifications(redis_url, monkeypatch, capsys):
     monkeypatch.setattr(change_over, "ANSWER_S", 0.1)
     assert app.run(["migrate", "watch", "--redis", redis_url]) != 0
     assert "add K$ to its setting notify-keyspace-events" in capsys.readouterr().err
 
 
-def test_the_report_says_when_the_old_lock_can_go(redis_url, server, address, client, capsys):
+def test_report_shows_when_old_lock_can_be_removed(redis_url, server, address, client, capsys):
     def report(*options):
         status = app.run(["migrate", "report", "--address", address, "--redis", redis_url, "--check", *options])
         return f"{status} {capsys.readouterr().out}"

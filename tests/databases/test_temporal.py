@@ -104,7 +104,7 @@ async def test_a_later_attempt_gets_the_result_of_the_same_workflow(client, job)
     assert results[:2] == results[2:] and results[0].execution != results[1].execution
 
 
-async def test_a_failed_workflow_fails_the_run_and_does_not_start_again_by_itself(client, job):
+async def test_failed_workflow_fails_run_without_retry(client, job):
     async def handler(run):
         with pytest.raises(tenure.Permanent) as first:
             await temporal.execute(client, run, Report.run, "fail", **QUEUE)
@@ -135,7 +135,7 @@ async def serving(address, job, handler, **options):
             await working
 
 
-async def test_each_backfill_and_manual_retry_starts_one_workflow_and_keeps_the_workflow_key(client, address, job):
+async def test_each_backfill_and_retry_starts_one_workflow(client, address, job):
     errors, environment = {}, os.environ | {"TENURE_ADDRESS": address}
     backfill = [sys.executable, "-m", "sidecar", "job", "backfill", job, "2024-02-28", "2024-03-01", "--reason=test"]
 
@@ -168,7 +168,7 @@ async def test_each_backfill_and_manual_retry_starts_one_workflow_and_keeps_the_
 
 
 @pytest.mark.parametrize("state", ["running", "succeeded", "failed", "terminated", "cancelled", "timed out"])
-async def test_a_manual_retry_replaces_only_a_workflow_that_ended_without_success(client, address, job, state):
+async def test_manual_retry_replaces_only_unsuccessful_workflow(client, address, job, state):
     executions, results = [], []
 
     async def handler(run):
@@ -207,7 +207,7 @@ async def test_a_workflow_key_needs_a_name_and_a_workflow():
         environment.run(temporal.workflow_key, "pay")
 
 
-async def test_an_id_of_ones_own_is_refused(client):
+async def test_custom_workflow_id_is_rejected(client):
     async def handler(run):
         await temporal.start(client, run, Report.run, "end", id="mine", **QUEUE)
 
@@ -215,7 +215,7 @@ async def test_an_id_of_ones_own_is_refused(client):
 
 
 @pytest.mark.parametrize("killed", [True, False])
-async def test_a_kill_cancels_the_workflow_and_a_stopping_agent_does_not(client, address, job, killed):
+async def test_kill_cancels_workflow_but_agent_stop_does_not(client, address, job, killed):
     runs = []
     async with tenure.connect(address, timeout=60) as agent:
 
@@ -265,7 +265,7 @@ async def test_activities_hold_the_lease_in_turn_and_keep_their_key(client, addr
     assert tokens == sorted(tokens) and (len({*tokens}), len({*keys})) == (6, 3)
 
 
-async def test_a_waiting_activity_sends_heartbeats_and_leaves_the_line_when_cancelled(address, job):
+async def test_waiting_activity_heartbeats_and_leaves_queue_on_cancel(address, job):
     environment, beats = ActivityEnvironment(), []
     environment.info = replace(environment.info, heartbeat_timeout=timedelta(seconds=0.03), heartbeat_details=[7])
     environment.on_heartbeat = beats.append

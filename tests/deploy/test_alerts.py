@@ -42,7 +42,7 @@ def leader(nodes: list[Process]) -> Process | None:
 
 
 @pytest.mark.process
-async def test_every_node_says_the_same_of_a_job_from_its_first_moment_and_after_its_leader_has_gone() -> None:
+async def test_all_nodes_export_same_job_metrics_across_failover() -> None:
     with tempfile.TemporaryDirectory(prefix="t-") as folder:
         nodes = list(three(Path(folder), metrics_jobs_max=1).values())
         try:
@@ -86,7 +86,7 @@ async def measured(nodes: list[Process]) -> None:
     assert of_jobs(rest[0]) == of_jobs(rest[1]) == before
 
 
-def test_rules_and_board_name_metrics_and_sections_that_there_are() -> None:
+def test_rules_and_grafana_dashboard_use_existing_metrics() -> None:
     registry = Metrics().registry
     JobMetrics(registry, lambda: Machine(Limits()), jobs_max=1, since_ms=0)
     LimitMetrics(registry, Machine)
@@ -96,7 +96,7 @@ def test_rules_and_board_name_metrics_and_sections_that_there_are() -> None:
     assert named and exported >= set(named)
 
 
-def test_each_alert_has_a_section_of_the_runbook_and_a_command_to_begin_with() -> None:
+def test_each_alert_has_runbook_section_and_first_command() -> None:
     groups = yaml.safe_load(RULES.read_text())["groups"]
     alerts = {rule["alert"]: rule["annotations"] for group in groups for rule in group["rules"] if "alert" in rule}
     sections = re.findall(

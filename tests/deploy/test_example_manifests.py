@@ -56,7 +56,7 @@ def all_agree(found: Mapping[str, Settings]) -> None:
         assert ports == {split_address(each.peer_bind)[1]}
 
 
-def test_compose(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_compose_file_matches_sidecar_settings(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     compose = yaml.safe_load((EXAMPLES / "compose.yaml").read_text())
     services: dict[str, Any] = compose["services"]
     command = services.pop("certificates")["command"]
@@ -78,7 +78,7 @@ def test_compose(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     all_agree(found)
 
 
-def test_compose_of_the_chaos_suite() -> None:
+def test_chaos_compose_file_matches_cluster_services() -> None:
     file = ROOT / "chaos" / "compose.yaml"
     compose = yaml.safe_load(file.read_text())
     (included,) = compose["include"]
@@ -103,7 +103,7 @@ def test_compose_of_the_chaos_suite() -> None:
 
 
 @pytest.mark.process
-def test_image_of_the_chaos_suite(tmp_path: Path) -> None:
+def test_chaos_image_contains_all_needed_sources(tmp_path: Path) -> None:
     """What is copied into it is all that it needs, beside the packages."""
     (stage,) = re.findall(r"^FROM \w+ AS chaos$(.*?)^FROM ", dockerfile(), re.MULTILINE | re.DOTALL)
     (suite,) = re.findall(r"^ENV PYTHONPATH=(\S+)$", stage, re.MULTILINE)
@@ -124,7 +124,7 @@ def test_image_of_the_chaos_suite(tmp_path: Path) -> None:
     assert said.split() == [str(tmp_path / name / "__init__.py") for name in ("chaos", "examples")]
 
 
-def test_the_image_is_built_from_all_that_the_wheel_needs():
+def test_image_copies_all_wheel_sources():
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
     copied = " ".join(re.findall(r"^COPY (.+) /src/\S*$", dockerfile(), re.MULTILINE)).split()
     allowed = re.findall(r"^!(.+)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)

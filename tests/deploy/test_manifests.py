@@ -82,7 +82,7 @@ def shares_only_the_socket(pod, found):
     assert found.socket_mode == 0o660 and pod["securityContext"]["fsGroup"]
 
 
-def test_voters():
+def test_voter_manifest_matches_sidecar_settings():
     service, replicated = one(VOTERS, "Service"), one(VOTERS, "StatefulSet")
     pod = replicated["template"]["spec"]
     (voter,) = pod["containers"]
@@ -111,14 +111,14 @@ def test_voters():
     assert probes(voter) == {"startupProbe": alive, "livenessProbe": alive, "readinessProbe": ready}
 
 
-def test_a_voter_has_room_for_the_default_limits():
+def test_voter_resources_fit_default_limits():
     replicated = one(VOTERS, "StatefulSet")
     memory = replicated["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
     disk = replicated["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"]
     assert not list(sizing.shortages(Limits(), *(int(size.removesuffix("Gi")) << 30 for size in (memory, disk))))
 
 
-def test_agents():
+def test_agent_manifest_matches_relay_settings():
     pod, found = one(AGENTS, "Deployment")["template"]["spec"], settings_of(AGENTS, "Deployment")
     (sidecar,) = pod["initContainers"]
     assert sidecar["restartPolicy"] == "Always"
@@ -131,7 +131,7 @@ def test_agents():
     shares_only_the_socket(pod, found)
 
 
-def test_batch():
+def test_batch_manifest_configures_a_self_stopping_cluster():
     service, job = one(BATCH, "Service"), one(BATCH, "Job")
     pod = job["template"]["spec"]
     assert service["clusterIP"] == "None" and service["publishNotReadyAddresses"]

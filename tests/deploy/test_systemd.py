@@ -16,7 +16,7 @@ from sidecar.server.process import Status
 UNIT = Path(__file__).resolve().parents[2] / "deploy" / "systemd" / "tenure.service"
 
 
-def test_it_gives_the_sidecar_its_places_and_its_time() -> None:
+def test_unit_file_matches_sidecar_settings() -> None:
     unit = configparser.ConfigParser()
     unit.optionxform = str  # type: ignore[assignment, method-assign]
     unit.read(UNIT)
@@ -29,7 +29,7 @@ def test_it_gives_the_sidecar_its_places_and_its_time() -> None:
 
 @pytest.mark.process
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed here")
-def test_systemd_understands_it(tmp_path: Path) -> None:
+def test_unit_file_passes_systemd_analyze(tmp_path: Path) -> None:
     unit = tmp_path / UNIT.name
     unit.write_text(UNIT.read_text().replace("/opt/tenure/bin/tenure", str(Path(sys.executable).with_name("tenure"))))
     checked = subprocess.run(

@@ -43,12 +43,12 @@ async def given(cluster: DevCluster) -> AsyncIterator[Controller]:
         (["kill"], "unknown command"),
     ],
 )
-async def test_what_cannot_be_done_is_refused(given: Controller, order: Any, message: str) -> None:
+async def test_invalid_command_is_rejected(given: Controller, order: Any, message: str) -> None:
     with pytest.raises(DevError, match=message):
         await given.execute(order)
 
 
-async def test_partition_and_heal(given: Controller, cluster: DevCluster) -> None:
+async def test_partition_and_heal_commands_change_links(given: Controller, cluster: DevCluster) -> None:
     said = await given.execute({"order": "partition", "target": "agent-2", "one_way": True})
     assert said == {"said": "n2 is partitioned one way: it can receive but not send"}
     assert cluster.mesh.cut_off("n2") == "one-way"
@@ -58,7 +58,7 @@ async def test_partition_and_heal(given: Controller, cluster: DevCluster) -> Non
     assert cluster.mesh.cut_off("n2") == ""
 
 
-async def test_the_control_socket_answers_garbage_too(given: Controller, tmp_path: Path) -> None:
+async def test_control_socket_handles_invalid_requests(given: Controller, tmp_path: Path) -> None:
     path = str(tmp_path / "c.sock")
     control = ControlServer(given, path)
     await control.start()
@@ -72,7 +72,7 @@ async def test_the_control_socket_answers_garbage_too(given: Controller, tmp_pat
         await send(path, {"order": "heal"})
 
 
-def test_names() -> None:
+def test_target_names_are_parsed() -> None:
     typed = (["leader"], ["node", "2"], ["node", "n2"], ["agent", "3"], ["agent-3"])
     assert [parse_target(words) for words in typed] == [
         "leader", "n2", "n2", "agent-3", "agent-3",

@@ -61,7 +61,7 @@ WHOLE = ["a 1 0", "a 1 1"]
         ([], "succeeded", {"noted": False}),  # a job without effects
     ],
 )
-def test_what_is_right(effects: list[str], outcome: str, told: dict[str, Any]) -> None:
+def test_correct_effects_have_no_findings(effects: list[str], outcome: str, told: dict[str, Any]) -> None:
     assert found(effects, outcome, **told) == []
 
 
@@ -92,11 +92,13 @@ def test_what_is_right(effects: list[str], outcome: str, told: dict[str, Any]) -
         ("other ran-though-killed", WHOLE, "succeeded", {"killed": "yes"}),
     ],
 )
-def test_each_kind_of_wrong(wrong: str, effects: list[str], outcome: str | None, told: dict[str, Any]) -> None:
+def test_each_kind_of_violation_is_found(
+    wrong: str, effects: list[str], outcome: str | None, told: dict[str, Any]
+) -> None:
     assert found(effects, outcome, **told) == [wrong]
 
 
-def test_work_for_a_time_that_was_not_due() -> None:
+def test_effect_for_time_not_due_is_reported() -> None:
     books = EffectChecker()
     books.take([effect("a 1 0")])
     told = {("report", DUE_MS + 1_000): Recorded(("missed: deadline",))}
@@ -106,11 +108,11 @@ def test_work_for_a_time_that_was_not_due() -> None:
 # ---- while work goes on ----------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_counted_where_nothing_is_noted() -> None:
+def test_tally_is_unknown_without_effects() -> None:
     assert EffectChecker().tally({DUE: Recorded(("succeeded",))}) == Tally(None, None, None, None)
 
 
-def test_what_is_under_way_is_not_partial_and_what_was_repaired_is_no_longer() -> None:
+def test_running_or_repaired_work_is_not_partial() -> None:
     books = EffectChecker()
     books.take([effect("a 1 0")])
     assert books.tally({}) == Tally(0, 0, 0, 0)
@@ -121,7 +123,7 @@ def test_what_is_under_way_is_not_partial_and_what_was_repaired_is_no_longer() -
     assert books.tally({}) == Tally(1, 1, 0, 0)
 
 
-def test_the_ledger_may_repeat_its_counts_but_not_its_posting(tmp_path: Path) -> None:
+def test_ledger_may_repeat_counts_but_not_postings(tmp_path: Path) -> None:
     ledger, key = Ledger(tmp_path / "ledger.db"), f"job/report/{DUE_MS}"
     effects, books = Effects(tmp_path / "ledger.db"), EffectChecker()
     first, second, third = (Writer(f"agent-{token}", key, token, token) for token in (1, 2, 3))
@@ -160,7 +162,7 @@ def test_a_file_is_read_line_by_line_as_it_grows(tmp_path: Path) -> None:
         ("mail sent", "malformed"),
     ],
 )
-def test_a_line_that_is_no_effect_is_named(tmp_path: Path, line: str, told: str) -> None:
+def test_invalid_effect_line_is_reported_with_location(tmp_path: Path, line: str, told: str) -> None:
     (tmp_path / "effects.jsonl").write_text(f"\n{line}\n")
     with pytest.raises(DevError) as refused:
         Effects(tmp_path / "effects.jsonl").read_new()
@@ -168,7 +170,7 @@ def test_a_line_that_is_no_effect_is_named(tmp_path: Path, line: str, told: str)
 
 
 @pytest.mark.parametrize("form", ["job/report/{}", f"report-{{}}-{'0123456789ab' * 2}"])
-def test_the_ledger_of_the_examples_is_read_too(tmp_path: Path, form: str) -> None:
+def test_example_ledger_is_read_as_effects(tmp_path: Path, form: str) -> None:
     """One that died is followed by another; a third is killed, and takes back what it has done."""
     ledger, key, killed = Ledger(tmp_path / "ledger.db"), form.format(DUE_MS), form.format(DUE_MS + 1_000)
     effects = Effects(tmp_path / "ledger.db")

@@ -90,14 +90,14 @@ async def town() -> AsyncIterator[Town]:
     await town.stop()
 
 
-async def test_words_go_both_ways(town: Town) -> None:
+async def test_data_flows_both_ways(town: Town) -> None:
     near, far = await town.pair("n1", "n2")
     near.say(b"to n2")
     far.say(b"to n1")
     await eventually(lambda: (far.heard, near.heard) == (b"to n2", b"to n1"))
 
 
-async def test_a_full_partition_is_silent_and_late_words_arrive_on_heal(town: Town) -> None:
+async def test_full_partition_delays_data_until_heal(town: Town) -> None:
     near, far = await town.pair("n1", "n2")
     other, beyond = await town.pair("n2", "n3")
     town.mesh.partition("n1")
@@ -124,7 +124,7 @@ async def test_a_new_connection_hangs_in_a_partition(town: Town) -> None:
     await eventually(lambda: bool(town.accepted["n2"]) and town.accepted["n2"][0].heard == b"hello")
 
 
-async def test_one_way_nobody_hears_it_and_it_hears_everybody_whoever_dialled(town: Town) -> None:
+async def test_one_way_partition_blocks_only_outgoing_data(town: Town) -> None:
     near, far = await town.pair("n1", "n2")  # n1 dialled
     back, ahead = await town.pair("n3", "n1")  # n1 answered
     town.mesh.partition("n1", one_way=True)
@@ -139,7 +139,7 @@ async def test_one_way_nobody_hears_it_and_it_hears_everybody_whoever_dialled(to
     await eventually(lambda: (far.heard, back.heard) == (b"from n1", b"from n1"))
 
 
-async def test_the_end_of_one_side_is_a_reset_for_the_other_but_not_through_a_partition(town: Town) -> None:
+async def test_close_propagates_except_through_partition(town: Town) -> None:
     near, far = await town.pair("n1", "n2")
     cut, unheard = await town.pair("n3", "n2")
     town.mesh.partition("n3")
@@ -151,7 +151,7 @@ async def test_the_end_of_one_side_is_a_reset_for_the_other_but_not_through_a_pa
     await eventually(lambda: bool(cut.ended))
 
 
-async def test_a_node_that_is_down_refuses_and_is_reached_again_when_it_is_back(town: Town) -> None:
+async def test_restarted_node_is_reachable_again(town: Town) -> None:
     town.servers["n2"].close()
     near = await town.dial("n1", "n2")
     await eventually(lambda: bool(near.ended))
@@ -161,7 +161,7 @@ async def test_a_node_that_is_down_refuses_and_is_reached_again_when_it_is_back(
     await eventually(lambda: far.heard == b"hello")
 
 
-def test_a_port_that_was_given_out_is_not_bound_by_somebody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_allocated_port_is_not_reused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its owner may not listen yet."""
     (given,) = free_ports(1)
     candidates = iter([given, given, given + 1, given + 2, given + 3])
@@ -174,7 +174,7 @@ def test_a_port_that_was_given_out_is_not_bound_by_somebody_else(monkeypatch: py
         bound.close()
 
 
-async def test_late_words_keep_their_order_and_a_mended_link_holds_none_back(town: Town) -> None:
+async def test_delayed_data_stays_ordered_and_heal_flushes_it(town: Town) -> None:
     near, far = await town.pair("n1", "n2")
     town.mesh.shape({("n1", "n2"): Condition(latency_ms=1, jitter_ms=5)})
     for word in (b"a", b"b", b"c", b"d"):
@@ -190,7 +190,7 @@ async def test_late_words_keep_their_order_and_a_mended_link_holds_none_back(tow
     await eventually(lambda: far.heard == b"abcde")
 
 
-async def test_a_throttled_link_lets_a_part_through(town: Town) -> None:
+async def test_throttled_link_limits_throughput(town: Town) -> None:
     near, far = await town.pair("n1", "n2")
     town.mesh.shape({("n1", "n2"): Condition(kbytes_per_s=1)})
     near.say(bytes(2_000_000))
@@ -209,7 +209,7 @@ async def test_a_reset_ends_the_connections_between_two_nodes_only(town: Town) -
     await eventually(lambda: beyond.heard == b"still here")
 
 
-async def test_who_dialled_hears_nothing_of_a_connection_that_was_forgotten_on_the_way(town: Town) -> None:
+async def test_dialer_is_unaware_of_silently_dropped_connection(town: Town) -> None:
     near, far = await town.pair("n1", "n2")
     link = town.mesh.links["n1", "n2"]
     link.forget()
@@ -224,7 +224,7 @@ async def test_who_dialled_hears_nothing_of_a_connection_that_was_forgotten_on_t
     assert again.ended == ""
 
 
-async def test_a_connection_that_has_closed_by_itself_still_takes_its_other_end_with_it() -> None:
+async def test_already_closed_connection_still_aborts_its_peer() -> None:
     class Closed(asyncio.Transport):
         """As uvloop has it: without a socket."""
 

@@ -35,7 +35,7 @@ def gone(pid: int) -> bool:
         return True
 
 
-async def test_it_starts_is_killed_and_starts_again(tmp_path: Path) -> None:
+async def test_process_can_be_killed_and_restarted(tmp_path: Path) -> None:
     ended: list[str] = []
     child = process(tmp_path, SLEEP, ended)
     await child.start()
@@ -54,7 +54,7 @@ async def test_it_starts_is_killed_and_starts_again(tmp_path: Path) -> None:
     assert child.exit_status == -signal.SIGTERM
 
 
-async def test_one_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
+async def test_process_ignoring_sigterm_is_killed(tmp_path: Path) -> None:
     child = process(tmp_path, STUBBORN, [])
     await child.start()
     await eventually(lambda: child.log_tail() == "up")
@@ -62,7 +62,7 @@ async def test_one_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     assert child.exit_status == -signal.SIGKILL
 
 
-async def test_one_that_ends_by_itself_was_not_killed(tmp_path: Path) -> None:
+async def test_normal_exit_is_not_reported_as_killed(tmp_path: Path) -> None:
     ended: list[str] = []
     child = process(tmp_path, [sys.executable, "-c", "print('no such luck'); raise SystemExit(3)"], ended)
     await child.start()
@@ -71,7 +71,7 @@ async def test_one_that_ends_by_itself_was_not_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("own", ["", "setsid"])
-async def test_what_it_leaves_behind_ends_with_it(tmp_path: Path, own: str) -> None:
+async def test_descendants_end_with_the_process(tmp_path: Path, own: str) -> None:
     """Also in a session of its own."""
     ended: list[str] = []
     child = process(tmp_path, ["/bin/sh", "-c", f"{own} sleep 600 & echo $!"], ended)
@@ -122,7 +122,7 @@ asyncio.run(main())
     await eventually(lambda: gone(pid))
 
 
-def test_last_words_are_the_last_error_of_a_log() -> None:
+def test_last_error_is_extracted_from_log() -> None:
     log = [
         '{"level": "info", "event": "serving"}',
         '{"level": "critical", "event": "the node failed", "error": "disk full"}',

@@ -14,7 +14,7 @@ from sidecar.dev.errors import DevError
 from sidecar.dev.state_dir import SOCKET_DIR_BYTES_MAX, StateDir
 
 
-def test_a_second_owner_is_refused_with_the_first_ones_process_id(tmp_path: Path) -> None:
+def test_second_owner_is_rejected_with_first_pid(tmp_path: Path) -> None:
     first, second = StateDir(tmp_path / "dev"), StateDir(tmp_path / "dev")
     first.open(keep=False)
     with pytest.raises(DevError, match=rf"already runs in .*dev \(process {os.getpid()}\): stop it, or"):
@@ -24,7 +24,7 @@ def test_a_second_owner_is_refused_with_the_first_ones_process_id(tmp_path: Path
     second.close(keep=False)
 
 
-def test_nothing_is_left_unless_it_is_to_be_kept(tmp_path: Path) -> None:
+def test_directory_is_removed_unless_keep_is_set(tmp_path: Path) -> None:
     folder = StateDir(tmp_path / ".tenure" / "dev")
     folder.open(keep=False)
     (folder.data("n1")).mkdir()
@@ -37,7 +37,7 @@ def test_nothing_is_left_unless_it_is_to_be_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.process
-def test_a_fresh_start_wipes_what_a_killed_one_left(tmp_path: Path) -> None:
+def test_fresh_start_wipes_leftovers_of_killed_run(tmp_path: Path) -> None:
     """The lock of a process that was killed is free, whatever the lock file says."""
     root = tmp_path / "dev"
     script = f"""
@@ -57,7 +57,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     folder.close(keep=False)
 
 
-def test_somebody_elses_folder_is_not_wiped(tmp_path: Path) -> None:
+def test_unrelated_directory_is_not_wiped(tmp_path: Path) -> None:
     root = tmp_path / "precious"
     root.mkdir()
     (root / "thesis.txt").touch()
@@ -68,7 +68,7 @@ def test_somebody_elses_folder_is_not_wiped(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("temporary", ["", "x" * SOCKET_DIR_BYTES_MAX])
-def test_sockets_move_to_a_short_folder_when_the_path_is_long(
+def test_sockets_move_to_short_directory_for_long_path(
     temporary: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / temporary).mkdir(exist_ok=True)
@@ -82,6 +82,6 @@ def test_sockets_move_to_a_short_folder_when_the_path_is_long(
     assert not folder.sockets.exists()
 
 
-def test_without_a_cluster_there_is_nobody_to_take_orders(tmp_path: Path) -> None:
+def test_missing_cluster_error_advises_tenure_dev(tmp_path: Path) -> None:
     with pytest.raises(DevError, match="start one with 'tenure dev'"):
         StateDir(tmp_path / "dev").find_control_socket()

@@ -76,7 +76,7 @@ def shows(text: str, *parts: str) -> None:
         assert part in text, part
 
 
-def test_the_screen_shows_everything_at_a_glance(cluster: DevCluster, seen: Observed) -> None:
+def test_screen_shows_nodes_jobs_and_holders(cluster: DevCluster, seen: Observed) -> None:
     text = drawn(cluster, seen)
     shows(
         text, "leader n2", "1 session", "4.2 s", "> digest", "agent-3, attempt 2; 4 waiting", "failed ok",
@@ -94,14 +94,14 @@ def test_jobs_that_do_not_fit_are_counted(cluster: DevCluster, seen: Observed) -
     shows(drawn(cluster, seen), "'tenure job ls' shows 4 more")
 
 
-def test_it_fits_a_small_terminal(cluster: DevCluster, seen: Observed) -> None:
+def test_view_fits_small_terminal(cluster: DevCluster, seen: Observed) -> None:
     lines = drawn(cluster, seen, width=80, height=24).rstrip("\n").splitlines()
     assert len(lines) <= 24
     assert max(map(len, lines)) <= 80
     assert any("quit" in line for line in lines)
 
 
-def test_a_small_terminal_cuts_no_word(cluster, seen):
+def test_small_terminal_truncates_only_whole_words(cluster, seen):
     seen.dashboard = f"http://127.0.0.1:65535/#token=tenure_{secrets.token_urlsafe(TOKEN_BYTES)}"
     seen.work.jobs["digest-for-customer-0123456789"] = job_pb2.Job(name="digest-for-customer-0123456789")
     seen.note("applied " + ", ".join(f"job-number-{number} revision 1" for number in range(9)))
@@ -111,7 +111,7 @@ def test_a_small_terminal_cuts_no_word(cluster, seen):
     assert words[0] - words[1] == {"…"}
 
 
-def test_nobody_and_nothing_is_said_in_words(cluster: DevCluster) -> None:
+def test_empty_state_is_described_in_words(cluster: DevCluster) -> None:
     shows(drawn(cluster, Observed()), "none yet", "no leader", "- posted in all", "twice -  never -  partial -")
 
 
@@ -123,7 +123,7 @@ class News:
         return [line[len("00:00:00 ") :] for line in self.lines.updates(self.cluster, self.seen)]
 
 
-def test_lines_tell_what_changed_and_only_that(cluster: DevCluster, seen: Observed) -> None:
+def test_plain_output_lists_only_changes(cluster: DevCluster, seen: Observed) -> None:
     news = News(cluster, seen)
     first = news()
     assert first[0] == "killed agent-1 (kill -9)"
@@ -139,7 +139,7 @@ def test_lines_tell_what_changed_and_only_that(cluster: DevCluster, seen: Observ
     assert news() == [f"digest due {view.clock(DUE_MS + 9_000)}: succeeded", "no switch is active"]
 
 
-def test_one_job_after_the_other_is_chosen(seen: Observed) -> None:
+def test_selection_cycles_through_jobs(seen: Observed) -> None:
     assert [seen.choose_next() for _ in range(3)] == ["heartbeat", "digest", "heartbeat"]
     assert (seen.holder_agent, seen.token) == ("", 0)
     seen.choose_next()

@@ -24,7 +24,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_links_lead_somewhere(name: str) -> None:
+def test_relative_links_and_anchors_resolve(name: str) -> None:
     page = ROOT / name
     for link in LINK.findall(CODE.sub("", page.read_text())):
         if link.startswith(("https://", "http://")):
@@ -35,11 +35,11 @@ def test_links_lead_somewhere(name: str) -> None:
         assert not anchor or anchor in anchors(target), f"{name}: {link}"
 
 
-def test_the_readme_leads_to_the_index() -> None:
+def test_readme_links_to_index() -> None:
     assert "docs/README.md" in LINK.findall((ROOT / "README.md").read_text())
 
 
-def test_the_index_leads_to_every_page() -> None:
+def test_index_links_to_every_page() -> None:
     linked = {f"docs/{link}" for link in LINK.findall((ROOT / "docs/README.md").read_text())}
     assert {name for name in PAGES if re.match(r"docs/.+/", name)} - linked == set()
 

@@ -133,7 +133,7 @@ def has_blocks(name: str) -> bool:
 
 
 @pytest.mark.parametrize("name", [name for name in PAGES if name not in NEED_NODE and has_blocks(name)])
-async def test_it_works_as_it_is_written(name: str) -> None:
+async def test_documented_commands_and_snippets_work(name: str) -> None:
     async with reading(ROOT / name) as reader:
         for part in parts(reader.page):
             try:

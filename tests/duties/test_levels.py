@@ -69,7 +69,7 @@ def upgrading() -> Upgrading:
     return Upgrading()
 
 
-def test_the_level_rises_when_all_voters_have_understood_it_for_a_day(upgrading: Upgrading) -> None:
+def test_level_rises_a_day_after_all_voters_support_it(upgrading: Upgrading) -> None:
     upgrading.node.common_for_ms = DAY_MS - 1
     assert upgrading.level() == 1
     upgrading.node.common_for_ms = DAY_MS
@@ -87,7 +87,7 @@ def test_an_existing_cluster_gets_its_identity_at_level_three(upgrading: Upgradi
     upgrading.cluster.agree()
 
 
-def test_one_voter_that_is_behind_or_silent_holds_the_level(upgrading: Upgrading) -> None:
+def test_old_or_silent_voter_blocks_level_increase(upgrading: Upgrading) -> None:
     upgrading.node.common_for_ms = 10 * DAY_MS
     for behind, said in (
         (VoterVersion(1, ""), "n2 (0.1.0, level 1)"),
@@ -99,7 +99,7 @@ def test_one_voter_that_is_behind_or_silent_holds_the_level(upgrading: Upgrading
         assert said in upgrading.duty.why_not_enabled(2) and NEW in upgrading.duty.why_not_enabled(2)
 
 
-def test_the_level_waits_for_a_voter_that_is_away(upgrading: Upgrading) -> None:
+def test_level_increase_waits_for_unreachable_voter(upgrading: Upgrading) -> None:
     """It may come back with the older release."""
     upgrading.node.common_for_ms = DAY_MS
     upgrading.node.away = next(iter(upgrading.node.status().peers))
@@ -122,7 +122,7 @@ def test_a_follower_proposes_nothing(upgrading: Upgrading) -> None:
     assert told is not None and told.level == 2 and told.finishes_wall_ms > 0
 
 
-def test_a_new_cluster_has_everything_at_once() -> None:
+def test_new_cluster_starts_at_highest_level() -> None:
     assert Upgrading(used=False).level() == 2
 
 
@@ -134,7 +134,7 @@ def test_a_new_cluster_with_an_older_node_is_upgraded_like_any_other() -> None:
     assert upgrading.level() == 1
 
 
-def test_what_is_told_of_an_upgrade(upgrading: Upgrading) -> None:
+def test_upgrade_status_reports_level_release_and_time(upgrading: Upgrading) -> None:
     upgrading.node.common_for_ms = DAY_MS // 2
     told = upgrading.duty.upgrade()
     assert told is not None and (told.level, told.release, told.behind) == (2, NEW, [])

@@ -57,7 +57,7 @@ def end_all(world, names, error=""):
 
 @pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("on_recovery", [URL, OTHER])
-def test_a_recovery_waits_for_the_failure_but_another_job_does_not(level, on_recovery):
+def test_recovery_is_ordered_after_failure_per_job(level, on_recovery):
     world = Notifying(level, on_failure=URL, on_recovery=on_recovery)
     world.define("k", on_failure=URL)
     world.answer = lambda message: DOWN if events([message]) == ["j failed"] else Attempt()
@@ -73,7 +73,7 @@ def test_a_recovery_waits_for_the_failure_but_another_job_does_not(level, on_rec
 
 
 @pytest.mark.parametrize("level", [2, 3])
-def test_retry_after_holds_the_whole_target(level):
+def test_retry_after_delays_the_whole_target(level):
     world = Notifying(level, on_failure=URL, on_recovery=URL)
     world.define("k", on_failure=URL)
     world.answer = lambda message: Attempt("the answer was 429", retry_after_ms=20_000)
@@ -107,7 +107,7 @@ def test_a_message_is_not_tried_again_after_a_410_and_stays_visible(level):
 
 @pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize(("on_recovery", "answer"), [(URL, REJECTED), (OTHER, DOWN)])
-def test_an_undeliverable_message_is_overtaken_and_then_never_sent(level, on_recovery, answer):
+def test_undeliverable_message_is_skipped_after_timeout(level, on_recovery, answer):
     world = Notifying(level, on_failure=URL, on_recovery=on_recovery)
     world.answer = lambda message: answer if events([message]) == ["j failed"] else Attempt()
     world.end(error="no")
@@ -122,7 +122,7 @@ def test_an_undeliverable_message_is_overtaken_and_then_never_sent(level, on_rec
 
 
 @pytest.mark.parametrize("answer", [DOWN, REJECTED])
-def test_a_receiver_that_fails_for_an_hour_then_gets_everything_in_order(answer):
+def test_receiver_gets_everything_in_order_after_outage(answer):
     world = Notifying(on_failure=URL, on_recovery=URL)
     world.answer = lambda message: answer
     for error in ("no", "") * 3:
@@ -133,7 +133,7 @@ def test_a_receiver_that_fails_for_an_hour_then_gets_everything_in_order(answer)
     assert events(world.delivered) == ["j failed", "j recovered"] * 3
 
 
-def test_an_outage_of_200_jobs_and_its_recovery_are_a_few_chat_messages():
+def test_mass_failure_and_recovery_produce_few_chat_messages():
     world = Notifying()
     names = jobs(world, 200, on_failure=CHAT, on_recovery=CHAT)
     world.end("j0", "no")
@@ -151,7 +151,7 @@ def test_an_outage_of_200_jobs_and_its_recovery_are_a_few_chat_messages():
     assert set(re.findall(r"t/(j\d+)", " ".join(chat(world)))) == set(names)
 
 
-def test_an_outage_of_200_jobs_is_four_pages_that_resolve_with_their_last_job():
+def test_mass_failure_opens_four_pages_and_resolves_them():
     world = Notifying()
     names = jobs(world, 200, on_failure=PAGER)
     for _ in range(2):
@@ -169,7 +169,7 @@ def test_an_outage_of_200_jobs_is_four_pages_that_resolve_with_their_last_job():
     assert not world.machine.notifications and not world.machine.open_alerts
 
 
-def test_a_job_that_fails_long_after_an_outage_gets_its_own_page():
+def test_failure_long_after_outage_pages_separately():
     world = Notifying(on_failure=PAGER)
     end_all(world, jobs(world, 5, on_failure=PAGER), "no")
     world.run(601, 1_000)
@@ -179,7 +179,7 @@ def test_a_job_that_fails_long_after_an_outage_gets_its_own_page():
 
 
 @pytest.mark.parametrize("level", [2, 3])
-def test_nothing_is_lost_if_the_leader_dies_between_sending_and_recording(level):
+def test_leader_death_before_recording_delivery_loses_nothing(level):
     world = Notifying(level)
     names = jobs(world, 10, on_failure=CHAT)
     world.answer = lambda message: None
@@ -207,7 +207,7 @@ def test_an_alert_that_a_dead_leader_has_opened_is_resolved_by_the_next():
     assert len(pager(world).pages) == 4 and not pager(world).open
 
 
-def test_repeats_are_counted_also_while_a_message_is_on_its_way():
+def test_repeats_are_counted_while_message_is_in_flight():
     world = Notifying(on_failure=CHAT)
     world.answer = lambda message: None
     world.end(error="first")
@@ -223,7 +223,7 @@ def test_repeats_are_counted_also_while_a_message_is_on_its_way():
     assert text.startswith("Job t/j failed (2 times)") and "third" in text
 
 
-def test_a_failure_after_a_recovery_is_not_counted_with_those_before_it():
+def test_failure_after_recovery_is_counted_separately():
     world = Notifying(on_failure=CHAT, on_recovery=CHAT)
     for error in ("no", "no", "", "no"):
         world.end(error=error)
@@ -272,7 +272,7 @@ def test_a_budget_pages_at_80_and_100_percent_and_both_alerts_resolve():
     assert not pager(world).open and len(world.delivered) == 4
 
 
-def test_each_approval_request_has_its_own_message_and_a_pager_gets_no_link():
+def test_approval_requests_are_separate_and_pager_gets_no_link():
     world = Notifying(approval=Approval(notify=PAGER))
     for name in ("j", *jobs(world, 2, approval=Approval(notify=CHAT))):
         world.do(c.TrustApprovalTarget(tenant="t", name=name, notify=PAGER if name == "j" else CHAT, **WHO))

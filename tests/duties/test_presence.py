@@ -40,7 +40,7 @@ class Watched:
         return self.cluster.lead().machine.nodes_away
 
 
-def test_a_node_that_is_lost_is_away_until_it_is_back() -> None:
+def test_lost_node_is_marked_away_until_it_returns() -> None:
     watched = Watched()
     lost = watched.cluster.follow()[0].name
     watched.cluster.crash(lost)
@@ -49,7 +49,7 @@ def test_a_node_that_is_lost_is_away_until_it_is_back() -> None:
     watched.until(lambda: watched.away() == ())
 
 
-def test_a_new_leader_names_the_one_before_it_and_nobody_else() -> None:
+def test_new_leader_marks_only_old_leader_away() -> None:
     watched = Watched()
     lost = watched.cluster.lead().name
     watched.cluster.crash(lost)
@@ -64,7 +64,7 @@ def test_a_new_leader_names_the_one_before_it_and_nobody_else() -> None:
 
 
 @pytest.mark.parametrize("level", [1, 2])
-def test_nothing_is_proposed_while_all_are_there_or_the_level_is_too_low(level: int) -> None:
+def test_nothing_is_proposed_if_all_present_or_level_too_low(level: int) -> None:
     watched = Watched(level)
     if level == 1:
         watched.cluster.crash(watched.cluster.follow()[0].name)
@@ -75,7 +75,7 @@ def test_nothing_is_proposed_while_all_are_there_or_the_level_is_too_low(level: 
     assert watched.cluster.lead().applied_index() == index
 
 
-def test_a_removed_node_is_away() -> None:
+def test_removed_node_is_marked_away() -> None:
     watched = Watched()
     watched.pass_time()
     removed = watched.cluster.follow()[0].name

@@ -23,7 +23,7 @@ from sidecar.duties.webhooks import Webhooks
     ],
 )
 @pytest.mark.parametrize("spell", [str.upper, str.lower])
-def test_no_proxy(no_proxy: str, direct: str, proxied: str, spell: Any) -> None:
+def test_no_proxy_variable_bypasses_proxy(no_proxy: str, direct: str, proxied: str, spell: Any) -> None:
     environment = {spell("https_proxy"): "proxy.test:3128", spell("no_proxy"): no_proxy}
     urls = f"{direct} {proxied}".split()
     assert [url for url in urls if find_proxy(urlsplit(url), environment)] == proxied.split()

@@ -41,7 +41,7 @@ def test_each_minute_is_due_once_and_on_time(cluster: SchedulingCluster) -> None
     assert cluster.leading().job("report").next_due_ms == first_ms + 4 * MINUTE_MS
 
 
-def test_a_leader_that_dies_right_before_the_due_time_loses_none_of_a_hundred(cluster: SchedulingCluster) -> None:
+def test_leader_death_before_due_time_loses_no_occurrence(cluster: SchedulingCluster) -> None:
     """C17."""
     names = [f"job-{number}" for number in range(100)]
     definitions = tuple(JobDefinition(tenant="default", name=name, spec=every_minute()) for name in names)
@@ -60,7 +60,7 @@ def test_a_leader_that_dies_right_before_the_due_time_loses_none_of_a_hundred(cl
         assert all(row.created_wall_ms - row.due_ms < 5_000 for row in rows)
 
 
-def test_a_deposed_leader_that_still_believes_doubles_nothing(cluster: SchedulingCluster) -> None:
+def test_deposed_leader_creates_no_duplicates(cluster: SchedulingCluster) -> None:
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
     cluster.until_wall(first_ms - 300)
@@ -86,7 +86,7 @@ def test_a_clock_that_steps_back_fires_nothing_twice(cluster: SchedulingCluster)
     ("misfire", "caught_up"),
     [(Misfire.SKIP, []), (Misfire.LATEST, [59]), (Misfire.ALL, [50, 51, 52, 53, 54, 55, 56, 57, 58, 59])],
 )
-def test_a_cluster_that_stood_still_for_an_hour(
+def test_hour_long_stall_applies_misfire_policy(
     cluster: SchedulingCluster, misfire: Misfire, caught_up: list[int]
 ) -> None:
     """C19: the same outcome as a restart, see below; the minutes of the gap are one row, or are run."""
@@ -99,7 +99,7 @@ def test_a_cluster_that_stood_still_for_an_hour(
 
 
 @pytest.mark.parametrize(("misfire", "caught_up"), [(Misfire.SKIP, []), (Misfire.LATEST, [59])])
-def test_a_cluster_that_was_down_for_an_hour(
+def test_hour_long_outage_applies_misfire_policy(
     cluster: SchedulingCluster, misfire: Misfire, caught_up: list[int]
 ) -> None:
     cluster.apply("report", every_minute(misfire=misfire))
@@ -124,7 +124,7 @@ def expect_an_hour_caught_up(cluster: SchedulingCluster, first_ms: int, caught_u
     assert on_time == [first_ms + 60 * MINUTE_MS]
 
 
-def test_a_leader_whose_clock_is_alone_hands_over_and_fires_nothing(cluster: SchedulingCluster) -> None:
+def test_leader_with_skewed_clock_transfers_and_fires_nothing(cluster: SchedulingCluster) -> None:
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
     cluster.until_wall(first_ms - 40_000)
@@ -135,7 +135,7 @@ def test_a_leader_whose_clock_is_alone_hands_over_and_fires_nothing(cluster: Sch
     assert due_times(cluster) == [first_ms]
 
 
-def test_a_leader_whose_clock_is_alone_and_who_stays_leader_fires_nothing(
+def test_skewed_leader_that_cannot_transfer_fires_nothing(
     cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.apply("report", every_minute())
@@ -157,9 +157,7 @@ def test_a_leader_whose_clock_is_alone_and_who_stays_leader_fires_nothing(
     assert due_times(cluster) == [first_ms]
 
 
-def test_a_new_leader_whose_clock_is_wrong_fires_nothing_before_it_has_measured_the_others(
-    cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_new_leader_measures_clocks_before_firing(cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
     cluster.until_wall(first_ms - 40_000)
@@ -179,7 +177,7 @@ def test_a_new_leader_whose_clock_is_wrong_fires_nothing_before_it_has_measured_
     assert due_times(cluster) == [first_ms]
 
 
-def test_a_peer_that_cannot_be_measured_for_long_has_the_benefit_of_the_doubt(cluster: SchedulingCluster) -> None:
+def test_scheduling_resumes_if_peer_clock_stays_unmeasured(cluster: SchedulingCluster) -> None:
     """Of three nodes one is down and the two others disagree: nobody can tell who is right, and schedules go on."""
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
@@ -193,7 +191,7 @@ def test_a_peer_that_cannot_be_measured_for_long_has_the_benefit_of_the_doubt(cl
     assert due_times(cluster) == [first_ms]
 
 
-def test_a_follower_whose_clock_is_wrong_holds_nothing_up(cluster: SchedulingCluster) -> None:
+def test_skewed_follower_does_not_block_scheduling(cluster: SchedulingCluster) -> None:
     cluster.apply("report", every_minute())
     follower = next(host for host in cluster.scheduling.values() if host is not cluster.leading())
     follower.clock.wall_ahead_ms = 10 * MINUTE_MS
@@ -234,7 +232,7 @@ def test_a_thousand_jobs_at_once_are_settled_in_slices(cluster: SchedulingCluste
         assert [row.due_ms for row in leading.history(f"job-{number:04}")] == [first_ms]
 
 
-def test_a_tenant_of_which_little_is_due_does_not_wait_for_the_others(cluster, monkeypatch) -> None:
+def test_small_tenant_does_not_wait_behind_busy_tenants(cluster, monkeypatch) -> None:
     apply_many(cluster, "a-noisy", 300)
     apply_many(cluster, "b-noisy", 20)
     apply_many(cluster, "quiet", 2)
@@ -252,7 +250,7 @@ def test_a_tenant_of_which_little_is_due_does_not_wait_for_the_others(cluster, m
     assert sum(map(len, proposed)) == 322
 
 
-def test_an_edit_waits_for_what_is_due_by_the_old_schedule(cluster: SchedulingCluster) -> None:
+def test_edit_waits_for_occurrences_due_under_old_schedule(cluster: SchedulingCluster) -> None:
     """C15. The leader's scheduler is held off, so that the edit comes between the due time and its settlement."""
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
@@ -274,7 +272,7 @@ def test_an_edit_waits_for_what_is_due_by_the_old_schedule(cluster: SchedulingCl
     assert leading.job("report").revision == 2
 
 
-def test_other_zone_rules_compute_next_due_times_anew_and_refire_nothing(
+def test_tzdata_change_recomputes_due_times_without_refiring(
     cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C11."""
@@ -291,7 +289,7 @@ def test_other_zone_rules_compute_next_due_times_anew_and_refire_nothing(
     assert due_times(cluster) == minutes(first_ms, 2)
 
 
-def test_a_schedule_that_cannot_be_computed_holds_up_no_other_job(cluster: SchedulingCluster) -> None:
+def test_uncomputable_schedule_blocks_no_other_job(cluster: SchedulingCluster) -> None:
     unknown = Schedule(kind=ScheduleKind.CRON, cron="* * * * *", zone="Atlantis/Capital")
     cluster.apply("report", every_minute())
     cluster.apply("lost", msgspec.structs.replace(every_minute(), schedule=unknown))
@@ -318,7 +316,7 @@ def test_a_schedule_that_cannot_be_computed_is_reported_once(cluster: Scheduling
     assert (notification.what, notification.job) == ("held", "lost") and notification.reason.startswith("schedule: ")
 
 
-def test_a_job_that_is_created_while_a_wrong_clock_leads_begins_now(
+def test_job_created_under_skewed_leader_starts_at_true_time(
     cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.run(500)
@@ -332,9 +330,7 @@ def test_a_job_that_is_created_while_a_wrong_clock_leads_begins_now(
     assert abs(wrong.job("report").settled_ms - cluster.clock.wall_ms()) < 1_000
 
 
-def test_a_settlement_that_is_refused_holds_up_no_other_job(
-    cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rejected_settlement_blocks_no_other_job(cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     planned = misfires.plan
 
     def poisoned(compiled: Any, spec: JobSpec, settled_ms: int, now_ms: int, limit: int) -> misfires.Plan:

@@ -12,7 +12,7 @@ from sidecar.clock import SystemClock
 from sidecar.duties.timer import AlignedTimer, DutyTimer
 
 
-async def test_the_timer_survives_a_look_that_fails(caplog: pytest.LogCaptureFixture) -> None:
+async def test_timer_survives_failing_task(caplog: pytest.LogCaptureFixture) -> None:
     looked: asyncio.Queue[int] = asyncio.Queue()
 
     class Failing:
@@ -38,7 +38,7 @@ async def test_the_timer_survives_a_look_that_fails(caplog: pytest.LogCaptureFix
     ("leads", "wanted_s", "given_s"),
     [(True, 10.28, 10.25), (True, 12.03, 12), (True, 10.04, 10.04), (False, 10.28, 11), (False, 12.03, 12)],
 )
-def test_regular_looks_share_their_moments_and_a_new_role_looks_at_once(monkeypatch, leads, wanted_s, given_s):
+def test_timers_are_aligned_and_role_change_fires_immediately(monkeypatch, leads, wanted_s, given_s):
     given = []
     monkeypatch.setattr(DutyTimer, "_schedule", lambda _, when_s: given.append(when_s))
     timer = AlignedTimer(Mock(), Mock(monotonic_s=lambda: 10.03), lambda: leads)

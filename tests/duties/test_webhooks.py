@@ -125,7 +125,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_responses(serve: Serve, case: str) -> None:
+def test_http_response_determines_attempt_result(serve: Serve, case: str) -> None:
     receiver, expected = CASES[case]
     assert attempt(f"http://127.0.0.1:{serve(receiver)}/secret?a=b#routing_key=k") == expected
     first, headers, body = receiver.requests[-1]
@@ -145,11 +145,11 @@ def test_responses(serve: Serve, case: str) -> None:
         (["Retry-After: nan"], 0),
     ],
 )
-def test_retry_after(serve: Serve, headers: list[str], wait_ms: int) -> None:
+def test_retry_after_header_is_parsed(serve: Serve, headers: list[str], wait_ms: int) -> None:
     assert attempt(f"http://127.0.0.1:{serve(Receiver(answer_of('503 x', *headers)))}").retry_after_ms == wait_ms
 
 
-def test_a_status_counts_although_its_body_never_comes(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_counts_even_if_body_never_arrives(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_client, "BODY_TIMEOUT_S", 0.01)
     receiver = Receiver(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n", hangs=True)
     assert attempt(f"http://127.0.0.1:{serve(receiver)}") == Attempt()
@@ -161,7 +161,7 @@ def test_a_receiver_that_never_answers_times_out(monkeypatch: pytest.MonkeyPatch
         assert attempt(f"http://127.0.0.1:{silent.getsockname()[1]}").error.startswith("no answer within")
 
 
-def test_an_answer_counts_before_the_request_is_read(serve: Serve) -> None:
+def test_early_response_counts_before_request_is_read(serve: Serve) -> None:
     finished = threading.Event()
     port = serve(lambda connection: (connection.sendall(answer_of("401 x")), finished.wait(WAIT_S)))
     result = attempt(f"http://127.0.0.1:{port}", body=bytes(16_000_000))
@@ -179,7 +179,7 @@ def test_a_refused_connection_is_not_in_doubt() -> None:
 # ---- signatures -----------------------------------------------------------------------------------------------------
 
 
-def test_keys_rotate_without_a_gap_and_a_receiver_can_have_its_own(
+def test_signing_keys_rotate_and_can_be_set_per_receiver(
     serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("time.time", lambda: NOW_S)
@@ -276,7 +276,7 @@ class Proxy:
 
 
 @pytest.mark.parametrize("scheme", ["http://", "https://", ""])
-def test_a_tls_receiver_behind_a_proxy(serve: Serve, with_tls: Any, scheme: str) -> None:
+def test_tls_receiver_is_reached_through_proxy(serve: Serve, with_tls: Any, scheme: str) -> None:
     receiver = Receiver()
     proxy = Proxy(serve(with_tls(receiver)))
     port = serve(with_tls(proxy) if scheme == "https://" else proxy)
@@ -303,6 +303,6 @@ def test_a_proxy_weakens_no_check_and_is_not_used_for_loopback(serve: Serve, wit
     assert len(proxy.requests) == 2
 
 
-def test_a_proxy_cannot_answer_for_the_receiver(serve: Serve) -> None:
+def test_proxy_cannot_forge_receiver_response(serve: Serve) -> None:
     port = serve(Receiver(b"HTTP/1.1 200 OK\r\n\r\n" + OK))
     assert "before the TLS handshake" in attempt("https://hooks.test", HTTPS_PROXY=f"127.0.0.1:{port}").error

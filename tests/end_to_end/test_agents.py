@@ -114,7 +114,7 @@ async def test_the_next_attempt_or_a_retry_posts_the_whole_document(agent, audit
     assert (audit.counts(), audit.posted()) == ([3, 2, 1], 1)
 
 
-async def test_an_attempt_that_finds_the_posting_made_does_not_make_it_again(agent: DigestAgent, audit: Audit) -> None:
+async def test_retry_does_not_repeat_existing_posting(agent: DigestAgent, audit: Audit) -> None:
     first = await agent.digest(as_run(HandMadeRun(token=5)))
     assert await agent.digest(as_run(HandMadeRun(token=6, attempt=2))) == first
     assert audit.posted() == 1
@@ -161,7 +161,7 @@ async def asked(script: str, options: argparse.Namespace) -> AsyncIterator[Asked
 
 
 @pytest.mark.parametrize("script", ["429:1.5, ok"])
-async def test_a_429_is_told_with_what_the_server_asked_for(asked: Asked, audit: Audit) -> None:
+async def test_http_429_raises_retry_with_server_delay(asked: Asked, audit: Audit) -> None:
     with pytest.raises(tenure.Retry) as told:
         await asked.agent.summarize(as_run(HandMadeRun(token=5)))
     assert told.value.after == 1.5
@@ -173,14 +173,14 @@ async def test_a_429_is_told_with_what_the_server_asked_for(asked: Asked, audit:
 
 
 @pytest.mark.parametrize("script", ["500"])
-async def test_an_error_of_the_server_may_be_tried_again(asked: Asked) -> None:
+async def test_server_error_is_retryable(asked: Asked) -> None:
     with pytest.raises(tenure.Retry, match="answers 500") as told:
         await asked.agent.summarize(as_run(HandMadeRun(token=5)))
     assert told.value.after == 0
 
 
 @pytest.mark.parametrize("script", ["hang"])
-async def test_a_hang_ends_with_the_run(asked: Asked, audit: Audit) -> None:
+async def test_hanging_request_is_abandoned_on_cancel(asked: Asked, audit: Audit) -> None:
     waiting = asyncio.create_task(asked.agent.summarize(as_run(HandMadeRun(token=5))))
     await eventually(lambda: asked.events() == ["asked"])
     assert not waiting.done()
@@ -191,7 +191,7 @@ async def test_a_hang_ends_with_the_run(asked: Asked, audit: Audit) -> None:
     assert audit.rows("SELECT step FROM writes") == ["withdraw"]
 
 
-async def test_a_server_that_is_not_there_may_be_tried_again(options: argparse.Namespace) -> None:
+async def test_unreachable_server_is_retryable(options: argparse.Namespace) -> None:
     (port,) = free_ports(1)
     options.model = f"http://127.0.0.1:{port}/v1/summarize"
     async with aiohttp.ClientSession() as http:
@@ -201,7 +201,7 @@ async def test_a_server_that_is_not_there_may_be_tried_again(options: argparse.N
         agent.ledger.close()
 
 
-async def test_an_agent_notes_what_it_did(options: argparse.Namespace) -> None:
+async def test_agent_writes_its_history(options: argparse.Namespace) -> None:
     history = io.StringIO()
     agent = DigestAgent(options, history)
     await agent.digest(as_run(HandMadeRun(token=5)))

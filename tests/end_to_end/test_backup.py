@@ -74,7 +74,7 @@ async def begin_run(process: Process, client: tenure.Client, job: str) -> None:
         assert (await stub.ClaimRun(claim, timeout=DEADLINE_S)).HasField("run")
 
 
-async def test_no_old_token_passes_once_a_new_one_was_used(tmp_path: Path) -> None:
+async def test_restored_cluster_tokens_fence_out_old_cluster(tmp_path: Path) -> None:
     (tmp_path / "old").mkdir()
     (tmp_path / "new").mkdir()
     old, new = (
@@ -128,7 +128,7 @@ async def test_no_old_token_passes_once_a_new_one_was_used(tmp_path: Path) -> No
             process.kill()
 
 
-async def test_what_is_left_without_a_majority_begins_a_new_cluster(tmp_path: Path) -> None:
+async def test_surviving_minority_can_seed_new_cluster(tmp_path: Path) -> None:
     old = three(tmp_path, **PATIENT)
     again = one(tmp_path, cluster_id="c2", node_id="n4")
     again.settings |= {"data_dir": tmp_path / "n4", "peers": f"n4=127.0.0.1:{free_ports(1)[0]}"}

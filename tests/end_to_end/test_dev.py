@@ -98,7 +98,7 @@ async def dev(tmp_path: Path) -> AsyncIterator[Dev]:
 
 
 @pytest.mark.quick
-async def test_it_works_takes_orders_and_leaves_nothing_behind(dev: Dev, tmp_path: Path) -> None:
+async def test_dev_cluster_takes_commands_and_cleans_up(dev: Dev, tmp_path: Path) -> None:
     await eventually(dev.working, READY_S)
     said = (await dev.order(order="kill", target="holder"))["said"]
     assert re.match(r"killed agent-\d, the holder. To follow its work: tenure explain digest \S+Z$", said), said
@@ -126,7 +126,7 @@ async def test_it_works_takes_orders_and_leaves_nothing_behind(dev: Dev, tmp_pat
     assert os.listdir(tmp_path) == [dev.output.name]
 
 
-async def test_a_shell_is_told_where_the_cluster_and_its_page_are(dev: Dev) -> None:
+async def test_dev_exports_addresses_and_dashboard_url(dev: Dev) -> None:
     await eventually(dev.working, READY_S)
     command = [sys.executable, "-m", "sidecar", "dev", "--state-dir", str(dev.folder.root), "env"]
     exported = dict(
@@ -144,7 +144,7 @@ async def test_a_shell_is_told_where_the_cluster_and_its_page_are(dev: Dev) -> N
             await client.delete_job("digest")
 
 
-async def test_a_terminal_that_is_stopped_stops_nothing_else(tmp_path: Path) -> None:
+async def test_blocked_terminal_does_not_stall_cluster(tmp_path: Path) -> None:
     """As with Ctrl-S, or a pager: the links between the nodes go on."""
     there, full = os.pipe()
     os.set_blocking(full, False)
@@ -164,7 +164,7 @@ async def test_a_terminal_that_is_stopped_stops_nothing_else(tmp_path: Path) -> 
     assert dev.process.returncode == 0
 
 
-async def test_jobs_take_orders(dev: Dev) -> None:
+async def test_dev_commands_control_jobs(dev: Dev) -> None:
     await eventually(dev.working, READY_S)
     assert [job["name"] for job in (await dev.status())["jobs"]] == ["digest", "heartbeat"]
     assert (await dev.order(order="trigger", target="heartbeat"))["said"].startswith("triggered heartbeat: ")
@@ -189,7 +189,7 @@ async def test_jobs_take_orders(dev: Dev) -> None:
     assert (status["work"]["twice"], status["work"]["never"], status["work"]["partial"]) == (0, 0, 0)
 
 
-async def test_a_second_cluster_in_the_same_folder_is_refused(dev: Dev) -> None:
+async def test_second_cluster_in_same_directory_is_rejected(dev: Dev) -> None:
     await eventually(dev.started)
     second = Dev(dev.state, output="second.txt")
     await second.ended()

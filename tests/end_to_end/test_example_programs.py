@@ -62,7 +62,7 @@ def agent(folder: Path) -> list[str]:
     return ["--name", "agent-1", "--inbox", str(ROOT / "examples" / "inbox"), "--step-ms", "5", *files]
 
 
-async def test_a_hang_of_the_model_is_cut_and_a_refusal_is_waited_for(address: str, tmp_path: Path) -> None:
+async def test_model_hang_is_aborted_and_429_is_waited_out(address: str, tmp_path: Path) -> None:
     """By the model's own account of who asked when."""
     port, log = free_ports(1)[0], tmp_path / "requests.jsonl"
     url = f"http://127.0.0.1:{port}/v1/summarize"
@@ -99,7 +99,7 @@ async def test_a_hang_of_the_model_is_cut_and_a_refusal_is_waited_for(address: s
     assert all(waited >= wanted - EARLY_MS for waited, wanted in zip(waited_ms, wanted_ms, strict=True)), waited_ms
 
 
-async def test_the_inbox_is_worked_through_under_a_lease(address: str, tmp_path: Path) -> None:
+async def test_inbox_is_processed_once_under_lease(address: str, tmp_path: Path) -> None:
     documents = len(list((ROOT / "examples" / "inbox").glob("*.txt")))
 
     def posted() -> list[str]:

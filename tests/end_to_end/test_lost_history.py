@@ -127,7 +127,7 @@ def connect(address):
     return tenure.connect(address, timeout=DEADLINE_S, connect_timeout=DEADLINE_S, **timing)
 
 
-async def test_a_bootstrap_node_that_is_emptied_or_restored_again_rejoins_the_cluster_that_has_grown(site):
+async def test_emptied_bootstrap_node_rejoins_grown_cluster(site):
     n1 = site.nodes["n1"]
     await restore(n1, "--if-empty")
     _, n2, _ = await site.grow()
@@ -197,7 +197,7 @@ async def check_that_it_halts(n1, start_members):
         ).lease.holders
 
 
-async def test_a_second_cluster_is_reported_on_both_sides_gets_no_agents_and_the_remedy_ends_it(site):
+async def test_second_cluster_is_reported_isolated_and_fixable(site):
     n1, n2, n3 = await split_without_an_identity(site)
     identity = await identity_of(n2)
     settings = site.relay_settings(*NAMES)
@@ -271,7 +271,7 @@ def read(file):
         return stream.read()
 
 
-async def test_a_restored_cluster_has_a_new_identity_and_a_relay_follows_it_with_a_new_certificate(site, tmp_path):
+async def test_relay_follows_restored_cluster_with_new_certificate(site, tmp_path):
     n1 = site.nodes["n1"]
     n1.start()
     identity = await identity_of(n1)

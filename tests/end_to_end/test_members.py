@@ -92,7 +92,7 @@ class Load:
 
 
 @pytest.mark.process
-async def test_one_node_grows_to_three_and_ends_as_one_on_another_machine(site):
+async def test_cluster_grows_shrinks_and_moves_under_load(site):
     n1, n2, n3, n4 = map(site.start, NAMES[:4])
     await n1.ready()
     await site.grow("n2", "n3")
@@ -116,7 +116,7 @@ async def test_one_node_grows_to_three_and_ends_as_one_on_another_machine(site):
 
 
 @pytest.mark.process
-async def test_five_voters_new_addresses_a_restart_of_all_and_a_restore(site):
+async def test_five_voters_survive_move_restart_and_restore(site):
     n1, n2, n3, n4, _ = map(site.start, NAMES[:5])
     await n1.ready()
     async with site.connect("n1") as client, Load(client) as load:

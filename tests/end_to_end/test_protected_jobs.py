@@ -120,7 +120,7 @@ async def test_agents_serve_a_protected_job_but_cannot_change_it(tmp_path, capsy
         await bot.delete_job(JOB)
 
 
-async def test_code_with_the_agent_role_gets_its_job_without_the_options_of_operators(tmp_path, caplog):
+async def test_agent_defines_job_without_operator_only_options(tmp_path, caplog):
     async with clients_of(node_in(tmp_path / "a")) as (_, bot):
         with pytest.raises(ValueError, match="An operator sets protected"):
             bot.job("own", **OPTIONS, protected=True)

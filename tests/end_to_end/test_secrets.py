@@ -219,7 +219,7 @@ def world() -> Iterator[World]:
         yield World(stack)
 
 
-def test_every_text_that_an_agent_or_operator_can_write_is_planted(world: World) -> None:
+def test_markers_cover_every_writable_text_field(world: World) -> None:
     writes = (METHODS[name] for name, role in ROLES.items() if role in (Role.AGENT, Role.OPERATOR) or name in BY_LINK)
     # The operations of a session stream are the requests of unary methods.
     fields = {field for method in writes if not method.client_streaming for field in text_fields(method.input_type)}
@@ -245,14 +245,14 @@ def test_viewers_get_no_secret_and_other_tenants_get_nothing(world: World, entra
     assert not find(SECRET, stranger) + find(PUBLIC, stranger)
 
 
-def test_a_viewer_of_all_tenants_and_the_dashboard_without_a_token_get_no_secret(world: World) -> None:
+def test_fleet_viewer_and_anonymous_dashboard_get_no_secret(world: World) -> None:
     for text in (world.by_token("viewer of all"), world.by_dashboard("")):
         assert "A notification has not reached" in text and find(PUBLIC, text)
         assert "the answer was" not in text  # An older leader stores the status line, which may repeat the URL.
         assert not find(SECRET, text)
 
 
-def test_a_search_does_not_confirm_a_secret(world: World) -> None:
+def test_search_does_not_match_secret_values(world: World) -> None:
     found = [world.planter.plain("GetOverview", search=kind).jobs_total for kind in (SECRET, PUBLIC)]
     assert not found[0] and found[1]
 
@@ -277,7 +277,7 @@ def test_only_an_export_with_the_real_values_can_be_applied(world: World) -> Non
         assert status and "not the placeholder" in message
 
 
-def test_differences_from_code_have_no_secrets(world: World) -> None:
+def test_spec_differences_contain_no_secrets(world: World) -> None:
     """Agents write them to their logs."""
     p = world.planter
     spec = {"schedule": {"manual": {}}, "approval": {}}

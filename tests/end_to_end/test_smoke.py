@@ -27,7 +27,7 @@ def run(name: str, folder: Path) -> tuple[History, Verdict]:
 
 @pytest.mark.process
 @pytest.mark.parametrize("name", ["agent", "llm"])
-def test_smoke(name: str, tmp_path: Path) -> None:
+def test_example_agents_survive_kills_and_partition(name: str, tmp_path: Path) -> None:
     history, verdict = run(name, tmp_path)
     assert verdict.findings == ()
     assert {fault.kind for fault in history.faults} >= {"agent-kill", "kill"}

@@ -74,7 +74,7 @@ def receiver() -> Iterator[Receiver]:
         server.shutdown()
 
 
-async def test_no_span_is_without_its_parent(receiver: Receiver, tmp_path: Path, monkeypatch: Any) -> None:
+async def test_every_span_has_its_parent(receiver: Receiver, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "100")
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(OTLPSpanExporter(endpoint=receiver.endpoint)))
@@ -159,7 +159,7 @@ def record_agent(monkeypatch: Any, ratio: float = 1) -> InMemorySpanExporter:
     return exporter
 
 
-async def test_a_failure_is_an_error_and_a_deferral_is_not(
+async def test_failure_span_is_error_and_deferral_span_is_not(
     receiver: Receiver, tmp_path: Path, monkeypatch: Any
 ) -> None:
     agent = record_agent(monkeypatch)
@@ -216,7 +216,7 @@ async def test_an_attempt_whose_worker_stops_is_not_an_error(receiver: Receiver,
 
 
 @pytest.mark.parametrize(("sidecar_ratio", "agent_ratio"), [(1, 0.5), (0.5, 1)])
-async def test_both_ratios_apply(
+async def test_agent_and_sidecar_sampling_ratios_both_apply(
     receiver: Receiver, tmp_path: Path, monkeypatch: Any, sidecar_ratio: float, agent_ratio: float
 ) -> None:
     agent = record_agent(monkeypatch, agent_ratio)
@@ -235,7 +235,7 @@ async def test_both_ratios_apply(
     assert {resource["service.name"] for resource in receiver.resources} == {"tenure-sidecar"}
 
 
-async def test_the_decision_of_a_trigger_wins(receiver: Receiver, tmp_path: Path, monkeypatch: Any) -> None:
+async def test_trigger_sampling_decision_takes_precedence(receiver: Receiver, tmp_path: Path, monkeypatch: Any) -> None:
     agent = record_agent(monkeypatch, 0)
     variables = {"TRACES_SAMPLER": "parentbased_always_off", "EXPORTER_OTLP_TRACES_ENDPOINT": f"{receiver.base}/exact"}
     async with serving(tmp_path, "env", **variables) as client:
@@ -266,7 +266,7 @@ async def test_jobs_run_while_traces_are_off(
     assert [span.parent for span in agent.get_finished_spans()] == [None] * agent_spans
 
 
-async def test_an_endpoint_for_grpc_is_rejected(receiver: Receiver, tmp_path: Path, monkeypatch: Any) -> None:
+async def test_grpc_otlp_endpoint_is_rejected(receiver: Receiver, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", receiver.base)
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")
     node = one(tmp_path, otlp_endpoint="env")
@@ -277,7 +277,7 @@ async def test_an_endpoint_for_grpc_is_rejected(receiver: Receiver, tmp_path: Pa
         node.kill()
 
 
-def test_nothing_is_imported_without_the_setting() -> None:
+def test_opentelemetry_is_not_imported_when_disabled() -> None:
     code = "import sys, sidecar.server.process; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert "sidecar.observability.traces" in done.stdout and "opentelemetry" not in done.stdout

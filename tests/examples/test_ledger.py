@@ -36,7 +36,7 @@ def test_a_document_is_posted_with_the_sum_of_its_counts(ledger: Ledger) -> None
 
 
 @pytest.mark.parametrize("step", ["start", "count", "seal", "post"])
-def test_a_stale_token_is_refused_at_every_step(ledger: Ledger, step: str) -> None:
+def test_stale_token_is_rejected_at_every_step(ledger: Ledger, step: str) -> None:
     old, new = writer(1), writer(2)
     ledger.start(old, KEY, 2)
     ledger.start(new, "inbox/1/b.txt", 1)
@@ -50,7 +50,7 @@ def test_a_stale_token_is_refused_at_every_step(ledger: Ledger, step: str) -> No
         steps[step]()
 
 
-def test_the_holder_itself_may_go_on_after_a_stale_write_was_refused(ledger: Ledger) -> None:
+def test_holder_continues_after_stale_write_is_rejected(ledger: Ledger) -> None:
     ledger.start(writer(2), KEY, 2)
     with pytest.raises(StaleTokenError):
         ledger.count(writer(1), KEY, 0, 99)
@@ -59,18 +59,18 @@ def test_the_holder_itself_may_go_on_after_a_stale_write_was_refused(ledger: Led
     assert ledger.post(writer(2), KEY) == Posting(3, "d1")
 
 
-def test_what_a_crash_left_is_wiped_by_the_next_attempt(ledger: Ledger) -> None:
+def test_next_attempt_wipes_partial_writes(ledger: Ledger) -> None:
     ledger.start(writer(1), KEY, 2)
     ledger.count(writer(1), KEY, 0, 3)
     assert write_whole(ledger, writer(2, attempt=2)) == Posting(7, "d1")
 
 
-def test_a_later_attempt_learns_that_it_was_posted(ledger: Ledger) -> None:
+def test_later_attempt_gets_existing_posting(ledger: Ledger) -> None:
     write_whole(ledger, writer(1))
     assert ledger.start(writer(2, attempt=2), KEY, 2) == Posting(7, "d1")
 
 
-def test_the_last_round_is_read_from_the_keys(ledger: Ledger) -> None:
+def test_last_round_is_highest_number_in_document_keys(ledger: Ledger) -> None:
     assert ledger.last_round() == 0
     ledger.start(writer(1), "inbox/2/z.txt", 1)
     ledger.start(writer(1), "inbox/10/a.txt", 1)

@@ -45,7 +45,7 @@ async def model(script: str) -> AsyncIterator[Model]:
     await runner.cleanup()
 
 
-async def test_each_key_lives_the_next_life_of_the_script(model: Model) -> None:
+async def test_each_key_follows_next_script_entry(model: Model) -> None:
     assert await model.ask("a") == (200, [2, 1])
     assert await model.ask("b") == (200, [2, 1])
     assert [await model.ask("c") for _ in range(4)] == [(429, "1.5"), (429, "0.25"), (200, [2, 1]), (200, [2, 1])]
@@ -59,7 +59,7 @@ async def test_each_key_lives_the_next_life_of_the_script(model: Model) -> None:
     assert await model.ask("f") == (200, [2, 1])  # the script begins again
 
 
-async def test_the_log_tells_who_asked_and_what_came(model: Model) -> None:
+async def test_log_records_requests_and_responses(model: Model) -> None:
     for key in ("a", "b", "c"):
         await model.ask(key)
     await eventually(lambda: len(model.lines) == 6)
@@ -71,7 +71,7 @@ async def test_the_log_tells_who_asked_and_what_came(model: Model) -> None:
 
 
 @pytest.mark.parametrize("script", ["ok; 429:0, ok"])
-async def test_a_seed_chooses_the_same_lives_again(script: str) -> None:
+async def test_seed_determines_script_choices(script: str) -> None:
     def chosen(seed: int) -> list[Behaviour]:
         stand_in = StandIn(parse_script(script), lambda line: None, seed)
         return [stand_in.behaviour(f"key-{number}") for number in range(20)]
@@ -81,12 +81,12 @@ async def test_a_seed_chooses_the_same_lives_again(script: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "ok;", "ok; explode", "429:soon"])
-def test_a_script_that_is_not_understood_is_refused(text: str) -> None:
+def test_invalid_script_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         parse_script(text)
 
 
-def test_the_check_binds_a_waiting_call_to_a_second_429():
+def test_check_finds_call_sent_before_second_429_expires():
     calls = [{"event": "reported", "at_ms": at_ms, "until_ms": at_ms + 900} for at_ms in (100, 500)]
     calls.append({"event": "sent", "job": "research", "wanted_ms": 200, "at_ms": 1_000})
     assert "began 400 ms before" in "".join(find_limit_violations(calls, [{"tokens": 1}], 1))

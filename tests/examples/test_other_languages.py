@@ -99,7 +99,7 @@ async def agent(program: Program, relay: DroppingProxy, tmp_path: Path) -> Async
         yield process
 
 
-async def test_it_meets_its_requirements(program: Program, tmp_path: Path) -> None:
+async def test_go_agent_meets_conformance_requirements(program: Program, tmp_path: Path) -> None:
     async with conformance() as tested:
         await apply(tested.direct, often("report"))
         async with running(program, tested.address, tmp_path / "output") as agent, asyncio.timeout(PATIENCE_S):
@@ -108,7 +108,7 @@ async def test_it_meets_its_requirements(program: Program, tmp_path: Path) -> No
     assert tested.status == 0, (tested.verdict, said)
 
 
-async def test_an_agent_from_stubs_alone(
+async def test_stub_only_agent_survives_faults_without_duplicates(
     sidecar: sidecars.Process, relay: DroppingProxy, agent: Process, tmp_path: Path
 ) -> None:
     await sidecar.ready()

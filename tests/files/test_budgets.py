@@ -15,7 +15,7 @@ def read(text):
     return [budget for budget, _ in reader.budgets], "\n".join(map(str, reader.problems))
 
 
-def test_what_is_written_is_read_again():
+def test_budgets_round_trip_through_yaml():
     found, wrong = read("""budgets:
       - {name: a, tokens: [1.5M/hour, 7/month], usd: $0.000001/day, default_estimate: {usd: 0.40}, parent: b}
       - {name: b, usd: 1_000/month, fleet: true, all_jobs: true, zone: Asia/Tokyo, when_spent: ask}""")
@@ -41,19 +41,19 @@ def test_what_is_written_is_read_again():
         ("usd: 1/day, runbook_url: 'javascript:x'", "http or https"),
     ],
 )
-def test_a_mistake_has_its_line_and_its_remedy(fields, said):
+def test_budget_error_has_line_and_remedy(fields, said):
     _, wrong = read(f"budgets:\n  - {{name: a, {fields}}}")
     assert wrong.startswith("jobs.yaml:2: ")
     assert said in wrong
 
 
 @pytest.mark.parametrize(("parent", "said"), [("a", "form a cycle"), ("b", "no such budget")])
-def test_parents_are_checked_before_anything_is_applied(parent, said):
+def test_budget_parents_are_checked_before_apply(parent, said):
     with pytest.raises(CliError, match=said):
         find_changes({}, read(f"budgets: [{{name: a, usd: 1/day, parent: {parent}}}]")[0])
 
 
-def test_many_jobs_in_one_minute():
+def test_many_jobs_due_in_one_minute_cause_warning():
     def warning(count, cron="0 2 * * *", **more):
         jobs = [definition(f"j{number}", schedule={"cron": cron}, **more) for number in range(count)]
         return crowds.warning([*jobs, definition("hourly", schedule={"cron": "@hourly"})], 1)

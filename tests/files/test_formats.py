@@ -60,7 +60,7 @@ def test_valid_json_is_read_as_json(load, style, encoding):
     assert (job.spec.owner, job.spec.timeout_ms, json.loads(job.spec.payload)) == (JOB["owner"], 60_000, PAYLOAD)
 
 
-def test_several_json_documents_and_json_that_is_only_yaml(load):
+def test_multi_document_and_yaml_style_json_are_read(load):
     first, second = (json.dumps({"jobs": [JOB | {"name": name}]}, ensure_ascii=False) for name in "ab")
     assert [job.name for job in load(f"{first}\n{second}")] == ["a", "b"]
     assert [job.name for job in load(f"{first[:-1]},}} # a comment\n---\n{second}", "jobs.json")] == ["a", "b"]

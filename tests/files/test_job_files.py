@@ -82,18 +82,18 @@ def wrong_with(fields: str) -> str:
         ),
     ],
 )  # fmt: skip
-def test_schedules(schedule: str, expected: job_pb2.Schedule) -> None:
+def test_schedule_forms_are_parsed(schedule: str, expected: job_pb2.Schedule) -> None:
     assert one(f"schedule: {schedule}").spec.schedule == expected
 
 
-def test_fields_take_both_their_names() -> None:
+def test_fields_accept_short_and_long_names() -> None:
     long = one("schedule: manual, timeout_ms: 600_000, retry: {initial_ms: 2000}, overlap_policy: buffer_one")
     short = one("schedule: manual, timeout: 10m, retry: {initial: 2s}, overlap_policy: buffer-one")
     assert long == short
     assert long.spec.timeout_ms == 600_000
 
 
-def test_text_stays_text() -> None:
+def test_label_values_stay_strings() -> None:
     job = one("schedule: manual, labels: {version: 1.10, on: no}, selector: {version: [1.10, 2], zone: a}")
     assert dict(job.spec.labels) == {"version": "1.10", "on": "no"}
     assert [(term.key, list(term.values)) for term in job.spec.selector] == [
@@ -102,7 +102,7 @@ def test_text_stays_text() -> None:
     ]
 
 
-def test_a_tenant_comes_from_the_job_the_name_the_document_or_the_command() -> None:
+def test_tenant_comes_from_job_name_document_or_command() -> None:
     text = f"""
 jobs: [{{name: a, schedule: manual, {MINIMAL}}}, {{name: acme/b, schedule: manual, {MINIMAL}}}]
 ---
@@ -126,11 +126,11 @@ jobs: [{{name: c, schedule: manual, {MINIMAL}}}, {{name: d, tenant: third, sched
         ("payload_base64: AAH/", b"\x00\x01\xff"),
     ],
 )
-def test_payloads(payload: str, expected: bytes) -> None:
+def test_payload_forms_are_parsed(payload: str, expected: bytes) -> None:
     assert one(f"schedule: manual, {payload}").spec.payload == expected
 
 
-def test_a_payload_file_lies_beside_the_file(tmp_path: Path) -> None:
+def test_payload_file_is_relative_to_job_file(tmp_path: Path) -> None:
     (tmp_path / "p.bin").write_bytes(b"\x00payload")
     (tmp_path / "big.bin").write_bytes(bytes(70_000))
     file = tmp_path / "jobs.yaml"
@@ -199,11 +199,11 @@ def test_a_payload_file_lies_beside_the_file(tmp_path: Path) -> None:
         ("schedule: !!python/object:os.system x", "5: tag tag:yaml.org,2002:python/object:os.system"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_said_with_its_line(fields: str, said: str) -> None:
+def test_error_reports_its_line(fields: str, said: str) -> None:
     assert said in wrong_with(fields)
 
 
-def test_everything_is_reported_at_once_and_by_file(tmp_path: Path) -> None:
+def test_all_errors_are_reported_together_by_file(tmp_path: Path) -> None:
     first, second = tmp_path / "a.yaml", tmp_path / "b.yaml"
     first.write_text("jobs:\n- name: x\n  schedule: nonsense\n- nothing\n")
     second.write_text(
@@ -236,7 +236,7 @@ def test_everything_is_reported_at_once_and_by_file(tmp_path: Path) -> None:
         ("timeout: 5m", [2]),
     ],
 )
-def test_mistakes_of_all_kinds_are_found_together_and_once(fields: str, mistakes: list[int]) -> None:
+def test_different_errors_are_each_reported_once(fields: str, mistakes: list[int]) -> None:
     assert [int(line.partition(":")[0]) for line in wrong_with(fields).splitlines()] == mistakes, wrong_with(fields)
 
 
@@ -260,7 +260,7 @@ def test_mistakes_of_all_kinds_are_found_together_and_once(fields: str, mistakes
         ("? [a]\n: b", "a key must be text"),
     ],
 )
-def test_files_that_are_none(text: str, said: str, tmp_path: Path) -> None:
+def test_non_job_file_is_usage_error(text: str, said: str, tmp_path: Path) -> None:
     file = tmp_path / "f.yaml"
     file.write_text(text)
     with pytest.raises(FileError, match=said) as caught:
@@ -268,7 +268,7 @@ def test_files_that_are_none(text: str, said: str, tmp_path: Path) -> None:
     assert failure_of(caught.value).status == USAGE
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
+def test_unreadable_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(FileError, match="No such file"):
         job_files.load([str(tmp_path / "gone")], "default")
     (tmp_path / "latin").write_bytes(b"jobs: []\n# \xe4")
@@ -278,14 +278,14 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
         job_files.load(["-", "-"], "default")
 
 
-def test_aliases_do_not_explode() -> None:
+def test_alias_expansion_is_bounded() -> None:
     lines = ["x-0: &a0 [xxxxxxxxxxxxxxxx]"]
     lines += [f"x-{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 12)]
     _, wrong = read("\n".join([*lines, "jobs: []"]))
     assert any("with its aliases expanded" in each for each in wrong)
 
 
-def test_anchors_and_merges_are_fine() -> None:
+def test_yaml_anchors_and_merges_are_supported() -> None:
     text = f"""
 x-base: &base {{{MINIMAL}, schedule: manual, timeout: 5m}}
 jobs:
@@ -307,7 +307,7 @@ JSON = st.recursive(
 
 @settings(deadline=None, print_blob=True)
 @given(payload=st.binary(max_size=64) | ANY_TEXT.map(str.encode) | JSON.map(job_files.compact_json))
-def test_every_payload_is_written_so_that_it_is_read(payload: bytes) -> None:
+def test_every_payload_round_trips_through_yaml(payload: bytes) -> None:
     job = job_pb2.JobDefinition(tenant="t", name="n", spec=one("schedule: manual").spec)
     job.spec.payload = payload
     found, wrong = read(job_yaml.file_of([job]))
@@ -353,7 +353,7 @@ def specs(draw: st.DrawFn) -> job_pb2.JobSpec:
 
 @settings(deadline=None, print_blob=True)
 @given(spec=specs())
-def test_what_is_shown_is_what_apply_accepts(spec: job_pb2.JobSpec) -> None:
+def test_exported_job_round_trips_through_apply(spec: job_pb2.JobSpec) -> None:
     meant = spec_of(spec, "spec")
     job = job_pb2.JobDefinition(tenant="t", name="n", spec=spec_message(meant))
     found, wrong = read(job_yaml.file_of([job]))
@@ -380,14 +380,14 @@ def test_a_diff_shows_what_changed() -> None:
 
 
 @given(ms=st.integers(0, 10**13))
-def test_durations_and_moments_come_back(ms: int) -> None:
+def test_durations_and_timestamps_round_trip(ms: int) -> None:
     assert times.parse_duration(times.write_duration(ms)) == ms
     if ms:
         assert times.parse_moment(times.rfc3339(ms), None) == ms
         assert times.parse_moment(times.rfc3339(ms, "America/St_Johns"), None) == ms
 
 
-def test_moments_as_they_are_said() -> None:
+def test_relative_and_local_times_are_parsed() -> None:
     now = times.parse_moment("2026-03-30T01:30:00+02:00", None)  # still the 29th in UTC
     berlin = "Europe/Berlin"
     assert times.parse_when("09:00", berlin, now) == times.parse_moment("2026-03-30T09:00:00+02:00", None)
@@ -400,7 +400,7 @@ def test_moments_as_they_are_said() -> None:
 
 
 @given(text=st.text(alphabet="ab:{}[],&*<>-\n \"'|?!#%0.", max_size=60))
-def test_no_text_makes_the_reader_raise(text: str) -> None:
+def test_parser_never_raises_on_arbitrary_text(text: str) -> None:
     documents, wrong = yaml_nodes.parse(text)
     for document in documents:
         try:
@@ -410,7 +410,7 @@ def test_no_text_makes_the_reader_raise(text: str) -> None:
     assert all(error.line >= 1 for error in wrong)
 
 
-def test_a_file_may_use_the_names_of_the_client() -> None:
+def test_file_accepts_python_option_names() -> None:
     """What stands beside the schedule in Python may do so here."""
     options: JobOptions = {
         "owner": "team-a", "runbook_url": "https://example.org/r", "schedule": "0 9 * * *", "zone": "Europe/Berlin",
@@ -427,5 +427,5 @@ def test_a_file_may_use_the_names_of_the_client() -> None:
 
 
 @given(text=st.from_regex(r"([0-9]{1,4}(ms|s|m|h|d)){1,3}|[0-9]{1,6}", fullmatch=True))
-def test_a_duration_is_the_same_in_python(text: str) -> None:
+def test_python_client_parses_durations_identically(text: str) -> None:
     assert milliseconds(text, "time", 366 * times.DAY_MS) == min(times.parse_duration(text), 366 * times.DAY_MS)

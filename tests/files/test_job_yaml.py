@@ -37,7 +37,7 @@ VALUES = st.recursive(
 @example(value=[{"a": [[1, {"b": "x\ny"}], []], "c": {}}])
 @example(value="\xad")
 @given(value=VALUES)
-def test_it_is_written_as_the_library_writes_it(value: object) -> None:
+def test_fast_dump_matches_pyyaml(value: object) -> None:
     expected = yaml.dump(
         value, Dumper=job_yaml._dumper(), sort_keys=False, allow_unicode=True, width=100_000
     ).removesuffix("...\n")

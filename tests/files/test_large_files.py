@@ -17,7 +17,7 @@ from sidecar.services import jobs
 
 
 @given(sizes=st.lists(st.sampled_from([0, 1_000, 65_536]), max_size=80), reason=st.sampled_from(["", "x" * 1_024]))
-def test_parts_are_what_the_sidecar_takes(sizes: list[int], reason: str) -> None:
+def test_parts_fit_the_request_size_limit(sizes: list[int], reason: str) -> None:
     found = [
         Located(job_pb2.JobDefinition(tenant="t", name=f"n{n}", spec=job_pb2.JobSpec(payload=bytes(size))), "f", 1)
         for n, size in enumerate(sizes)
@@ -43,13 +43,13 @@ def test_no_part_has_too_many_jobs() -> None:
         (b"x-a:\n" + b"- a\n" * (yaml_nodes.NODES_MAX + 1), "more than 600000 keys and values; split it"),
     ],
 )
-def test_what_is_too_large_is_refused_with_the_limit(content: bytes, said: str, tmp_path: Path) -> None:
+def test_oversized_file_is_rejected_with_limit(content: bytes, said: str, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(content)
     with pytest.raises(FileError, match=said):
         job_files.load([str(tmp_path / "f")], "default")
 
 
-def test_without_enough_memory_it_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_out_of_memory_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def read(content: bytes) -> None:
         raise MemoryError
 

@@ -25,14 +25,14 @@ NINE = times.parse_moment("2026-03-02T09:00:00+01:00", None)
         "1772438400", "1772438400000", "09:00", "9:00",
     ],
 )  # fmt: skip
-def test_what_is_clear_is_understood(text: str) -> None:
+def test_unambiguous_time_is_parsed(text: str) -> None:
     assert times.parse_when(text, BERLIN, NINE + 1) == NINE
 
 
 @pytest.mark.parametrize(
     ("text", "ms"), [("2h ago", -7_200_000), ("in 1d", 86_400_000), ("In 90 ", 90_000), ("today", -9 * 3_600_000)]
 )
-def test_a_distance_is_a_time(text: str, ms: int) -> None:
+def test_relative_time_is_parsed(text: str, ms: int) -> None:
     assert times.parse_when(text, BERLIN, NINE) == NINE + ms
 
 
@@ -44,13 +44,13 @@ def test_a_distance_is_a_time(text: str, ms: int) -> None:
         "2026-03-02 24:00", "2026-03-02 9", "2026-03-02 109:00", "900000d ago", "2 moons ago",
     ],
 )  # fmt: skip
-def test_what_is_not_clear_is_refused(text: str) -> None:
+def test_ambiguous_time_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not"):
         times.parse_when(text, BERLIN, NINE)
 
 
 @given(ms=st.integers(1_000_000_000_000, 9_999_999_999_000), zone=st.sampled_from(sorted(zones.names())))
-def test_what_is_printed_can_be_typed(ms: int, zone: str) -> None:
+def test_printed_times_can_be_parsed(ms: int, zone: str) -> None:
     assert times.parse_when(zones.local(ms, zone), "UTC", 0) == ms
     assert times.parse_when(durations.utc(ms), zone, 0) == ms
     assert times.parse_when(str(ms), zone, 0) == ms
@@ -58,7 +58,7 @@ def test_what_is_printed_can_be_typed(ms: int, zone: str) -> None:
 
 
 @given(text=st.text(alphabet="0123456789-:+TZ. CE", max_size=30))
-def test_no_time_makes_it_raise_anything_else(text: str) -> None:
+def test_parsers_raise_only_value_error(text: str) -> None:
     with contextlib.suppress(ValueError):
         assert 0 < times.parse_when(text, BERLIN, NINE) <= times.MS_MAX
     with contextlib.suppress(ValueError):
@@ -72,14 +72,14 @@ def test_no_time_makes_it_raise_anything_else(text: str) -> None:
         ("P1M", ""), ("P", ""), ("1.5", ""), ("soon", ""),
     ],
 )  # fmt: skip
-def test_durations_of_other_kinds_are_hinted_at(text: str, meant: str) -> None:
+def test_foreign_duration_format_gets_suggestion(text: str, meant: str) -> None:
     with pytest.raises(ValueError, match="is not a number with its unit") as caught:
         times.parse_duration(text)
     assert str(caught.value).partition("; did you mean ")[2] == (f"{meant}?" if meant else "")
 
 
 @given(hours=st.integers(0, 14), sign=st.sampled_from("+-"), prefix=st.sampled_from(["UTC", "GMT", "gmt ", ""]))
-def test_the_zone_that_is_named_for_an_offset_has_it(hours: int, sign: str, prefix: str) -> None:
+def test_suggested_zone_has_the_given_offset(hours: int, sign: str, prefix: str) -> None:
     with pytest.raises(zones.UnknownZoneError) as caught:
         zones.zone(f"{prefix}{sign}{hours:02}:00")
     named = [name.strip(",") for name in caught.value.hint.split() if name.startswith("Etc/")]
@@ -87,7 +87,7 @@ def test_the_zone_that_is_named_for_an_offset_has_it(hours: int, sign: str, pref
         assert [zones.zone(name).offset_ms(NINE) for name in named] == [int(f"{sign}{hours}") * 3_600_000]
 
 
-def test_abbreviations_lead_to_a_city_and_est_is_warned_about() -> None:
+def test_zone_abbreviation_suggests_city_and_est_warns() -> None:
     for name, city in (("PST", "America/Los_Angeles"), ("EDT", "America/New_York"), ("ist", "Asia/Kolkata")):
         with pytest.raises(zones.UnknownZoneError, match=f"did you mean {city}"):
             zones.zone(name)

@@ -62,7 +62,7 @@ def parts(least: int, most: int) -> st.SearchStrategy[str]:
 
 
 @given(days=parts(1, 31), weekdays=parts(0, 6))
-def test_the_days_are_those_of_kubernetes(days: str, weekdays: str) -> None:
+def test_converted_days_match_kubernetes(days: str, weekdays: str) -> None:
     here = pattern(cronjob.convert_day_fields(f"0 9 {days} * {weekdays}"))
     first = date(2027, 1, 1)
     for day in (first + timedelta(days=number) for number in range(90)):
@@ -70,13 +70,13 @@ def test_the_days_are_those_of_kubernetes(days: str, weekdays: str) -> None:
         assert here.matches(local_ms) == fires_there(days, weekdays, day), day
 
 
-def test_what_is_the_same_already_stays_as_it_was_written() -> None:
+def test_equivalent_day_fields_stay_unchanged() -> None:
     for same in ("*/5 * * * *", "0 9 */2 * *", "0 9 * * */2", "0 9 1 * 1", "0 9 * * mon-fri", "@daily"):
         assert cronjob.convert_day_fields(same) == same
     assert cronjob.convert_day_fields("0 9 */2 * 1") == "0 9 1-31/2 * 1"
 
 
-def test_policies_are_those_of_kubernetes() -> None:
+def test_policies_match_kubernetes() -> None:
     (job,), _ = imported(cronjob_of(timeZone="Europe/Berlin", concurrencyPolicy="Forbid"))
     spec = job.definition.spec
     assert spec.schedule.dst_policy == job_pb2.DST_POLICY_TWICE
@@ -84,7 +84,7 @@ def test_policies_are_those_of_kubernetes() -> None:
     assert spec.starting_deadline_ms == spec.catch_up_window_ms == 31 * 86_400_000
 
 
-def test_a_suspended_one_cannot_start_whatever_it_is_called() -> None:
+def test_suspended_cronjob_is_imported_as_shadow() -> None:
     for suspend in (True, "yes", "on"):
         live, paused = (cronjob_of(suspend=each) for each in (False, suspend))
         live["metadata"] = {"name": "report", "namespace": "production"}
@@ -96,7 +96,7 @@ def test_a_suspended_one_cannot_start_whatever_it_is_called() -> None:
         assert not any("tenure pause" in line for line in [*lines, file_of(found)])
 
 
-def test_what_stands_around_a_template_is_reported() -> None:
+def test_unsupported_template_fields_are_reported() -> None:
     given_ = cronjob_of()
     template = given_["spec"]["jobTemplate"]  # type: ignore[index]
     template["metadata"] = {"annotations": {"a": "b"}, "creationTimestamp": None}
@@ -107,7 +107,7 @@ def test_what_stands_around_a_template_is_reported() -> None:
 
 
 @pytest.mark.process
-def test_the_printed_worker_does_what_the_container_did() -> None:
+def test_printed_worker_command_matches_container() -> None:
     container = {
         "image": "i", "command": ["sh", "-c", 'echo "$@"; echo "$PLAIN $BOTH"; pwd; cat', "$(PLAIN)"],
         "args": ["it's $(BOTH)", "$(TOKEN)", "$$(PLAIN)", "$(NONE)", ""], "workingDir": "/usr/bin",
@@ -132,7 +132,7 @@ def test_the_printed_worker_does_what_the_container_did() -> None:
     assert done.stdout == "it's a b+se cret se cret $(PLAIN) $(NONE) \na b a b+se cret\n/usr/bin\n"
 
 
-def test_the_command_of_an_image_is_asked_for() -> None:
+def test_missing_command_gets_entrypoint_placeholder() -> None:
     (job,), lines = imported(cronjob_of({"image": "i", "args": ["--all"]}))
     assert job.command == "/bin/sh -c 'exec ENTRYPOINT --all </dev/null'"
     assert any("replace ENTRYPOINT in the printed worker command" in line for line in lines)
@@ -146,6 +146,6 @@ def test_the_command_of_an_image_is_asked_for() -> None:
         "kind: CronJob\n{% if on %}\nspec: {}\n{% endif %}",
     ],
 )
-def test_a_template_is_called_one(text: str) -> None:
+def test_helm_template_is_rejected_as_template(text: str) -> None:
     with pytest.raises(FileError, match="template"):
         cronjob.read(text.encode(), "k8s", "acme", "o", "https://example.org/r", "", Report())

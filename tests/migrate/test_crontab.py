@@ -35,7 +35,7 @@ def run(job: Imported, home: Path, payload: str = '{"secret": 1}') -> subprocess
 
 
 @pytest.mark.process
-def test_a_command_reads_nothing_and_starts_at_home(tmp_path: Path) -> None:
+def test_command_runs_in_home_with_empty_stdin(tmp_path: Path) -> None:
     (tmp_path / "here").write_text("at home\n")
     (job,), _ = imported("0 5 * * * cat; cat here; exit 7 # a remark\n")
     done = run(job, tmp_path)
@@ -43,21 +43,21 @@ def test_a_command_reads_nothing_and_starts_at_home(tmp_path: Path) -> None:
 
 
 @pytest.mark.process
-def test_home_may_be_another(tmp_path: Path) -> None:
+def test_home_variable_sets_working_directory(tmp_path: Path) -> None:
     (job,), _ = imported(f"HOME={tmp_path}\n0 5 * * * pwd\n")
     assert run(job, Path("/")).stdout == f"{tmp_path}\n"
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("shell", ["/bin/bash", "'/bin/bash'"])
-def test_the_shell_is_that_of_the_file(shell: str, tmp_path: Path) -> None:
+def test_shell_variable_selects_the_shell(shell: str, tmp_path: Path) -> None:
     (job,), _ = imported(f"SHELL={shell}\n0 5 * * * [[ -d . ]] && cat < <(echo by bash)\n")
     assert job.command.startswith("/bin/bash -c ")
     assert run(job, tmp_path).stdout == "by bash\n"
 
 
 @pytest.mark.process
-def test_a_shell_of_another_kind_gets_no_input_either(tmp_path: Path) -> None:
+def test_non_posix_shell_gets_empty_stdin(tmp_path: Path) -> None:
     shell = tmp_path / "fish"
     shell.write_text('#!/bin/sh\necho "$1 $2"; cat\n')
     shell.chmod(0o755)
@@ -84,14 +84,14 @@ def test_the_text_behind_a_percent_sign_is_the_input(lines: list[str]) -> None:
         "0 0 0 * * 1#2 /opt/poll", "0 0 0 * * */2 root /opt/poll",
     ],
 )  # fmt: skip
-def test_fields_for_seconds_and_years_are_refused(line: str) -> None:
+def test_seconds_and_year_fields_are_rejected(line: str) -> None:
     for user_field in (None, False, True):
         found, lines = imported(line, user_field=user_field)
         assert found == []
         assert any("time fields; cron has five" in each for each in lines), lines
 
 
-def test_other_dialects() -> None:
+def test_other_cron_dialects_are_reported() -> None:
     (job,), lines = imported("0 5 * * * -n /opt/backup\n@daily -qs /opt/x\n")[0][:1], imported("0 5 * * * -n /opt/b")[1]
     assert job.definition.spec.payload == b'{"command":"/opt/backup"}'
     assert any("-n before the command" in line for line in lines)
@@ -113,7 +113,7 @@ def test_other_dialects() -> None:
         "0 3 * * * backup /usr/bin/backup", "* * * * * deploy ./run", "* * * * * postgres pg_dump x",
     ],
 )  # fmt: skip
-def test_a_user_column_is_asked_about(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ambiguous_user_column_requires_flag(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     user = line.split()[1 if line.startswith("@") else 5]
     monkeypatch.setattr(os, "environ", ELSEWHERE)
     accounts.is_program.cache_clear()
@@ -137,7 +137,7 @@ def test_a_user_column_is_asked_about(line: str, monkeypatch: pytest.MonkeyPatch
         "uv run x.py", "rsync /a /b", "test -x /x && /x", "~/bin/x /y", "$HOME/x /y", "curl https://example.org/root",
     ],
 )  # fmt: skip
-def test_a_command_is_taken_for_no_user(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_is_not_mistaken_for_user(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "environ", ELSEWHERE)
     accounts.is_program.cache_clear()
     (job,), _ = imported(f"0 3 * * * {command}")
@@ -145,7 +145,7 @@ def test_a_command_is_taken_for_no_user(command: str, monkeypatch: pytest.Monkey
     accounts.is_program.cache_clear()
 
 
-def test_no_job_of_another_machine_is_replaced() -> None:
+def test_import_never_replaces_existing_job() -> None:
     found, lines = imported("@daily /a/backup\n@hourly /b/backup\n")
     assert [each.definition.name for each in found] == ["backup", "backup-2"]
     assert {each.definition.expected_revision for each in found} == {0}
@@ -164,7 +164,7 @@ SAVED = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
     encoding=st.sampled_from(SAVED), ends=st.sampled_from(["\n", "\r\n", "\r"]),
     name=st.text(alphabet="aé–漢😀 ", min_size=1, max_size=8),
 )  # fmt: skip
-def test_however_a_file_is_saved_it_means_the_same(encoding: str, ends: str, name: str) -> None:
+def test_encoding_and_line_endings_do_not_change_result(encoding: str, ends: str, name: str) -> None:
     text = f"# {name}{ends}0 9 * * 1 /opt/{name}x{ends}"
     read = decoding.decode(text.encode(encoding))
     assert [each.definition for each in imported(read)[0]] == [
@@ -172,7 +172,7 @@ def test_however_a_file_is_saved_it_means_the_same(encoding: str, ends: str, nam
     ]
 
 
-def test_a_legacy_code_page_is_named_with_its_line() -> None:
+def test_non_utf8_crontab_is_rejected_with_line_number() -> None:
     with pytest.raises(decoding.EncodingError, match="not UTF-8; save it as UTF-8") as caught:
         decoding.decode("a\nb\nbäckup\n".encode("cp1252"))
     assert caught.value.line == 3

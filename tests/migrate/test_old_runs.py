@@ -38,7 +38,7 @@ def read(tmp_path):
         "date\tjob\ttime\n2026-03-03\treport\t09:00:02",
     ],
 )
-def test_the_same_start_in_many_forms(read, text):
+def test_start_time_is_parsed_in_many_formats(read, text):
     assert read(text) == {"report": [times.parse_moment(AT, "UTC")]}
 
 

@@ -34,7 +34,7 @@ def restore_logging() -> Iterator[None]:
 # ---- metrics -----------------------------------------------------------------------------------------------------
 
 
-def test_names_from_outside_make_no_series() -> None:
+def test_untrusted_method_names_do_not_add_series() -> None:
     """M01: hostile method names end up in one series, and the exposition stays parseable."""
     metrics = Metrics()
     for number in range(10_000):
@@ -47,7 +47,7 @@ def test_names_from_outside_make_no_series() -> None:
     assert others == [10_000 - METHODS_MAX]
 
 
-def test_a_fresh_exposition_is_small() -> None:
+def test_initial_metrics_output_is_small() -> None:
     text = asyncio.run(Metrics().render_async())
     assert len(text) < 50_000
     names = {family.name for family in text_string_to_metric_families(text.decode())}
@@ -63,7 +63,7 @@ def test_a_fresh_exposition_is_small() -> None:
     } <= names
 
 
-def test_gauges_are_read_when_somebody_asks() -> None:
+def test_gauges_are_read_on_scrape() -> None:
     metrics = Metrics()
     asked: list[int] = []
     metrics.before_scrape.append(lambda: asked.append(1))
@@ -72,7 +72,7 @@ def test_gauges_are_read_when_somebody_asks() -> None:
     assert len(asked) == 2
 
 
-def test_counters_of_others_are_read_when_somebody_asks() -> None:
+def test_external_counters_are_read_on_scrape() -> None:
     metrics, counted = Metrics(), {"silent": 1}
     metrics.add_external_counter("things_dropped", "by cause", lambda: counted)
     metrics.add_external_counter("things", "all of them", lambda: sum(counted.values()))
@@ -87,7 +87,7 @@ def test_counters_of_others_are_read_when_somebody_asks() -> None:
 
 
 @pytest.mark.usefixtures("restore_logging")
-def test_json_lines_from_both_kinds_of_loggers() -> None:
+def test_both_logger_kinds_write_json_lines() -> None:
     stream = io.StringIO()
     logs.configure("error", "json", stream)
     logging.getLogger("tenure.audit").info("change")
@@ -110,7 +110,7 @@ def test_json_lines_from_both_kinds_of_loggers() -> None:
 
 
 @pytest.mark.usefixtures("restore_logging")
-def test_console_tracebacks_show_no_values() -> None:
+def test_console_tracebacks_omit_local_variables() -> None:
     stream = io.StringIO()
     logs.configure("info", "console", stream)
     private = "what an agent sent"
@@ -122,7 +122,7 @@ def test_console_tracebacks_show_no_values() -> None:
 
 
 @pytest.mark.usefixtures("restore_logging")
-def test_repeated_warnings_are_cut_down() -> None:
+def test_repeated_warnings_are_rate_limited() -> None:
     stream = io.StringIO()
     logs.configure("info", "json", stream)
     for number in range(100):
@@ -133,7 +133,7 @@ def test_repeated_warnings_are_cut_down() -> None:
     assert sum(line["level"] == "info" for line in lines) == 100
 
 
-def test_after_the_window_it_says_how_many_were_left_out() -> None:
+def test_suppressed_count_is_logged_after_window() -> None:
     now_s = 0.0
     limit = RateLimit(lambda: now_s)
 
@@ -154,7 +154,7 @@ def test_after_the_window_it_says_how_many_were_left_out() -> None:
 # ---- HTTP --------------------------------------------------------------------------------------------------------
 
 
-async def test_the_three_paths() -> None:
+async def test_health_and_metrics_endpoints_respond() -> None:
     reasons = {"live": "", "ready": ""}
     server = HealthServer(
         Metrics(), lambda: Health(reasons["live"], {}), lambda: Health(reasons["ready"], {"leader": "n2"})
@@ -188,7 +188,7 @@ async def test_the_three_paths() -> None:
         await server.stop()
 
 
-async def test_all_addresses_and_the_whole_address_of_a_request() -> None:
+async def test_dual_stack_listener_accepts_absolute_url() -> None:
     """[::] serves IPv4, too. A proxy may ask for a path with the host before it."""
     server = HealthServer(Metrics(), lambda: Health("", {}), lambda: Health("", {}))
     await server.start("::", 0)
@@ -203,7 +203,7 @@ async def test_all_addresses_and_the_whole_address_of_a_request() -> None:
         await server.stop()
 
 
-async def test_what_is_not_http_is_refused_and_who_says_nothing_does_not_keep_it_from_stopping() -> None:
+async def test_non_http_is_rejected_and_idle_client_does_not_block_stop() -> None:
     server = HealthServer(Metrics(), lambda: Health("", {}), lambda: Health("", {}))
     await server.start("127.0.0.1", 0)
 
@@ -239,7 +239,7 @@ async def test_an_address_in_use_is_an_error() -> None:
         await second.stop()
 
 
-def test_calls_are_counted_as_the_library_counts_them():
+def test_call_metrics_match_prometheus_client_output():
     names, ours = ("service", "method"), CallMetrics(FAST_SECONDS)
     counts = Counter("tenure_requests", "", (*names, "code"), registry=None)
     times = Histogram("tenure_request_seconds", "", names, buckets=FAST_SECONDS, registry=None)

@@ -8,7 +8,7 @@ from playwright.async_api import Browser, Page, expect
 from tenure.v1 import job_pb2
 
 from sidecar.web.server import DashboardServer
-from tests.page.test_in_browser import TOKEN, browser, cluster, confirm, open_dashboard, server
+from tests.page.test_dashboard import TOKEN, browser, cluster, confirm, open_dashboard, server
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, overview_with, provider_errors
 from tests.services.work import apply, definition, explain, get_job, last, machine, trigger, wall_ms
@@ -23,7 +23,7 @@ async def assert_button_names_differ(page: Page) -> None:
     assert [name for name, count in Counter(names).items() if count > 1] == []
 
 
-async def test_retry_is_the_first_repair_and_run_now_warns(
+async def test_retry_is_offered_first_and_run_now_warns(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
     failed = await last(cluster.stubs(), "broken")
@@ -67,7 +67,7 @@ async def test_a_group_is_one_row_and_is_retried_together(
     assert [name for name in names if (await get_job(cluster.stubs(), name, "other")).pending] == list(errors)
 
 
-async def test_one_button_retries_the_triggers_that_failed_before_a_success(
+async def test_one_button_retries_all_failed_triggers(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
     await fail_triggers_then_succeed(cluster, "orders", [b"one", b"two"])

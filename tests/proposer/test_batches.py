@@ -5,7 +5,7 @@ from __future__ import annotations
 from sidecar.proposer.batches import AppliedWindow, format_origin
 
 
-def test_an_item_that_overtook_another_is_applied_once():
+def test_out_of_order_item_is_applied_once():
     window = AppliedWindow()
     origin = format_origin("n1", 1)
     assert [window.take(origin, sequence) for sequence in (1, 3, 3)] == [True, True, False]

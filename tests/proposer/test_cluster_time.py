@@ -7,7 +7,7 @@ import pytest
 from tests.proposer.followers import entry, follower_with
 
 
-def test_time_counts_from_the_last_entry_received_even_if_an_earlier_one_ran_ahead():
+def test_cluster_time_counts_from_last_received_entry():
     cluster, host = follower_with()
     host.proposer.received(entry(900_000))
     host.proposer.received(entry(500_000))
@@ -16,7 +16,7 @@ def test_time_counts_from_the_last_entry_received_even_if_an_earlier_one_ran_ahe
 
 
 @pytest.mark.parametrize("leads", [False, True])
-def test_time_goes_on_from_an_entry_that_is_replayed(leads):
+def test_cluster_time_continues_from_replayed_entry(leads):
     cluster, follower = follower_with()
     host = cluster.lead() if leads else follower
     host.proposer.apply(99, entry(500_000))

@@ -69,7 +69,7 @@ def cluster() -> ProposingCluster:
 # ---- from submit to done ------------------------------------------------------------
 
 
-def test_every_node_answers_and_its_own_state_shows_the_write(cluster: ProposingCluster) -> None:
+def test_every_node_reads_its_own_write(cluster: ProposingCluster) -> None:
     for host in cluster.proposing.values():
         call = host.submit(open_session(), f"open-{host.name}")
         cluster.run_until(lambda call=call: call.done)  # type: ignore[misc]
@@ -79,7 +79,7 @@ def test_every_node_answers_and_its_own_state_shows_the_write(cluster: Proposing
     cluster.run_until(cluster.agree)
 
 
-def test_what_arrives_in_one_turn_is_one_entry(cluster: ProposingCluster) -> None:
+def test_commands_in_one_turn_share_one_entry(cluster: ProposingCluster) -> None:
     leader = cluster.lead()
     before = leader.applied_index()
     calls = [leader.submit(open_session(suffix=str(number)), f"open-{number}") for number in range(500)]
@@ -100,7 +100,7 @@ def test_a_batch_is_bounded_by_items_and_by_bytes() -> None:
     assert leader.applied_index() == before + 4 + 3
 
 
-def test_what_does_not_fit_into_an_entry_is_refused_at_once(cluster: ProposingCluster) -> None:
+def test_oversized_command_is_rejected_immediately(cluster: ProposingCluster) -> None:
     call = cluster.lead().submit(open_session(suffix="x" * (1 << 20)), "large")
     assert (call.failed.failure, call.failed.definite) == (Failure.TOO_LARGE, True)
 
@@ -115,7 +115,7 @@ def test_events_are_published_on_every_node_after_the_result(cluster: ProposingC
         assert [event.revision for event in host.events_seen] == [1, 2]
 
 
-def test_a_subscriber_is_spared_turns_without_its_kinds(cluster: ProposingCluster) -> None:
+def test_subscriber_receives_only_its_event_kinds(cluster: ProposingCluster) -> None:
     host, of_jobs, of_sessions = cluster.lead(), [], []
     host.proposer.subscribe(of_jobs.extend, kinds=[Kind.JOB_APPLIED])
     host.proposer.subscribe(of_sessions.extend, kinds=[Kind.JOB_APPLIED, Kind.SESSION_OPENED])
@@ -123,7 +123,7 @@ def test_a_subscriber_is_spared_turns_without_its_kinds(cluster: ProposingCluste
     assert (of_jobs, [event.kind for event in of_sessions]) == ([], [Kind.SESSION_OPENED])
 
 
-def test_unsubscribed_is_not_told(cluster: ProposingCluster) -> None:
+def test_unsubscribed_listener_receives_nothing(cluster: ProposingCluster) -> None:
     host = cluster.lead()
     seen: list[Any] = []
     end = host.proposer.subscribe(seen.extend)
@@ -136,7 +136,7 @@ def test_unsubscribed_is_not_told(cluster: ProposingCluster) -> None:
 # ---- leader changes, losses, repeats ------------------------------------------------------------
 
 
-def test_a_proposal_survives_the_death_of_the_leader_and_is_applied_once(cluster: ProposingCluster) -> None:
+def test_proposal_survives_leader_death_and_applies_once(cluster: ProposingCluster) -> None:
     leader, follower = cluster.lead(), cluster.follow()[0]
     # The leader has it in its log, and nobody else has.
     cluster.drop = lambda source, target, envelope: source == leader.name and _carries_entries(envelope)
@@ -167,7 +167,7 @@ def test_an_item_sent_again_after_silence_is_applied_once(cluster: ProposingClus
     assert kinds(leader.events_seen).count("SESSION_ATTACHED") == 1
 
 
-def test_a_forward_that_was_lost_is_sent_again(cluster: ProposingCluster) -> None:
+def test_lost_forwarded_proposal_is_resent(cluster: ProposingCluster) -> None:
     follower = cluster.follow()[0]
     cluster.drop = lambda source, target, envelope: isinstance(envelope.body, Forward)
     call = follower.submit(open_session(), "open", timeout_ms=9_000)
@@ -183,7 +183,7 @@ def test_the_same_request_twice_gives_the_first_result(cluster: ProposingCluster
     assert first.session == again.session
 
 
-def test_a_recalled_request_is_answered_as_before_or_not_at_all(cluster: ProposingCluster) -> None:
+def test_recalled_request_returns_first_result_or_expires(cluster: ProposingCluster) -> None:
     follower = cluster.follow()[0]
     session = cluster.open_session(follower)
     unknown = cluster.await_call(follower.submit(acquire(session), "ask", recall=True))
@@ -193,7 +193,7 @@ def test_a_recalled_request_is_answered_as_before_or_not_at_all(cluster: Proposi
     assert cluster.await_call(follower.submit(acquire(session), "ask", recall=True)) == granted
 
 
-def test_a_follower_behind_in_time_proposes_again_by_itself(cluster: ProposingCluster) -> None:
+def test_follower_with_stale_time_retries_automatically(cluster: ProposingCluster) -> None:
     """In a quiet cluster a restarted node knows only an old stamp; its first request must not be refused as expired."""
     follower = _behind_in_time(cluster)
     call = follower.submit(open_session(), "again", timeout_ms=1_000)
@@ -215,7 +215,7 @@ def _behind_in_time(cluster: ProposingCluster) -> ProposingHost:
 # ---- no leader, deadlines ------------------------------------------------------------
 
 
-def test_without_a_leader_the_answer_comes_within_two_seconds_and_is_definite() -> None:
+def test_leaderless_call_fails_definitely_within_two_seconds() -> None:
     cluster = ProposingCluster(3)
     host = cluster.follow()[0]
     cluster.isolate(host.name)
@@ -225,7 +225,7 @@ def test_without_a_leader_the_answer_comes_within_two_seconds_and_is_definite() 
     assert (call.failed.failure, call.failed.definite) == (Failure.NO_LEADER, True)
 
 
-def test_a_leader_cut_off_answers_indefinitely_what_is_in_its_log() -> None:
+def test_partitioned_leader_fails_logged_command_indefinitely() -> None:
     cluster = ProposingCluster(3)
     leader = cluster.lead()
     cluster.isolate(leader.name)
@@ -234,7 +234,7 @@ def test_a_leader_cut_off_answers_indefinitely_what_is_in_its_log() -> None:
     assert (call.failed.failure, call.failed.definite) == (Failure.NO_LEADER, False)
 
 
-def test_patient_means_that_what_may_have_happened_is_waited_for() -> None:
+def test_patient_call_waits_for_possibly_applied_command() -> None:
     """Told "not known" after two seconds, an agent would ask again, and others would have seen the grant undone."""
     cluster = ProposingCluster(3)
     leader = cluster.lead()
@@ -251,7 +251,7 @@ def test_patient_means_that_what_may_have_happened_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("leading", [True, False])
-def test_silence_is_answered_in_time_though_no_connection_breaks(leading: bool) -> None:
+def test_silent_partition_fails_calls_within_two_seconds(leading: bool) -> None:
     """L09: packets vanish, sockets stay open. Calls begun at once and a little later are answered in two seconds."""
     cluster = ProposingCluster(3)
     host = cluster.lead() if leading else cluster.follow()[0]
@@ -283,7 +283,7 @@ def test_a_command_whose_caller_gave_up_is_not_applied_later() -> None:
     assert all(host.machine.lease("default", "job") is None for host in cluster.proposing.values())
 
 
-def test_deadline_definite_when_it_never_left_this_node(cluster: ProposingCluster) -> None:
+def test_timeout_is_definite_if_command_was_never_sent(cluster: ProposingCluster) -> None:
     host = cluster.follow()[0]
     cluster.isolate(host.name)
     cluster.run(3_000)
@@ -292,7 +292,7 @@ def test_deadline_definite_when_it_never_left_this_node(cluster: ProposingCluste
     assert (call.failed.failure, call.failed.definite) == (Failure.DEADLINE, True)
 
 
-def test_deadline_indefinite_while_it_may_be_applied(cluster: ProposingCluster) -> None:
+def test_timeout_is_indefinite_while_command_may_apply(cluster: ProposingCluster) -> None:
     follower = cluster.follow()[0]
     cluster.drop = lambda source, target, envelope: target == follower.name and _carries_entries(envelope)
     call = follower.submit(open_session(), "open", timeout_ms=300)
@@ -305,7 +305,7 @@ def test_deadline_indefinite_while_it_may_be_applied(cluster: ProposingCluster) 
     assert kinds(follower.events_seen) == ["SESSION_OPENED"]
 
 
-def test_deadline_definite_once_time_has_passed_it_by(cluster: ProposingCluster) -> None:
+def test_timeout_is_definite_once_request_has_expired(cluster: ProposingCluster) -> None:
     """Handed over and lost; but this node has applied a later stamp than the request may have."""
     follower = _behind_in_time(cluster)
     cluster.drop = lambda source, target, envelope: isinstance(envelope.body, Forward)
@@ -316,7 +316,7 @@ def test_deadline_definite_once_time_has_passed_it_by(cluster: ProposingCluster)
     assert (call.failed.failure, call.failed.definite) == (Failure.DEADLINE, True)
 
 
-def test_a_result_that_is_staged_is_delivered_even_if_the_deadline_passes_before_settle() -> None:
+def test_staged_result_is_delivered_despite_deadline() -> None:
     cluster = ProposingCluster(1)
     host = cluster.lead()
     call = host.submit(open_session(), "open", timeout_ms=100)
@@ -338,7 +338,7 @@ def test_a_result_that_is_staged_is_delivered_even_if_the_deadline_passes_before
     assert isinstance(call.result, SessionOpened)
 
 
-def test_withdrawn_before_it_was_handed_on_is_never_applied(cluster: ProposingCluster) -> None:
+def test_command_withdrawn_before_sending_is_never_applied(cluster: ProposingCluster) -> None:
     host = cluster.lead()
     call = host.submit(open_session(), "open")
     host.proposer.withdraw(call.handle)
@@ -347,7 +347,7 @@ def test_withdrawn_before_it_was_handed_on_is_never_applied(cluster: ProposingCl
     assert host.proposer.in_flight == 0
 
 
-def test_what_was_handed_on_cannot_be_withdrawn_and_no_entry_is_made_without_a_quorum() -> None:
+def test_sent_command_cannot_be_withdrawn() -> None:
     proposer, _, node, _ = proposer_alone()
     proposer.role_changed(Role.LEADER, 1, "n1")
     call = Call()
@@ -366,7 +366,7 @@ def test_what_was_handed_on_cannot_be_withdrawn_and_no_entry_is_made_without_a_q
 # ---- bounds ------------------------------------------------------------
 
 
-def test_bounds_are_answered_at_once() -> None:
+def test_overload_is_rejected_immediately() -> None:
     cluster = ProposingCluster(1, proposer=ProposerSettings(inflight_max=3, queue_max=2))
     host = cluster.lead()
     calls = [host.submit(open_session(), f"open-{number}") for number in range(4)]
@@ -386,7 +386,7 @@ def test_a_tenant_that_fills_the_node_leaves_a_reserve_for_others(settings: Prop
         assert calls[-1].failed.failure is Failure.OVERLOADED
 
 
-def test_a_kill_is_let_in_when_nothing_else_is() -> None:
+def test_kill_is_admitted_under_overload() -> None:
     """By every bound, and so many at once that they are bounded, too."""
     kill = SetSwitch(mode=SwitchMode.KILL, actor="ann", reason="it is the load", tenant="t")
     cluster = ProposingCluster(1, proposer=ProposerSettings(inflight_max=3, queue_max=2))
@@ -413,7 +413,7 @@ def test_a_kill_is_let_in_when_nothing_else_is() -> None:
     assert all(isinstance(duty.result, Done) for duty in duties)  # the cluster's own work goes on, too
 
 
-def test_sheds_while_the_event_loop_is_late_and_recovers() -> None:
+def test_proposer_sheds_load_during_loop_lag_and_recovers() -> None:
     cluster = ProposingCluster(1)
     host = cluster.lead()
     calls = [host.submit(open_session(), f"first-{number}") for number in range(IN_FLIGHT_FREE + 1)]
@@ -430,7 +430,7 @@ def test_sheds_while_the_event_loop_is_late_and_recovers() -> None:
     cluster.open_session(host, "open")
 
 
-def test_a_session_can_move_to_a_node_that_sheds() -> None:
+def test_session_can_attach_to_shedding_node() -> None:
     cluster = ProposingCluster(1)
     host = cluster.lead()
     session = cluster.open_session(host, "open")
@@ -443,7 +443,7 @@ def test_a_session_can_move_to_a_node_that_sheds() -> None:
     assert host.proposer.machine.session(session).connection == "moved"
 
 
-def test_held_back_refuses_what_grows_and_serves_what_ends(cluster: ProposingCluster) -> None:
+def test_full_disk_rejects_growth_but_allows_release(cluster: ProposingCluster) -> None:
     host = cluster.lead()
     session = cluster.open_session(host, "open")
     token = cluster.acquire(host, session)
@@ -454,7 +454,7 @@ def test_held_back_refuses_what_grows_and_serves_what_ends(cluster: ProposingClu
     cluster.open_session(host, "more")
 
 
-def test_stopping_answers_everybody() -> None:
+def test_stop_fails_all_pending_calls() -> None:
     cluster = ProposingCluster(3)
     host = cluster.follow()[0]
     cluster.isolate(host.name)
@@ -469,7 +469,7 @@ def test_stopping_answers_everybody() -> None:
 # ---- renewals ------------------------------------------------------------
 
 
-def test_renewals_of_a_window_are_one_entry(cluster: ProposingCluster) -> None:
+def test_renewals_in_one_window_share_one_entry(cluster: ProposingCluster) -> None:
     host = cluster.follow()[0]
     sessions = [cluster.open_session(host, f"open-{number}") for number in range(30)]
     cluster.run_until(cluster.agree)
@@ -483,7 +483,7 @@ def test_renewals_of_a_window_are_one_entry(cluster: ProposingCluster) -> None:
     assert row is not None and row.deadline_ms > row.opened_ms + row.ttl_ms + 4_900
 
 
-def test_a_renewal_of_a_session_that_has_ended_says_so(cluster: ProposingCluster) -> None:
+def test_renewing_ended_session_is_rejected(cluster: ProposingCluster) -> None:
     host = cluster.lead()
     alive, gone = cluster.open_session(host, "a"), cluster.open_session(host, "b")
     cluster.await_call(host.submit(CloseSession(tenant="default", session=gone), "close"))
@@ -493,7 +493,7 @@ def test_a_renewal_of_a_session_that_has_ended_says_so(cluster: ProposingCluster
     assert isinstance(bad.result, Rejected) and bad.result.reason is Reason.SESSION_NOT_FOUND
 
 
-def test_a_keepalive_of_a_stream_that_no_longer_carries_the_session_does_not_count(cluster: ProposingCluster) -> None:
+def test_keepalive_from_superseded_stream_does_not_renew(cluster: ProposingCluster) -> None:
     host = cluster.lead()
     session = cluster.open_session(host, "a")
     attach = AttachSession(tenant="default", session=session, connection="new", node=host.name)
@@ -504,7 +504,7 @@ def test_a_keepalive_of_a_stream_that_no_longer_carries_the_session_does_not_cou
     assert new.result == SessionsRenewed()
 
 
-def test_a_short_ttl_shortens_the_window(cluster: ProposingCluster) -> None:
+def test_short_ttl_shortens_renewal_window(cluster: ProposingCluster) -> None:
     host = cluster.lead()
     session = cluster.open_session(host, "short", ttl_ms=500)
     call = host.renew(session, timeout_ms=100)
@@ -512,7 +512,7 @@ def test_a_short_ttl_shortens_the_window(cluster: ProposingCluster) -> None:
     assert call.result == SessionsRenewed()
 
 
-def test_a_renewal_without_a_leader_is_answered_in_time() -> None:
+def test_renewal_without_leader_fails_in_time() -> None:
     cluster = ProposingCluster(3)
     host = cluster.follow()[0]
     session = cluster.open_session(host, "open")
@@ -528,7 +528,7 @@ def test_a_renewal_without_a_leader_is_answered_in_time() -> None:
 
 
 @pytest.mark.parametrize("ttl_ms", [2_000, 10_000, 60_000])
-def test_what_is_due_ends_by_itself_in_time_and_without_a_storm(cluster: ProposingCluster, ttl_ms: int) -> None:
+def test_sessions_expire_on_time_in_few_entries(cluster: ProposingCluster, ttl_ms: int) -> None:
     """L07: never before its ttl, and the time after it does not grow with the ttl."""
     leader = cluster.lead()
     sessions = [cluster.open_session(leader, f"open-{number}", ttl_ms=ttl_ms) for number in range(20)]
@@ -545,7 +545,7 @@ def test_what_is_due_ends_by_itself_in_time_and_without_a_storm(cluster: Proposi
     assert leader.applied_index() == idle, "no session, no writes"
 
 
-def test_expiry_goes_on_after_the_leader_died(cluster: ProposingCluster) -> None:
+def test_expiry_continues_after_leader_death(cluster: ProposingCluster) -> None:
     leader = cluster.lead()
     session = cluster.open_session(leader, "open", ttl_ms=5_000)
     cluster.acquire(leader, session)
@@ -571,7 +571,7 @@ def test_level_3_raises_the_start_rate_unless_it_is_set(rate: int | None, before
             assert host.machine.limits == Limits(sessions_max=2, starts_per_second_max=expected)
 
 
-def test_a_new_leader_brings_its_limits() -> None:
+def test_new_leader_applies_its_configured_limits() -> None:
     limits = Limits(sessions_max=2)
     cluster = ProposingCluster(3, proposer=ProposerSettings(limits=limits))
     cluster.lead()
@@ -601,7 +601,7 @@ def test_wall_clock_steps_change_no_ttl(cluster: ProposingCluster, step_ms: int)
 # ---- snapshots ------------------------------------------------------------
 
 
-def test_a_snapshot_that_skips_an_entry_leaves_no_caller_without_an_answer() -> None:
+def test_entry_skipped_by_snapshot_still_answers_caller() -> None:
     cluster = ProposingCluster(3, compact_entries=20)
     leader, follower = cluster.lead(), cluster.follow()[0]
     session = cluster.open_session(follower, "open", ttl_ms=3_600_000)
@@ -662,7 +662,7 @@ class _Node:
         return self.reachable
 
 
-def test_skipped_by_a_snapshot_a_keyed_command_is_repeated_and_a_bare_one_is_unknown() -> None:
+def test_only_keyed_command_is_resent_after_snapshot_install() -> None:
     proposer, _, node, _ = proposer_alone()
     proposer.role_changed(Role.FOLLOWER, 1, "n2")
     keyed, bare, unsent = Call(), Call(), Call()
@@ -684,7 +684,7 @@ def test_skipped_by_a_snapshot_a_keyed_command_is_repeated_and_a_bare_one_is_unk
     assert not keyed.done and not unsent.done
 
 
-def test_an_expired_repeat_says_nothing_of_the_try_that_a_snapshot_skipped() -> None:
+def test_expired_retry_after_snapshot_is_indefinite() -> None:
     proposer, _, node, clock = proposer_alone()
     proposer.role_changed(Role.FOLLOWER, 1, "n2")
     call = Call()
@@ -700,7 +700,7 @@ def test_an_expired_repeat_says_nothing_of_the_try_that_a_snapshot_skipped() -> 
     assert (call.failed.failure, call.failed.definite) == (Failure.DEADLINE, False)
 
 
-def test_a_repeat_after_the_end_of_its_session_says_nothing_of_the_try_that_a_snapshot_skipped() -> None:
+def test_retry_after_snapshot_and_session_end_is_indefinite() -> None:
     proposer, _, node, _ = proposer_alone()
     proposer.role_changed(Role.FOLLOWER, 1, "n2")
     call = Call()
@@ -723,7 +723,7 @@ def _request(frame: bytes, sequence: int) -> Request:
     raise AssertionError(f"no item {sequence}")
 
 
-def test_events_skipped_and_no_longer_held_are_reported_as_a_gap() -> None:
+def test_compacted_skipped_events_are_reported_as_gap() -> None:
     source, machine, _, _ = proposer_alone(limits=None)
     for number in range(5):
         machine.apply(Stamp(number, number), Request(command=open_session(suffix=str(number))))
@@ -739,7 +739,7 @@ def test_events_skipped_and_no_longer_held_are_reported_as_a_gap() -> None:
     assert len(seen) == 5 and gaps == [True]
 
 
-def test_nodes_compare_their_states_at_the_same_entries_with_and_without_a_restore_in_between() -> None:
+def test_comparison_entries_are_unaffected_by_restore() -> None:
     (one, _, seen, _), (two, _, seen_again, _) = proposer_alone(compare_ms=1_000), proposer_alone(compare_ms=1_000)
     for index, stamp_ms in enumerate((10, 500, 999, 1_000, 1_001, 5_500, 5_600, 7_000), 2):
         batch = encode_batch(Stamp(stamp_ms, 0), [encode_item(Item("n2/1", index, Request(command=open_session())))])
@@ -752,7 +752,7 @@ def test_nodes_compare_their_states_at_the_same_entries_with_and_without_a_resto
     assert seen_again.compared == seen.compared
 
 
-def test_capture_and_restore_keep_machine_and_window(cluster: ProposingCluster) -> None:
+def test_snapshot_keeps_state_and_dedup_window(cluster: ProposingCluster) -> None:
     for number, host in enumerate(cluster.proposing.values()):
         cluster.open_session(host, f"open-{number}")
     cluster.run_until(cluster.agree)
@@ -765,7 +765,7 @@ def test_capture_and_restore_keep_machine_and_window(cluster: ProposingCluster) 
 @pytest.mark.parametrize(
     "payload", [b"", b"\x00", b"\x93\x01\x02\x03", b"\xc1" * 8, msgspec.msgpack.encode([9, b"", []])]
 )
-def test_what_is_no_batch_and_no_snapshot_stops_the_node(payload: bytes) -> None:
+def test_malformed_batch_or_snapshot_stops_node(payload: bytes) -> None:
     proposer, _, _, _ = proposer_alone()
     with pytest.raises(MalformedBatch):
         proposer.apply(7, payload)
@@ -780,7 +780,7 @@ def test_an_unknown_command_in_the_log_stops_the_node() -> None:
         proposer.apply(7, encode_batch(Stamp(1, 1), [item]))
 
 
-def test_a_level_above_the_node_s_own_stops_it_and_names_the_release() -> None:
+def test_unsupported_level_stops_node_and_names_release() -> None:
     proposer, machine, _, _ = proposer_alone()
     raise_to = SetLevel(level=LEVEL + 1, release="7.0.0", actor="n2")
     batch = encode_batch(Stamp(1, 1), [encode_item(Item("", 0, Request(command=raise_to)))])
@@ -789,7 +789,7 @@ def test_a_level_above_the_node_s_own_stops_it_and_names_the_release() -> None:
     assert machine.level == 1
 
 
-def test_what_the_cluster_does_not_understand_yet_is_refused_definitely(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_above_cluster_level_is_rejected_definitely(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(OpenSession, "LEVEL", 2)
     proposer, machine, _, _ = proposer_alone()
     proposer.role_changed(Role.LEADER, 1, "n1")
@@ -814,7 +814,7 @@ def test_a_forwarded_item_that_cannot_be_read_is_dropped_alone() -> None:
     assert proposer.queued == 1
 
 
-def test_what_a_follower_may_not_send_does_not_enter_the_log() -> None:
+def test_forbidden_forwarded_command_does_not_enter_log() -> None:
     proposer, _, _, _ = proposer_alone()
     proposer.role_changed(Role.LEADER, 1, "n1")
     request = Request(command=open_session())
@@ -831,7 +831,7 @@ def test_what_a_follower_may_not_send_does_not_enter_the_log() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(["n1/1", "n1/2", "n2/1"]), st.integers(1, 40)), max_size=200))
-def test_the_window_takes_each_item_once(items: list[tuple[str, int]]) -> None:
+def test_dedup_window_accepts_each_item_once(items: list[tuple[str, int]]) -> None:
     window, model = AppliedWindow(), set[tuple[str, int]]()
     newest: dict[str, int] = {}
     for origin, sequence in items:
@@ -847,7 +847,7 @@ def test_the_window_takes_each_item_once(items: list[tuple[str, int]]) -> None:
         assert window.holds(origin, sequence) or int(life) < newest[node]
 
 
-def test_the_window_is_bounded_and_forgets_the_oldest() -> None:
+def test_dedup_window_is_bounded_and_evicts_oldest() -> None:
     window = AppliedWindow()
     for sequence in range(3, 3 + 2 * WINDOW_SEQUENCES):  # 1 and 2 are never applied
         assert window.take("n1/1", sequence)
@@ -860,7 +860,7 @@ def test_the_window_is_bounded_and_forgets_the_oldest() -> None:
     assert len(window.dump()) == WINDOW_NODES_MAX
 
 
-def test_an_item_that_fell_out_of_the_window_goes_on_under_a_new_name() -> None:
+def test_item_outside_window_is_resent_with_new_sequence() -> None:
     proposer, _, _, _ = proposer_alone()
     proposer.role_changed(Role.LEADER, 1, "n1")
     call = Call()
@@ -876,7 +876,7 @@ def test_an_item_that_fell_out_of_the_window_goes_on_under_a_new_name() -> None:
     assert again is not None and [item.sequence for item in decode_batch(again).items] == [2]
 
 
-def test_a_life_that_an_earlier_one_has_outrun_takes_the_next_number() -> None:
+def test_outdated_incarnation_takes_next_number() -> None:
     """The disk was lost and the wall clock has stepped back, so this life has a lower number than the last."""
     proposer, _, _, _ = proposer_alone()
     proposer.role_changed(Role.LEADER, 1, "n1")
@@ -902,7 +902,7 @@ def _tick() -> Request:
 # ---- cluster time ------------------------------------------------------------
 
 
-def test_a_leader_never_stamps_a_time_before_what_is_applied() -> None:
+def test_leader_never_stamps_before_applied_time() -> None:
     """The last entry it received may come from a leader whose time was behind, and never be committed."""
     proposer, _, _, _ = proposer_alone()
     proposer.apply(2, encode_batch(Stamp(5_000, 1), [encode_item(Item("", 0, _tick()))]))
@@ -913,7 +913,7 @@ def test_a_leader_never_stamps_a_time_before_what_is_applied() -> None:
     assert entry is not None and decode_batch(entry).stamp.cluster_ms >= 5_000
 
 
-def test_time_goes_on_from_the_last_entry_not_from_the_latest() -> None:
+def test_time_continues_from_last_entry_not_highest_stamp() -> None:
     """A leader that ran ahead was deposed, and its entry replaced: what follows counts from the entry before."""
     clock = ManualClock()
     time = ClusterTime(clock)
@@ -949,7 +949,7 @@ class _Skewed:
         max_size=8,
     )
 )
-def test_cluster_time_never_steps_back_and_is_never_faster_than_real_time(history: list[Any]) -> None:
+def test_cluster_time_is_monotonic_and_never_outruns_real_time(history: list[Any]) -> None:
     clocks = [_Skewed(1_000.0 * number) for number in range(3)]
     times = [ClusterTime(clock) for clock in clocks]
     real_s = 0.0
@@ -981,7 +981,7 @@ def test_cluster_time_never_steps_back_and_is_never_faster_than_real_time(histor
                 time.note_received(last_ms)
 
 
-def test_time_goes_on_through_a_leader_change_and_a_full_restart(cluster: ProposingCluster) -> None:
+def test_time_continues_across_failover_and_full_restart(cluster: ProposingCluster) -> None:
     cluster.open_session(cluster.lead(), "a", ttl_ms=3_600_000)
     began_s, began_ms = cluster.clock.now_s, cluster.lead().proposer.cluster_now_ms()
     for number in range(3):
@@ -1010,7 +1010,7 @@ def _carries_entries(envelope: Envelope) -> bool:
 # ---- Rules that depend on an exact order of events -------------------------------------------------------------------
 
 
-def test_a_failure_is_never_definite_after_a_snapshot_may_have_skipped_the_entry():
+def test_failure_after_snapshot_install_is_indefinite():
     cluster, host = follower_with()
     cluster.hold(cluster.lead().name, host.name)
     call = host.submit(open_session(), "key")
@@ -1035,7 +1035,7 @@ def test_a_failure_is_never_definite_after_the_entry_was_applied():
     assert not call.failed.definite
 
 
-def test_a_snapshot_does_not_take_away_a_result():
+def test_snapshot_restore_keeps_undelivered_result():
     proposer, call = applied_but_not_delivered()
     proposer.restore(b"".join(proposer.capture().encode()))
     proposer.settle()
@@ -1061,7 +1061,7 @@ def test_frames_to_the_leader_are_bounded():
     assert all(call.done for call in calls) and len(cluster.bodies(Forward)) == 5
 
 
-def test_the_pauses_between_repeats_double_up_to_a_bound():
+def test_resend_backoff_doubles_up_to_maximum():
     cluster, host = follower_with(resend_ms=500, resend_max_ms=2_000)
     cluster.drop = lambda source, target, envelope: isinstance(envelope.body, Forward)
     host.submit(open_session(), timeout_ms=60_000)

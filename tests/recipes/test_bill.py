@@ -218,7 +218,7 @@ def both_modes(call: Call) -> list[Call]:
 
 
 @each_of(SDKS + LITELLM + FRAMEWORKS)
-async def test_a_metered_client_counts_the_bill(budget: Budget, send: Client, call: Call) -> None:
+async def test_metered_client_cost_matches_bill(budget: Budget, send: Client, call: Call) -> None:
     async def handler(run: tenure.Run) -> None:
         for each in both_modes(call):
             await send(each)
@@ -229,7 +229,7 @@ async def test_a_metered_client_counts_the_bill(budget: Budget, send: Client, ca
 
 
 @each_of(SDKS + BOTO3 + LITELLM)
-async def test_settled_reservations_count_the_bill(budget: Budget, send: Client, unmetered: Call) -> None:
+async def test_settled_reservations_match_bill(budget: Budget, send: Client, unmetered: Call) -> None:
     async def handler(run: tenure.Run) -> None:
         for each in both_modes(unmetered):
             await reserve_and_send(run, send, each)
@@ -240,7 +240,7 @@ async def test_settled_reservations_count_the_bill(budget: Budget, send: Client,
 
 
 @each_of(FRAMEWORKS)
-async def test_the_results_of_frameworks_count_the_bill(budget: Budget, send: Client, unmetered: Call) -> None:
+async def test_framework_results_match_bill(budget: Budget, send: Client, unmetered: Call) -> None:
     async def handler(run: tenure.Run) -> None:
         for each in both_modes(unmetered):
             for result in await send(each):
@@ -261,7 +261,7 @@ async def test_a_long_prompt_counts_at_its_higher_price(budget: Budget, send: Cl
 
 
 @pytest.mark.parametrize("model", [GPT])
-async def test_a_chat_stream_that_does_not_request_its_usage_counts_the_bill(budget: Budget, call: Call) -> None:
+async def test_chat_stream_without_usage_option_matches_bill(budget: Budget, call: Call) -> None:
     async def handler(run: tenure.Run) -> None:
         create = model_clients.openai_client(call).chat.completions.create
         await model_clients.last(await create(model=GPT, messages=call.messages, max_tokens=OUTPUT_MAX, stream=True))
@@ -278,7 +278,7 @@ async def test_a_chat_stream_that_does_not_request_its_usage_counts_the_bill(bud
         ("Metered LangGraph", "langgraph"),
     ],
 )
-async def test_a_recipe_counts_the_bill(
+async def test_recipe_cost_matches_bill(
     budget: Budget, monkeypatch: pytest.MonkeyPatch, title: str, package: str
 ) -> None:
     for provider, path in (("OPENAI", "/v1"), ("ANTHROPIC", "")):
@@ -290,7 +290,7 @@ async def test_a_recipe_counts_the_bill(
     await budget.assert_equals_bill(TOOL_CALLS + 1)
 
 
-async def test_the_first_example_of_the_guide_counts_the_bill(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_first_guide_example_matches_bill(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OPENAI_BASE_URL", budget.server.url + "/v1")
     monkeypatch.setenv("OPENAI_API_KEY", "none")
     page = (Path(__file__).parents[2] / "docs/guide/limits-and-budgets.md").read_text()
@@ -348,7 +348,7 @@ async def test_calls_before_a_429_in_a_tool_loop_stay_counted(budget: Budget, se
 
 @pytest.mark.parametrize("fault", [Step.RESET, Step.CUT])
 @each_of(ONE_PER_FORMAT + BOTO3 + [(model_clients.litellm, CLAUDE), (model_clients.litellm, BEDROCK)])
-async def test_a_lost_answer_is_in_doubt(budget: Budget, send: Client, call: Call, fault: Step) -> None:
+async def test_lost_response_has_unconfirmed_cost(budget: Budget, send: Client, call: Call, fault: Step) -> None:
     budget.server.worst_case = True
 
     async def handler(run: tenure.Run) -> None:
@@ -380,7 +380,7 @@ async def test_the_retries_of_an_sdk_are_counted(budget: Budget, send: Client, c
 
 
 @each_of(ONE_PER_FORMAT)
-async def test_a_cancelled_request_is_in_doubt(budget: Budget, send: Client, call: Call) -> None:
+async def test_cancelled_request_has_unconfirmed_cost(budget: Budget, send: Client, call: Call) -> None:
     budget.server.script.append(Step.HOLD)
 
     async def handler(run: tenure.Run) -> None:
@@ -411,7 +411,7 @@ def start_agent(budget: Budget) -> Iterator[Callable[[], subprocess.Popen[bytes]
         yield start
 
 
-async def test_the_requests_of_a_killed_agent_are_in_doubt(
+async def test_requests_of_killed_agent_have_unconfirmed_cost(
     budget: Budget, start_agent: Callable[[], subprocess.Popen[bytes]]
 ) -> None:
     server = budget.server

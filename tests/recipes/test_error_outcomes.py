@@ -167,14 +167,14 @@ def test_a_request_that_may_have_been_processed_is_in_doubt(send: Send, action: 
 
 @every_client
 @pytest.mark.parametrize("status", ["400", "429", "503", "529"])
-def test_a_rejected_request_is_not_done(send: Send, status: str) -> None:
+def test_rejected_request_is_classified_not_done(send: Send, status: str) -> None:
     with serving(Http, status) as server:
         assert (outcome(send, server.url), server.requests) == ("not_done", 1)
 
 
 @every_client
 @pytest.mark.parametrize(("action", "expected"), [("503", "in_doubt"), ("later", "not_done"), ("429", "not_done")])
-def test_a_strict_503_needs_retry_after(send: Send, action: str, expected: str) -> None:
+def test_strict_mode_trusts_503_only_with_retry_after(send: Send, action: str, expected: str) -> None:
     with serving(Http, action) as server:
         assert outcome_of(error_of(lambda: send(server.url, PATIENCE)), strict=True) == expected
 
@@ -188,7 +188,7 @@ def test_a_strict_503_needs_retry_after(send: Send, action: str, expected: str) 
     ],
     ids=str,
 )
-def test_a_returned_response_is_judged(library: str, script: list[str], expected: str) -> None:
+def test_returned_response_is_classified(library: str, script: list[str], expected: str) -> None:
     options = {"follow_redirects": True} if library == "httpx" else {}
     with serving(Http, *script) as server:
         response = package(library).request("POST", server.url, **options)
@@ -196,7 +196,7 @@ def test_a_returned_response_is_judged(library: str, script: list[str], expected
 
 
 @every_client
-def test_a_request_that_was_never_sent_is_not_done(send: Send, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsent_request_is_classified_not_done(send: Send, monkeypatch: pytest.MonkeyPatch) -> None:
     # An event loop on a busy machine can miss a short connect timeout, so only this test sets one.
     impatient = partial(send, connect=TIMEOUT) if send in (with_async_httpx, with_aiohttp) else send
     with not_accepting() as port:
@@ -236,7 +236,7 @@ def test_a_refused_fallback_does_not_hide_a_timeout(send: Send) -> None:
         assert outcome_of(error_of(send_with_fallback)) == "in_doubt"
 
 
-def test_a_pool_timeout_is_not_done() -> None:
+def test_pool_timeout_is_classified_not_done() -> None:
     httpx = package("httpx")
     limits, timeout = httpx.Limits(max_connections=1), httpx.Timeout(PATIENCE, pool=0.01)
     with (
@@ -258,14 +258,14 @@ def test_default_retries_do_not_hide_doubt_behind_a_429(send: Send, first: str) 
 
 @pytest.mark.usefixtures("no_backoff")
 @pytest.mark.parametrize("send", SDKS)
-def test_a_refused_connection_after_retries_is_in_doubt(send: Send) -> None:
+def test_refused_connection_after_retries_is_in_doubt(send: Send) -> None:
     """The error does not show whether the earlier tries were refused, too."""
     with refusing() as port:
         assert outcome(partial(send, retry=True), f"http://127.0.0.1:{port}") == "in_doubt"
 
 
 @pytest.mark.parametrize("send", SDKS)
-def test_a_rejected_first_try_is_not_done_with_default_retries(send: Send) -> None:
+def test_rejected_first_try_is_classified_not_done(send: Send) -> None:
     with serving(Http, "400") as server:
         assert (outcome(partial(send, retry=True), server.url), server.requests) == ("not_done", 1)
 
@@ -302,14 +302,14 @@ def test_every_try_of_a_urllib3_retry_counts(first: str, expected: str, raise_on
         assert (outcome(partial(with_requests, retries=retry), server.url), server.requests) == (expected, 3)
 
 
-def test_a_retried_503_is_strictly_in_doubt() -> None:
+def test_retried_503_is_in_doubt_in_strict_mode() -> None:
     retry = package("urllib3").Retry(1, allowed_methods=None, status_forcelist=[503])
     with serving(Http, "503", "429") as server:
         error = error_of(lambda: with_requests(server.url, PATIENCE, retry))
     assert (outcome_of(error), outcome_of(error, strict=True)) == ("not_done", "in_doubt")
 
 
-def test_a_urllib3_retry_that_never_connected_is_not_done() -> None:
+def test_unconnected_urllib3_retry_is_classified_not_done() -> None:
     for unreachable, timeout in ((refusing, PATIENCE), (not_accepting, TIMEOUT)):
         with unreachable() as port:
             assert outcome(partial(with_requests, retries=1), f"http://127.0.0.1:{port}", timeout) == "not_done"
@@ -329,7 +329,7 @@ def with_tenacity(url: str, timeout: float) -> None:
 
 
 @pytest.mark.parametrize("send", [*HTTP_CLIENTS, *SDKS, with_resend, with_slack, with_tenacity])
-def test_missing_local_variables_mean_doubt(send: Send) -> None:
+def test_missing_traceback_locals_yield_in_doubt(send: Send) -> None:
     with refusing() as port:
         error = each = error_of(lambda: send(f"http://127.0.0.1:{port}", PATIENCE))
     assert outcome_of(error) == "not_done"
@@ -357,7 +357,7 @@ def test_missing_local_variables_mean_doubt(send: Send) -> None:
         (with_slack, "response._client.retry_handlers"),
     ],
 )
-def test_a_missing_attribute_means_doubt(send: Send, path: str) -> None:
+def test_missing_error_attribute_yields_in_doubt(send: Send, path: str) -> None:
     with serving(Http, "429") as server:
         error = error_of(lambda: send(server.url, PATIENCE))
     assert outcome_of(error) == "not_done"
@@ -378,13 +378,13 @@ def test_a_missing_attribute_means_doubt(send: Send, path: str) -> None:
         ("something_new", None),
     ],
 )
-def test_slack_is_judged_by_its_error_code(send: Send, code: str, expected: str | None) -> None:
+def test_slack_error_is_classified_by_code(send: Send, code: str, expected: str | None) -> None:
     with serving(Http, f"json {json.dumps({'ok': False, 'error': code})}") as server:
         assert outcome(send, server.url) == expected
 
 
 @pytest.mark.usefixtures("no_backoff")
-def test_slacks_default_retry_hides_no_doubt() -> None:
+def test_slack_default_retry_keeps_outcome_in_doubt() -> None:
     send = partial(with_slack, retry=True)
     with serving(Http, "reset", "429") as server:
         assert (outcome(send, server.url), server.requests) == ("in_doubt", 2)
@@ -410,7 +410,7 @@ server.run()
 
 
 @pytest.mark.parametrize(("code", "expected"), [(0, "in_doubt"), (-32603, "in_doubt"), (-32602, "not_done")])
-def test_mcp_is_judged_by_its_error_code(code: int, expected: str) -> None:
+def test_mcp_error_is_classified_by_code(code: int, expected: str) -> None:
     mcp = package("mcp")
 
     async def send() -> None:
@@ -434,12 +434,12 @@ def insert(port: int) -> None:
         *[(each, "not_done") for each in ("23505", "40001", "57014")],
     ],
 )
-def test_psycopg(action: str, expected: str) -> None:
+def test_psycopg_errors_are_classified(action: str, expected: str) -> None:
     with serving(Postgres, action) as server:
         assert (outcome_of(error_of(lambda: insert(server.port))), server.requests) == (expected, 1)
 
 
-def test_psycopg_cannot_connect() -> None:
+def test_psycopg_connect_failure_is_not_done() -> None:
     with refusing() as port:
         assert outcome_of(error_of(lambda: insert(port))) == "not_done"
     with serving(Handler, "reset") as server:

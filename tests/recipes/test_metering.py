@@ -175,7 +175,7 @@ def covers_the_maximum(doubt: Cost) -> bool:
 
 @pytest.mark.parametrize("library", ["httpx", "httpx2"])
 @pytest.mark.parametrize("step", [answer(CHAT), answer(CHAT, content_encoding="gzip")])
-def test_a_response_is_settled(provider: Provider, library: str, step: Step) -> None:
+def test_response_usage_settles_the_reservation(provider: Provider, library: str, step: Step) -> None:
     provider.script = [step]
     texts: list[str] = []
     cost = measure(lambda sdk: texts.append(ask(sdk).choices[0].message.content), provider.url, library=library)
@@ -183,7 +183,7 @@ def test_a_response_is_settled(provider: Provider, library: str, step: Step) -> 
 
 
 @pytest.mark.parametrize("status", [400, 401, 429, 503, 529])
-def test_a_rejection_is_free(provider: Provider, status: int) -> None:
+def test_rejected_request_costs_nothing(provider: Provider, status: int) -> None:
     provider.script = [refuse(status)]
     assert measure(ask, provider.url) == (NOTHING, NOTHING)
 
@@ -195,14 +195,14 @@ def test_a_refused_connection_is_free_also_in_a_retry(provider: Provider, librar
 
 
 @pytest.mark.parametrize("step", [refuse(500), refuse(504), refuse(408), reset, hang, answer({"choices": []})])
-def test_an_unknown_outcome_is_in_doubt(provider: Provider, step: Step) -> None:
+def test_unknown_outcome_has_unconfirmed_cost(provider: Provider, step: Step) -> None:
     provider.script = [step]
     timeout = httpx2.Timeout(PATIENCE, read=0.1 if step is hang else PATIENCE)
     certain, doubt = measure(lambda sdk: ask(sdk.with_options(timeout=timeout)), provider.url)
     assert certain == NOTHING and covers_the_maximum(doubt)
 
 
-def test_each_retry_and_redirect_counts_by_itself(provider: Provider) -> None:
+def test_each_retry_and_redirect_is_metered_separately(provider: Provider) -> None:
     provider.script = [refuse(500)]
     _, one = measure(ask, provider.url)
     provider.script = [refuse(500), refuse(429), refuse(307, location="/b/chat/completions"), refuse(502)]
@@ -235,7 +235,7 @@ def test_a_caller_that_asks_for_usage_receives_it(provider: Provider) -> None:
     assert cost == (PAID, NOTHING) and chunks[-1].usage.total_tokens == 15
 
 
-def test_a_server_that_rejects_stream_options_gets_the_original_request(provider: Provider) -> None:
+def test_server_rejecting_stream_options_gets_original_request(provider: Provider) -> None:
     own_usage = stream(CHUNKS[0], {**CHUNKS[1], "usage": USAGE}, "[DONE]")
     provider.script, texts = [refuse(422, "extra input: stream_options"), own_usage, own_usage], []
     cost = measure(lambda sdk: texts.extend([ask_stream(sdk), ask_stream(sdk)]), provider.url)
@@ -243,7 +243,7 @@ def test_a_server_that_rejects_stream_options_gets_the_original_request(provider
     assert ["stream_options" in body for body in provider.bodies] == [True, False, False]
 
 
-def test_another_bad_request_reaches_the_caller_whole(provider: Provider) -> None:
+def test_other_400_error_reaches_caller_unchanged(provider: Provider) -> None:
     def call(sdk: Any) -> None:
         with pytest.raises(openai.BadRequestError) as raised:
             ask_stream(sdk)
@@ -254,7 +254,7 @@ def test_another_bad_request_reaches_the_caller_whole(provider: Provider) -> Non
 
 
 @pytest.mark.parametrize("rest", [[reset], [], [{"error": {"message": "no"}}], [CHUNKS[1], "[DONE]"]])
-def test_a_stream_without_its_usage_is_in_doubt(provider: Provider, rest: list[Any]) -> None:
+def test_stream_without_usage_has_unconfirmed_cost(provider: Provider, rest: list[Any]) -> None:
     provider.script = [stream(CHUNKS[0], *rest)]
     certain, doubt = measure(ask_stream, provider.url)
     assert certain == NOTHING and covers_the_maximum(doubt)
@@ -267,7 +267,7 @@ def test_a_running_total_above_the_reservation_counts(provider: Provider) -> Non
 
 @pytest.mark.parametrize("how", ["closed", "dropped", "kept"])
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_an_abandoned_stream_is_in_doubt(provider: Provider, how: str) -> None:
+def test_abandoned_stream_has_unconfirmed_cost(provider: Provider, how: str) -> None:
     provider.script, kept = [stream(CHUNKS[0], hang)], []
 
     def handler(run: tenure.SyncRun) -> None:
@@ -286,7 +286,7 @@ def test_an_abandoned_stream_is_in_doubt(provider: Provider, how: str) -> None:
             each.close()
 
 
-async def test_a_cancelled_stream_is_in_doubt(provider: Provider) -> None:
+async def test_cancelled_stream_has_unconfirmed_cost(provider: Provider) -> None:
     provider.script = [stream(CHUNKS[0], hang)]
 
     async def handler(run: tenure.Run) -> None:
@@ -333,9 +333,7 @@ def test_an_unknown_endpoint_is_sent_with_one_warning(provider: Provider, caplog
         ({"budget_tokens": 999}, None, 1),
     ],
 )
-def test_a_model_without_a_price_cannot_pass_a_cap_in_dollars(
-    provider: Provider, budget: Any, price: Any, sent: int
-) -> None:
+def test_unpriced_model_is_rejected_under_usd_cap(provider: Provider, budget: Any, price: Any, sent: int) -> None:
     def handler(run: tenure.SyncRun) -> None:
         with openai.OpenAI(base_url=provider.url, api_key="k", http_client=metering.client(price=price)) as sdk:
             ask(sdk)
@@ -401,7 +399,7 @@ async def test_one_client_charges_each_run_in_its_tasks_and_threads(provider: Pr
         assert "outside a run" in str(pool.submit(ask, blocking).exception())
 
 
-def test_a_request_outside_a_run_is_never_silent(provider: Provider, caplog: pytest.LogCaptureFixture) -> None:
+def test_request_outside_run_raises_or_warns(provider: Provider, caplog: pytest.LogCaptureFixture) -> None:
     with sync_openai(provider.url) as sdk, pytest.raises(tenure.InvalidArgument, match="outside_run='allow'"):
         ask(sdk)
     assert not provider.bodies
@@ -485,7 +483,7 @@ def test_over_budget_defers_the_run_through_litellm(provider: Provider) -> None:
     ("wrapper", "chained", "state"),
     [(RuntimeError, True, "not_now"), (RuntimeError, False, "retrying"), (tenure.Permanent, True, "failed")],
 )
-def test_a_wrapped_rejection_decides_unless_the_handler_did(
+def test_wrapped_budget_rejection_applies_unless_handler_overrides(
     provider: Provider, wrapper: type[Exception], chained: bool, state: str
 ) -> None:
     def handler(run: tenure.SyncRun) -> None:
@@ -529,7 +527,7 @@ def test_a_killed_run_sends_nothing(provider: Provider) -> None:
 
 
 @pytest.mark.parametrize("form", ["sync", "async"])
-async def test_a_429_holds_the_limit(provider: Provider, form: str) -> None:
+async def test_http_429_backs_off_the_limit(provider: Provider, form: str) -> None:
     provider.script = [refuse(429, retry_after="50")]
 
     async def handler(run: tenure.Run) -> None:
@@ -548,7 +546,7 @@ async def test_a_429_holds_the_limit(provider: Provider, form: str) -> None:
     assert (ended.state, ended.spent, len(provider.bodies)) == ("not_now", NOTHING, 1)
 
 
-async def test_a_429_holds_only_the_limit_of_the_client(provider: Provider) -> None:
+async def test_http_429_backs_off_only_the_client_limit(provider: Provider) -> None:
     provider.script = [refuse(429, retry_after="200000")]
 
     async def handler(run: tenure.Run) -> None:
@@ -565,7 +563,7 @@ async def test_a_429_holds_only_the_limit_of_the_client(provider: Provider) -> N
     assert ended.state == "succeeded", ended.error
 
 
-def test_a_billing_error_holds_no_limit(provider: Provider) -> None:
+def test_billing_error_does_not_back_off_limit(provider: Provider) -> None:
     provider.script = [answer({"error": {"code": "insufficient_quota"}}, 429, retry_after="5000")]
 
     def call(sdk: Any) -> None:

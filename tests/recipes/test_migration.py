@@ -38,7 +38,7 @@ def assert_same_times(client, name, next_after):
     assert len(ours) == 6 and ours == [next_after(each) for each in (FROM, *ours[:-1])], name
 
 
-def test_celery_beat(client):
+def test_celery_beat_schedules_are_imported(client):
     from celery.schedules import crontab, schedule
 
     app = celery.Celery(set_as_current=False)
@@ -62,7 +62,7 @@ def test_celery_beat(client):
         page.import_jobs(client, page.from_celery(app))
 
 
-def test_apscheduler(client):
+def test_apscheduler_schedules_are_imported(client):
     from apscheduler.schedulers.background import BackgroundScheduler
 
     scheduler = BackgroundScheduler(timezone="America/New_York")
@@ -87,7 +87,7 @@ def test_apscheduler(client):
         list(page.from_apscheduler(scheduler))
 
 
-def test_langgraph_crons(client):
+def test_langgraph_crons_are_imported(client):
     """The real SDK, and a stand-in for the server that gives one cron on each page."""
     from langgraph_sdk.client import SyncCronClient
 
@@ -104,7 +104,7 @@ def test_langgraph_crons(client):
     assert client.preview_job("delhi", after=FROM) == [datetime(2041, 4, 2, 3, 30, tzinfo=UTC)]
 
 
-def test_a_table(client):
+def test_sql_table_schedules_are_imported(client):
     with closing(sqlite3.connect(":memory:")) as connection:
         connection.execute("create table schedules (name, cron, zone, arguments, enabled)")
         rows = [("row", "0 6 * * *", "Europe/Berlin", "{}", True), ("disabled", "@daily", None, None, False)]

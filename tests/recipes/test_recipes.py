@@ -44,7 +44,7 @@ def served(cluster: testing.Cluster) -> set[str]:
     return {job for _, jobs, _ in cluster.sidecar.served for job in jobs}
 
 
-def test_fastapi(cluster: testing.Cluster) -> None:
+def test_fastapi_recipe_charges_once(cluster: testing.Cluster) -> None:
     program = recipe("FastAPI", "fastapi")
     from fastapi.testclient import TestClient
 
@@ -54,7 +54,7 @@ def test_fastapi(cluster: testing.Cluster) -> None:
     assert list(cluster.sidecar.records) == ["charge/7"]
 
 
-def test_celery(cluster: testing.Cluster) -> None:
+def test_celery_recipe_charges_once(cluster: testing.Cluster) -> None:
     program = recipe("Celery", "celery")
     from celery.contrib.testing.worker import start_worker
 
@@ -64,7 +64,7 @@ def test_celery(cluster: testing.Cluster) -> None:
     assert list(cluster.sidecar.records) == ["charge/7"]
 
 
-def test_celery_beat(tmp_path: Path) -> None:
+def test_celery_beat_recipe_runs_one_scheduler(tmp_path: Path) -> None:
     pytest.importorskip("celery", reason="make test-frameworks")
     command = re.search(r"^tenure (lock .*) -- celery (.*)$", PAGE, re.MULTILINE)
     assert command is not None
@@ -92,7 +92,7 @@ def sends(log: Path) -> bool:
     return "Sending due task" in log.read_text()
 
 
-def test_apscheduler(cluster: testing.Cluster) -> None:
+def test_apscheduler_recipe_runs_job_once(cluster: testing.Cluster) -> None:
     program = recipe("APScheduler", "apscheduler")
     from apscheduler.triggers.date import DateTrigger
 
@@ -108,7 +108,7 @@ def test_apscheduler(cluster: testing.Cluster) -> None:
     assert len(ran) == 1 and len(cluster.sidecar.records) == 1
 
 
-async def test_langgraph(cluster: testing.Cluster) -> None:
+async def test_langgraph_recipe_resumes_after_crash(cluster: testing.Cluster) -> None:
     program = recipe("LangGraph", "langgraph")
     asked: list[str] = []
 
@@ -127,7 +127,7 @@ async def test_langgraph(cluster: testing.Cluster) -> None:
 
 
 @pytest.mark.parametrize(("refuses", "status", "after"), [("/chat/completions", 429, 7), ("/v1/messages", 529, 0)])
-async def test_model_apis(
+async def test_model_api_recipe_defers_on_overload(
     cluster: testing.Cluster, monkeypatch: pytest.MonkeyPatch, refuses: str, status: int, after: float
 ) -> None:
     """The real clients, and a server that answers one of them that it has no room."""
@@ -142,7 +142,7 @@ async def test_model_apis(
     assert ended.error.startswith(f"127.0.0.1 answers {status}: ")
 
 
-def test_usage_objects_of_openai_and_anthropic_count_as_they_are() -> None:
+def test_openai_and_anthropic_usage_objects_are_read_directly() -> None:
     pytest.importorskip("anthropic", reason="make test-frameworks")
     from anthropic.types import Message
     from openai.types.chat import ChatCompletion
@@ -181,7 +181,7 @@ def model_server(refuses: str, status: int, headers: dict[str, str]) -> Iterator
         server.server_close()
 
 
-async def test_mcp(cluster: testing.Cluster) -> None:
+async def test_mcp_recipe_refunds_once(cluster: testing.Cluster) -> None:
     program = recipe("MCP", "mcp")
     from mcp import Client
 

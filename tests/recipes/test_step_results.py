@@ -183,7 +183,7 @@ def run_python(url: str, *parts: str, given: bytes = b"") -> bytes:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_result_comes_back_in_another_process_without_the_api_key(case: str, url: str) -> None:
+def test_result_decodes_in_another_process_without_api_key(case: str, url: str) -> None:
     setup, call, check = CASES[case]
     pytest.importorskip(setup.split()[1].rstrip(";").partition(".")[0], reason="make test-frameworks")
     program = f"{setup}\ncall = lambda: {call}"

@@ -138,7 +138,7 @@ async def test_the_model_sees_the_tool_and_refunds_once(handler: Any, server: Se
     assert tool["parameters"]["required"] == ["order"]
 
 
-async def test_a_reset_refunds_once_and_holds(handler: Any, server: Server) -> None:
+async def test_connection_reset_refunds_once_and_holds_occurrence(handler: Any, server: Server) -> None:
     server.resets = True
     ended = await testing.run(handler, payload="refund order 7", attempts=3)
     assert (ended.state, ended.in_doubt, server.refunds) == ("held", ("refund",), [7]), ended

@@ -179,7 +179,7 @@ def check(cost, price, response, *usages, model=None):
         assert read_usage(usage, price, model=model) == cost
 
 
-def test_openai(serve):
+def test_openai_usage_is_priced(serve):
     from openai import OpenAI
 
     with OpenAI(base_url=serve(CHAT), api_key="none") as client:
@@ -209,7 +209,7 @@ CLAUDE_EVENTS = [
 ]
 
 
-def test_anthropic(serve):
+def test_anthropic_usage_is_priced(serve):
     from anthropic import Anthropic
 
     request = {"model": "any", "max_tokens": 10, "messages": HELLO}
@@ -227,7 +227,7 @@ def test_anthropic(serve):
                 read_usage(event, SONNET_PRICE)
 
 
-def test_gemini(serve):
+def test_gemini_usage_is_priced(serve):
     from google import genai
 
     with genai.Client(api_key="none", vertexai=False, http_options={"base_url": serve(GEMINI)}) as client:
@@ -247,7 +247,7 @@ def bedrock(serve):
     client.close()
 
 
-def test_bedrock(serve, bedrock):
+def test_bedrock_usage_is_priced(serve, bedrock):
     response = bedrock.converse(modelId=BEDROCK_SONNET, messages=[{"role": "user", "content": [{"text": "hello"}]}])
     check(CONVERSE_COST, BEDROCK_PRICE, response, response["usage"], model=BEDROCK_SONNET)
     counts = {"input": "100", "output": "10", "cache-read-input": "1000", "cache-write-input": "400"}
@@ -271,7 +271,7 @@ def test_bedrock(serve, bedrock):
         (f"bedrock/converse/{BEDROCK_SONNET}", CONVERSE, CONVERSE_COST, BEDROCK_PRICE),
     ],
 )
-def test_litellm(serve, model, answer, cost, price):
+def test_litellm_usage_is_priced(serve, model, answer, cost, price):
     import litellm
 
     keys = {**AWS, "aws_region_name": "us-east-1"} if answer is CONVERSE else {"api_key": "none"}
@@ -279,7 +279,7 @@ def test_litellm(serve, model, answer, cost, price):
     check(cost, price, response, response.model_dump())
 
 
-def test_langchain(serve, bedrock):
+def test_langchain_usage_is_priced(serve, bedrock):
     from langchain_anthropic import ChatAnthropic
     from langchain_aws import ChatBedrockConverse
     from langchain_google_genai import ChatGoogleGenerativeAI
@@ -333,7 +333,7 @@ def pydantic_ai_model(name, url, bedrock):
         (BEDROCK_SONNET, CONVERSE, CONVERSE_COST, BEDROCK_PRICE),
     ],
 )
-async def test_pydantic_ai(serve, bedrock, model, answer, cost, price):
+async def test_pydantic_ai_usage_is_priced(serve, bedrock, model, answer, cost, price):
     from pydantic_ai import Agent
 
     agent = Agent(pydantic_ai_model(model, serve(answer), bedrock), model_settings={"max_tokens": 100})
@@ -345,7 +345,7 @@ async def test_pydantic_ai(serve, bedrock, model, answer, cost, price):
     check(cost, price, await agent.run("again", message_history=result.all_messages()))
 
 
-async def test_pydantic_ai_with_xai_behind_a_proxy(serve, bedrock, caplog):
+async def test_pydantic_ai_prices_xai_behind_proxy(serve, bedrock, caplog):
     from pydantic_ai import Agent
 
     result = await Agent(pydantic_ai_model("gpt-4o", serve(GROK), bedrock)).run("hello")
@@ -374,7 +374,7 @@ CLAUDE_STREAM = [{**each, "usage": LAST_COUNTS} if "usage" in each else each for
     ],
 )
 @pytest.mark.parametrize("framework", ["litellm", "langchain", "pydantic-ai"])
-async def test_streams_through_frameworks(serve, bedrock, caplog, framework, model, events, cost):
+async def test_framework_stream_usage_is_priced(serve, bedrock, caplog, framework, model, events, cost):
     provider = {"gpt-4o": "openai", SONNET: "anthropic"}.get(model)
     url = serve(events)
     if framework == "litellm":
@@ -403,7 +403,7 @@ async def test_streams_through_frameworks(serve, bedrock, caplog, framework, mod
         assert read_usage(last, None) == cost
 
 
-def test_a_langchain_stream_that_lost_its_input_is_not_taken_for_the_cost(serve):
+def test_langchain_stream_without_input_usage_is_rejected(serve):
     from langchain_anthropic import ChatAnthropic
 
     first, *others = ChatAnthropic(model=SONNET, base_url=serve(CLAUDE_EVENTS), api_key="none").stream("hello")
@@ -431,7 +431,7 @@ async def test_pydantic_ai_counts_an_agent_that_a_tool_calls(serve, bedrock):
     assert read_usage(await agent.run("hello"), None) == (2 * (150 + 60) + 2750, 3300)
 
 
-async def test_the_openai_agents_sdk(serve):
+async def test_openai_agents_sdk_usage_is_priced(serve):
     from agents import Agent, OpenAIChatCompletionsModel, OpenAIResponsesModel, RunConfig, Runner
     from agents.usage import Usage
     from openai import AsyncOpenAI

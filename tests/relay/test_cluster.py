@@ -41,13 +41,13 @@ def test_a_voter_is_used_unless_it_may_belong_to_another_cluster(known, found, o
     assert objection in result and bool(result) == bool(objection)
 
 
-def test_a_relay_that_has_seen_no_history_may_ask_an_empty_voter():
+def test_relay_without_history_may_use_empty_voter():
     cluster, empty = KnownCluster("c"), status(ready=False, voter=False, last_index=1, commit_index=1)
     cluster.learn(empty)
     assert not cluster.find_objection(empty) and not cluster.describe_history()
 
 
-def test_the_history_is_described_until_the_cluster_has_an_identity():
+def test_relay_sends_history_until_cluster_has_identity():
     cluster = KnownCluster("c")
     cluster.learn(status(members=[{"node_id": "n1"}]))
     assert cluster.describe_history() == [(RELAYED_COMMIT_INDEX, "50")]
@@ -57,7 +57,7 @@ def test_the_history_is_described_until_the_cluster_has_an_identity():
     assert not cluster.describe_history()
 
 
-def test_the_first_identity_stays():
+def test_first_cluster_identity_is_kept():
     cluster = KnownCluster("")
     for identity in ("", "a", "", "b"):
         cluster.learn(status(cluster_identity=identity))

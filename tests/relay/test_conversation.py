@@ -38,7 +38,7 @@ def error(reason):
     return errors.ApiError(reason, dict(errors.table())[reason], "no").on_stream()
 
 
-def test_what_has_no_answer_is_sent_again_with_its_cancel_and_the_time_left():
+def test_pending_operations_are_replayed_with_remaining_time():
     conversation = talking(*[{"acquire_lease": {"name": name}} for name in "abc"])
     answered(conversation, acquire_lease={"token": 1})
     conversation.record_request(ConnectRequest(cancelled_ids=[3, 9], acknowledged_id=1), 1, 1)
@@ -57,7 +57,7 @@ def test_what_has_no_answer_is_sent_again_with_its_cancel_and_the_time_left():
         ("get_record", True, "NO_LEADER", "NO_LEADER"),
     ],
 )
-def test_a_refused_second_copy_says_nothing_about_the_first(body, repeated, reason, told):
+def test_rejected_replay_leaves_first_attempt_indefinite(body, repeated, reason, told):
     conversation = talking({body: {}})
     if repeated:
         list(conversation.replay_pending(1))
@@ -76,14 +76,14 @@ def test_a_refused_second_copy_says_nothing_about_the_first(body, repeated, reas
         ({"runs": [RUN]}, {"runs": [{"run_id": "r"}]}, []),
     ],
 )
-def test_a_move_tells_the_difference_once(before, after, told):
+def test_failover_pushes_state_differences_once(before, after, told):
     conversation = talking(**before)
     assert moved(conversation, **after) == told
     assert moved(conversation, **after) == []
 
 
 @pytest.mark.parametrize("last", [{"keep_alive_acks": [{"id": 2}]}, {"pushes": [{"run_interrupted": {"run_id": "r"}}]}])
-def test_after_a_gap_a_new_run_waits_until_the_agent_knows_its_switches_again(last):
+def test_after_failover_new_run_waits_for_switch_state(last):
     conversation = talking()
     for number in (1, 2):
         conversation.record_request(ConnectRequest(keep_alive={"id": number}), 1, 1)
@@ -94,7 +94,7 @@ def test_after_a_gap_a_new_run_waits_until_the_agent_knows_its_switches_again(la
     assert not old.pushes and new.pushes[0].run_assigned.run.job == "j"
 
 
-def test_a_failover_repeats_a_changed_allowance():
+def test_failover_resends_changed_allowance():
     changed = RUN | {"share": {"tokens": 0, "version": 1}}
     assert moved(talking(runs=[RUN]), runs=[changed]) == ["share_changed"]
 
@@ -108,7 +108,7 @@ def test_a_changed_allowance_does_not_overtake_its_run():
     assert not early.pushes and [push.WhichOneof("kind") for push in late.pushes] == ["run_assigned", "share_changed"]
 
 
-def test_a_name_is_the_same_in_both_spellings():
+def test_lease_names_are_unicode_normalized():
     conversation = talking({"acquire_lease": {"name": "e\u0301"}})
     answered(conversation, acquire_lease={"token": 1})
     assert moved(conversation, held=[{"name": "\u00e9", "token": 1}]) == []
@@ -119,7 +119,7 @@ def test_a_name_is_the_same_in_both_spellings():
     ("body", "asked", "had"),
     [("transfer_lease", LEASE, {"held": [LEASE]}), ("complete_run", {"run_id": "r"}, {"runs": [RUN]})],
 )
-def test_what_the_agent_ends_is_lost_only_if_that_fails(body, asked, had, fails):
+def test_loss_is_pushed_only_if_agent_release_fails(body, asked, had, fails):
     conversation = talking({body: asked}, **had)
     assert moved(conversation) == []
     outcome = {"error": error("TOKEN_STALE")} if fails else {body: {}}

@@ -30,7 +30,7 @@ def test_wrong_settings_are_named(flags, said, tmp_path):
         load(good | flags)
 
 
-def test_its_certificate_must_be_that_of_an_agent_of_one_tenant(tmp_path):
+def test_relay_requires_agent_certificate_of_one_tenant(tmp_path):
     clients = {"good": ("acme", "agent"), "all": ("*", "agent"), "boss": ("acme", "operator")}
     write_certificates(tmp_path, "c", {"n1": []}, clients=clients)
 

@@ -162,7 +162,7 @@ async def waiters(one, name, count):
 # ---- calls ----------------------------------------------------------------------------------------------------------
 
 
-async def test_every_kind_of_call_passes(one):
+async def test_every_kind_of_call_is_relayed(one):
     watch = one.near.watch.Watch(watch_pb2.WatchRequest(tenant="default", subject_prefix="kinds", from_revision=1))
     session, other = [await open_session(one.near, **BRITTLE) for _ in range(2)]
     token = (await acquire(one.near, session, "kinds")).token
@@ -183,7 +183,7 @@ async def test_every_kind_of_call_passes(one):
     assert "tenure.v1.LeaseService" in str([answer async for answer in reflect(asked, timeout=WAIT_S)])
 
 
-async def test_bad_input_is_refused_as_by_a_voter(one):
+async def test_relay_rejects_bad_input_like_a_voter(one):
     for stubs in (one.near, one.far):
         connect = stubs.channel.stream_stream("/tenure.v1.SessionService/Connect")
         for first, reason in ((b"\xff", "MALFORMED_MESSAGE"), (b"\x20\x01", "STREAM_PROTOCOL")):
@@ -211,7 +211,7 @@ async def test_the_socket_is_for_agents_of_one_tenant(one):
         await Agent(one.near).attach(tenant="other")
 
 
-async def test_a_token_counts_through_a_relay(one):
+async def test_access_token_works_through_relay(one):
     create = access_pb2.CreateTokenRequest(
         name="t",
         role=Role.OPERATOR,
@@ -246,7 +246,7 @@ async def test_a_token_counts_through_a_relay(one):
         ("default", "viewer", "default", Role.VIEWER),
     ],
 )
-async def test_what_a_relay_states_only_takes_rights_away(shared, tenant, role, stated, given):
+async def test_relay_claims_can_only_reduce_access(shared, tenant, role, stated, given):
     authority, own = write_certificates(shared.folder.certificates, "c", {}, clients={role: (tenant, role)})
     files = (authority.certificate, own.key, own.certificate)
     credentials = grpc.ssl_channel_credentials(*map(Path.read_bytes, files))
@@ -261,14 +261,14 @@ async def test_what_a_relay_states_only_takes_rights_away(shared, tenant, role, 
 
 
 @pytest.mark.parametrize("in_order", [False, True])
-async def test_an_agent_that_has_gone_is_replaced_after_its_grace(one, in_order):
+async def test_disconnected_agent_is_replaced_after_grace_period(one, in_order):
     async with agent(one.near, **BRITTLE) as holder:
         await holder.acquire(1, f"gone-{in_order}")
         await (holder.call.done_writing() if in_order else one.near.channel.close())
         await one.operator.acquire(f"gone-{in_order}", wait=WAIT_S)
 
 
-async def test_a_forgotten_connection_cuts_nothing(one):
+async def test_dropped_voter_connection_keeps_session(one):
     async with agent(one.near, **BRITTLE) as holder:
         token = (await holder.acquire(1, "forgotten")).token
         assert one.network.forget(silently=True)
@@ -280,7 +280,7 @@ async def test_a_forgotten_connection_cuts_nothing(one):
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-async def test_a_relay_that_ends_cuts_nothing(one, number):
+async def test_relay_exit_keeps_sessions(one, number):
     async with running_relay(number.name, one.folder, one.settings) as relay:
         await relay.voter()
         stubs = Stubs(relay.address)
@@ -292,7 +292,7 @@ async def test_a_relay_that_ends_cuts_nothing(one, number):
                 assert holder.pushed("draining") and relay.exit_status == 0
 
 
-async def test_an_agent_that_is_cut_off_stops_before_the_next_one_begins(one):
+async def test_partitioned_agent_stops_before_successor_starts(one):
     async with tenure.connect(one.relay.address, ttl_ms=4_000, disconnect_grace_ms=0, **PATIENT) as client:
         lease = await client.acquire("cut-off")
         async with cut_off(one):
@@ -303,7 +303,7 @@ async def test_an_agent_that_is_cut_off_stops_before_the_next_one_begins(one):
 # ---- without a voter, and from one to the next ----------------------------------------------------------------------
 
 
-async def test_what_happened_without_a_voter_is_told_afterwards(one):
+async def test_events_during_voter_outage_are_pushed_afterwards(one):
     operator = one.operator
     await operator.apply_job("gap", **ABOUT)
     async with agent(one.near, **BRITTLE) as holder, agent(one.near, **BRITTLE) as closed:
@@ -344,7 +344,7 @@ async def test_what_happened_without_a_voter_is_told_afterwards(one):
         assert closed.pushed("session_lost") and closed.ended.reason == "SESSION_NOT_FOUND"
 
 
-async def test_a_relay_starts_without_a_voter_takes_a_new_certificate_and_ends_after_its_agent(one, tmp_path):
+async def test_relay_starts_without_voter_reloads_cert_and_drains(one, tmp_path):
     _, _, own = write_certificates(tmp_path, "c", {"n": []}, clients={CERTIFICATE: ("default", "agent")})
     files = {"TENURE_JOIN_TLS_CERT": own.certificate, "TENURE_JOIN_TLS_KEY": own.key}  # of another authority
     settings = one.settings | {name: str(file) for name, file in files.items()} | {"TENURE_EXIT_AFTER_CLIENTS_MS": "1"}
@@ -394,7 +394,7 @@ async def test_a_session_outlives_voters_that_stop_die_and_hang():
 
 
 @pytest.mark.parametrize("relayed", [True, False], ids=["relay", "direct"])
-async def test_a_budget_that_is_set_while_the_agents_voter_fails_reaches_an_active_run(relayed):
+async def test_budget_set_during_failover_reaches_active_run(relayed):
     runs = []
 
     async def handler(run):
@@ -443,7 +443,7 @@ async def test_a_budget_that_is_set_while_the_agents_voter_fails_reaches_an_acti
             await working
 
 
-async def test_voters_that_are_stopped_at_once_do_not_wait_for_a_relay():
+async def test_voters_stopping_together_do_not_wait_for_relay():
     """The drain timeout is ten minutes, and the relay has no other voter to move to."""
     async with (
         cluster(3) as (folder, voters),

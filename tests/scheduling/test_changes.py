@@ -29,7 +29,7 @@ class OneChange(Zone):
 @pytest.mark.parametrize("minutes", [-120, -60, -59, -30, -1, 0, 1, 30])
 @pytest.mark.parametrize("rule", list(Rule))
 @pytest.mark.parametrize("forward", [True, False])
-def test_the_edge_of_a_block_changes_nothing(minutes: int, rule: Rule, forward: bool) -> None:
+def test_cache_block_boundary_does_not_change_due_times(minutes: int, rule: Rule, forward: bool) -> None:
     at = EDGE + minutes * MINUTE
     change = Change(at, HOUR, 2 * HOUR) if forward else Change(at, 2 * HOUR, HOUR)
     times = ZonedPattern(pattern("* * * * *"), OneChange(change), rule)
@@ -47,7 +47,7 @@ def test_the_edge_of_a_block_changes_nothing(minutes: int, rule: Rule, forward: 
 
 
 @pytest.mark.parametrize("minutes", [-60, -45, -30, -1, 0])
-def test_times_of_a_gap_are_moved_over_the_edge(minutes: int) -> None:
+def test_gap_times_shift_across_cache_block_boundary(minutes: int) -> None:
     at = EDGE + minutes * MINUTE
     local = at + HOUR + 30 * MINUTE  # in the middle of the gap
     clock = local // MINUTE % 1440

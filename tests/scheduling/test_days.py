@@ -25,20 +25,20 @@ def clocks(schedule: Schedule, from_ms: int, count: int) -> list[str]:
     return [f"{zone(schedule.zone).clock(at):%m-%d %H:%M}" for at in due]
 
 
-def test_every_second_monday_at_nine() -> None:
+def test_two_week_interval_keeps_local_time() -> None:
     assert clocks(days(14), MONDAY, 4) == ["10-12 09:00", "10-26 09:00", "11-09 09:00", "11-23 09:00"]
     assert clocks(days(14, zone="UTC"), MONDAY, 3) == ["10-12 07:00", "10-26 07:00", "11-09 07:00"]
     assert "at 09:00 on the clocks of Europe/Berlin" in compile_schedule(days(14)).describe()
 
 
-def test_a_time_that_the_clocks_leave_out_or_show_twice_is_due_once() -> None:
+def test_skipped_or_repeated_local_time_is_due_once() -> None:
     at = int(datetime(2026, 3, 28, 1, 30, tzinfo=UTC).timestamp() * 1000)  # 02:30
     assert clocks(days(1, at), at, 3) == ["03-28 02:30", "03-29 03:00", "03-30 02:30"]
     at = int(datetime(2026, 10, 24, 0, 30, tzinfo=UTC).timestamp() * 1000)
     assert clocks(days(1, at), at, 3) == ["10-24 02:30", "10-25 02:30", "10-26 02:30"]
 
 
-def test_days_and_windows_are_left_out() -> None:
+def test_excluded_days_and_windows_are_skipped() -> None:
     left_out = ("2026-12-25", "12-31", "2026-12-27 10:00/2026-12-29 09:00", "2027-01-02/2027-01-03")
     start = int(datetime(2026, 12, 24, tzinfo=UTC).timestamp() * 1000)
     daily = Schedule(kind=ScheduleKind.CRON, cron="0 9 * * *", zone="Europe/Berlin", exclude=left_out)
@@ -52,7 +52,7 @@ def test_days_and_windows_are_left_out() -> None:
     assert not compiled.leaves_out(christmas + 1) and not compiled.leaves_out(christmas + DAY_MS)
 
 
-def test_a_day_counts_to_its_end_and_a_moment_for_itself() -> None:
+def test_exclusion_ends_at_end_of_day_or_exact_time() -> None:
     left_out = ("2027-01-02/2027-01-03 06:00", "2027-01-05 10:00/2027-01-06", "02-29")
     daily = Schedule(kind=ScheduleKind.CRON, cron="0 9 * * *", exclude=left_out)
     start = int(datetime(2027, 1, 1, tzinfo=UTC).timestamp() * 1000)
@@ -70,13 +70,13 @@ def test_a_day_counts_to_its_end_and_a_moment_for_itself() -> None:
         ("2026-12-25T00:00Z/2026-12-26", "zone"),
     ],
 )
-def test_what_is_no_day_is_refused(text: str, said: str) -> None:
+def test_invalid_exclusion_is_rejected(text: str, said: str) -> None:
     (problem,) = problems(days(1, exclude=(text,)))
     assert problem.field == "exclude"
     assert said in str(problem)
 
 
-def test_a_schedule_of_which_nothing_is_left_is_refused() -> None:
+def test_fully_excluded_schedule_is_rejected() -> None:
     (problem,) = problems(Schedule(kind=ScheduleKind.CRON, cron="0 9 25 12 *", exclude=("12-25",)))
     assert "all its times are excluded" in str(problem)
 
@@ -90,7 +90,9 @@ START = datetime(2026, 1, 1, tzinfo=UTC)
     first=st.integers(0, 300),
     length=st.integers(0, 100),
 )
-def test_first_last_and_count_agree(windows: list[tuple[int, int]], every: int, first: int, length: int) -> None:
+def test_first_last_and_count_agree_with_exclusions(
+    windows: list[tuple[int, int]], every: int, first: int, length: int
+) -> None:
     texts = [
         f"{START + timedelta(days=day):%Y-%m-%d}/{START + timedelta(days=day + more):%Y-%m-%d}" for day, more in windows
     ]
@@ -107,6 +109,6 @@ def test_first_last_and_count_agree(windows: list[tuple[int, int]], every: int, 
     assert due == [at for at in whole.due(start, end, 10_000) if compiled.exclusions.over(at) is None]
 
 
-def test_a_day_of_each_year_is_left_out_up_to_the_far_end_of_time() -> None:
+def test_yearly_exclusion_applies_up_to_maximum_time() -> None:
     daily = Schedule(kind=ScheduleKind.CRON, cron="0 0 * * *", exclude=("12-31",))
     assert compile_schedule(daily).previous_at_or_before(WALL_MAX_MS) == WALL_MAX_MS + 1 - 2 * DAY_MS

@@ -37,17 +37,19 @@ def met(schedule: Schedule, through: str, **expected: Any) -> Job:
 
 
 @pytest.mark.parametrize(("schedule", "expected", "through", "by"), TABLE)
-def test_by_when_it_must_succeed(schedule: Schedule, expected: dict[str, Any], through: str, by: str) -> None:
+def test_expected_success_deadline_is_computed(
+    schedule: Schedule, expected: dict[str, Any], through: str, by: str
+) -> None:
     assert iso(expected_ms(met(schedule, through, **expected))) == by
 
 
-def test_nothing_is_expected_of_what_says_nothing_and_of_what_is_over() -> None:
+def test_unset_finished_or_invalid_schedule_has_no_deadline() -> None:
     assert expected_ms(met(cron("0 2 * * *"), "2026-05-04T02:00")) == 0
     assert expected_ms(met(once(ms("2026-05-04T02:00")), "2026-05-04T02:00", expected_by="06:00")) == 0
     assert expected_ms(met(Schedule(kind=ScheduleKind.CRON, cron="?"), "2026-05-04T02:00", expected_by="06:00")) == 0
 
 
-def test_a_time_of_day_is_read_as_people_write_it() -> None:
+def test_time_of_day_is_normalized() -> None:
     assert [normalize_time_of_day(text) for text in ("06:00", "6:05", " 23:59 ", "24:00", "6", "6:5", "2h", "")] == [
         "06:00", "06:05", "23:59", "", "", "", "", "",
     ]  # fmt: skip

@@ -46,21 +46,21 @@ def minutely(misfire: Misfire, **more: int) -> JobSpec:
     return job(cron("* * * * *"), misfire=misfire, starting_deadline_ms=DAY, **more)
 
 
-def test_after_an_outage_skip_goes_on_with_the_next() -> None:
+def test_skip_policy_runs_nothing_after_outage() -> None:
     result = planned(minutely(Misfire.SKIP), DOWN, BACK)
     assert created(result) == []
     assert missed(result) == [("2026-06-01T03:11", "2026-06-01T05:05", 115, MISFIRE_SKIP)]
     assert (result.settled_ms, iso(result.next_due_ms)) == (ms(BACK), "2026-06-01T05:06")
 
 
-def test_after_an_outage_latest_runs_one() -> None:
+def test_latest_policy_runs_one_after_outage() -> None:
     result = planned(minutely(Misfire.LATEST, catch_up_window_ms=DAY), DOWN, BACK)
     assert created(result) == [("2026-06-01T05:05", True)]
     assert missed(result) == [("2026-06-01T03:11", "2026-06-01T05:04", 114, MISFIRE_LATEST)]
     assert iso(result.next_due_ms) == "2026-06-01T05:06"
 
 
-def test_after_an_outage_all_runs_the_newest_in_order() -> None:
+def test_all_policy_runs_newest_in_order_after_outage() -> None:
     result = planned(minutely(Misfire.ALL, catch_up_max=50, catch_up_window_ms=DAY), DOWN, BACK)
     times = [ms("2026-06-01T04:16") + MINUTE * i for i in range(50)]
     assert list(result.due) == [DueTime(at, True) for at in times]
@@ -68,7 +68,7 @@ def test_after_an_outage_all_runs_the_newest_in_order() -> None:
     assert missed(result) == [("2026-06-01T03:11", "2026-06-01T04:15", 65, OVER_CATCH_UP_MAX)]
 
 
-def test_the_default_window_of_an_hour_says_so_for_those_that_are_older() -> None:
+def test_times_older_than_default_window_are_missed() -> None:
     result = planned(minutely(Misfire.ALL, catch_up_max=50), DOWN, BACK)
     assert len(result.due) == 50
     assert missed(result) == [
@@ -78,7 +78,7 @@ def test_the_default_window_of_an_hour_says_so_for_those_that_are_older() -> Non
 
 
 @pytest.mark.parametrize("misfire", list(Misfire))
-def test_in_every_policy_the_next_one_is_on_time(misfire: Misfire) -> None:
+def test_next_occurrence_is_on_time_under_every_policy(misfire: Misfire) -> None:
     spec = minutely(misfire, catch_up_max=50)
     result = planned(spec, BACK, "2026-06-01T05:06:00")
     assert (created(result), missed(result)) == ([("2026-06-01T05:06", False)], [])
@@ -86,7 +86,7 @@ def test_in_every_policy_the_next_one_is_on_time(misfire: Misfire) -> None:
 
 
 @pytest.mark.parametrize("misfire", [Misfire.SKIP, Misfire.LATEST, Misfire.ALL])
-def test_on_time_ends_at_the_threshold(misfire: Misfire) -> None:
+def test_occurrence_is_late_beyond_misfire_threshold(misfire: Misfire) -> None:
     assert MISFIRE_THRESHOLD_MS == 10_000
     spec = job(cron("0 * * * *"), misfire=misfire, catch_up_max=5)
     assert created(planned(spec, "2026-01-01T00:30", "2026-01-01T01:00:10")) == [("2026-01-01T01:00", False)]
@@ -94,7 +94,7 @@ def test_on_time_ends_at_the_threshold(misfire: Misfire) -> None:
     assert created(late) == ([] if misfire is Misfire.SKIP else [("2026-01-01T01:00", True)])
 
 
-def test_a_short_deadline_is_kept() -> None:
+def test_occurrence_past_short_deadline_is_missed() -> None:
     spec = job(cron("15 6 * * *"), starting_deadline_ms=20_000)
     result = planned(spec, "2026-06-01T06:14", "2026-06-01T06:40")
     assert created(result) == []
@@ -102,14 +102,14 @@ def test_a_short_deadline_is_kept() -> None:
     assert iso(result.next_due_ms) == "2026-06-02T06:15"
 
 
-def test_a_long_deadline_is_met_with_the_nominal_time() -> None:
+def test_long_deadline_catches_up_with_original_due_time() -> None:
     spec = job(cron("15 6 * * *"), starting_deadline_ms=1_800_000)
     result = planned(spec, "2026-06-01T06:14", "2026-06-01T06:40")
     assert (created(result), missed(result)) == ([("2026-06-01T06:15", True)], [])
 
 
 @pytest.mark.parametrize("misfire", [Misfire.SKIP, Misfire.LATEST, Misfire.ALL])
-def test_a_deadline_below_the_threshold_counts_for_those_on_time(misfire: Misfire) -> None:
+def test_deadline_below_threshold_applies_to_on_time_runs(misfire: Misfire) -> None:
     spec = job(every(1_000), misfire=misfire, catch_up_max=5, starting_deadline_ms=3_000)
     now = ms("2026-01-01")
     result = plan(compile_schedule(spec.schedule), spec, now - 8_000, now, LIMIT)
@@ -132,7 +132,7 @@ def test_the_catch_up_window_counts_from_now_and_includes_its_end() -> None:
     assert created(on_the_edge)[0] == ("2026-06-01T13:15", True)
 
 
-def test_latest_and_skip_in_that_outage() -> None:
+def test_latest_and_skip_policies_report_missed_ranges() -> None:
     latest = planned(job(cron("*/15 * * * *"), catch_up_window_ms=3_600_000), *OUTAGE)
     assert created(latest) == [("2026-06-01T14:00", True)]
     assert [row[2:] for row in missed(latest)] == [(4, OUT_OF_WINDOW), (3, MISFIRE_LATEST)]
@@ -140,7 +140,7 @@ def test_latest_and_skip_in_that_outage() -> None:
     assert (created(skip), [row[2:] for row in missed(skip)]) == ([], [(8, MISFIRE_SKIP)])
 
 
-def test_latest_looks_no_further_back_than_the_window() -> None:
+def test_latest_policy_ignores_times_outside_window() -> None:
     result = planned(job(cron("0 2 * * *")), "2026-06-01T01:00", "2026-06-01T15:00")
     assert created(result) == []
     assert missed(result) == [("2026-06-01T02:00", "2026-06-01T02:00", 1, OUT_OF_WINDOW)]
@@ -154,7 +154,7 @@ def test_a_job_starts_with_the_first_due_time_after_its_creation() -> None:
     assert (iso(result.next_due_ms), iso(result.settled_ms)) == ("2026-06-02T02:00", "2026-06-01T15:00")
 
 
-def test_an_edit_repeats_nothing() -> None:
+def test_schedule_edit_repeats_no_occurrence() -> None:
     """At 02:00:30 from 02:00 to 02:05, settled through the moment of the edit."""
     result = planned(job(cron("5 2 * * *")), "2026-06-01T02:00:30", "2026-06-01T02:05")
     assert created(result) == [("2026-06-01T02:05", False)]
@@ -162,7 +162,7 @@ def test_an_edit_repeats_nothing() -> None:
     assert (created(same), missed(same)) == ([], [])
 
 
-def test_an_hour_asleep_is_one_catch_up_and_one_range() -> None:
+def test_hour_long_sleep_gives_one_catch_up_and_one_missed_range() -> None:
     spec = job(cron("* * * * *"))
     for second in ("00", "07", "30"):
         result = planned(spec, "2026-06-01T12:00:30", f"2026-06-01T13:00:{second}")
@@ -171,19 +171,19 @@ def test_an_hour_asleep_is_one_catch_up_and_one_range() -> None:
         assert sum(r.count for r in result.missed) + len(result.due) == 60
 
 
-def test_years_of_minutes_are_one_range() -> None:
+def test_years_of_missed_minutes_collapse_into_ranges() -> None:
     result = planned(minutely(Misfire.LATEST), "2016-01-01T00:00:30", "2026-01-01T00:00:30")
     assert created(result) == [("2026-01-01T00:00", True)]
     assert sum(r.count for r in result.missed) == 3_653 * 1_440 - 1
     assert [r.reason for r in result.missed] == [OUT_OF_WINDOW, MISFIRE_LATEST]
 
 
-def test_a_clock_that_stands_earlier_changes_nothing() -> None:
+def test_clock_rewind_changes_nothing() -> None:
     result = planned(job(cron("* * * * *")), "2026-01-01T12:00:30", "2026-01-01T09:00")
     assert result == Plan(ms("2026-01-01T12:00:30"), ms("2026-01-01T12:01"))
 
 
-def test_a_schedule_that_is_over_has_no_next() -> None:
+def test_finished_schedule_has_no_next_due_time() -> None:
     at = ms("2026-01-01T12:00")
     result = planned(job(once(at)), "2026-01-01T11:00", "2026-01-01T12:00:05")
     assert result == Plan(ms("2026-01-01T12:00:05"), 0, (DueTime(at, False),))
@@ -191,7 +191,7 @@ def test_a_schedule_that_is_over_has_no_next() -> None:
     assert manual == Plan(ms("2026-01-01T12:00"), 0)
 
 
-def test_a_plan_that_is_full_ends_at_a_due_time_and_goes_on_from_there() -> None:
+def test_full_plan_resumes_from_its_last_due_time() -> None:
     spec = minutely(Misfire.ALL, catch_up_max=50, catch_up_window_ms=DAY)
     first = planned(spec, DOWN, BACK, limit=20)
     assert len(first.due) == 20 and [r.count for r in first.missed] == [65]
@@ -202,7 +202,7 @@ def test_a_plan_that_is_full_ends_at_a_due_time_and_goes_on_from_there() -> None
     assert iso(second.due[-1].due_ms) == "2026-06-01T05:05"
 
 
-def test_a_plan_may_be_full_of_catch_ups_with_more_on_time() -> None:
+def test_catch_ups_fill_plan_before_on_time_occurrences() -> None:
     spec = minutely(Misfire.ALL, catch_up_max=3, catch_up_window_ms=DAY)
     now = "2026-06-01T05:06:00"
     full = planned(spec, DOWN, now, limit=3)
@@ -238,7 +238,7 @@ steps = st.one_of(st.integers(0, 3_000), st.integers(0, 3 * MINUTE), st.integers
 
 @settings(max_examples=300, deadline=None)
 @given(specs, st.lists(steps, min_size=1, max_size=25), st.integers(1, 60))
-def test_every_due_time_is_in_one_entry_whatever_the_clock_does(spec: JobSpec, moves: list[int], limit: int) -> None:
+def test_every_due_time_is_planned_once_despite_clock_jumps(spec: JobSpec, moves: list[int], limit: int) -> None:
     compiled = compile_schedule(spec.schedule)
     start = settled = now = ms("2026-10-24T23:00")
     seen: Counter[int] = Counter()
@@ -280,7 +280,7 @@ def check_range(compiled: Compiled, gone: MissedRange) -> None:
 
 @settings(max_examples=150, deadline=None)
 @given(specs, st.integers(MISFIRE_THRESHOLD_MS, 3 * HOUR), st.integers(1, 40))
-def test_the_limit_changes_nothing_but_how_many_plans_it_takes(spec: JobSpec, behind: int, limit: int) -> None:
+def test_plan_limit_does_not_change_the_result(spec: JobSpec, behind: int, limit: int) -> None:
     compiled = compile_schedule(spec.schedule)
     settled, now = ms("2026-10-25T00:00"), ms("2026-10-25T00:00") + behind
     whole = plan(compiled, spec, settled, now, 100_000)

@@ -119,7 +119,9 @@ TABLE: list[tuple[str, str, tuple[DstPolicy, ...], str, list[str]]] = [
     ("expression", "zone", "policy", "start", "expected"),
     [(e, z, p, start, due) for e, z, policies, start, due in TABLE for p in policies],
 )
-def test_due_times(expression: str, zone: str, policy: DstPolicy, start: str, expected: list[str]) -> None:
+def test_due_times_match_known_values(
+    expression: str, zone: str, policy: DstPolicy, start: str, expected: list[str]
+) -> None:
     schedule = compiled(expression, zone, policy)
     before, end = ms(start) - 1, ms(expected[-1])
     assert [iso(at) for at in schedule.due(before, end, 100)] == expected
@@ -136,7 +138,7 @@ def test_due_times(expression: str, zone: str, policy: DstPolicy, start: str, ex
     assert schedule.previous_at_or_before(end) == end
 
 
-def test_policies_differ_only_where_the_table_says_so() -> None:
+def test_table_covers_every_dst_policy() -> None:
     """The table names each policy for each of its cases, or it would prove less than it seems to."""
     for expression, zone, _, start, _ in TABLE:
         if zone not in ("", "UTC") and "*/20" not in expression and "0-23" not in expression and "," not in expression:
@@ -144,14 +146,14 @@ def test_policies_differ_only_where_the_table_says_so() -> None:
             assert covered == set(ALL), (expression, zone, start)
 
 
-def test_a_count_of_a_year_of_minutes_follows_elapsed_time() -> None:
+def test_yearly_minute_count_follows_elapsed_time() -> None:
     year = (ms("2026-01-01") - 1, ms("2027-01-01") - 1)
     for policy, minutes in ((V, 525_600), (K, 525_600), (N, 525_600 - 60), (S, 525_600 - 60)):
         assert compiled("* * * * *", "Europe/Berlin", policy).count(*year) == minutes
     assert compiled("0 3 * * *", "Europe/Berlin").count(*year) == 365
 
 
-def test_the_window_is_closed_at_its_start_and_open_at_its_end() -> None:
+def test_window_includes_start_and_excludes_end() -> None:
     schedule = compiled("0 * * * *", start_ms=ms("2026-01-01T10:00"), end_ms=ms("2026-01-01T13:00"))
     hours = ["2026-01-01T10:00", "2026-01-01T11:00", "2026-01-01T12:00"]
     assert [iso(at) for at in schedule.due(0, WALL_MAX_MS, 9)] == hours
@@ -181,14 +183,14 @@ def test_a_one_shot_is_due_once_however_far_it_is() -> None:
     assert schedule.count(far, WALL_MAX_MS) == 0
 
 
-def test_a_manual_one_is_never_due() -> None:
+def test_manual_schedule_is_never_due() -> None:
     schedule = compile_schedule(Schedule(kind=ScheduleKind.MANUAL))
     assert schedule.next_after(0) is schedule.previous_at_or_before(WALL_MAX_MS) is None
     assert schedule.count(0, WALL_MAX_MS) == 0
     assert schedule.due(0, WALL_MAX_MS, 5) == schedule.latest(0, WALL_MAX_MS, 5) == []
 
 
-def test_time_ends() -> None:
+def test_due_times_stop_at_maximum_time() -> None:
     for zone in ("UTC", "Pacific/Kiritimati", "Pacific/Pago_Pago"):
         schedule = compiled("* * * * *", zone)
         last = schedule.previous_at_or_before(WALL_MAX_MS)
@@ -199,7 +201,7 @@ def test_time_ends() -> None:
         assert schedule.previous_at_or_before(-1) is None
 
 
-def test_times_that_never_exist_are_given_up() -> None:
+def test_time_always_in_dst_gap_is_never_due() -> None:
     """The last Sunday of March at 02:30 is in the gap each year."""
     never = compiled("30 2 * 3 7L", "Europe/Berlin", N)
     assert never.next_after(ms("2026-01-01")) is None
@@ -207,7 +209,7 @@ def test_times_that_never_exist_are_given_up() -> None:
     assert compiled("30 2 * 3 7L", "Europe/Berlin", V).next_after(ms("2026-01-01")) == ms("2026-03-29T01:00")
 
 
-def test_a_date_that_does_not_exist_is_never_due_and_no_loop() -> None:
+def test_impossible_date_is_never_due_and_search_ends() -> None:
     # cronsim takes it: the 1st or the 21st, if it is also the last Monday of the month.
     assert pattern("0 0 */20 * 1L").days.empty  # known without a search to the end of the calendar
     schedule = compiled("0 0 */20 * 1L", "Europe/Berlin")
@@ -227,12 +229,12 @@ def test_a_date_that_does_not_exist_is_never_due_and_no_loop() -> None:
         (V, "2026-10-26", [""]),
     ],
 )
-def test_marks(policy: DstPolicy, day: str, expected: list[str]) -> None:
+def test_clock_changes_are_marked(policy: DstPolicy, day: str, expected: list[str]) -> None:
     schedule = compiled("30 2 * * *", "Europe/Berlin", policy)
     assert [clock_change_marks(schedule, at) for at in schedule.due(ms(day) - 1, ms(day) + DAY - 1, 9)] == expected
 
 
-def test_no_mark_without_a_change() -> None:
+def test_unaffected_due_time_has_no_clock_change_mark() -> None:
     change = ms("2026-03-29T01:00")
     assert clock_change_marks(compiled("0 3 * * *", "Europe/Berlin"), change) == ""
     assert clock_change_marks(compiled("0 * * * *", "Europe/Berlin"), change) == ""
@@ -255,12 +257,12 @@ def test_no_mark_without_a_change() -> None:
         (Schedule(kind=ScheduleKind.MANUAL), ["triggered"]),
     ],
 )
-def test_descriptions_name_what_is_easily_misread(schedule: Schedule, words: list[str]) -> None:
+def test_description_explains_confusing_schedules(schedule: Schedule, words: list[str]) -> None:
     text = compile_schedule(schedule).describe()
     assert [word for word in words if word not in text] == [], text
 
 
-def test_a_description_speaks_of_a_rule_only_where_it_counts() -> None:
+def test_description_mentions_weekday_rule_only_if_relevant() -> None:
     assert "day of the week" not in compiled("0 0 * * 5").describe()
     assert "day of the week" not in compiled("0 0 13 * *").describe()
 
@@ -269,7 +271,7 @@ def test_equal_schedules_are_compiled_once() -> None:
     assert compile_schedule(cron("1 2 3 4 5")) is compile_schedule(cron("1 2 3 4 5"))
 
 
-def test_what_cannot_be_compiled_says_why() -> None:
+def test_invalid_schedule_error_names_field() -> None:
     with pytest.raises(ScheduleError, match="cron hour '24'") as caught:
         compile_schedule(cron("0 24 * * *"))
     assert [problem.field for problem in caught.value.problems] == ["cron hour"]

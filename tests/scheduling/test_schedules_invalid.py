@@ -75,19 +75,19 @@ from tests.scheduling.times import DAY, N, cron, every, ms, once
         ("0 0 */20 * 1L", "cron", "0 0 */20 * 1L", "never fires"),
     ],
 )
-def test_cron(expression: str, field: str, value: str, allowed: str) -> None:
+def test_invalid_cron_field_is_reported(expression: str, field: str, value: str, allowed: str) -> None:
     found = problems(cron(expression))
     assert [(problem.field, problem.value) for problem in found] == [(field, value)]
     assert allowed in found[0].explanation
     assert bool(found[0].allowed) == ("never fires" not in found[0].why)
 
 
-def test_an_expression_that_is_too_long_is_not_even_read() -> None:
+def test_overlong_expression_is_rejected_unparsed() -> None:
     (problem,) = problems(cron("1," * 5_000 + "1 * * * *"))
     assert "at most" in problem.allowed and len(str(problem)) < 200
 
 
-def test_everything_that_is_wrong_is_said_at_once() -> None:
+def test_all_problems_are_reported_together() -> None:
     found = problems(cron("60 24 * ? *", "Mars/Base", start_ms=-1))
     assert [p.field for p in found] == ["start_ms", "cron minute", "cron hour", "cron month", "zone"]
 
@@ -107,7 +107,7 @@ def test_everything_that_is_wrong_is_said_at_once() -> None:
         "@Daily",
     ],
 )
-def test_what_is_allowed(expression: str) -> None:
+def test_valid_cron_expression_is_accepted(expression: str) -> None:
     assert problems(cron(expression)) == []
 
 
@@ -140,7 +140,7 @@ def test_what_is_allowed(expression: str) -> None:
         (Schedule(kind=ScheduleKind.INTERVAL, interval_ms=5_000, at_ms=7), "at_ms", "kind interval"),
     ],
 )
-def test_other_fields(schedule: Schedule, field: str, allowed: str) -> None:
+def test_invalid_non_cron_field_is_reported(schedule: Schedule, field: str, allowed: str) -> None:
     found = problems(schedule)
     assert [problem.field for problem in found] == [field], found
     assert allowed in found[0].explanation
@@ -162,11 +162,11 @@ def test_a_problem_reads_as_a_sentence() -> None:
         every(1_000, end_ms=5_000),
     ],
 )
-def test_a_window_that_is_over_is_no_mistake(schedule: Schedule) -> None:
+def test_past_window_is_accepted(schedule: Schedule) -> None:
     assert problems(schedule) == []
 
 
-def test_new_zone_data_makes_no_job_unreadable() -> None:
+def test_never_firing_schedule_still_compiles() -> None:
     """What never fires is refused when it is applied, but can be compiled: it may be stored already."""
     never = cron("30 2 * 3 7L", "Europe/Berlin", DstPolicy.TWICE)
     assert problems(never)
@@ -184,7 +184,7 @@ near_fields = st.one_of(
 @example("² * * * *")
 @example("*/² * * * *")
 @example("* * LW/2 * *")
-def test_what_is_taken_is_what_cronsim_takes(expression: str) -> None:
+def test_accepted_expressions_are_valid_for_cronsim(expression: str) -> None:
     """Refusals are ScheduleErrors with a field; nothing is taken that cronsim refuses."""
     try:
         compile_schedule(cron(expression))
@@ -201,12 +201,12 @@ def test_what_is_taken_is_what_cronsim_takes(expression: str) -> None:
 
 
 @pytest.mark.parametrize("expression", ["5-05/10 * * * *", "0 1,005-5/2 * * *", "0 0 * feb-2/3 *", "0 0 * * 1-MON/2"])
-def test_a_range_of_one_value_in_two_spellings_is_rejected_but_a_stored_one_still_runs(expression: str) -> None:
+def test_single_value_range_with_step_is_rejected_but_compiles(expression: str) -> None:
     (problem,) = problems(cron(expression))
     assert "a range of one value cannot have a step" in problem.explanation
     assert compile_schedule(cron(expression)).next_after(0) is not None
 
 
 @pytest.mark.parametrize("expression", ["5-05 * * * *", "5-06/10 * * * *", "0 0 * * SUN-7/2", "0 0 * * MON-FRI/2"])
-def test_other_ranges_are_accepted(expression: str) -> None:
+def test_valid_cron_ranges_are_accepted(expression: str) -> None:
     assert not problems(cron(expression))

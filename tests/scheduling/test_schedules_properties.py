@@ -52,7 +52,7 @@ def cases(draw: st.DrawFn) -> tuple[Expression, str, DstPolicy, int, int]:
 @pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(cases(), st.integers(0, 50))
-def test_due_times_are_those_of_the_walk(case: tuple[Expression, str, DstPolicy, int, int], limit: int) -> None:
+def test_due_times_match_brute_force_walk(case: tuple[Expression, str, DstPolicy, int, int], limit: int) -> None:
     expression, name, policy, after, until = case
     expected = walk(expression, name, policy, after + 1, until + 1)
     schedule = compiled_or_none(expression.text, name, policy)
@@ -109,7 +109,7 @@ def agree(schedule: Compiled, after: int, until: int) -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(expressions(), st.sampled_from(sorted(names())), st.sampled_from((V, K, N, S)), st.data())
-def test_all_zones_agree_with_themselves(
+def test_cron_queries_are_consistent_in_all_zones(
     expression: Expression, name: str, policy: DstPolicy, data: st.DataObject
 ) -> None:
     """Corrections of many hours, and offsets with seconds, included."""
@@ -129,7 +129,7 @@ def test_all_zones_agree_with_themselves(
     st.integers(1, 500),
     st.one_of(st.just(0), st.integers(0, WALL_MAX_MS)),
 )
-def test_intervals_agree_with_themselves(interval: int, anchor: int, after: int, periods: int, start: int) -> None:
+def test_interval_queries_are_consistent(interval: int, anchor: int, after: int, periods: int, start: int) -> None:
     schedule = compile_schedule(every(interval, anchor, start_ms=start))
     until = after + periods * interval
     agree(schedule, after, until)
@@ -138,7 +138,7 @@ def test_intervals_agree_with_themselves(interval: int, anchor: int, after: int,
 
 
 @given(st.integers(0, LATEST), st.integers(1, 90 * DAY), st.integers(-DAY, DAY), st.integers(1, 90 * DAY))
-def test_a_window_takes_away_and_changes_nothing_else(start: int, length: int, shift: int, span: int) -> None:
+def test_window_only_filters_due_times(start: int, length: int, shift: int, span: int) -> None:
     after, until = start + shift, start + shift + span
     expression, name = "17 */3 * * *", "America/Santiago"
     whole = compiled(expression, name).due(after, until, 1_000)
@@ -152,7 +152,7 @@ def test_a_window_takes_away_and_changes_nothing_else(start: int, length: int, s
 @pytest.mark.parametrize(
     "name", [*(name for name in ZONES if zone(name).changes(EARLIEST, LATEST)), "America/Caracas", "Asia/Gaza"]
 )
-def test_there_is_progress_around_every_change(name: str) -> None:
+def test_next_due_time_advances_around_every_clock_change(name: str) -> None:
     """From each moment in the two hours around a change, next lies ahead, and chains without repeating anything."""
     schedules = [
         compiled(expression, name, policy)
@@ -187,7 +187,7 @@ def stepped_by_cronsim(expression: str, name: str, after: int, count: int) -> li
 
 @settings(max_examples=300, deadline=None)
 @given(cases())
-def test_vixie_is_what_cronsim_does(case: tuple[Expression, str, DstPolicy, int, int]) -> None:
+def test_vixie_policy_matches_cronsim(case: tuple[Expression, str, DstPolicy, int, int]) -> None:
     expression, name, _, after, _ = case
     schedule = compiled_or_none(expression.text, name, V)
     if schedule is None:

@@ -35,7 +35,7 @@ def changes_of_table(name: str) -> list[Change]:
     return found
 
 
-def test_the_changes_of_all_zones_are_those_of_the_tables() -> None:
+def test_clock_changes_match_tzdata_tables() -> None:
     for name in sorted(names()):
         expected = changes_of_table(name)
         if expected:
@@ -48,7 +48,7 @@ def test_changes_of_later_years_follow_the_rule() -> None:
     assert [change.new_ms for change in found] == [7_200_000, 3_600_000]
 
 
-def test_a_range_of_changes_is_closed_at_its_start_and_open_at_its_end() -> None:
+def test_change_range_includes_start_and_excludes_end() -> None:
     change = ms("2026-03-29T01:00")
     berlin = zone("Europe/Berlin")
     assert len(berlin.changes(change, change + 1)) == 1
@@ -56,7 +56,7 @@ def test_a_range_of_changes_is_closed_at_its_start_and_open_at_its_end() -> None
     assert berlin.changes(change - DAY, change) == []
 
 
-def test_the_database_of_the_host_is_not_read(tmp_path: Path) -> None:
+def test_host_time_zone_database_is_not_read(tmp_path: Path) -> None:
     tokyo = resources.files("tzdata").joinpath("zoneinfo", "Asia", "Tokyo").read_bytes()
     (tmp_path / "Europe").mkdir()
     (tmp_path / "Europe" / "Berlin").write_bytes(tokyo)
@@ -71,7 +71,7 @@ def test_the_database_of_the_host_is_not_read(tmp_path: Path) -> None:
         _load.cache_clear()
 
 
-def test_no_name_means_utc_whatever_the_host_uses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_zone_name_means_utc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "Asia/Tokyo")
     time.tzset()
     try:
@@ -93,19 +93,19 @@ def test_no_name_means_utc_whatever_the_host_uses(monkeypatch: pytest.MonkeyPatc
         ("new_york", "America/New_York"),
     ],
 )
-def test_an_unknown_zone_is_refused_with_what_was_meant(name: str, near: str) -> None:
+def test_unknown_zone_is_rejected_with_suggestion(name: str, near: str) -> None:
     with pytest.raises(UnknownZoneError, match=near) as caught:
         zone(name)
     assert repr(name) in str(caught.value)
 
 
 @pytest.mark.parametrize("name", ["../zones", "/etc/localtime", "Europe", "Europe/", "zone.tab", "\0", "x" * 300])
-def test_a_name_is_no_path(name: str) -> None:
+def test_path_is_rejected_as_zone_name(name: str) -> None:
     with pytest.raises(UnknownZoneError):
         zone(name)
 
 
-def test_the_version_is_that_of_the_package() -> None:
+def test_tzdata_version_matches_package() -> None:
     assert tzdata_version() == metadata.version("tzdata")
 
 
@@ -118,7 +118,7 @@ def test_the_version_is_that_of_the_package() -> None:
         ("2026-01-01T00:00", "America/Sao_Paulo", "2025-12-31 21:00:00 -03:00"),
     ],
 )
-def test_local_times_are_told_apart_by_their_offset(at: str, name: str, text: str) -> None:
+def test_ambiguous_local_times_show_their_offset(at: str, name: str, text: str) -> None:
     assert local(ms(at), name) == text
 
 
@@ -126,7 +126,7 @@ def test_milliseconds_are_shown_if_there_are_any() -> None:
     assert local(1_500, "UTC") == "1970-01-01 00:00:01.500 +00:00 UTC"
 
 
-def test_the_far_end_of_time_can_be_computed_with() -> None:
+def test_offsets_are_computable_at_maximum_time() -> None:
     for name in ("Pacific/Kiritimati", "Pacific/Pago_Pago", "America/New_York"):
         assert zone(name).offset_ms(WALL_MAX_MS + 1)
         assert zone(name).changes(WALL_MAX_MS - 400 * DAY, WALL_MAX_MS + 1) is not None

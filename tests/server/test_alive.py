@@ -40,12 +40,12 @@ def no_settings(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(f"TENURE_{name}", raising=False)
 
 
-def test_the_defaults_are_those_of_the_sidecar() -> None:
+def test_probe_defaults_match_sidecar_defaults() -> None:
     assert SETTINGS["agent_socket"].default == alive.SOCKET
     assert SETTINGS["http_listen"].default == alive.HTTP_LISTEN
 
 
-def test_it_believes_what_the_sidecar_says() -> None:
+def test_probe_follows_health_endpoint_status() -> None:
     with answering("200 OK") as address:
         assert alive.is_alive([*SERVE, f"--http-listen={address}"])
     with answering("503 Service Unavailable") as address:
@@ -54,7 +54,7 @@ def test_it_believes_what_the_sidecar_says() -> None:
         alive.is_alive([*SERVE, "--http-listen", address])
 
 
-def test_a_flag_wins_over_a_variable_and_that_over_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flag_overrides_variable_and_variable_overrides_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "tenure.toml").write_text('http_listen = "of:1"\n')
     arguments = [*SERVE, "--config", str(tmp_path / "tenure.toml")]
     assert alive.setting("http_listen", "default:0", SERVE) == "default:0"
@@ -64,7 +64,7 @@ def test_a_flag_wins_over_a_variable_and_that_over_the_file(tmp_path: Path, monk
     assert alive.setting("http_listen", "default:0", [*arguments, "--http-listen", "of:3"]) == "of:3"
 
 
-def test_without_that_port_the_socket_of_agents_must_accept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_uses_agent_socket_without_http_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_HTTP_LISTEN", "")
     with tempfile.TemporaryDirectory(prefix="t-") as folder, socket.socket(socket.AF_UNIX) as listener:
         path = f"{folder}/s.sock"

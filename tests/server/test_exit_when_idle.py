@@ -44,7 +44,7 @@ async def test_the_sidecars_of_a_batch_end_when_its_last_agent_has_left(nodes: d
 
 
 @pytest.mark.process
-async def test_an_agent_that_starts_late_finds_its_cluster_and_a_restarted_sidecar_ends_too(
+async def test_idle_exit_waits_for_late_agent(
     nodes: dict[str, Process],
 ) -> None:
     for node in nodes.values():
@@ -65,7 +65,7 @@ async def test_an_agent_that_starts_late_finds_its_cluster_and_a_restarted_sidec
     assert [await node.ended() for node in nodes.values()] == [Status.STOPPED] * 3
 
 
-def test_who_is_left() -> None:
+def test_idle_exit_waits_for_timeout_and_expected_agents() -> None:
     idle_exit = ExitWhenIdle(5_000)
 
     def due(now_s: float, *, idle: bool = True, awaited: bool = False) -> bool:
@@ -82,7 +82,7 @@ def test_who_is_left() -> None:
     assert due(6 + FIRST_AGENT_S, awaited=True)
 
 
-def test_nobody_waits_for_ever_for_a_majority_that_has_gone() -> None:
+def test_idle_exit_does_not_wait_forever_for_lost_majority() -> None:
     idle_exit = ExitWhenIdle(5_000)
 
     def due(now_s: float, *, useless: bool = True, awaited: bool = False) -> bool:

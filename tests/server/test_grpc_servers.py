@@ -150,7 +150,7 @@ ACTS = {"show_job": show_job, "look_around": look_around, "take_lease": take_lea
 
 @pytest.mark.parametrize("act", ACTS)
 @pytest.mark.parametrize("way", ["agent socket", "agent"])
-async def test_an_agent_of_another_tenant_is_refused(ways: Ways, way: str, act: str) -> None:
+async def test_agent_of_another_tenant_is_rejected(ways: Ways, way: str, act: str) -> None:
     await apply(ways.to("operator socket"), "b", "bill")
     revision = ways.sidecar.runtime.proposer.machine.job("b", "bill").revision
     refusal = await refused(ACTS[act](ways.to(way), ways))
@@ -162,7 +162,7 @@ async def test_an_agent_of_another_tenant_is_refused(ways: Ways, way: str, act: 
 
 @pytest.mark.parametrize("act", ACTS)
 @pytest.mark.parametrize("way", ["operator socket", "operator"])
-async def test_an_operator_may(ways: Ways, way: str, act: str) -> None:
+async def test_operator_may_perform_operator_actions(ways: Ways, way: str, act: str) -> None:
     await apply(ways.to("operator socket"), "b", "bill")
     await ACTS[act](ways.to(way), ways)
 
@@ -171,7 +171,7 @@ async def test_an_operator_may(ways: Ways, way: str, act: str) -> None:
 
 
 @pytest.mark.parametrize("way", ["agent socket", "agent"])
-async def test_an_agent_does_its_work(ways: Ways, way: str) -> None:
+async def test_agent_may_work_within_its_tenant(ways: Ways, way: str) -> None:
     stubs = ways.to(way)
     await apply(stubs, "a", "digest")
     session = await open_session(stubs, "a")
@@ -194,14 +194,14 @@ async def test_a_viewer_changes_nothing(ways: Ways) -> None:
     assert (await refused(open_session(viewer, "a"))).facts["needs"] == "agent"
 
 
-async def test_an_operator_of_a_tenant_has_that_tenant(ways: Ways) -> None:
+async def test_tenant_operator_is_limited_to_its_tenant(ways: Ways) -> None:
     of_b = ways.to("of-b")
     await clear(of_b, await switch(of_b, KILL, "b"), "b")
     assert (await refused(switch(of_b, KILL, "a"))).reason == "NOT_ALLOWED"
     assert "all tenants" in (await refused(switch(of_b, KILL))).message
 
 
-async def test_the_cluster_is_for_administrators(ways: Ways) -> None:
+async def test_cluster_calls_require_admin(ways: Ways) -> None:
     request = cluster_pb2.GetDigestRequest()
     for way in ("agent socket", "operator"):
         assert (await refused(ways.to(way).cluster.GetDigest(request, timeout=DEADLINE_S))).facts["needs"] == "admin"
@@ -209,7 +209,7 @@ async def test_the_cluster_is_for_administrators(ways: Ways) -> None:
         assert (await ways.to(way).cluster.GetDigest(request, timeout=DEADLINE_S)).digest
 
 
-async def test_a_certificate_without_a_role_that_is_known_gives_none(ways: Ways) -> None:
+async def test_certificate_without_known_role_has_no_access(ways: Ways) -> None:
     """A node's own is such a one."""
     for way in ("odd", "n1"):
         request = job_pb2.ListJobsRequest(tenant="a")
@@ -221,7 +221,7 @@ async def test_a_certificate_without_a_role_that_is_known_gives_none(ways: Ways)
 
 
 @pytest.mark.parametrize("way", ["agent socket", "agent"])
-async def test_an_agent_does_not_start_what_an_operator_stopped(ways: Ways, way: str) -> None:
+async def test_agent_cannot_clear_operator_switch(ways: Ways, way: str) -> None:
     agent, operator = ways.to(way), ways.to("operator")
     await apply(agent, "a", "digest")
     switch_id = await switch(operator, PAUSE, "a", "digest")
@@ -234,7 +234,7 @@ async def test_an_agent_does_not_start_what_an_operator_stopped(ways: Ways, way:
     assert (await can(agent, "ClearSwitch", "a", "digest")).allowed
 
 
-async def test_what_an_administrator_stopped_stays_so_for_operators(ways: Ways) -> None:
+async def test_operator_cannot_clear_admin_switch(ways: Ways) -> None:
     """What was stopped at the socket that both share does not."""
     operator, admin = ways.to("operator"), ways.to("admin")
     switch_id = await switch(admin)
@@ -250,7 +250,7 @@ async def can(stubs: Stubs, call: str, tenant: str = "", job: str = "", **other:
     return await access_pb2_grpc.AccessServiceStub(stubs.channel).CheckAccess(request, timeout=DEADLINE_S)
 
 
-async def test_what_one_may_do_is_told_as_it_is_judged(ways: Ways) -> None:
+async def test_access_check_matches_enforcement(ways: Ways) -> None:
     for way in ("agent socket", "viewer", "of-b", "operator", "admin", "n1"):
         stubs = ways.to(way)
         for call, tenant, attempt in (
@@ -276,9 +276,7 @@ async def changes(stubs: Stubs, **wanted: Any) -> list[audit_pb2.Change]:
     return list((await stub.ListChanges(audit_pb2.ListChangesRequest(**wanted), timeout=DEADLINE_S)).changes)
 
 
-async def test_a_change_is_recorded_under_the_name_that_was_proved(
-    ways: Ways, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_audit_records_authenticated_identity(ways: Ways, caplog: pytest.LogCaptureFixture) -> None:
     """The finding: an agent signed as the person on call."""
     agent, operator = ways.to("agent"), ways.to("operator")
     with caplog.at_level("INFO", "tenure.audit"):
@@ -310,7 +308,7 @@ async def test_a_change_is_recorded_under_the_name_that_was_proved(
 # ---- tokens ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_token_counts_until_it_is_revoked(ways: Ways) -> None:
+async def test_access_token_works_until_revoked(ways: Ways) -> None:
     """In place of the way in, also on a stream that is open."""
     socket, operator = ways.to("agent socket"), access_pb2_grpc.AccessServiceStub(ways.to("operator").channel)
     token = "tenure_for-the-board"
@@ -338,7 +336,7 @@ async def test_a_token_counts_until_it_is_revoked(ways: Ways) -> None:
     assert (await refused(operator.CreateToken(request, timeout=DEADLINE_S))).facts["needs"] == "admin"
 
 
-async def test_a_revoked_token_ends_what_it_has_opened(ways: Ways) -> None:
+async def test_revoked_token_ends_its_open_streams(ways: Ways) -> None:
     """The next keepalive, or the next event, is the last."""
     operator = access_pb2_grpc.AccessServiceStub(ways.to("operator").channel)
     token, named = "tenure_of-a-leaver", {"name": "leaver", "tenant": "a", "actor": "ann", "reason": "has left"}
@@ -362,7 +360,7 @@ async def test_a_revoked_token_ends_what_it_has_opened(ways: Ways) -> None:
 # ---- secrets ---------------------------------------------------------------------------------------------------------
 
 
-async def test_who_only_looks_sees_that_there_is_a_value(ways: Ways) -> None:
+async def test_viewer_sees_redacted_payload(ways: Ways) -> None:
     await apply(ways.to("operator"), "a", "secretive", payload=b'{"api_key": "hush"}')
     request = job_pb2.GetJobRequest(tenant="a", name="secretive")
     for way, payload in (("viewer", HIDDEN.encode()), ("agent", b'{"api_key": "hush"}')):

@@ -16,7 +16,7 @@ HEAVY = {"pydantic", "cryptography.hazmat", "click", "rich", "yaml", "openteleme
 UNUSED = {"http.server", "urllib.request", "email", "importlib.metadata", "tempfile", "difflib", "statistics"}
 
 
-async def test_a_sidecar_that_has_served_with_certificates_has_no_heavy_package(tmp_path):
+async def test_serving_sidecar_imports_no_heavy_package(tmp_path):
     folder = StateDir(tmp_path / "data")
     folder.open(keep=False)
     cluster = Tenure(folder, 1, settings={"PYTHONPROFILEIMPORTTIME": "1", "TENURE_PAGE_LISTEN": "127.0.0.1:0"})
@@ -31,7 +31,7 @@ async def test_a_sidecar_that_has_served_with_certificates_has_no_heavy_package(
     assert imported & (HEAVY | UNUSED) == set()
 
 
-def test_code_that_needs_the_replaced_modules_later_gets_the_real_ones():
+def test_stubbed_modules_load_for_real_on_later_use():
     program = (
         "import sys, sidecar.cli.serve as serve, types\n"
         "sys.modules['sidecar.relay.process'] = types.SimpleNamespace(run=lambda loaded: 0)\n"

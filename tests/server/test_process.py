@@ -70,7 +70,7 @@ def jobs(channel: grpc.aio.Channel) -> job_pb2_grpc.JobServiceAsyncStub:
 
 
 @pytest.mark.process
-async def test_start_serve_kill_restart_stop(folder: Path, started: list[Process]) -> None:
+async def test_leases_survive_kill_and_restart(folder: Path, started: list[Process]) -> None:
     node = one(folder)
     started.append(node)
     node.start()
@@ -110,7 +110,7 @@ async def test_a_socket_may_have_any_path(folder: Path, started: list[Process]) 
 
 
 @pytest.mark.process
-async def test_wrong_settings_end_with_every_mistake(folder: Path, started: list[Process]) -> None:
+async def test_invalid_settings_exit_with_all_errors(folder: Path, started: list[Process]) -> None:
     node = one(folder, heartbeat_ms=1, log_level="loud")
     started.append(node)
     node.start()
@@ -120,7 +120,7 @@ async def test_wrong_settings_end_with_every_mistake(folder: Path, started: list
 
 
 @pytest.mark.process
-async def test_nobody_is_displaced(folder: Path, started: list[Process]) -> None:
+async def test_second_sidecar_does_not_displace_running_one(folder: Path, started: list[Process]) -> None:
     first = one(folder)
     started.append(first)
     first.start()
@@ -146,9 +146,7 @@ async def test_nobody_is_displaced(folder: Path, started: list[Process]) -> None
 
 
 @pytest.mark.process
-async def test_a_full_disk_ends_the_process_and_takes_nothing_that_was_acknowledged(
-    folder: Path, started: list[Process]
-) -> None:
+async def test_full_disk_exits_without_losing_acknowledged_writes(folder: Path, started: list[Process]) -> None:
     """R08: a limit on file sizes stands in for it, which needs no rights."""
     node = one(folder)
     started.append(node)
@@ -175,7 +173,7 @@ async def test_a_full_disk_ends_the_process_and_takes_nothing_that_was_acknowled
 
 
 @pytest.mark.process
-async def test_a_store_of_another_cluster_is_refused(folder: Path, started: list[Process]) -> None:
+async def test_store_of_another_cluster_is_rejected(folder: Path, started: list[Process]) -> None:
     node = one(folder)
     started.append(node)
     node.start()
@@ -189,7 +187,7 @@ async def test_a_store_of_another_cluster_is_refused(folder: Path, started: list
 
 
 @pytest.mark.process
-async def test_who_votes_is_decided_once(folder: Path, started: list[Process]) -> None:
+async def test_changed_voter_list_is_rejected_at_restart(folder: Path, started: list[Process]) -> None:
     """R03, G11: with another list two majorities could form, each without the other; and what began as two clusters
     never becomes one."""
     node = one(folder)
@@ -209,7 +207,7 @@ async def test_who_votes_is_decided_once(folder: Path, started: list[Process]) -
 
 
 @pytest.mark.process
-async def test_tcp_with_tls(folder: Path, started: list[Process]) -> None:
+async def test_tcp_listener_requires_tls(folder: Path, started: list[Process]) -> None:
     authority, issued = write_certificates(folder / "certs", "c1", {"n1": ["127.0.0.1"]})
     port = free_ports(1)[0]
     files = {
@@ -234,7 +232,7 @@ async def test_tcp_with_tls(folder: Path, started: list[Process]) -> None:
 # ---- the socket ------------------------------------------------------------------------------------------------------
 
 
-def test_a_socket_somebody_answers_on_is_left_alone(folder: Path) -> None:
+def test_socket_in_use_is_not_replaced(folder: Path) -> None:
     path = folder / "t.sock"
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(path))
@@ -248,7 +246,7 @@ def test_a_socket_somebody_answers_on_is_left_alone(folder: Path) -> None:
     place.close()
 
 
-def test_what_is_no_socket_is_not_removed(folder: Path) -> None:
+def test_non_socket_file_is_not_removed(folder: Path) -> None:
     path = folder / "t.sock"
     path.write_text("something else")
     with pytest.raises(ListenError, match="is not a socket"):
@@ -256,7 +254,7 @@ def test_what_is_no_socket_is_not_removed(folder: Path) -> None:
     assert path.read_text() == "something else"
 
 
-def test_mode_and_group_are_set_before_the_socket_has_its_name(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_socket_mode_and_group_are_set_before_rename(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = folder / "t.sock"
     group = os.getgid()
     seen: list[tuple[int, int]] = []
@@ -298,7 +296,7 @@ else:
 
 @pytest.mark.process
 @pytest.mark.parametrize(("uid", "gid", "came_to"), [(2_000, 3_000, "connected"), (4_000, 4_000, "refused")])
-def test_the_socket_is_for_its_group(folder: Path, uid: int, gid: int, came_to: str) -> None:
+def test_socket_admits_only_its_group(folder: Path, uid: int, gid: int, came_to: str) -> None:
     """G07: an agent of another user, in the group and not. Only root can be others: anybody else is the owner, and for
     the second agent the owner has no rights."""
     folder.chmod(0o755)
@@ -327,7 +325,7 @@ def peer_counter(node: Process, name: str) -> float:
 
 
 @pytest.mark.process
-async def test_three_nodes_lose_their_leader_twice(folder: Path, started: list[Process]) -> None:
+async def test_three_nodes_fail_over_until_quorum_is_lost(folder: Path, started: list[Process]) -> None:
     authority, *issued = write_certificates(folder / "certs", "c1", {name: [] for name in ("n1", "n2", "n3")})
     nodes = three(folder, insecure="false", peer_tls_ca=authority.certificate)
     for name, certificate in zip(nodes, issued, strict=True):
@@ -377,7 +375,7 @@ async def test_three_nodes_lose_their_leader_twice(folder: Path, started: list[P
 
 
 @pytest.mark.process
-async def test_a_second_process_with_a_node_id_says_so_and_ends(folder: Path, started: list[Process]) -> None:
+async def test_duplicate_node_id_exits_with_error(folder: Path, started: list[Process]) -> None:
     nodes = three(folder)
     started += nodes.values()
     for node in nodes.values():
@@ -399,7 +397,7 @@ async def test_a_second_process_with_a_node_id_says_so_and_ends(folder: Path, st
 
 
 @pytest.mark.process
-async def test_a_node_that_comes_back_with_its_old_data_is_refused(folder: Path, started: list[Process]) -> None:
+async def test_node_with_outdated_data_is_rejected(folder: Path, started: list[Process]) -> None:
     """A volume is missing at one start and back at the next: with a node that was away it would be a majority that has
     forgotten what was acknowledged meanwhile."""
     nodes = three(folder)
@@ -492,7 +490,7 @@ class Agent:
 
 
 @pytest.mark.process
-async def test_agents_are_served_on_until_they_have_ended(folder: Path, started: list[Process]) -> None:
+async def test_drain_serves_agents_until_they_disconnect(folder: Path, started: list[Process]) -> None:
     """G08: SIGTERM to both; the agent needs a while, and its release and its goodbye still work."""
     node = one(folder, drain_timeout_ms=60_000)
     started.append(node)
@@ -517,7 +515,7 @@ async def test_agents_are_served_on_until_they_have_ended(folder: Path, started:
 
 
 @pytest.mark.process
-async def test_the_drain_ends_after_its_bound_and_at_a_second_signal(folder: Path, started: list[Process]) -> None:
+async def test_drain_ends_on_timeout_or_second_signal(folder: Path, started: list[Process]) -> None:
     node = one(folder, drain_timeout_ms=300)
     started.append(node)
     for hurry in (False, True):
@@ -615,7 +613,7 @@ async def test_a_snapshot_that_cannot_be_encoded_ends_the_process(
         await sidecar.stop()
 
 
-async def test_a_follower_applies_what_it_has_before_it_stops(folder, monkeypatch):
+async def test_follower_applies_pending_entries_before_stopping(folder, monkeypatch):
     """Otherwise it misses a run that has just begun, and takes away the majority that the run's report needs."""
     monkeypatch.setattr("sidecar.server.process.STOPPED_TOGETHER_S", 1e6)
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(("n1", "n2"), free_ports(2), strict=True)}
@@ -642,11 +640,11 @@ async def test_a_follower_applies_what_it_has_before_it_stops(folder, monkeypatc
 
 
 @pytest.mark.parametrize(("bound", "told"), [(0, LEVEL), (1, 1), (LEVEL, LEVEL), (LEVEL + 1, LEVEL)])
-def test_a_node_tells_no_higher_level_than_it_is_allowed(folder: Path, bound: int, told: int) -> None:
+def test_node_advertises_at_most_its_configured_level(folder: Path, bound: int, told: int) -> None:
     assert node_settings(settings(folder, feature_level_max=bound)).level == told
 
 
-async def test_what_one_part_finds_wrong_is_cleared_by_no_other(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_readiness_problems_do_not_clear_each_other(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     free_bytes = 1 << 29
     monkeypatch.setattr(
         "sidecar.server.process.disk_space", lambda _, reserve: DiskSpace(free_bytes, 1 << 30, free_bytes < reserve)
@@ -686,7 +684,7 @@ async def test_a_disk_that_is_nearly_full_takes_no_new_work(folder: Path, monkey
         await sidecar.stop()
 
 
-async def test_a_state_that_differs_is_told_by_readiness_and_metrics(folder: Path) -> None:
+async def test_diverged_state_shows_in_readiness_and_metrics(folder: Path) -> None:
     sidecar = Sidecar(settings(folder))
     await sidecar.start()
 
@@ -746,7 +744,7 @@ async def test_renewed_certificates_are_used_without_a_restart(folder: Path) -> 
 
 
 @pytest.mark.process
-async def test_what_becomes_of_jobs_is_measured(folder: Path, started: list[Process]) -> None:
+async def test_job_outcomes_appear_in_metrics(folder: Path, started: list[Process]) -> None:
     """M02: that nothing runs can be seen, and why."""
     node = one(folder)
     started.append(node)

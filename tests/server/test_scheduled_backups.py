@@ -53,7 +53,7 @@ def names(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir())
 
 
-async def test_one_is_made_when_it_is_due_and_the_last_ones_are_kept(tmp_path: Path, node: Node) -> None:
+async def test_backups_run_on_schedule_and_latest_are_kept(tmp_path: Path, node: Node) -> None:
     (tmp_path / "prod-n10-20270115T080000Z.backup").write_text("of another node")
     (tmp_path / "prod-n1-20270114T000000Z.backup.part").write_text("unfinished")
     task = asyncio.create_task(ScheduledBackups(node, tmp_path).run())
@@ -71,7 +71,7 @@ async def test_one_is_made_when_it_is_due_and_the_last_ones_are_kept(tmp_path: P
     assert (last.read_text(), last.stat().st_mode & 0o777) == (f"state at {node.now_ms}", 0o600)
 
 
-async def test_one_that_fails_is_told_of_until_one_succeeds(tmp_path: Path, node: Node) -> None:
+async def test_failed_backup_warns_until_one_succeeds(tmp_path: Path, node: Node) -> None:
     node.no_quorum = "no leader is known"
     task = asyncio.create_task(ScheduledBackups(node, tmp_path).run())
     await eventually(node.warned)

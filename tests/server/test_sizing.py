@@ -14,7 +14,7 @@ from sidecar.server.sizing import disk_needed, memory_needed, shortages
 LIMITS = Limits()
 
 
-def test_what_is_missing_is_named() -> None:
+def test_memory_and_disk_shortages_are_reported() -> None:
     enough = (memory_needed(LIMITS), disk_needed(LIMITS))
     assert not list(shortages(LIMITS, *enough))
     assert not list(shortages(LIMITS, 0, 0))  # unknown
@@ -34,7 +34,7 @@ def test_what_is_missing_is_named() -> None:
         ("0::/\n", {}, []),
     ],
 )
-def test_the_bounds_of_control_groups(tmp_path: Path, groups: str, files: dict[str, str], bounds: list[int]) -> None:
+def test_cgroup_memory_limits_are_read(tmp_path: Path, groups: str, files: dict[str, str], bounds: list[int]) -> None:
     of_process, root = tmp_path / "cgroup", tmp_path / "fs"
     of_process.write_text(groups)
     for name, text in files.items():
@@ -43,7 +43,7 @@ def test_the_bounds_of_control_groups(tmp_path: Path, groups: str, files: dict[s
     assert list(cgroup_bounds(of_process, root)) == bounds
 
 
-def test_config_check_compares_them(
+def test_config_check_warns_about_insufficient_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TENURE_INSECURE", "true")

@@ -96,7 +96,7 @@ class Reader:
         await asyncio.gather(self.task, return_exceptions=True)
 
 
-async def test_from_now_on() -> None:
+async def test_watch_from_now_delivers_only_new_events() -> None:
     source = Source()
     source.write(3)
     reader = Reader(source.hub(), 0)
@@ -108,7 +108,7 @@ async def test_from_now_on() -> None:
     await reader.end()
 
 
-async def test_history_then_live_without_a_seam() -> None:
+async def test_history_and_live_events_have_no_gap() -> None:
     source = Source()
     source.write(1_000)
     reader = Reader(source.hub(), 1)
@@ -122,7 +122,7 @@ async def test_history_then_live_without_a_seam() -> None:
     await reader.end()
 
 
-async def test_the_boundary_of_compaction() -> None:
+async def test_watch_starts_at_first_retained_revision_but_not_before() -> None:
     """W02: the first revision still held is delivered, the one before is gone, the next to come is nothing yet."""
     source = Source(events_max=10)
     source.write(25)
@@ -137,7 +137,7 @@ async def test_the_boundary_of_compaction() -> None:
     await ahead.end()
 
 
-async def test_a_revision_in_the_future_is_refused_once_a_barrier_has_shown_it() -> None:
+async def test_future_revision_is_rejected_after_read_barrier() -> None:
     source = Source()
     source.write(5)
     hub = source.hub()
@@ -157,7 +157,7 @@ async def test_a_revision_in_the_future_is_refused_once_a_barrier_has_shown_it()
     assert hub.count == 0
 
 
-async def test_filters() -> None:
+async def test_watch_filters_by_tenant_kind_and_prefix() -> None:
     source = Source()
     hub = source.hub()
     source.write(1, "a")
@@ -173,7 +173,7 @@ async def test_filters() -> None:
         await reader.end()
 
 
-async def test_a_quiet_watcher_learns_how_far_it_is() -> None:
+async def test_idle_watcher_receives_progress_updates() -> None:
     source = Source()
     reader = Reader(source.hub(progress_s=0.05), 0, WatchFilter(tenants=frozenset({"nobody"})))
     await eventually(lambda: reader.deliveries)
@@ -185,7 +185,7 @@ async def test_a_quiet_watcher_learns_how_far_it_is() -> None:
     await reader.end()
 
 
-async def test_a_stuck_watcher_is_cut_off_and_the_others_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stuck_watcher_is_dropped_and_others_continue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WatchHub, "SLOW_AFTER_S", 0.05)
     source = Source()
     hub = source.hub(lag_max=100)
@@ -213,7 +213,7 @@ async def test_a_stuck_watcher_is_cut_off_and_the_others_are_not(monkeypatch: py
     await resumed.end()
 
 
-async def test_a_burst_makes_nobody_slow() -> None:
+async def test_burst_does_not_drop_watchers() -> None:
     source = Source()
     reader = Reader(source.hub(lag_max=100), 0)
     await eventually(lambda: reader.deliveries)
@@ -222,7 +222,7 @@ async def test_a_burst_makes_nobody_slow() -> None:
     await reader.end()
 
 
-async def test_a_watcher_overtaken_by_compaction_is_told() -> None:
+async def test_watcher_overtaken_by_compaction_gets_error() -> None:
     source = Source(events_max=10)
     reader = Reader(source.hub(), 0)
     reader.may_go_on.clear()
@@ -233,7 +233,7 @@ async def test_a_watcher_overtaken_by_compaction_is_told() -> None:
     assert isinstance(reader.error, CompactedError) and reader.error.first_revision == 21
 
 
-async def test_the_number_of_watchers_is_bounded_and_their_places_come_back() -> None:
+async def test_watcher_slots_are_bounded_and_released() -> None:
     source = Source()
     hub = source.hub(watchers_max=2)
     one, two = Reader(hub, 0), Reader(hub, 0)

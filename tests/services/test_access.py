@@ -29,7 +29,7 @@ async def identify(stubs: Stubs, name: str) -> Any:
     return await check(access_pb2.CheckAccessRequest(), timeout=DEADLINE_S, metadata=metadata)
 
 
-async def test_a_follower_accepts_new_tokens_and_shares_barriers_for_unknown_ones(
+async def test_follower_accepts_new_tokens_and_batches_unknown_lookups(
     trio: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await eventually(lambda: trio.leader.runtime.proposer.machine.level == LEVEL)

@@ -94,7 +94,7 @@ async def running_fleet():
         yield fleet
 
 
-async def test_many_changes_hide_neither_the_first_nor_the_removal_of_the_approval():
+async def test_long_diff_keeps_first_change_and_approval_removal():
     async with running_fleet() as fleet:
         policy = {**AFTER_CHANGE, "notify": fleet.ours, "otherwise": "DECISION_APPROVE"}
         await fleet.operator_applies(approval=policy, payload=b"5 to ann")
@@ -123,7 +123,7 @@ async def test_many_changes_hide_neither_the_first_nor_the_removal_of_the_approv
         assert (await fleet.listed())[0].approved_revision == 1, "the previous revision was not approved either"
 
 
-async def test_an_agents_own_payload_needs_an_approval_and_is_never_cut_silently():
+async def test_agent_payload_needs_approval_and_truncation_is_flagged():
     async with running_fleet() as fleet:
         await fleet.operator_applies(approval=AFTER_CHANGE, payload=b"usual", estimated_cost_micros=7)
         assert not await fleet.agent_triggers(payload=b"usual")
@@ -142,7 +142,7 @@ async def test_an_agents_own_payload_needs_an_approval_and_is_never_cut_silently
         assert (await refused(fleet.listed(approval_id=name))).code == Code.NOT_FOUND
 
 
-async def test_a_change_from_code_names_its_author_and_is_judged_by_the_old_policy():
+async def test_code_change_names_author_and_uses_old_policy():
     async with running_fleet() as fleet:
         await fleet.operator_applies(approval={})
         await fleet.code_defines(fleet.as_agent, approval={"otherwise": "DECISION_APPROVE", "within_ms": 1_000})
@@ -179,7 +179,7 @@ async def test_the_diff_has_the_keys_and_values_of_a_job_file(schedule):
         assert changes == {key: fields[key] for key in changes}
 
 
-async def test_an_edit_cannot_get_a_default_approval_or_a_short_deadline():
+async def test_edit_cannot_weaken_its_own_approval():
     async with running_fleet() as fleet:
         lax = {"otherwise": "DECISION_APPROVE", "within_ms": 1_000}
         await fleet.operator_applies()
@@ -192,7 +192,7 @@ async def test_an_edit_cannot_get_a_default_approval_or_a_short_deadline():
 
 
 @pytest.mark.parametrize("from_code", [False, True])
-async def test_an_agents_address_gets_no_link_until_an_operator_confirms_it(from_code):
+async def test_agent_target_gets_no_link_until_operator_confirms(from_code):
     async with running_fleet() as fleet:
         define = partial(fleet.code_defines, ()) if from_code else fleet.agent_applies
         await define(approval={"notify": fleet.theirs})
@@ -240,7 +240,7 @@ async def test_the_budget_decides_who_approves_overspending(tenant):
 
 
 @pytest.mark.parametrize("what", ["replaced", "removed"])
-async def test_an_agent_cannot_divert_a_request_from_the_operators_address(what):
+async def test_agent_cannot_divert_request_from_operator_target(what):
     async with running_fleet() as fleet:
         await set_budget(fleet.stubs, "default", all_jobs=True, when_spent="WHEN_SPENT_ASK")
         await fleet.operator_applies(approval={**OVER_BUDGET, "notify": fleet.ours})

@@ -137,7 +137,7 @@ def call(stubs: Stubs, service: str, method: str, fields: dict[str, Any]) -> Any
     ("service", "method", "fields", "code", "reason", "field"),
     [pytest.param(*case, id=f"{case[1]}-{case[4]}-{case[5]}-{number}") for number, case in enumerate(CASES)],
 )
-async def test_bad_fields(
+async def test_invalid_field_is_rejected_and_changes_nothing(
     shared: Cluster, service: str, method: str, fields: dict[str, Any], code: grpc.StatusCode, reason: str, field: str
 ) -> None:
     revision = shared[0].runtime.proposer.machine.revision
@@ -149,7 +149,7 @@ async def test_bad_fields(
     assert shared[0].runtime.proposer.machine.revision == revision, "a refused request changed something"
 
 
-async def test_text_that_is_not_utf8(shared: Cluster) -> None:
+async def test_non_utf8_text_is_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     metadata = b"\x4a\x02\xff\xfe"  # field 9, a string of two bytes
     whole = REQUESTS[ACQUIRE]().SerializeToString()
@@ -159,21 +159,21 @@ async def test_text_that_is_not_utf8(shared: Cluster) -> None:
         assert (refusal.code, refusal.reason) == (INVALID, "MALFORMED_MESSAGE")
 
 
-async def test_a_call_without_a_deadline(shared: Cluster) -> None:
+async def test_call_without_deadline_is_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     for service, method in ((S, OPEN), (L, "GetLease"), (D, "GetRecord")):
         refusal = await refused(getattr(getattr(stubs, service), method)(REQUESTS[method]()))
         assert (refusal.code, refusal.reason) == (INVALID, "DEADLINE_REQUIRED")
 
 
-async def test_a_message_beyond_the_limit(shared: Cluster) -> None:
+async def test_oversized_message_is_rejected(shared: Cluster) -> None:
     request = REQUESTS[COMPLETE](result=b"x" * (MESSAGE_BYTES_MAX + 1))
     refusal = await refused(shared.stubs().dedup.CompleteRecord(request, timeout=DEADLINE_S))
     assert refusal.code is Code.RESOURCE_EXHAUSTED
     assert str(MESSAGE_BYTES_MAX) in refusal.message
 
 
-async def test_sessions_of_other_tenants(shared: Cluster) -> None:
+async def test_session_of_other_tenant_is_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     foreign = await open_session(stubs, "other")
     calls = [
@@ -190,7 +190,7 @@ async def test_sessions_of_other_tenants(shared: Cluster) -> None:
         assert (refusal.code, refusal.reason) == (Code.PERMISSION_DENIED, "SESSION_FOREIGN")
 
 
-async def test_stale_and_future_tokens(shared: Cluster) -> None:
+async def test_stale_and_future_tokens_are_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     mine, theirs = await open_session(stubs), await open_session(stubs)
     old = (await acquire(stubs, mine, "tokens")).token
@@ -218,7 +218,7 @@ async def test_stale_and_future_tokens(shared: Cluster) -> None:
     ]
 
 
-async def test_a_request_id_with_another_body(shared: Cluster) -> None:
+async def test_request_id_reused_with_other_body_is_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs)
     first = await acquire(stubs, session, "first", request_id="same")
@@ -227,7 +227,7 @@ async def test_a_request_id_with_another_body(shared: Cluster) -> None:
     assert (await acquire(stubs, session, "first", request_id="same")).token == first.token
 
 
-async def test_page_tokens_are_for_their_own_list(shared: Cluster) -> None:
+async def test_page_token_of_another_list_is_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs)
     for name in ("paged/a", "paged/b"):
@@ -261,19 +261,21 @@ async def test_page_tokens_are_for_their_own_list(shared: Cluster) -> None:
         ({"from_revision": 10**9}, Code.OUT_OF_RANGE, "REVISION_FUTURE"),
     ],
 )
-async def test_bad_watches(shared: Cluster, fields: dict[str, Any], code: grpc.StatusCode, reason: str) -> None:
+async def test_invalid_watch_is_rejected(
+    shared: Cluster, fields: dict[str, Any], code: grpc.StatusCode, reason: str
+) -> None:
     request = watch_pb2.WatchRequest(**{"tenant": "default", **fields})
     refusal = await refused_stream(shared.stubs().watch.Watch(request))
     assert (refusal.code, refusal.reason) == (code, reason)
 
 
-async def test_a_bad_observer(shared: Cluster) -> None:
+async def test_observing_invalid_name_is_rejected(shared: Cluster) -> None:
     stream = shared.stubs().lease.ObserveLease(lease_pb2.ObserveLeaseRequest(tenant="default", name=" "))
     refusal = await refused_stream(stream)
     assert (refusal.code, refusal.reason) == (INVALID, "NAME_INVALID")
 
 
-async def test_values_at_their_limits_are_taken(shared: Cluster) -> None:
+async def test_values_at_their_limits_are_accepted(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(
         stubs,

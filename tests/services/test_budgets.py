@@ -18,7 +18,7 @@ async def set_budget(stubs, tenant="default", amount=1_000_000, **spec):
     await budget_pb2_grpc.BudgetServiceStub(stubs.channel).SetBudget(request, timeout=DEADLINE_S)
 
 
-async def test_a_file_is_applied_whole_or_not_at_all(cluster):
+async def test_budget_file_is_applied_atomically(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
     stub, state = budget_pb2_grpc.BudgetServiceStub(cluster.stubs(local=True).channel), machine(cluster)
     own, caps = (
@@ -50,7 +50,7 @@ async def test_a_file_is_applied_whole_or_not_at_all(cluster):
     assert audited[:4] == ["ApplyJobs j", "SetBudget b", "SetBudget top", "SetLimit l0"]
 
 
-async def test_a_run_has_a_share_and_others_wait_for_it(cluster):
+async def test_run_reserves_allowance_and_other_runs_wait(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs(local=True)
     assert "spec.caps[0].amount is -1" in (await refused(set_budget(stubs, amount=-1))).message
@@ -75,7 +75,7 @@ async def test_a_run_has_a_share_and_others_wait_for_it(cluster):
         assert not (await overview(cluster, tenant="other")).budgets[0].spenders
 
 
-async def test_a_job_that_reports_nothing_is_warned_of(cluster):
+async def test_job_reporting_no_cost_gets_warning(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs(local=True)
     assert "there is no budget b" in (await apply(stubs, definition("j", budget="b"))).jobs[0].warnings[0]
@@ -119,7 +119,7 @@ async def test_a_link_survives_a_restart_and_decides_one_approval_once(cluster):
     assert (change.identity, change.objects) == ("approval link of anybody", ("one",))
 
 
-async def test_a_link_ends_when_the_job_changes_and_opening_it_decides_nothing(cluster):
+async def test_link_expires_on_job_change_and_opening_decides_nothing(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs(local=True)
     approvals = approval_pb2_grpc.ApprovalServiceStub(stubs.channel)
@@ -137,7 +137,7 @@ async def test_a_link_ends_when_the_job_changes_and_opening_it_decides_nothing(c
         assert (await refused(approvals.RedeemApprovalLink(request, timeout=DEADLINE_S))).code == Code.NOT_FOUND
 
 
-async def test_a_hook_gets_a_link_but_not_for_a_budget_of_the_fleet():
+async def test_webhook_gets_approval_link_except_for_fleet_budget():
     async with hooked() as (stubs, server, address):
         await set_budget(stubs, "", 0, when_spent="WHEN_SPENT_ASK")
         await apply(stubs, definition("j", budget="b", approval={"notify": f"{address}/tenure"}))

@@ -35,7 +35,7 @@ async def status(cluster: Cluster, position: int = 0) -> cluster_pb2.GetStatusRe
     return await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=DEADLINE_S)
 
 
-async def test_status_digest_and_snapshot(shared: Cluster) -> None:
+async def test_status_digest_and_snapshot_calls_work(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs)
     await acquire(stubs, session, "status")
@@ -65,7 +65,7 @@ async def test_status_digest_and_snapshot(shared: Cluster) -> None:
 
 
 @pytest.mark.asyncio(loop_scope="function")
-async def test_status_of_scheduled_work(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_status_reports_scheduling_state(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     stubs = cluster.stubs()
     monkeypatch.setattr(job_specs, "FLAG_AGE_MAX_MS", -1)
     shadow = definition("old-flag", mode=job_pb2.JOB_MODE_SHADOW)
@@ -85,7 +85,7 @@ async def test_status_of_scheduled_work(cluster: Cluster, monkeypatch: pytest.Mo
 
 
 @pytest.mark.asyncio(loop_scope="function")
-async def test_a_clock_that_stood_ahead(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clock_that_ran_ahead_causes_warning(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """What it has dealt with is not due again, and that is said: else the job would only seem to have stopped."""
     stubs, now_ms, minute_ms = cluster.stubs(), wall_ms(), 60_000
     by_minutes = {"interval": {"every_ms": minute_ms, "anchor_wall_ms": 0}}
@@ -110,7 +110,7 @@ async def test_a_clock_that_stood_ahead(cluster: Cluster, monkeypatch: pytest.Mo
     assert shown.due[0].due_wall_ms == passed_over_ms + minute_ms
 
 
-async def test_leadership_of_a_single_node_stays(shared: Cluster) -> None:
+async def test_single_node_rejects_leadership_transfer(shared: Cluster) -> None:
     stubs = shared.stubs()
     alone = await refused(stubs.cluster.TransferLeadership(cluster_pb2.TransferLeadershipRequest(), timeout=DEADLINE_S))
     assert (alone.code, alone.reason) == (Code.FAILED_PRECONDITION, "LEADERSHIP_NOT_TRANSFERRED")
@@ -123,7 +123,7 @@ def health_stub(stubs: Stubs) -> Any:
     return health_pb2_grpc.HealthStub(stubs.channel)  # type: ignore[no-untyped-call]
 
 
-async def test_health(shared: Cluster) -> None:
+async def test_health_service_follows_readiness(shared: Cluster) -> None:
     health = health_stub(shared.stubs())
     runtime = shared[0].runtime
     for service in ("", *SERVICES):
@@ -161,7 +161,7 @@ async def test_clients_may_ping_every_ten_seconds() -> None:
     assert not {"grpc.max_connection_age_ms", "grpc.max_connection_idle_ms"} & set(options)
 
 
-async def test_reflection(shared: Cluster) -> None:
+async def test_reflection_lists_all_services(shared: Cluster) -> None:
     channel = shared.stubs().channel
     stub: Any = reflection_pb2_grpc.ServerReflectionStub(channel)  # type: ignore[no-untyped-call]
     call = stub.ServerReflectionInfo()
@@ -197,7 +197,7 @@ async def test_calls_are_counted(shared: Cluster) -> None:
     assert not counted[(service, "ObserveLease", "CANCELLED")], "how long a stream was open is no latency"
 
 
-async def test_any_node_answers(tmp_path: Path) -> None:
+async def test_every_node_serves_calls_consistently(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, 3) as cluster:
         session = await open_session(cluster.stubs(cluster.follower))
         tokens = []
@@ -257,7 +257,7 @@ def knows(asked: Sidecar, leader: Sidecar) -> bool:
     return status.leader == leader.node_id and (asked is leader or status.peers[leader.node_id][0])
 
 
-async def test_leadership_that_does_not_move(tmp_path: Path) -> None:
+async def test_invalid_leadership_transfer_is_rejected(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, 3) as cluster:
         leader = cluster.leader
         one, other = (sidecar for sidecar in cluster.sidecars if sidecar is not leader)
@@ -281,7 +281,7 @@ async def test_leadership_that_does_not_move(tmp_path: Path) -> None:
         assert (nobody.reason, nobody.facts["leader"]) == ("LEADERSHIP_NOT_TRANSFERRED", "")
 
 
-async def test_without_a_quorum(tmp_path: Path) -> None:
+async def test_calls_without_quorum_are_rejected_quickly(tmp_path: Path) -> None:
     """Refused in about two seconds, and never answered from what this node happens to know, unless asked for that."""
     async with running_cluster(tmp_path, 3) as cluster:
         kept = cluster.follower

@@ -54,7 +54,7 @@ async def connected(
         await server.stop(0)
 
 
-async def test_a_client_may_ping_as_often_as_it_likes() -> None:
+async def test_frequent_client_pings_are_allowed() -> None:
     async with connected(dict(SERVER_OPTIONS)) as (reader, writer):
         for number in range(100):
             writer.write(frame(PING, payload=number.to_bytes(8)))
@@ -65,7 +65,7 @@ async def test_a_client_may_ping_as_often_as_it_likes() -> None:
             answered += (kind, flags) == (PING, ACKNOWLEDGED)
 
 
-async def test_the_flow_control_window_holds_the_largest_message_without_probing() -> None:
+async def test_flow_control_window_fits_largest_message() -> None:
     options = dict(SERVER_OPTIONS)
     assert options["grpc.http2.bdp_probe"] == 0
     async with connected(options) as (reader, writer):
@@ -78,7 +78,7 @@ async def test_the_flow_control_window_holds_the_largest_message_without_probing
         assert announced[INITIAL_WINDOW_SIZE] == options["grpc.max_receive_message_length"]
 
 
-async def test_a_client_that_is_dead_is_noticed() -> None:
+async def test_dead_client_is_detected() -> None:
     async with connected(hundredfold(SERVER_OPTIONS)) as (reader, _):
         kinds = []
         with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
@@ -87,7 +87,7 @@ async def test_a_client_that_is_dead_is_noticed() -> None:
         assert kinds[-2:] == [PING, GOAWAY]
 
 
-async def test_a_sidecar_that_is_dead_is_noticed() -> None:
+async def test_dead_sidecar_is_detected() -> None:
     async def deaf(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(frame(SETTINGS) + frame(SETTINGS, ACKNOWLEDGED))
         await reader.read(-1)
@@ -107,7 +107,7 @@ async def test_a_sidecar_that_is_dead_is_noticed() -> None:
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-def test_both_ends_agree_on_pings_and_notice_a_dead_one_in_time() -> None:
+def test_ping_settings_agree_and_detect_dead_peer_in_time() -> None:
     server, client = dict(SERVER_OPTIONS), dict(addresses.CHANNEL_OPTIONS)
     assert int(client["grpc.keepalive_time_ms"]) > server["grpc.http2.min_ping_interval_without_data_ms"]
     for end in (server, client):

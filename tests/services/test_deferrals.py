@@ -93,7 +93,7 @@ CASES: list[tuple[Work, list[str]]] = [
 
 
 @pytest.mark.parametrize(("work", "held"), CASES)
-async def test_only_a_limit_of_the_provider_is_held(cluster: Cluster, work: Work, held: list[str]) -> None:
+async def test_deferral_backs_off_only_the_provider_limit(cluster: Cluster, work: Work, held: list[str]) -> None:
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs()
     await apply(stubs, definition("ask", limits=["model"]))

@@ -8,7 +8,7 @@ from tests.core.job_world import World
 
 
 @pytest.mark.parametrize("excess", [0, 1])
-def test_an_explanation_never_counts_beyond_the_limit_of_attempts(excess):
+def test_explanation_never_exceeds_attempt_limit(excess):
     world = World()
     world.trigger()
     (job,) = world.machine.all_jobs()

@@ -143,7 +143,7 @@ def call(stubs: Stubs, method: str, **fields: Any) -> Any:
     ("method", "fields", "code", "reason", "field"),
     [pytest.param(*case, id=f"{case[0]}-{case[3]}-{case[4]}-{number}") for number, case in enumerate(CASES)],
 )
-async def test_bad_fields(
+async def test_invalid_field_is_rejected_and_changes_nothing(
     shared: Cluster, method: str, fields: dict[str, Any], code: grpc.StatusCode, reason: str, field: str
 ) -> None:
     changed = len(machine(shared).jobs("default", "", "", 1_000))
@@ -157,7 +157,7 @@ async def test_bad_fields(
 # ---- definitions ----------------------------------------------------------------------------------------------------
 
 
-async def test_apply_says_what_changed(shared: Cluster) -> None:
+async def test_apply_reports_what_changed(shared: Cluster) -> None:
     stubs = shared.stubs()
     first = await apply(stubs, definition("apply-1", priority=1), definition("apply-2"))
     assert [job.change for job in first.jobs] == [job_pb2.JOB_CHANGE_CREATED] * 2
@@ -191,7 +191,7 @@ async def test_a_dry_run_changes_nothing(shared: Cluster) -> None:
     ]
 
 
-async def test_an_apply_is_whole_or_not_at_all(shared: Cluster) -> None:
+async def test_apply_is_atomic(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("whole-1"))
     conflict = await refused(
@@ -220,7 +220,7 @@ async def test_the_answer_to_a_large_apply_is_bounded(shared: Cluster) -> None:
     assert [row.spec.priority for row in listed.revisions] == [2, 1]
 
 
-async def test_a_repeated_apply_has_the_first_answer(shared: Cluster) -> None:
+async def test_repeated_apply_returns_first_response(shared: Cluster) -> None:
     stubs = shared.stubs()
     first = await apply(stubs, definition("once"), request_id="apply-once")
     again = await apply(stubs, definition("once"), request_id="apply-once")
@@ -229,7 +229,7 @@ async def test_a_repeated_apply_has_the_first_answer(shared: Cluster) -> None:
     assert (reused.code, reused.reason) == (INVALID, "REQUEST_ID_REUSED")
 
 
-async def test_many_workers_define_one_job(shared: Cluster) -> None:
+async def test_concurrent_definitions_create_job_once(shared: Cluster) -> None:
     stubs = shared.stubs()
     answers = await together(*(apply(stubs, definition("many", expected_revision=0)) for _ in range(12)))
     changes = sorted(answer.jobs[0].change for answer in answers)
@@ -239,7 +239,7 @@ async def test_many_workers_define_one_job(shared: Cluster) -> None:
     assert (await get_job(stubs, "many")).spec.priority == 0
 
 
-async def test_rollback(shared: Cluster) -> None:
+async def test_rollback_creates_revision_from_earlier_spec(shared: Cluster) -> None:
     stubs = shared.stubs()
     for priority in (1, 2, 3):
         await apply(stubs, definition("rolled", priority=priority), reason=f"to {priority}")
@@ -257,7 +257,7 @@ async def test_rollback(shared: Cluster) -> None:
     assert (gone.code, gone.reason) == (MISSING, "JOB_REVISION_GONE")
 
 
-async def test_delete(shared: Cluster) -> None:
+async def test_delete_removes_job_and_cancels_occurrences(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("deleted"))
     await trigger(stubs, "deleted")
@@ -271,7 +271,7 @@ async def test_delete(shared: Cluster) -> None:
     assert not story.HasField("job")
 
 
-async def test_lists_have_pages(shared: Cluster) -> None:
+async def test_job_list_is_paginated(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, *(definition(f"page-{n}", payload=b"secret") for n in range(5)))
     names, token = [], ""
@@ -291,7 +291,7 @@ async def test_lists_have_pages(shared: Cluster) -> None:
     assert (await get_job(stubs, "page-0")).spec.payload == b"secret"
 
 
-async def test_a_local_read_says_how_stale_it_may_be(shared: Cluster) -> None:
+async def test_local_read_reports_staleness(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("stale"))
     await eventually(lambda: machine(shared).job("default", "stale"))
@@ -339,7 +339,7 @@ async def test_trigger_is_exactly_once(shared: Cluster) -> None:
         await one.do(2, **complete(run))
 
 
-async def test_backfill(shared: Cluster) -> None:
+async def test_backfill_creates_occurrences_once(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("filled", schedule=HOURLY))
     end_ms = wall_ms() // HOUR_MS * HOUR_MS
@@ -366,7 +366,7 @@ async def test_backfill(shared: Cluster) -> None:
     assert (await get_job(stubs, "filled")).succeeded_total == 3
 
 
-async def test_absurd_ranges_are_refused_with_their_size(shared: Cluster) -> None:
+async def test_oversized_backfill_range_is_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("absurd", schedule={"interval": {"every_ms": 1_000}}))
     refusal = await refused(call(stubs, "BackfillJob", name="absurd", from_wall_ms=0, to_wall_ms=1_001_000))
@@ -391,7 +391,7 @@ async def test_absurd_ranges_are_refused_with_their_size(shared: Cluster) -> Non
 # ---- occurrences ----------------------------------------------------------------------------------------------------
 
 
-async def test_occurrences_of_all_jobs_in_pages(shared: Cluster) -> None:
+async def test_occurrences_of_all_jobs_are_paginated(shared: Cluster) -> None:
     stubs = shared.stubs()
     names = ["walk-a", "walk-b"]
     await apply(stubs, *(definition(name, tenant="other") for name in names))
@@ -412,7 +412,7 @@ async def test_occurrences_of_all_jobs_in_pages(shared: Cluster) -> None:
     assert not (await call(stubs, "ListOccurrences", tenant="other", held_only=True)).occurrences
 
 
-async def test_a_held_occurrence_waits_for_a_person(shared: Cluster) -> None:
+async def test_held_occurrence_waits_for_review(shared: Cluster) -> None:
     stubs = shared.stubs(local=True)
     loss: dict[str, Any] = {"on_holder_loss": job_pb2.HOLDER_LOSS_POLICY_HOLD_FOR_PERSON}
     await apply(stubs, definition("held", **loss), definition("not-held"))
@@ -446,7 +446,7 @@ async def test_a_held_occurrence_waits_for_a_person(shared: Cluster) -> None:
 # ---- explain --------------------------------------------------------------------------------------------------------
 
 
-async def test_why_there_is_none(shared: Cluster) -> None:
+async def test_explain_reports_why_no_occurrence_exists(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("none", schedule=HOURLY), definition("none-manual"))
     due_ms = wall_ms() // HOUR_MS * HOUR_MS
@@ -473,7 +473,7 @@ async def test_why_there_is_none(shared: Cluster) -> None:
     assert "had already passed when the job was created" in (await why(0, "none-once")).explanation
 
 
-async def test_what_it_waits_for(shared: Cluster) -> None:
+async def test_explain_reports_what_occurrence_waits_for(shared: Cluster) -> None:
     stubs = shared.stubs()
     selector = [{"key": "version", "values": ["2"]}, {"key": "zone", "values": ["a"]}]
     await apply(stubs, definition("waits", selector=selector, overlap_policy=job_pb2.OVERLAP_POLICY_BUFFER_ONE))
@@ -507,7 +507,7 @@ async def test_what_it_waits_for(shared: Cluster) -> None:
     assert [step.agent for step in row.steps if step.what == "assigned"] == ["new"]
 
 
-async def test_who_said_not_now_and_until_when(shared: Cluster) -> None:
+async def test_explain_reports_who_deferred_and_until_when(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("put-off", retry=job_pb2.RetryPolicy(attempts_max=1)))
     await trigger(stubs, "put-off")
@@ -523,7 +523,7 @@ async def test_who_said_not_now_and_until_when(shared: Cluster) -> None:
     assert "0 of 1 attempts are used up, 1 deferred (not counted); it stays queued" in found.explanation
 
 
-async def test_what_another_one_was_skipped_for(shared: Cluster) -> None:
+async def test_explain_names_the_overlapping_occurrence(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("jammed"))
     first, skipped = await trigger(stubs, "jammed"), await trigger(stubs, "jammed")
@@ -571,7 +571,7 @@ async def test_a_due_job_runs_and_is_counted(shared: Cluster) -> None:
     await call(stubs, "DeleteJob", name="every-second")
 
 
-async def test_an_edit_of_a_job_that_is_behind_waits_for_it(shared: Cluster) -> None:
+async def test_edit_waits_for_lagging_schedule(shared: Cluster) -> None:
     """A definition may change at any moment: the call is patient, nothing is lost."""
     stubs = shared.stubs()
     every = {"interval": {"every_ms": 1_000}}

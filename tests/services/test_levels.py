@@ -55,7 +55,7 @@ async def status(cluster: Cluster) -> cluster_pb2.GetStatusResponse:
     return await cluster.stubs().cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=DEADLINE_S)
 
 
-async def test_an_upgrade_from_its_first_node_to_its_end(upgraded: Cluster, voters: Voters) -> None:
+async def test_upgrade_is_reported_from_first_node_to_finish(upgraded: Cluster, voters: Voters) -> None:
     stub = upgraded.stubs().cluster
     seen = await status(upgraded)
     assert [(v.node_id, v.release, v.feature_level) for v in seen.voters] == [("n1", "0.2.0", 2), ("n2", "0.1.0", 1)]
@@ -92,7 +92,7 @@ async def test_an_upgrade_from_its_first_node_to_its_end(upgraded: Cluster, vote
         (request(reason="x" * 2_000), "FIELD_TOO_LARGE"),
     ],
 )
-async def test_what_a_person_must_say(
+async def test_incomplete_finish_request_is_rejected(
     upgraded: Cluster, wrong: cluster_pb2.RaiseFeatureLevelRequest, reason: str
 ) -> None:
     answer = await refused(upgraded.stubs().cluster.RaiseFeatureLevel(wrong, timeout=DEADLINE_S))

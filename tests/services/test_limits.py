@@ -41,7 +41,7 @@ async def test_limits_are_set_seen_and_removed(cluster: Cluster) -> None:
     assert not await limits(cluster)
 
 
-async def test_metrics_say_how_full_a_limit_is() -> None:
+async def test_metrics_report_limit_usage() -> None:
     machine, registry = Machine(), CollectorRegistry()
     shown = LimitMetrics(registry, lambda: machine)
     for command in (
@@ -58,7 +58,7 @@ async def test_metrics_say_how_full_a_limit_is() -> None:
     assert registry.get_sample_value("tenure_shared_limit_held", {**labels, "limit": "only held"}) is None
 
 
-async def test_what_waits_for_a_limit_says_so(cluster: Cluster) -> None:
+async def test_occurrence_waiting_for_limit_is_explained(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
     stubs = cluster.stubs()
     hold = limit_pb2.HoldLimitRequest(tenant="default", name="openai", for_ms=60_000, reason="429")
@@ -80,7 +80,7 @@ async def test_what_waits_for_a_limit_says_so(cluster: Cluster) -> None:
     assert "jobs[0].spec.limits" in (await refused(apply(stubs, many))).message
 
 
-async def test_code_takes_requests_and_says_when_there_were_too_many(cluster: Cluster) -> None:
+async def test_client_takes_from_limit_and_reports_overload(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
     stub, bounds = cluster.stubs().limit, limit_pb2.Bounds(requests_per_minute=12, tokens_per_minute=9_000)
     request = limit_pb2.SetLimitRequest(tenant="default", name="openai", bounds=bounds, actor="ann")
@@ -114,7 +114,7 @@ async def test_code_takes_requests_and_says_when_there_were_too_many(cluster: Cl
         assert (await limits(cluster))[1].held_for_ms
 
 
-async def test_a_repeat_with_less_time_left_takes_once(cluster: Cluster) -> None:
+async def test_repeated_take_with_shorter_wait_counts_once(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
     stub, named = cluster.stubs().limit, {"tenant": "default", "name": "once"}
     bounds = limit_pb2.Bounds(requests_per_minute=600)
@@ -166,7 +166,7 @@ async def test_requests_wait_in_the_cluster_with_the_priority_of_their_job(clust
         await working
 
 
-async def test_a_wait_behind_another_ends_with_its_reason(cluster):
+async def test_queued_take_fails_with_its_reason(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
     stub, bounds = cluster.stubs().limit, {"tokens_per_minute": 1_200}
     await stub.SetLimit(limit_pb2.SetLimitRequest(name="api", bounds=bounds, actor="ann"), timeout=DEADLINE_S)

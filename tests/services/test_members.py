@@ -28,7 +28,7 @@ async def at_level_two(cluster):
     await eventually(lambda: cluster[0].runtime.proposer.machine.level >= 2, DEADLINE_S)
 
 
-async def test_a_change_that_does_not_fit_is_refused_with_its_cause(tmp_path):
+async def test_invalid_membership_change_is_rejected_with_cause(tmp_path):
     async with running_cluster(tmp_path) as cluster:
         await at_level_two(cluster)
         taken = unused()
@@ -56,12 +56,12 @@ async def test_a_change_that_does_not_fit_is_refused_with_its_cause(tmp_path):
         assert "--join" in (await refused(change(cluster, "ADD", "n9", unused()))).message
 
 
-async def test_members_do_not_change_while_nodes_can_go_back(tmp_path):
+async def test_membership_is_frozen_until_upgrade_finishes(tmp_path):
     async with running_cluster(tmp_path, feature_level_max=1) as cluster:
         assert (await refused(change(cluster, "ADD", "n2", unused()))).reason == "NOT_ENABLED_YET"
 
 
-async def test_a_node_without_a_certificate_does_not_begin_to_listen(tmp_path):
+async def test_node_without_certificate_does_not_open_peer_port(tmp_path):
     async with running_cluster(tmp_path) as cluster:
         await cluster[0].stop()
         cluster[0].settings = dataclasses.replace(cluster[0].settings, insecure=False)
@@ -73,7 +73,7 @@ async def test_a_node_without_a_certificate_does_not_begin_to_listen(tmp_path):
         assert not cluster[0].assembly.peer_port
 
 
-async def test_a_node_that_founded_a_cluster_of_its_own_is_not_let_in(tmp_path):
+async def test_separately_bootstrapped_node_cannot_join(tmp_path):
     async with running_cluster(tmp_path) as cluster:
         other = Sidecar("n2", {"n2": free_ports(1)[0]}, tmp_path / "n2", Limits())
         cluster.sidecars.append(other)
@@ -90,7 +90,7 @@ async def test_a_node_that_founded_a_cluster_of_its_own_is_not_let_in(tmp_path):
 @pytest.mark.parametrize(
     ("count", "bootstrap", "words"), [(9, True, "--join"), (10, False, "--join"), (2, True, "must not set bootstrap")]
 )
-def test_a_wrong_number_of_peers_is_answered_with_the_remedy(count, bootstrap, words):
+def test_wrong_peer_count_error_includes_remedy(count, bootstrap, words):
     peers = {f"n{number}": unused() for number in range(count)}
     with pytest.raises(ConfigError, match=words):
         load({"node_id": "n1", "peers": peers, "bootstrap": bootstrap})

@@ -82,7 +82,7 @@ async def test_steps_report_their_time_and_position(stubs: Stubs) -> None:
 
 
 @pytest.mark.parametrize("field", ["key_definition", "inside", "stands_for"])
-async def test_a_long_placement_names_its_field(stubs: Stubs, field: str) -> None:
+async def test_overlong_placement_error_names_its_field(stubs: Stubs, field: str) -> None:
     _, _, effect = await start_run(stubs)
     request = dedup_pb2.BeginRecordRequest(**effect)
     setattr(request.placement, field, "x" * 1_025)
@@ -100,7 +100,7 @@ async def test_a_placement_is_rejected_at_level_3(upgraded: Cluster, voters: Vot
     assert machine(upgraded).record("default", effect["key"]) is None
 
 
-async def test_a_stream_learns_of_the_level(upgraded: Cluster, voters: Voters) -> None:
+async def test_stream_receives_feature_level_change(upgraded: Cluster, voters: Voters) -> None:
     await raise_level(upgraded, voters, 3)
     serve = job_pb2.ServeJobsRequest(jobs=["mail"], slots=1, follows_paths=True)
     async with agent(upgraded.stubs()) as one:

@@ -54,7 +54,7 @@ async def interrupt(stubs: Stubs, run: job_pb2.Run, **fields: Any) -> job_pb2.In
 # ---- over the stream ------------------------------------------------------------------------------------------------
 
 
-async def test_a_run_from_start_to_end(shared: Cluster) -> None:
+async def test_run_is_assigned_and_completed(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("whole", payload=b"in", timeout_ms=60_000, estimated_cost_micros=5))
     async with worker(stubs, ["whole"], info={"agent": "a", "host": "h"}, ttl_ms=30_000) as one:
@@ -131,7 +131,7 @@ async def test_operations_are_exactly_once(shared: Cluster) -> None:
     assert (await last(stubs, "on-stream")).result == b"1"
 
 
-async def test_slots_bound_what_is_given(shared: Cluster) -> None:
+async def test_slots_limit_assigned_runs(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("slots", **ALLOW))
     async with worker(stubs, ["slots"], slots=2) as one:
@@ -175,7 +175,7 @@ async def test_a_stream_that_attaches_again_finds_its_runs(shared: Cluster) -> N
         assert not three.attached.runs
 
 
-async def test_an_attach_with_much_to_run_is_bounded(shared: Cluster) -> None:
+async def test_attach_with_many_large_runs_is_bounded(shared: Cluster) -> None:
     stubs = shared.stubs()
     count = 40
     await apply(stubs, definition("large", payload=b"x" * 65_536, **ALLOW))
@@ -222,7 +222,7 @@ async def test_an_operator_interrupts_a_run(shared: Cluster) -> None:
         assert not one.pushed("run_lost"), "its holder knows"
 
 
-async def test_what_has_happened_is_taken_after_an_interrupt(shared: Cluster) -> None:
+async def test_completion_after_interrupt_is_accepted(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("settled", interrupt_grace_ms=60_000))
     async with worker(stubs, ["settled"]) as one:
@@ -282,7 +282,7 @@ async def test_a_dead_holder_is_replaced(shared: Cluster) -> None:
     assert (row.state, row.attempt) == (SUCCEEDED, 2)
 
 
-async def test_a_record_that_is_complete_needs_no_run(shared: Cluster) -> None:
+async def test_completed_record_succeeds_occurrence_without_run(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("recorded"))
     created = await trigger(stubs, "recorded")
@@ -298,7 +298,7 @@ async def test_a_record_that_is_complete_needs_no_run(shared: Cluster) -> None:
         assert not one.pushed("run_assigned")
 
 
-async def test_shadow_is_recorded_and_not_handed_out(shared: Cluster) -> None:
+async def test_shadow_occurrence_is_recorded_but_not_assigned(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("shadow", mode=job_pb2.JOB_MODE_SHADOW))
     async with worker(stubs, ["shadow"]) as one:
@@ -312,7 +312,7 @@ async def test_shadow_is_recorded_and_not_handed_out(shared: Cluster) -> None:
 # ---- by claims ------------------------------------------------------------------------------------------------------
 
 
-async def test_claims(shared: Cluster) -> None:
+async def test_run_is_claimed_and_completed_by_unary_calls(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("claimed", payload=b"in"))
     session = await open_session(stubs, ttl_ms=60_000)
@@ -373,7 +373,7 @@ async def test_a_claim_by_prefix_waits_for_any_of_very_many_jobs(cluster: Cluste
     assert (await waiting).run.job == "many-last"
 
 
-async def test_a_claim_that_waits_in_vain_says_so(shared: Cluster) -> None:
+async def test_timed_out_claim_returns_no_run(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("in-vain"))
     session = await open_session(stubs, ttl_ms=60_000)
@@ -383,7 +383,7 @@ async def test_a_claim_that_waits_in_vain_says_so(shared: Cluster) -> None:
     assert not bounded.HasField("run")
 
 
-async def test_a_claim_that_nobody_hears_of_is_given_back(shared: Cluster) -> None:
+async def test_abandoned_claim_releases_its_run(shared: Cluster) -> None:
     stubs, other = shared.stubs(), shared.stubs()
     await apply(stubs, definition("unheard", **AT_ONCE))
     session = await open_session(stubs, ttl_ms=60_000)
@@ -401,7 +401,7 @@ async def test_a_claim_that_nobody_hears_of_is_given_back(shared: Cluster) -> No
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), grpc.aio.InternalError("the call has ended")])
-async def test_a_run_whose_answer_cannot_be_sent_is_given_back(shared: Cluster, error: BaseException) -> None:
+async def test_run_is_released_if_response_cannot_be_sent(shared: Cluster, error: BaseException) -> None:
     stubs = shared.stubs()
     name = f"unsent-{type(error).__name__}"
     await apply(stubs, definition(name, **AT_ONCE))
@@ -423,7 +423,7 @@ async def test_a_run_whose_answer_cannot_be_sent_is_given_back(shared: Cluster, 
     assert row.error == NOT_DELIVERED
 
 
-async def test_jobs_that_are_due_are_given_to_agents_fairly(shared: Cluster) -> None:
+async def test_due_jobs_are_spread_fairly_over_agents(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, *(definition(f"fair-{n}") for n in range(6)))
     async with worker(stubs, ["fair-*"], slots=6) as one, worker(stubs, ["fair-*"], slots=6) as two:

@@ -16,7 +16,7 @@ from tests.services.test_watch import take, watch
 from tests.support.waiting import eventually
 
 
-async def test_a_tenant_at_the_limits_leaves_another_its_watch_and_its_events(tmp_path: Path) -> None:
+async def test_tenant_at_limits_does_not_affect_other_watchers(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, limits=Limits(events_max=10), watchers_max=20) as cluster:
         stubs, machine = cluster.stubs(), cluster[0].runtime.proposer.machine
         await eventually(lambda: machine.level == LEVEL and machine.limits.events_max == 10)
@@ -45,7 +45,7 @@ async def test_a_tenant_at_the_limits_leaves_another_its_watch_and_its_events(tm
         assert shown == [((1, 20), (2, 10)), ((20, 20), (10, 10))]
 
 
-async def test_a_quota_of_observers_rejects_only_its_tenant_until_one_is_closed(cluster: Cluster) -> None:
+async def test_observer_quota_rejects_only_its_tenant(cluster: Cluster) -> None:
     stubs, runtime = cluster.stubs(), cluster[0].runtime
     await eventually(lambda: runtime.proposer.machine.level == LEVEL)
     quota = tenant_pb2.SetTenantSharesRequest(shares={"observers": 1}, actor="ann", reason="fair")

@@ -58,7 +58,7 @@ async def check_token(stubs: Stubs, name: str, token: int) -> lease_pb2.CheckLea
     return await stubs.lease.CheckLease(request, timeout=DEADLINE_S)
 
 
-async def test_after_the_switch_the_same_requests_are_let_in(shared: Cluster) -> None:
+async def test_rejected_request_succeeds_after_switch_is_cleared(shared: Cluster) -> None:
     """ "Try again in five seconds" holds for the same request id, too, and a repeat has the same answer."""
     stubs = shared.stubs()
     session = await open_session(stubs)
@@ -85,7 +85,7 @@ async def test_after_the_switch_the_same_requests_are_let_in(shared: Cluster) ->
 # ---- the switch itself ----------------------------------------------------------------------------------------------
 
 
-async def test_set_show_clear(shared: Cluster) -> None:
+async def test_switch_is_set_shown_and_cleared(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("one"))
     row = await set_switch(stubs, JOB, PAUSE, tenant="default", job="one", reason="too loud", expires_after_ms=60_000)
@@ -109,7 +109,7 @@ async def test_set_show_clear(shared: Cluster) -> None:
     assert not (await get_job(stubs, "one")).switch_id
 
 
-async def test_a_stronger_one_stays_and_a_stale_id_clears_nothing(shared: Cluster) -> None:
+async def test_stronger_switch_stays_and_stale_id_clears_nothing(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("ranked"))
     scope = {"tenant": "default", "job": "ranked"}
@@ -145,7 +145,9 @@ async def test_a_stronger_one_stays_and_a_stale_id_clears_nothing(shared: Cluste
         ({"expires_after_ms": 31 * 86_400_000 + 1}, INVALID, "VALUE_OUT_OF_RANGE", "expires_after_ms"),
     ],
 )
-async def test_bad_switches(shared: Cluster, fields: dict[str, Any], code: Any, reason: str, field: str) -> None:
+async def test_invalid_switch_is_rejected(
+    shared: Cluster, fields: dict[str, Any], code: Any, reason: str, field: str
+) -> None:
     stubs = shared.stubs()
     revision = machine(shared).revision
     refusal = await refused(set_switch(stubs, **{"scope": FLEET, "mode": KILL, **fields}))
@@ -153,7 +155,7 @@ async def test_bad_switches(shared: Cluster, fields: dict[str, Any], code: Any, 
     assert machine(shared).revision == revision
 
 
-async def test_bad_reads_and_clears(shared: Cluster) -> None:
+async def test_invalid_get_and_clear_are_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     for call, code, reason in (
         (clear_switch(stubs, ""), INVALID, "FIELD_REQUIRED"),
@@ -168,7 +170,7 @@ async def test_bad_reads_and_clears(shared: Cluster) -> None:
         assert (refusal.code, refusal.reason) == (code, reason)
 
 
-async def test_switches_in_pages(shared: Cluster) -> None:
+async def test_switch_list_is_paginated(shared: Cluster) -> None:
     stubs = shared.stubs()
     names = [f"paged-{n}" for n in range(5)]
     await apply(stubs, *(definition(name, tenant="other") for name in names))
@@ -190,7 +192,7 @@ async def test_switches_in_pages(shared: Cluster) -> None:
 # ---- what it stops --------------------------------------------------------------------------------------------------
 
 
-async def test_a_pause_keeps_a_trigger_queued_and_says_by_whom(shared: Cluster) -> None:
+async def test_pause_keeps_trigger_queued_and_names_actor(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("paused", overlap_policy=job_pb2.OVERLAP_POLICY_BUFFER_ONE))
     async with worker(stubs, ["paused"]) as one:
@@ -219,7 +221,7 @@ async def test_a_pause_keeps_a_trigger_queued_and_says_by_whom(shared: Cluster) 
         await one.do(3, **complete(run))
 
 
-async def test_a_kill_interrupts_and_measures(shared: Cluster) -> None:
+async def test_kill_interrupts_runs_and_reports_progress(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("killed", interrupt_grace_ms=60_000))
     async with worker(stubs, ["killed"]) as one:
@@ -292,7 +294,7 @@ async def test_a_kill_is_in_force_on_every_node_at_once(trio: Cluster) -> None:
     assert (checked.state, checked.killed_by) == (lease_pb2.TOKEN_STATE_CURRENT, "")
 
 
-async def test_the_stream_tells_of_switches(shared: Cluster) -> None:
+async def test_stream_pushes_switch_changes(shared: Cluster) -> None:
     stubs = shared.stubs()
     async with agent(stubs, ttl_ms=30_000) as one, agent(stubs, tenant="other") as two:
         assert not one.attached.switches.switches

@@ -28,7 +28,7 @@ async def open_session(cluster: Cluster, tenant: str) -> None:
     await cluster.stubs().session.OpenSession(request, timeout=DEADLINE_S)
 
 
-async def test_a_noisy_tenant_fills_the_limit_and_not_the_room_of_others(tmp_path: Path) -> None:
+async def test_noisy_tenant_leaves_capacity_for_others(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, limits=Limits(sessions_max=20)) as cluster:
         await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
         for _ in range(20):
@@ -43,7 +43,7 @@ async def test_a_noisy_tenant_fills_the_limit_and_not_the_room_of_others(tmp_pat
         assert uses(listed.cluster)["sessions"] == (21, 20)
 
 
-async def test_a_tenant_that_holds_all_open_calls_leaves_a_reserve_for_others(tmp_path: Path) -> None:
+async def test_tenant_using_all_open_calls_leaves_reserve(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, rpcs_max=20) as cluster:
         async with AsyncExitStack() as streams:
             for _ in range(20):
@@ -70,7 +70,7 @@ async def test_notifications_cached_results_and_audit_rows_are_listed(cluster: C
     assert uses(listed.cluster)["notifications"] == (0, 1_007)
 
 
-async def test_a_share_bounds_one_tenant(cluster: Cluster) -> None:
+async def test_quota_limits_one_tenant(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
     stub = cluster.stubs().tenant
     request = tenant_pb2.SetTenantSharesRequest(tenant="other", shares={"sessions": 1}, actor="ann", reason="fair")
@@ -84,7 +84,7 @@ async def test_a_share_bounds_one_tenant(cluster: Cluster) -> None:
     assert (other.has_shares, other.actor, other.reason, uses(other)["sessions"]) == (True, "ann", "fair", (1, 1))
 
 
-async def test_a_share_of_requests_a_second_is_refused_with_a_delay_and_costs_others_nothing(cluster: Cluster) -> None:
+async def test_request_rate_quota_rejects_only_its_tenant(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
     stub = cluster.stubs().tenant
     request = tenant_pb2.SetTenantSharesRequest(tenant="other", shares={"requests": 0}, actor="ann", reason="fair")
@@ -106,13 +106,13 @@ async def test_a_share_of_requests_a_second_is_refused_with_a_delay_and_costs_ot
         ({"tenant": "nobody"}, "TENANT_NOT_FOUND"),
     ],
 )
-async def test_what_is_no_share(shared: Cluster, wrong: dict[str, Any], reason: str) -> None:
+async def test_invalid_quota_is_rejected(shared: Cluster, wrong: dict[str, Any], reason: str) -> None:
     request = tenant_pb2.SetTenantSharesRequest(**{"tenant": "other", "actor": "ann", "reason": "fair", **wrong})
     answer = await refused(shared.stubs().tenant.SetTenantShares(request, timeout=DEADLINE_S))
     assert (answer.code in (Code.INVALID_ARGUMENT, Code.NOT_FOUND), answer.reason) == (True, reason)
 
 
-async def test_lists_go_over_all_tenants(cluster: Cluster) -> None:
+async def test_lists_span_all_tenants(cluster: Cluster) -> None:
     stubs = cluster.stubs()
     await apply(stubs, *(definition(f"j{n}", tenant=tenant) for tenant in ("default", "other") for n in range(3)))
     for tenant in ("default", "other"):
@@ -134,7 +134,7 @@ async def test_lists_go_over_all_tenants(cluster: Cluster) -> None:
     assert answer.reason == "PAGE_TOKEN_INVALID"
 
 
-async def test_a_list_over_hundreds_of_tenants(tmp_path: Path) -> None:
+async def test_list_works_with_hundreds_of_tenants(tmp_path: Path) -> None:
     tenants = tuple(f"t{number}" for number in range(600))
     async with running_cluster(tmp_path, tenants=tenants) as cluster:
         request = job_pb2.ListJobsRequest(consistency=lease_pb2.CONSISTENCY_LOCAL)

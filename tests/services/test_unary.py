@@ -47,7 +47,7 @@ async def in_line(cluster: Cluster, name: str, count: int = 1) -> None:
 # ---- sessions -----------------------------------------------------------------------------------------------------
 
 
-async def test_the_life_of_a_session(shared: Cluster) -> None:
+async def test_session_is_opened_renewed_and_closed(shared: Cluster) -> None:
     stubs = shared.stubs()
     info = session_pb2.AgentInfo(agent="a", version="1", host="h", labels={"x": "y"})
     opened = await stubs.session.OpenSession(
@@ -68,13 +68,13 @@ async def test_the_life_of_a_session(shared: Cluster) -> None:
     assert (gone.code, gone.reason) == (Code.NOT_FOUND, "SESSION_NOT_FOUND")
 
 
-async def test_opening_again_with_the_same_request_id(shared: Cluster) -> None:
+async def test_repeated_open_returns_same_session(shared: Cluster) -> None:
     stubs = shared.stubs()
     first, second, other = [await open_session(stubs, request_id=name) for name in ("one", "one", "two")]
     assert first == second != other
 
 
-async def test_what_is_left_of_a_ttl_is_what_the_answers_say(shared: Cluster) -> None:
+async def test_responses_report_remaining_ttl(shared: Cluster) -> None:
     stubs = shared.stubs()
     request = session_pb2.OpenSessionRequest(tenant="default", request_id="opened late", ttl_ms=60_000)
     first = (await stubs.session.OpenSession(request, timeout=DEADLINE_S)).session
@@ -97,7 +97,7 @@ async def test_a_session_that_is_not_renewed_ends(shared: Cluster) -> None:
     assert gone.reason == "SESSION_NOT_FOUND"
 
 
-async def test_sessions_by_pages(shared: Cluster) -> None:
+async def test_session_list_is_paginated(shared: Cluster) -> None:
     stubs = shared.stubs()
     sessions = {await open_session(stubs, "other") for _ in range(5)}
     seen: list[str] = []
@@ -117,7 +117,7 @@ async def test_sessions_by_pages(shared: Cluster) -> None:
 # ---- leases -------------------------------------------------------------------------------------------------------
 
 
-async def test_acquire_release_acquire(shared: Cluster) -> None:
+async def test_lease_is_reacquired_after_release(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs, info={"agent": "a1", "host": "h1"}), await open_session(stubs)
     first = await acquire(stubs, one, "turns", metadata="m")
@@ -139,7 +139,7 @@ async def test_acquire_release_acquire(shared: Cluster) -> None:
 
 
 @pytest.mark.asyncio(loop_scope="function")
-async def test_two_of_one_name_ask_at_once(trio: Cluster) -> None:
+async def test_concurrent_acquires_grant_exactly_one(trio: Cluster) -> None:
     """L17: through different sidecars; each time one is granted it, and the other is told who."""
     two = [trio.stubs(sidecar) for sidecar in trio.sidecars[:2]]
     sessions = [await open_session(stubs, info={"agent": "worker"}, ttl_ms=600_000) for stubs in two]
@@ -168,7 +168,7 @@ async def test_a_free_lease_is_shown_empty(shared: Cluster) -> None:
         assert answer.read.staleness_ms >= 0
 
 
-async def test_waiting_in_line(shared: Cluster) -> None:
+async def test_waiters_are_granted_in_queue_order(shared: Cluster) -> None:
     stubs = shared.stubs()
     holder = await open_session(stubs)
     token = (await acquire(stubs, holder, "line")).token
@@ -186,7 +186,7 @@ async def test_waiting_in_line(shared: Cluster) -> None:
         last = (session, grant.token)
 
 
-async def test_the_wait_ends_without_a_grant(shared: Cluster) -> None:
+async def test_timed_out_wait_leaves_queue(shared: Cluster) -> None:
     stubs = shared.stubs()
     holder, waiter = await open_session(stubs), await open_session(stubs)
     token = (await acquire(stubs, holder, "patience")).token
@@ -196,7 +196,7 @@ async def test_the_wait_ends_without_a_grant(shared: Cluster) -> None:
     assert not row(shared, "patience").waiters
 
 
-async def test_a_caller_that_goes_away_leaves_the_line(shared: Cluster) -> None:
+async def test_disconnected_caller_leaves_queue(shared: Cluster) -> None:
     """Neither a place in line nor a lease stays behind, whether the caller cancelled or ran out of time."""
     stubs = shared.stubs()
     holder, waiter = await open_session(stubs), await open_session(stubs)
@@ -213,7 +213,7 @@ async def test_a_caller_that_goes_away_leaves_the_line(shared: Cluster) -> None:
     assert (await acquire(stubs, waiter, "ghosts", request_id="fresh")).token > token
 
 
-async def test_many_random_cancellations_leave_nothing(shared: Cluster) -> None:
+async def test_random_cancellations_leave_no_holder_or_waiter(shared: Cluster) -> None:
     stubs = shared.stubs()
     sessions = [await open_session(stubs) for _ in range(4)]
 
@@ -240,7 +240,7 @@ async def test_many_random_cancellations_leave_nothing(shared: Cluster) -> None:
     await eventually(lambda: row(shared, "storm") is None, what="nobody holds the lease")
 
 
-async def test_what_a_cancelled_call_was_given_is_given_back(shared: Cluster) -> None:
+async def test_grant_to_cancelled_call_is_released(shared: Cluster) -> None:
     """L12: cancelled at any moment, on its way, in line, or with the grant on its way back. A grant stays only if its
     answer had left before the sidecar could hear of the cancellation; then the repeat gives the same token."""
     seed = random.randrange(2**32)
@@ -289,7 +289,7 @@ async def test_what_a_cancelled_call_was_given_is_given_back(shared: Cluster) ->
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), grpc.aio.InternalError("the call has ended")])
-async def test_a_grant_whose_answer_cannot_be_sent_is_given_back(shared: Cluster, error: BaseException) -> None:
+async def test_grant_is_released_if_response_cannot_be_sent(shared: Cluster, error: BaseException) -> None:
     session = await open_session(shared.stubs())
     request = lease_pb2.AcquireLeaseRequest(tenant="default", name="unsent", session_id=session)
     granted = []
@@ -304,7 +304,7 @@ async def test_a_grant_whose_answer_cannot_be_sent_is_given_back(shared: Cluster
     await eventually(lambda: row(shared, "unsent") is None)
 
 
-async def test_a_repeat_while_in_line_takes_the_place_over(shared: Cluster) -> None:
+async def test_repeated_acquire_keeps_queue_position(shared: Cluster) -> None:
     stubs, others = shared.stubs(), shared.stubs()
     holder, waiter = await open_session(stubs), await open_session(stubs)
     token = (await acquire(stubs, holder, "repeat")).token
@@ -321,7 +321,7 @@ async def test_a_repeat_while_in_line_takes_the_place_over(shared: Cluster) -> N
     assert repeated.token == grant.token
 
 
-async def test_release_and_transfer_by_an_operator(shared: Cluster) -> None:
+async def test_operator_can_release_and_transfer_lease(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     token = (await acquire(stubs, one, "operated")).token
@@ -342,7 +342,7 @@ async def test_release_and_transfer_by_an_operator(shared: Cluster) -> None:
     assert row(shared, "operated") is None
 
 
-async def test_a_semaphore(shared: Cluster) -> None:
+async def test_semaphore_admits_up_to_capacity(shared: Cluster) -> None:
     stubs = shared.stubs()
     sessions = [await open_session(stubs) for _ in range(3)]
     for session in sessions[:2]:
@@ -354,7 +354,7 @@ async def test_a_semaphore(shared: Cluster) -> None:
     assert (lease.capacity, lease.holder_count) == (2, 2)
 
 
-async def test_leases_by_pages_while_others_change(shared: Cluster) -> None:
+async def test_lease_pagination_is_stable_under_changes(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs)
     names = [f"walk/{number:03}" for number in range(0, 40, 2)]
@@ -376,7 +376,7 @@ async def test_leases_by_pages_while_others_change(shared: Cluster) -> None:
     assert set(names) <= set(seen)
 
 
-async def test_a_page_is_smaller_than_a_mebibyte(shared: Cluster) -> None:
+async def test_list_page_stays_under_one_mebibyte(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs, ttl_ms=600_000)
     names = [f"bulk/{number:04}/" + "n" * 200 for number in range(1_500)]
@@ -398,7 +398,7 @@ async def test_a_page_is_smaller_than_a_mebibyte(shared: Cluster) -> None:
     assert len(sizes) >= 2
 
 
-async def test_observing_a_lease(shared: Cluster) -> None:
+async def test_observe_streams_lease_changes(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs)
     stream = stubs.lease.ObserveLease(lease_pb2.ObserveLeaseRequest(tenant="default", name="observed"))
@@ -449,7 +449,7 @@ def fail(stubs: Stubs, session: str, key: str, attempt: int, *, retryable: bool)
     return stubs.dedup.FailRecord(request, timeout=DEADLINE_S)
 
 
-async def test_a_key_completes_once(shared: Cluster) -> None:
+async def test_idempotency_key_completes_once(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     new = await begin(stubs, one, "once", fingerprint=b"f", request_id="b1")
@@ -469,7 +469,7 @@ async def test_a_key_completes_once(shared: Cluster) -> None:
     assert done.record.state == dedup_pb2.RECORD_STATE_COMPLETED
 
 
-async def test_waiting_for_the_outcome(shared: Cluster) -> None:
+async def test_waiting_begin_returns_completed_result(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     await begin(stubs, one, "await")
@@ -480,7 +480,7 @@ async def test_waiting_for_the_outcome(shared: Cluster) -> None:
     assert (done.outcome, done.record.result) == (dedup_pb2.BEGIN_OUTCOME_COMPLETED, b"the result")
 
 
-async def test_waiting_until_it_is_ones_own_turn(shared: Cluster) -> None:
+async def test_waiting_begin_takes_over_after_failure(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     await begin(stubs, one, "turn")
@@ -495,7 +495,7 @@ async def test_waiting_until_it_is_ones_own_turn(shared: Cluster) -> None:
     assert (late.code, late.reason) == (Code.FAILED_PRECONDITION, "ATTEMPT_STALE")
 
 
-async def test_a_wait_for_an_outcome_has_an_end(shared: Cluster) -> None:
+async def test_waiting_begin_times_out_as_in_progress(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     await begin(stubs, one, "endless")
@@ -506,7 +506,7 @@ async def test_a_wait_for_an_outcome_has_an_end(shared: Cluster) -> None:
     await eventually(lambda: not len(_notices(shared).records))
 
 
-async def test_fence_failure_and_resolution(shared: Cluster) -> None:
+async def test_record_is_fenced_failed_and_resolved(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs)
     token = (await acquire(stubs, session, "fence")).token
@@ -534,7 +534,7 @@ async def test_fence_failure_and_resolution(shared: Cluster) -> None:
     assert (resolved.record.state, resolved.record.result) == (dedup_pb2.RECORD_STATE_COMPLETED, b"by hand")
 
 
-async def test_an_owner_is_lost(shared: Cluster) -> None:
+async def test_lost_owner_applies_owner_loss_policy(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     await begin(stubs, one, "lost/retry")
@@ -550,7 +550,7 @@ async def test_an_owner_is_lost(shared: Cluster) -> None:
     assert not page.next_page_token
 
 
-async def test_records_by_pages(shared: Cluster) -> None:
+async def test_record_list_is_paginated(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs)
     keys = [f"many/{number:03}" for number in range(30)]
@@ -578,7 +578,7 @@ async def test_records_by_pages(shared: Cluster) -> None:
 # ---- limits -------------------------------------------------------------------------------------------------------
 
 
-async def test_full_tables(tmp_path: Any) -> None:
+async def test_full_table_rejects_with_retry_delay(tmp_path: Any) -> None:
     limits = Limits(sessions_max=2, leases_max=1, records_max=1)
     async with running_cluster(tmp_path, limits=limits) as cluster:
         stubs = cluster.stubs()
@@ -597,7 +597,7 @@ async def test_full_tables(tmp_path: Any) -> None:
             assert full.detail.retry_delay_ms > 0
 
 
-async def test_a_deadline_is_not_required_where_the_settings_say_so(tmp_path: Any) -> None:
+async def test_deadline_is_optional_when_configured(tmp_path: Any) -> None:
     async with running_cluster(tmp_path, require_deadline=False) as cluster:
         answer = await cluster.stubs().lease.GetLease(lease_pb2.GetLeaseRequest(tenant="default", name="any"))
         assert answer.read.linearizable

@@ -44,7 +44,7 @@ def last_revision(cluster: Cluster) -> int:
     return revision
 
 
-async def test_from_now_on_and_from_a_revision(shared: Cluster) -> None:
+async def test_watch_starts_from_now_or_from_revision(shared: Cluster) -> None:
     stubs = shared.stubs()
     live = watch(stubs)
     first = await live.read()
@@ -64,7 +64,7 @@ async def test_from_now_on_and_from_a_revision(shared: Cluster) -> None:
         stream.cancel()
 
 
-async def test_the_life_of_an_occurrence(shared: Cluster) -> None:
+async def test_watch_reports_occurrence_lifecycle(shared: Cluster) -> None:
     """All that a consumer needs to follow the history without writing twice."""
     stubs = shared.stubs()
     start = last_revision(shared) + 1
@@ -97,7 +97,7 @@ async def test_the_life_of_an_occurrence(shared: Cluster) -> None:
         each.cancel()
 
 
-async def test_filters(shared: Cluster) -> None:
+async def test_watch_filters_by_prefix_and_tenant(shared: Cluster) -> None:
     stubs = shared.stubs()
     mine, theirs = await open_session(stubs), await open_session(stubs, "other")
     start = last_revision(shared) + 1
@@ -115,7 +115,7 @@ async def test_filters(shared: Cluster) -> None:
     await eventually(lambda: shared[0].runtime.hub.count == 0)
 
 
-async def test_compacted_revisions(tmp_path: Path) -> None:
+async def test_compacted_revision_is_rejected(tmp_path: Path) -> None:
     """Every event is delivered, or reported as compacted."""
     async with running_cluster(tmp_path, limits=Limits(events_max=20)) as cluster:
         stubs, machine = cluster.stubs(), cluster[0].runtime.proposer.machine
@@ -139,7 +139,9 @@ async def test_compacted_revisions(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("by", ["lag", "silence"])
-async def test_a_slow_reader_is_cut_off_and_resumes(tmp_path: Path, by: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_reader_is_disconnected_and_resumes(
+    tmp_path: Path, by: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Cut off for being far behind, or for not reading at all."""
     monkeypatch.setattr(*(handlers, "WRITE_MAX_S", 0.5) if by == "silence" else (WatchHub, "SLOW_AFTER_S", 0.2))
     async with running_cluster(tmp_path) as cluster:
@@ -177,7 +179,7 @@ async def test_a_slow_reader_is_cut_off_and_resumes(tmp_path: Path, by: str, mon
         resumed.cancel()
 
 
-async def test_a_watch_goes_on_at_another_node(tmp_path: Path) -> None:
+async def test_watch_resumes_on_another_node(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, 3) as cluster:
         leader, follower = cluster.stubs(cluster.leader), cluster.stubs(cluster.follower)
         session = await open_session(leader)

@@ -77,7 +77,7 @@ def kubernetes(tmp_path):
         server.shutdown()
 
 
-def test_a_second_run_changes_only_what_the_plan_has_changed(kubernetes):
+def test_rerun_rewrites_only_changed_secrets(kubernetes):
     assert sorted(kubernetes.run_job()) == sorted(kubernetes.secrets)
     assert kubernetes.run_job() == []
     moved = replace(PLAN, holders=[*PLAN.holders[:-1], replace(AGENTS, tenant="other")])
@@ -86,7 +86,7 @@ def test_a_second_run_changes_only_what_the_plan_has_changed(kubernetes):
     assert issue.uris_of(certificate) == ["tenure://tenure/tenant/other/agent"]
 
 
-def test_for_over_a_year_nothing_warns_and_old_and_new_files_accept_each_other(kubernetes):
+def test_year_of_renewals_has_no_warning_or_mismatch(kubernetes):
     kubernetes.run_job()
     authorities = 0
     for day in (59, 118, 177, 236, 295, 334, 393):  # each is the last day before a warning
@@ -100,7 +100,7 @@ def test_for_over_a_year_nothing_warns_and_old_and_new_files_accept_each_other(k
     assert authorities == 1
 
 
-def test_a_job_that_loses_the_race_for_the_authority_writes_nothing(kubernetes):
+def test_job_losing_ca_race_writes_nothing(kubernetes):
     kubernetes.refusals["PUT", PLAN.authority] = 409
     with pytest.raises(contexts.CertificateError, match=r"409 Conflict.*run this job again"):
         kubernetes.run_job()
@@ -108,7 +108,7 @@ def test_a_job_that_loses_the_race_for_the_authority_writes_nothing(kubernetes):
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-def test_one_refused_secret_does_not_hold_up_the_others(kubernetes, method):
+def test_one_rejected_secret_does_not_block_others(kubernetes, method):
     kubernetes.refusals[method, "tenure-0-tls"] = 403
     with pytest.raises(contexts.CertificateError, match=r"tenure/tenure-0-tls.*403.*apply the chart"):
         kubernetes.run_job()
@@ -116,7 +116,7 @@ def test_one_refused_secret_does_not_hold_up_the_others(kubernetes, method):
     assert kubernetes.run_job() == ["tenure-0-tls"]
 
 
-def test_a_server_of_another_authority_is_refused(kubernetes, tmp_path):
+def test_server_with_other_ca_is_rejected(kubernetes, tmp_path):
     write_certificates(tmp_path / "other", "other", {"api": []})[0].certificate.rename(tmp_path / "ca.crt")
     with pytest.raises(contexts.CertificateError, match="CERTIFICATE_VERIFY_FAILED"):
         kubernetes.run_job()

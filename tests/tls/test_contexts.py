@@ -80,7 +80,7 @@ def shake_hands(one: PeerContexts, other: PeerContexts) -> None:
                 pass
 
 
-def test_an_intermediate_authority_alone_is_enough(tmp_path: Path) -> None:
+def test_intermediate_ca_alone_is_accepted(tmp_path: Path) -> None:
     root = sign("root", authority=True)
     middle = sign("middle", root, authority=True)
     node = sign("n1", middle, usages=BOTH)
@@ -90,7 +90,7 @@ def test_an_intermediate_authority_alone_is_enough(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("names", [("old", "new"), ("same", "same")])
-def test_an_old_authority_beside_the_new_one_does_no_harm(names: tuple[str, str], tmp_path: Path) -> None:
+def test_expired_ca_beside_new_one_is_harmless(names: tuple[str, str], tmp_path: Path) -> None:
     old, new = sign(names[0], authority=True, days=(-20, -1)), sign(names[1], authority=True)
     node = sign("n1", new, usages=BOTH)
     accepted(tmp_path, (node,), (old, new))
@@ -100,14 +100,14 @@ def test_an_old_authority_beside_the_new_one_does_no_harm(names: tuple[str, str]
 
 
 @pytest.mark.parametrize(("usage", "role"), [(BOTH[0], "client"), (BOTH[1], "server")])
-def test_a_certificate_for_one_side_only_is_refused(usage: x509.ObjectIdentifier, role: str, tmp_path: Path) -> None:
+def test_certificate_with_one_usage_is_rejected(usage: x509.ObjectIdentifier, role: str, tmp_path: Path) -> None:
     root = sign("root", authority=True)
     accepted(tmp_path, (sign("n1", root),), (root,))
     with pytest.raises(CertificateError, match=f"reject it as a {role} certificate: .*serverAuth and clientAuth"):
         accepted(tmp_path, (sign("n1", root, usages=(usage,)),), (root,))
 
 
-def test_for_agents_it_must_be_valid_now_and_for_servers(tmp_path: Path) -> None:
+def test_agent_listener_needs_valid_server_certificate(tmp_path: Path) -> None:
     root = sign("root", authority=True)
     for node, said in (
         (sign("n1", root, usages=BOTH[:1]), ""),

@@ -57,7 +57,7 @@ def use(
 # ---- making ----------------------------------------------------------------------------------------------------------
 
 
-def test_what_a_certificate_holds(folder: Path) -> None:
+def test_certificate_contains_identity_and_hosts(folder: Path) -> None:
     certificate, authority = load(folder / "n1.pem"), load(folder / "ca.pem")
     certificate.verify_directly_issued_by(authority)
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -75,14 +75,14 @@ def test_what_a_certificate_holds(folder: Path) -> None:
     assert authority.not_valid_after_utc == NOW + 365 * DAY
 
 
-def test_a_strict_verifier_agrees(folder: Path) -> None:
+def test_strict_verifier_accepts_certificate(folder: Path) -> None:
     policy = verification.PolicyBuilder().store(verification.Store([load(folder / "ca.pem")]))
     verified = policy.time(NOW + DAY).build_client_verifier().verify(load(folder / "n1.pem"), [])
     assert verified.subjects is not None
     assert x509.UniformResourceIdentifier("tenure://prod/n1") in verified.subjects
 
 
-def test_keys_are_for_their_owner_only(folder: Path) -> None:
+def test_private_keys_are_owner_only(folder: Path) -> None:
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
     for path in folder.glob("*.key"):
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -91,20 +91,20 @@ def test_keys_are_for_their_owner_only(folder: Path) -> None:
     assert stat.S_IMODE((folder / "n1.key").stat().st_mode) == 0o600
 
 
-def test_what_is_good_is_kept(folder: Path) -> None:
+def test_valid_certificates_are_kept(folder: Path) -> None:
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
     assert made(folder) == made(folder, NOW + 59 * DAY) == []
     assert before == {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
-def test_what_expires_soon_is_renewed(folder: Path) -> None:
+def test_expiring_certificates_are_renewed(folder: Path) -> None:
     assert made(folder, NOW + 61 * DAY) == ["n1", "n2"]  # the authority lasts a year
     assert made(folder, NOW + 62 * DAY) == []
     assert made(folder, NOW + 340 * DAY) == ["ca", "n1", "n2"]
     use(folder, now=NOW + 341 * DAY)
 
 
-def test_no_certificate_outlives_its_authority(folder: Path) -> None:
+def test_no_certificate_outlives_its_ca(folder: Path) -> None:
     later = NOW + 330 * DAY
     assert made(folder, later) == ["n1", "n2"]
     assert load(folder / "n1.pem").not_valid_after_utc == NOW + 365 * DAY
@@ -112,7 +112,7 @@ def test_no_certificate_outlives_its_authority(folder: Path) -> None:
 
 @pytest.mark.parametrize("name", ["n1.pem", "n1.key"])
 @pytest.mark.parametrize("content", [None, b"", b"garbage"])
-def test_what_is_damaged_is_renewed(folder: Path, name: str, content: bytes | None) -> None:
+def test_damaged_certificate_is_renewed(folder: Path, name: str, content: bytes | None) -> None:
     if content is None:
         (folder / name).unlink()
     else:
@@ -121,7 +121,7 @@ def test_what_is_damaged_is_renewed(folder: Path, name: str, content: bytes | No
     use(folder)
 
 
-def test_a_key_that_belongs_to_another_is_renewed(folder: Path) -> None:
+def test_mismatched_key_is_renewed(folder: Path) -> None:
     shutil.copy(folder / "n2.key", folder / "n1.key")
     assert made(folder) == ["n1"]
 
@@ -131,12 +131,12 @@ def test_changed_hosts_and_new_nodes_get_new_certificates(folder: Path) -> None:
     assert [i.name for i in write_certificates(folder, "prod", nodes, now=NOW) if i.renewed] == ["n1", "n3"]
 
 
-def test_another_cluster_gets_another_authority(folder: Path) -> None:
+def test_another_cluster_gets_another_ca(folder: Path) -> None:
     assert made(folder, cluster="staging") == ["ca", "n1", "n2"]
     use(folder, cluster="staging")
 
 
-def test_an_authority_without_its_key_is_not_replaced(folder: Path) -> None:
+def test_ca_without_its_key_is_not_replaced(folder: Path) -> None:
     (folder / "ca.key").unlink()
     before = hashlib.blake2b((folder / "ca.pem").read_bytes()).digest()
     with pytest.raises(CertificateError, match=r"ca\.pem.*cannot sign.*What to do"):
@@ -145,13 +145,13 @@ def test_an_authority_without_its_key_is_not_replaced(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "../x", "-x", "x" * 65, "ca"])
-def test_names_that_are_no_file_names_are_refused(tmp_path: Path, name: str) -> None:
+def test_unsafe_file_names_are_rejected(tmp_path: Path, name: str) -> None:
     with pytest.raises(CertificateError):
         write_certificates(tmp_path / "certs", "prod", {name: ()})
     assert not (tmp_path / "certs").exists()
 
 
-def test_bad_hosts_days_and_folders_are_refused(tmp_path: Path) -> None:
+def test_invalid_hosts_days_and_directories_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(CertificateError, match="neither an IP address nor a host name"):
         write_certificates(tmp_path / "a", "prod", {"n1": ("bücher.example",)})
     for days in (0, 366):
@@ -172,7 +172,7 @@ def _make(folder: Path) -> None:
     write_development_certificates(folder, ("n1", "n2", "n3"))
 
 
-def test_many_processes_at_once_make_one_set(tmp_path: Path) -> None:
+def test_concurrent_processes_create_one_certificate_set(tmp_path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     processes = [context.Process(target=_make, args=(tmp_path,)) for _ in range(4)]
     for process in processes:
@@ -187,7 +187,7 @@ def test_many_processes_at_once_make_one_set(tmp_path: Path) -> None:
 # ---- using -----------------------------------------------------------------------------------------------------------
 
 
-def test_contexts_demand_certificates_and_trust_nobody_else(folder: Path) -> None:
+def test_contexts_require_certificates_from_own_ca(folder: Path) -> None:
     contexts = use(folder)
     assert contexts.expires == NOW + 90 * DAY
     for context in (contexts.server, contexts.client):
@@ -196,7 +196,7 @@ def test_contexts_demand_certificates_and_trust_nobody_else(folder: Path) -> Non
         assert len(context.get_ca_certs()) == 1  # not those of the system
 
 
-def test_each_mistake_is_named(folder: Path, tmp_path: Path) -> None:
+def test_each_invalid_tls_file_is_reported(folder: Path, tmp_path: Path) -> None:
     write_certificates(tmp_path / "other", "prod", NODES, now=NOW)
     (tmp_path / "empty").write_bytes(b"")
     mistakes: dict[str, dict[str, Path]] = {
@@ -219,12 +219,12 @@ def test_each_mistake_is_named(folder: Path, tmp_path: Path) -> None:
             use(folder, files=files)
 
 
-def test_another_cluster_is_named(folder: Path) -> None:
+def test_certificate_of_another_cluster_is_rejected(folder: Path) -> None:
     with pytest.raises(CertificateError, match=r"names tenure://prod/n1, but this is tenure://staging/n1.*What to do"):
         use(folder, cluster="staging")
 
 
-def test_the_time_is_checked(folder: Path) -> None:
+def test_validity_period_is_checked(folder: Path) -> None:
     with pytest.raises(CertificateError, match=r"n1.pem: it expired at 2026-04-01 00:00 UTC"):
         use(folder, now=NOW + 91 * DAY)
     with pytest.raises(CertificateError, match=r"not valid before.*check this machine's clock"):
@@ -232,7 +232,7 @@ def test_the_time_is_checked(folder: Path) -> None:
     use(folder, now=NOW + 89 * DAY)
 
 
-def test_an_encrypted_key_is_said_plainly_and_asks_nobody(folder: Path, tmp_path: Path) -> None:
+def test_encrypted_key_is_rejected_without_prompt(folder: Path, tmp_path: Path) -> None:
     key = serialization.load_pem_private_key((folder / "n1.key").read_bytes(), None)
     (tmp_path / "encrypted").write_bytes(
         key.private_bytes(
@@ -243,7 +243,7 @@ def test_an_encrypted_key_is_said_plainly_and_asks_nobody(folder: Path, tmp_path
         use(folder, files={"key": tmp_path / "encrypted"})
 
 
-def test_a_chain_through_an_intermediate_authority_is_accepted(folder: Path, tmp_path: Path) -> None:
+def test_chain_through_intermediate_ca_is_accepted(folder: Path, tmp_path: Path) -> None:
     """Other people's authorities: RSA, an intermediate, the chain in the certificate's file."""
     now = datetime.datetime.now(datetime.UTC)
     root_key, middle_key, key = (rsa.generate_private_key(65_537, 2_048) for _ in range(3))
@@ -278,7 +278,7 @@ def test_a_chain_through_an_intermediate_authority_is_accepted(folder: Path, tmp
 
 
 @pytest.mark.process
-def test_no_rights_is_said_plainly(folder: Path) -> None:
+def test_permission_error_is_reported_clearly(folder: Path) -> None:
     """Root may read everything, so the child gives up its rights first if it has them."""
     program = """
 import os
@@ -301,7 +301,7 @@ except CertificateError as error:
 # ---- of clients ------------------------------------------------------------------------------------------------------
 
 
-def test_a_client_can_connect_and_is_no_node(folder: Path) -> None:
+def test_client_certificate_is_not_a_node_certificate(folder: Path) -> None:
     before = (folder / "ca.pem").read_bytes()
     issued = write_certificates(folder, "prod", {}, clients={"billing": ("acme", "agent")}, now=NOW)
     assert [(each.name, each.renewed) for each in issued] == [("ca", False), ("billing", True)]
@@ -317,7 +317,7 @@ def test_a_client_can_connect_and_is_no_node(folder: Path) -> None:
     assert not any(each.renewed for each in again)
 
 
-def test_a_client_harms_neither_the_authority_nor_a_node(folder: Path, tmp_path: Path) -> None:
+def test_client_certificate_cannot_overwrite_ca_or_node(folder: Path, tmp_path: Path) -> None:
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
     for cluster, agent, now in (("other", "a", NOW), ("prod", "n1", NOW), ("prod", "a", NOW + 350 * DAY)):
         with pytest.raises(CertificateError, match="What to do"):

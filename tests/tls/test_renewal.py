@@ -42,7 +42,7 @@ async def connects(sidecar: Path, agent: Path) -> None:
     assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED, refused.value.details()
 
 
-async def test_old_and_new_files_fit_together(tmp_path: Path) -> None:
+async def test_old_and_renewed_certificates_interoperate(tmp_path: Path) -> None:
     """In whatever order they come to the machines."""
     old, new = tmp_path / "old", tmp_path / "new"
     write_certificates(old, "prod", NODES, clients=CLIENTS)
@@ -54,7 +54,7 @@ async def test_old_and_new_files_fit_together(tmp_path: Path) -> None:
         await connects(one, other)
 
 
-async def test_the_authority_before_may_end(tmp_path: Path) -> None:
+async def test_previous_ca_may_expire(tmp_path: Path) -> None:
     now = datetime.datetime.now(datetime.UTC)
     write_certificates(tmp_path, "prod", NODES, clients=CLIENTS, now=now - 400 * DAY)
     assert all(each.renewed for each in renew_certificates(tmp_path, now=now - 60 * DAY))
@@ -66,7 +66,7 @@ async def test_the_authority_before_may_end(tmp_path: Path) -> None:
     assert len(certificates_in(tmp_path / "n1.pem")) == 1
 
 
-def test_only_what_was_made_here_is_renewed(tmp_path: Path) -> None:
+def test_foreign_certificates_are_not_renewed(tmp_path: Path) -> None:
     with pytest.raises(CertificateError, match="there are no certificates to renew"):
         renew_certificates(tmp_path)
     write_certificates(tmp_path, "prod", NODES)
@@ -75,7 +75,7 @@ def test_only_what_was_made_here_is_renewed(tmp_path: Path) -> None:
         renew_certificates(tmp_path, new_authority=True)
 
 
-def test_what_ends_soon_is_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_expiring_certificate_causes_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     made = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
     clock, own = [made], tmp_path / "n1.pem"
     write_certificates(tmp_path, "prod", NODES, now=made)
@@ -97,14 +97,14 @@ def test_what_ends_soon_is_told(tmp_path: Path, caplog: pytest.LogCaptureFixture
     assert not reload.warnings()
 
 
-def test_a_short_life_is_no_reason_to_warn(tmp_path: Path) -> None:
+def test_fresh_short_lived_certificate_does_not_warn(tmp_path: Path) -> None:
     now = datetime.datetime.now(datetime.UTC)
     write_certificates(tmp_path, "prod", NODES, days=3, now=now)
     validity = read_validities({"grpc_tls_cert": tmp_path / "n1.pem"})["grpc_tls_cert"]
     assert not validity.warning(now + DAY) and validity.warning(now + 2.5 * DAY)
 
 
-def test_a_certificate_says_what_its_client_may_do(tmp_path: Path) -> None:
+def test_client_certificate_carries_role_and_tenant(tmp_path: Path) -> None:
     write_certificates(tmp_path, "prod", NODES, clients=CLIENTS | {"ann": ("*", "viewer")})
     for _ in range(2):
         assert uris_of(certificates_in(tmp_path / "billing.pem")[0]) == ["tenure://prod/tenant/acme/agent"]

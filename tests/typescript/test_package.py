@@ -124,7 +124,7 @@ def test_both_module_systems_have_strict_types(project: Path) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(NEED_NODE))
-async def test_the_page_works_as_it_is_written(project: Path, name: str) -> None:
+async def test_documented_snippets_work(project: Path, name: str) -> None:
     reader = Reader(ROOT / name, project)
     reader.environment["PATH"] = f"{Path(NODE).parent}:{reader.environment['PATH']}"
     try:
@@ -158,7 +158,7 @@ def test_the_snippets_of_the_guide_have_strict_types(project: Path, tmp_path: Pa
 # ---- the examples ----------------------------------------------------------------------------------------------------
 
 
-def test_the_examples_ask_for_the_versions_that_are_tested() -> None:
+def test_examples_use_tested_dependency_versions() -> None:
     asked, tested = (json.loads((folder / "package.json").read_text()) for folder in (EXAMPLES, CLIENT))
     assert (asked["dependencies"] | asked["devDependencies"]).items() <= tested["devDependencies"].items()
 
@@ -258,7 +258,7 @@ async def test_an_invoice_is_validated_traced_and_charged_once(
     assert parent and any(f" id: '{parent[1]}'" in span and "tenure.job" in span for span in spans)
 
 
-async def test_a_ticket_gets_one_reply_although_the_model_throttles_and_asks_again(
+async def test_ticket_gets_one_reply_despite_throttling_and_repeats(
     examples: Path, sidecar: sidecars.Process, stubs: Stubs
 ) -> None:
     def call(name: str, **arguments: str) -> dict[str, Any]:

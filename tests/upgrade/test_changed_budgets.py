@@ -53,7 +53,7 @@ async def test_a_first_budget_stops_and_counts_an_active_run(tmp_path: Path) -> 
         assert await use(fleet) == (5_000, 0)
 
 
-async def test_apply_names_a_run_of_release_0_2_and_its_cost_counts_at_the_end(tmp_path: Path) -> None:
+async def test_apply_warns_of_release_0_2_run_and_counts_its_cost(tmp_path: Path) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
         worker = await fleet.worker(releases.get("0.2.0"))
         await fleet.trigger()

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.parametrize(("release", "tokens"), [("0.1.0", 0), ("0.2.0", 30)])
-async def test_a_run_with_a_cost_in_doubt_succeeds(
+async def test_run_with_unconfirmed_cost_succeeds(
     release: str, tokens: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Release 0.1.0 rejects every report and keeps no costs. Release 0.2.0 takes the total without the doubt."""

@@ -97,9 +97,7 @@ async def test_a_session_behind_a_failed_forwarder_keeps_its_ttl(tmp_path: Path)
 
 
 @pytest.mark.parametrize("name", ["0.1.0", "0.2.0"])
-async def test_a_dead_forwarder_is_not_mistaken_for_a_dead_sidecar_of_an_earlier_release(
-    name: str, tmp_path: Path
-) -> None:
+async def test_dead_forwarder_is_not_mistaken_for_dead_old_sidecar(name: str, tmp_path: Path) -> None:
     """These sidecars shorten the session without being asked, so the holder must stop within its grace period."""
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await nodes.start("n1", releases.get(name))

@@ -130,7 +130,7 @@ async def test_a_key_of_release_0_1_is_kept_by_todays_client(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("newer", ["0.2.0", "today"])
-async def test_a_key_of_a_newer_client_is_kept_by_a_busy_worker_of_release_0_1(newer: str, tmp_path: Path) -> None:
+async def test_busy_release_0_1_worker_keeps_key_of_newer_client(newer: str, tmp_path: Path) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
         old = await fleet.worker(releases.get("0.1.0"))
         await fleet.trigger(BLOCKER)
@@ -142,7 +142,7 @@ async def test_a_key_of_a_newer_client_is_kept_by_a_busy_worker_of_release_0_1(n
         assert await old.do("return") == first | {"attempt": 2}
 
 
-async def test_an_occurrence_is_held_when_only_workers_that_would_change_its_keys_remain(tmp_path: Path) -> None:
+async def test_occurrence_is_held_if_only_incompatible_workers_remain(tmp_path: Path) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
         new = await fleet.worker(NOW)
         await fleet.trigger()
@@ -187,7 +187,7 @@ async def test_steps_are_durable_on_a_sidecar_of_release_0_2(tmp_path: Path) -> 
             await worker.kill()
 
 
-async def test_an_effect_that_times_out_is_sent_once_on_a_sidecar_of_release_0_2(tmp_path: Path) -> None:
+async def test_timed_out_effect_is_sent_once_on_release_0_2(tmp_path: Path) -> None:
     async with fleet_of(releases.get("0.2.0"), tmp_path) as fleet:
         worker = await fleet.worker(NOW)
         await fleet.trigger()

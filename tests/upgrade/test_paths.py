@@ -86,7 +86,7 @@ async def test_a_decorated_effect_needs_the_finished_upgrade(tmp_path: Path) -> 
         assert await worker.do("effect plain") == REPLAYED
 
 
-async def test_the_decorator_repeats_nothing_of_run_once(tmp_path: Path) -> None:
+async def test_decorator_does_not_repeat_run_once_effect(tmp_path: Path) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
         old = await fleet.worker(releases.get("0.3.0"))
         await fleet.trigger()

@@ -73,7 +73,7 @@ async def story(nodes: Cluster, release: Release) -> dict[str, Any]:
         return {"client": client, "commands": commands}
 
 
-async def test_old_programs_at_a_new_sidecar_and_new_ones_at_an_old(old: Release, tmp_path: Path) -> None:
+async def test_clients_and_sidecars_work_across_releases(old: Release, tmp_path: Path) -> None:
     told: list[dict[str, Any]] = []
     for sidecar, program in ((old, old), (NOW, old), (old, NOW)):
         async with cluster(tmp_path / f"c{len(told)}", ["n1"]) as nodes:
@@ -84,9 +84,7 @@ async def test_old_programs_at_a_new_sidecar_and_new_ones_at_an_old(old: Release
     same(before, new_program)
 
 
-async def test_a_data_folder_is_opened_with_all_that_is_in_it_and_again_by_the_old_version(
-    old: Release, tmp_path: Path
-) -> None:
+async def test_data_directory_survives_upgrade_and_downgrade(old: Release, tmp_path: Path) -> None:
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await nodes.start("n1", old)
         async with telling(old, nodes.address("n1"), "client"):

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.parametrize("name", releases.RELEASES)
-async def test_nobody_notices_an_upgrade_and_the_way_back(name: str, tmp_path: Path) -> None:
+async def test_rolling_upgrade_and_rollback_disturb_no_agent(name: str, tmp_path: Path) -> None:
     old = releases.get(name)
     async with cluster(tmp_path / "c") as nodes:
         await nodes.start_all(old)

@@ -16,7 +16,7 @@ from sidecar.core.kernel.levels import LEVEL
 
 @pytest.mark.sim
 @pytest.mark.parametrize("name", releases.RELEASES)
-def test_a_release_uses_nothing_of_today_but_the_ports(name: str) -> None:
+def test_loaded_release_shares_only_ports_with_current_code(name: str) -> None:
     old = load_release(name)
     assert old.Machine is not load_current().Machine
     package = old.Machine.__module__.partition(".")[0]
@@ -31,7 +31,7 @@ def test_a_release_uses_nothing_of_today_but_the_ports(name: str) -> None:
 
 
 @pytest.mark.process
-def test_a_clone_without_the_release_is_told_what_to_fetch(
+def test_missing_release_error_advises_git_fetch(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(releases.RELEASES, tuple(releases.RELEASES)[-1], "f" * 40)
@@ -45,7 +45,7 @@ def test_a_clone_without_the_release_is_told_what_to_fetch(
     assert "git fetch --unshallow" in capsys.readouterr().err
 
 
-def test_values_are_translated_as_between_processes() -> None:
+def test_values_convert_between_releases() -> None:
     old = load_release("0.1.0")
     command = OpenSession(tenant="t", suffix="x", labels=(("a", "b"),))
     converted = old.from_current(command)
@@ -57,7 +57,7 @@ def test_values_are_translated_as_between_processes() -> None:
 
 @pytest.mark.sim
 @pytest.mark.parametrize("profile", ["upgrade", "upgrade-first"])
-def test_hosts_are_upgraded_put_back_and_forgotten(profile: str) -> None:
+def test_upgrade_profile_reaches_upgrade_and_rollback(profile: str) -> None:
     wanted = {"upgraded", "put back to the release", f"feature level {LEVEL}", "an outdated release stopped"}
     for seed in range(100):  # any change of the core deals the seeds anew
         outcome = simulate(profile, seed)

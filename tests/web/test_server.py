@@ -57,7 +57,7 @@ async def page(cluster: Cluster) -> AsyncIterator[Page]:
     await server.stop()
 
 
-async def test_who_has_no_token_looks_at_one_tenant_and_changes_nothing(page: Page) -> None:
+async def test_anonymous_user_reads_one_tenant_and_cannot_write(page: Page) -> None:
     status, found = await page.call("OverviewService.GetOverview")
     assert status == 200 and [team["tenant"] for team in found["teams"]] == ["default"]
     status, found = await page.call("JobService.GetJob", {"tenant": "default", "name": "mine"})
@@ -68,20 +68,20 @@ async def test_who_has_no_token_looks_at_one_tenant_and_changes_nothing(page: Pa
     assert status == 403 and "role" in refusal["message"]
 
 
-async def test_a_hundred_open_pages_are_given_the_same_overview(page: Page) -> None:
+async def test_concurrent_dashboards_share_cached_overview(page: Page) -> None:
     answers = await asyncio.gather(*(page.call("OverviewService.GetOverview") for _ in range(100)))
     assert {status for status, _ in answers} == {200}
     assert len({found["wallMs"] for _, found in answers}) < 10
 
 
-async def test_a_token_acts_and_a_wrong_one_does_nothing(page: Page) -> None:
+async def test_valid_token_can_write_and_invalid_token_cannot(page: Page) -> None:
     trigger = {"tenant": "other", "name": "theirs", "actor": "x", "reason": "y"}
     assert (await page.call("JobService.TriggerJob", trigger, Authorization=f"Bearer {TOKEN}"))[0] == 200
     status, _ = await page.call("OverviewService.GetOverview", Authorization=f"Bearer {TOKEN[:-1]}x")
     assert status in (401, 403)
 
 
-async def test_no_other_site_reaches_it(page: Page) -> None:
+async def test_cross_site_requests_are_rejected(page: Page) -> None:
     overview = "OverviewService.GetOverview"
     assert (await page.call(overview, Origin="https://evil.example"))[0] == 403
     assert (await page.call(overview, Host="evil.example"))[0] == 421
@@ -114,7 +114,7 @@ async def test_malformed_requests_get_status_400(page: Page, caplog: pytest.LogC
     assert not [record for record in caplog.records if record.exc_info]
 
 
-async def test_a_link_creates_no_credentials(page: Page) -> None:
+async def test_dashboard_link_cannot_create_tokens(page: Page) -> None:
     def request(name: str) -> dict[str, Any]:
         digest = base64.b64encode(hashlib.sha256(f"tenure_{name}".encode()).digest()).decode()
         return {"name": name, "role": 3, "sha256": digest, "expiresAfterMs": 60_000, "actor": "ann", "reason": "test"}
@@ -126,7 +126,7 @@ async def test_a_link_creates_no_credentials(page: Page) -> None:
             assert status == 403 and "dashboard link" in error["message"]
 
 
-async def test_what_is_no_call(page: Page) -> None:
+async def test_invalid_call_gets_4xx_status(page: Page) -> None:
     for method in ("", "JobService", "JobService.Nothing", "LeaseService.GetJob", "SessionService.Connect"):
         assert (await page.call(method))[0] == 404, method
     assert (await page.call("JobService.GetJob", {"nme": "x"}))[0] == 400
@@ -135,7 +135,7 @@ async def test_what_is_no_call(page: Page) -> None:
     assert (await page.call("JobService.GetJob", too_large))[0] == 413
 
 
-async def test_each_call_needs_its_role_here_too(page: Page) -> None:
+async def test_dashboard_calls_require_their_role(page: Page) -> None:
     """A stream is no call of the page."""
     streams = ("SessionService.Connect", "ClusterService.SaveBackup")
     for name, needed in NEEDED.items():

@@ -210,27 +210,27 @@ GOOD: dict[str, History] = {
 
 
 @pytest.mark.parametrize(("what", "bad"), BAD.items(), ids=BAD)
-def test_each_kind_of_wrong_is_found(what: str, bad: History) -> None:
+def test_checker_finds_each_kind_of_violation(what: str, bad: History) -> None:
     verdict = check_history(bad)
     assert [f"{finding.count} {finding.kind}" for finding in verdict.findings] == [what]
     assert exit_status(verdict) == (3 if what.split()[1] in LIVENESS else 1)
 
 
 @pytest.mark.parametrize("good", GOOD.values(), ids=GOOD)
-def test_what_is_allowed_is_not_blamed(good: History) -> None:
+def test_valid_history_has_no_findings(good: History) -> None:
     verdict = check_history(good)
     assert verdict.findings == ()
     assert exit_status(verdict) == 0
 
 
-def test_a_recovery_that_takes_too_long_is_found_for_each_node_and_for_writes() -> None:
+def test_slow_recovery_is_reported_per_node_and_for_writes() -> None:
     verdict = check_history(after_fault(9 * S))
     assert [finding.subject for finding in verdict.findings] == ["n1", "n2", "n3", "cluster"]
     assert {finding.kind for finding in verdict.findings} == {"not-recovered"}
     assert exit_status(verdict) == 3
 
 
-def test_an_outage_lasts_until_the_first_change_that_began_after_the_fault() -> None:
+def test_outage_ends_at_first_change_started_after_fault() -> None:
     struck = Fault(
         number=1, kind="kill", target="n1", about="", from_us=20_000, until_us=90_000, hit_leader=True,
         hit_holder="lease/x",
@@ -268,9 +268,7 @@ def test_an_outage_lasts_until_the_first_change_that_began_after_the_fault() -> 
         (True, (300_000, 310_000), True),
     ],
 )
-def test_an_outage_is_the_cost_of_one_fault_only_when_nothing_else_was_broken(
-    ready: bool, other_us: tuple[int, int], alone: bool
-) -> None:
+def test_outage_is_attributed_only_to_an_isolated_fault(ready: bool, other_us: tuple[int, int], alone: bool) -> None:
     struck = Fault(number=1, kind="isolate", target="n1", about="", from_us=20_000, until_us=30_000, hit_leader=True)
     other = Fault(number=2, kind="kill", target="n2", about="", from_us=other_us[0], until_us=other_us[1])
     samples = [sample("n1", 0), sample("n2", 18_000, ready=ready), sample("n2", 21_000, ready=not ready)]
@@ -278,7 +276,7 @@ def test_an_outage_is_the_cost_of_one_fault_only_when_nothing_else_was_broken(
     assert verdict.outages[0] == Outage(fault=1, kind="isolate", leaderless_us=180_000, alone=alone)
 
 
-def test_how_well_clients_were_served() -> None:
+def test_verdict_counts_answered_requests_stalls_and_leaders() -> None:
     """What nobody could decide is no answer; that a lease is held is one; who did not wait for one asked nobody."""
     found = history(
         """
@@ -298,13 +296,13 @@ def test_how_well_clients_were_served() -> None:
     assert (served.leaders, served.in_one_term) == (3, 2)
 
 
-def test_latency_counts_from_the_time_at_which_something_was_to_begin() -> None:
+def test_latency_counts_from_scheduled_start() -> None:
     lines = "\n".join(f"a look lease/x {place * 1000}..{place * 1000 + place}" for place in range(1, 101))
     looks = check_history(history(lines)).latencies["look"]
     assert (looks.count, looks.p50_us, looks.p99_us, looks.worst_us) == (100, 50_000, 99_000, 100_000)
 
 
-def test_a_finding_about_lateness_says_when_the_machine_was_late_itself() -> None:
+def test_lateness_finding_mentions_overloaded_machine() -> None:
     found = history("a look lease/x 0..10 \n a look lease/x 20..30 refused error=NO_LEADER", answered_percent_min=60)
     assert "too busy" not in check_history(found).findings[0].text
     found.operations = [replace(each, intended_us=each.start_us - 70_000) for each in found.operations]

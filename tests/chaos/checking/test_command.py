@@ -34,16 +34,14 @@ def check(capsys: pytest.CaptureFixture[str], *files: Path) -> tuple[int, str, s
 
 
 @pytest.mark.parametrize(("saved", "status"), [(CLEAN, 0), (BROKEN, 1), (LEFT_OVER, 3)])
-def test_the_status_tells_a_broken_promise_from_what_is_only_late(
+def test_exit_status_distinguishes_safety_from_liveness(
     saved: History, status: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     save(saved, tmp_path / "h.jsonl.gz")
     assert check(capsys, tmp_path / "h.jsonl.gz")[0] == status
 
 
-def test_the_counts_come_first_then_each_finding_with_its_operations(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_output_lists_counts_before_findings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     save(BROKEN, tmp_path / "h.jsonl")
     _, shown, _ = check(capsys, tmp_path / "h.jsonl")
     lines = shown.splitlines()
@@ -58,7 +56,7 @@ def test_the_counts_come_first_then_each_finding_with_its_operations(
     ]
 
 
-def test_a_file_that_is_no_history_is_told_and_the_others_are_checked(
+def test_invalid_history_file_is_reported_and_others_are_checked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     save(CLEAN, tmp_path / "good")

@@ -192,12 +192,12 @@ BELIEF = Belief(client="a", subject="lease/x", token=1, from_us=10_000, until_us
 
 
 @pytest.mark.parametrize("text", GOOD.values(), ids=GOOD)
-def test_what_fits_into_one_order_is_accepted(text: str) -> None:
+def test_linearizable_history_is_accepted(text: str) -> None:
     assert linearizability(operations(text), [BELIEF]) == ([], [])
 
 
 @pytest.mark.parametrize(("kind", "text"), BAD.values(), ids=BAD)
-def test_what_fits_into_none_is_found(kind: str, text: str) -> None:
+def test_non_linearizable_history_is_reported(kind: str, text: str) -> None:
     findings, undecided = linearizability(operations(text), [BELIEF])
     assert [finding.kind for finding in findings] == [kind]
     assert not undecided

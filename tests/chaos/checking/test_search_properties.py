@@ -25,7 +25,7 @@ SUBJECTS = ["lease/x", "lease/y", "record/k", "record/l", "record/m", "switch/j"
 
 @given(seed=st.integers(0, 1 << 32), clients=st.integers(1, 20), lost=st.sampled_from((0.0, 0.05, 0.4)))
 @settings(max_examples=60, deadline=None)
-def test_what_a_server_did_is_accepted(seed: int, clients: int, lost: float) -> None:
+def test_history_from_correct_server_is_accepted(seed: int, clients: int, lost: float) -> None:
     run = Run(random.Random(seed), SUBJECTS, clients, lost=lost, latency_us=LATENCY_US)
     run.run(300)
     verdict = check_history(history(operations=run.operations, beliefs=run.beliefs))
@@ -34,7 +34,7 @@ def test_what_a_server_did_is_accepted(seed: int, clients: int, lost: float) -> 
 
 @given(seed=st.integers(0, 1 << 32), subject=st.sampled_from(("lease/x", "record/k", "switch/j")))
 @settings(max_examples=400, deadline=None)
-def test_a_changed_history_is_checked_as_by_trying_everything(seed: int, subject: str) -> None:
+def test_search_agrees_with_brute_force_on_mutated_history(seed: int, subject: str) -> None:
     rng = random.Random(seed)
     run = Run(rng, [subject], rng.randint(1, 4), lost=0.2, latency_us=LATENCY_US)
     run.run(rng.randint(2, 7))
@@ -83,7 +83,7 @@ class Register:
     )
 )
 @settings(max_examples=400, deadline=None)
-def test_a_register_is_checked_as_by_trying_every_order(asked: list[tuple[str, str, int, int]]) -> None:
+def test_register_check_agrees_with_brute_force(asked: list[tuple[str, str, int, int]]) -> None:
     lines = [f"c {action} register {start}..{start + length} value={value}" for action, value, start, length in asked]
     calls = [Call(each.start_us, each.end_us or 0, each) for each in operations("\n".join(lines))]
 
@@ -98,7 +98,7 @@ def test_a_register_is_checked_as_by_trying_every_order(asked: list[tuple[str, s
     assert (order(Register(), calls) is None) == any(map(is_order, itertools.permutations(calls)))
 
 
-def test_what_is_too_hard_is_neither_right_nor_wrong() -> None:
+def test_too_complex_history_is_undecided() -> None:
     lines = [f"c set register 0..100 value={value}" for value in "abcdefghijklmnop"]
     asked = operations("\n".join([*lines, "c read register 0..100 value=z"]))
     found = order(Register(), [Call(each.start_us, each.end_us or 0, each) for each in asked], effort_max=1_000)

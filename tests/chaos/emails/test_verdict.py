@@ -44,7 +44,7 @@ CLEAN = Evidence(
 )
 
 
-def test_an_unfinished_call_may_be_paid_for_again() -> None:
+def test_repeated_charge_for_unfinished_call_is_allowed() -> None:
     assert exit_status(CLEAN) == 0
 
 
@@ -97,7 +97,7 @@ def test_each_failure_of_a_receipt_is_reported(change: dict[str, Any], status: i
     assert exit_status(evidence) == status
 
 
-def test_receipts_that_the_backup_cannot_contain_are_reported_separately() -> None:
+def test_receipts_newer_than_backup_are_reported_separately() -> None:
     guaranteed, late, *_ = summarize(RECEIPTS)
     assert guaranteed.endswith(
         "3 in the backup or accepted after the restore: 2 sent once, 1 listed for review, 0 dropped"
@@ -106,7 +106,7 @@ def test_receipts_that_the_backup_cannot_contain_are_reported_separately() -> No
 
 
 @pytest.mark.parametrize("customers", [CUSTOMERS_MIN, 99, 200])
-def test_every_plan_has_every_kind_of_fault_at_requests_of_its_own(customers: int) -> None:
+def test_plan_has_every_fault_kind_on_distinct_requests(customers: int) -> None:
     for seed in range(100):
         plan = make_plan(customers, seed)
         assert {fault.kind for fault in plan.faults} == set(Kind)

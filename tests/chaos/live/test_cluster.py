@@ -37,7 +37,7 @@ asyncio.run(main())
 """
 
 
-async def test_a_leader_that_is_cut_off_killed_or_emptied_is_replaced_and_comes_back(tmp_path: Path) -> None:
+async def test_failed_leader_is_replaced_and_rejoins(tmp_path: Path) -> None:
     writer = Writer(tmp_path / "history.jsonl")
     async with Cluster(tmp_path / "state", writer) as cluster:
         observer = Observer({node: cluster.address(node) for node in cluster.nodes}, writer, pid=cluster.pid)
@@ -71,7 +71,7 @@ async def test_a_leader_that_is_cut_off_killed_or_emptied_is_replaced_and_comes_
     assert not (tmp_path / "state").exists()
 
 
-def test_nothing_outlives_a_runner_that_is_killed(tmp_path: Path) -> None:
+def test_killed_runner_leaves_no_processes(tmp_path: Path) -> None:
     runner = subprocess.Popen([sys.executable, "-c", RUNNER, str(tmp_path)], stdout=subprocess.PIPE, text=True)
     assert runner.stdout is not None
     with runner.stdout:

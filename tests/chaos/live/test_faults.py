@@ -79,7 +79,7 @@ async def reached(name: str, *targets: str) -> dict[str, str]:
         return {node: "".join(other[1] for other in NODES if (other, node) not in held) for node in NODES}
 
 
-async def test_who_hears_whom() -> None:
+async def test_partitions_block_the_expected_links() -> None:
     assert await reached("isolate", "n1", "n2") == {"n1": "12", "n2": "12", "n3": "345", "n4": "345", "n5": "345"}
     assert await reached("one-way", "n1") == {"n1": "12345", "n2": "2345", "n3": "2345", "n4": "2345", "n5": "2345"}
     assert await reached("deaf", "n1") == {"n1": "1", "n2": "12345", "n3": "12345", "n4": "12345", "n5": "12345"}
@@ -91,14 +91,14 @@ async def test_who_hears_whom() -> None:
     assert len(set(ring.values())) == 5
 
 
-def test_of_several_faults_the_worst_counts() -> None:
+def test_overlapping_faults_apply_the_worst_condition() -> None:
     pair = ("n1", "n2")
     late, slow = Condition(latency_ms=20), Condition(latency_ms=5, kbytes_per_s=9)
     assert merge_conditions([{pair: late}, {pair: slow}]) == {pair: Condition(latency_ms=20, kbytes_per_s=9)}
     assert merge_conditions([{pair: slow}, {pair: Condition(held=True)}])[pair].held
 
 
-def test_what_is_not_possible_says_why_and_what_would_help() -> None:
+def test_unavailable_fault_reports_cause_and_remedy() -> None:
     with pytest.raises(DevError, match="unknown fault isolat; did you mean isolate"):
         faults.missing("isolat", "proxies")
     assert "use --network proxies" in faults.missing("latency", "namespaces")
@@ -140,14 +140,14 @@ def whole(latest: Mapping[str, Sample], leader: str) -> bool:
 
 
 @pytest.mark.process
-async def test_a_cluster_comes_back_from_what_is_done_to_its_processes(tmp_path: Path) -> None:
+async def test_cluster_recovers_from_process_faults(tmp_path: Path) -> None:
     seen = await struck(tmp_path, "proxies", [("pause", "leader"), ("power-cut", "all"), ("lost-disk", "n2")])
     assert [(fault.kind, fault.target, fault.hit_leader) for fault in seen][1] == ("power-cut", "n1,n2,n3", True)
     assert seen[0].about.startswith(f"{seen[0].target} (leader) paused (SIGSTOP)")
 
 
 @pytest.mark.process
-async def test_what_needs_root_or_a_package_works_or_says_what_it_needs(tmp_path: Path) -> None:
+async def test_privileged_faults_work_or_report_requirements(tmp_path: Path) -> None:
     """Where it may, this cuts real cables, fills a real disk and turns a real clock."""
     strikes = [("one-way", "leader"), ("disk-full", "leader"), ("clock-step", "leader")]
     problems = [faults.missing(name, "namespaces") for name, _ in strikes]

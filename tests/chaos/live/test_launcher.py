@@ -15,7 +15,7 @@ from sidecar.dev.state_dir import StateDir
 
 
 @pytest.mark.process
-async def test_a_disk_without_power_keeps_what_was_synced_and_nothing_else(tmp_path: Path) -> None:
+async def test_power_cut_keeps_only_synced_data(tmp_path: Path) -> None:
     if problem := OwnDisks.missing():
         pytest.skip(problem)
     folder = StateDir(tmp_path / "cluster")
@@ -42,7 +42,7 @@ async def test_a_disk_without_power_keeps_what_was_synced_and_nothing_else(tmp_p
         await disks.close()
 
 
-def test_names_are_withheld_late_and_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dns_fault_delays_then_fails_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uvloop, "Loop", uvloop.Loop)  # put back afterwards
     after_ms = [0]
     tampered.fail_dns_lookups(lambda: after_ms[0])

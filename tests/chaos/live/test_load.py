@@ -43,7 +43,7 @@ OPERATION = Operation(
         ({"mix": dict.fromkeys(("leases", "records", "looks", "stale_looks", "switches"), 0)}, "only zeros"),
     ],
 )
-def test_a_workload_out_of_bounds_is_refused_by_name(given: dict[str, object], told: str) -> None:
+def test_out_of_range_workload_setting_is_rejected_by_name(given: dict[str, object], told: str) -> None:
     with pytest.raises(msgspec.ValidationError, match=told):
         msgspec.convert(given, Workload)
 
@@ -57,7 +57,7 @@ def test_the_plan_is_drawn_from_the_seed_and_keeps_its_rate() -> None:
     assert 1_350 < steady < 1_650
 
 
-async def test_a_start_goes_to_who_has_something_to_end_then_waits_then_is_dropped() -> None:
+async def test_load_starts_are_assigned_then_queued_then_dropped() -> None:
     starts = Starts(backlog_max=1, now_us=lambda: 99)
     free, ending = asyncio.create_task(starts.to_begin()), asyncio.create_task(starts.to_end())
     await asyncio.sleep(0)
@@ -70,7 +70,7 @@ async def test_a_start_goes_to_who_has_something_to_end_then_waits_then_is_dropp
     assert (await free, await ending, await starts.to_begin(), await starts.to_end()) == (None, 99, None, 99)
 
 
-def test_the_highest_rate_is_the_best_stretch_of_answers() -> None:
+def test_best_rate_is_the_peak_of_answered_requests() -> None:
     """Ten a second, then thirty for three seconds, then none; who was told of nothing counts for nothing."""
     ends_us = [second * 1_000_000 + number for second in range(6) for number in range(30 if second > 2 else 10)]
     answered = [replace(OPERATION, outcome="done", end_us=end_us) for end_us in ends_us]
@@ -94,7 +94,7 @@ SESSION_LOST = tenure.SessionLost("", reason="SESSION_NOT_FOUND")
         ("complete", asyncio.CancelledError(), "unknown", "", 0),
     ],
 )
-async def test_what_failed_is_noted_as_certain_only_when_it_is(
+async def test_failed_call_is_recorded_as_definite_only_if_certain(
     tmp_path: Path, action: str, error: BaseException, outcome: str, state: str, token: int
 ) -> None:
     async def fail() -> None:
@@ -116,7 +116,7 @@ class Lease:
     token, session_id, valid, safe_until = 5, "s", True, 0.0
 
 
-def test_a_belief_ends_when_it_is_given_up_or_could_not_be_acted_on(tmp_path: Path) -> None:
+def test_lease_belief_ends_on_release_or_expiry(tmp_path: Path) -> None:
     recorder, lease = Recorder(tmp_path, "a1", 0), Lease()
     lease.safe_until = tenure.now() + 60
     believed = recorder.believe("a1.1", "lease/x", lease)
@@ -142,7 +142,7 @@ def history_of(agents: Agents, started_us: int) -> History:
 
 
 @pytest.mark.process
-async def test_agents_work_are_killed_and_stopped_and_leave_a_history(tmp_path: Path) -> None:
+async def test_killed_and_stopped_agents_leave_a_history(tmp_path: Path) -> None:
     sidecar = sidecars.one(tmp_path)
     sidecar.start()
     started_us = time.monotonic_ns() // 1_000
@@ -183,7 +183,7 @@ async def test_agents_work_are_killed_and_stopped_and_leave_a_history(tmp_path: 
 
 
 @pytest.mark.process
-async def test_a_cluster_that_is_lost_for_good_is_judged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_permanently_lost_cluster_still_gets_a_verdict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedule, "UNREACHABLE_S", 0.5)
     sidecar = sidecars.one(tmp_path)
     sidecar.start()
@@ -205,7 +205,7 @@ async def test_a_cluster_that_is_lost_for_good_is_judged(tmp_path: Path, monkeyp
 
 
 @pytest.mark.process
-async def test_what_a_killed_run_leaves_ends_by_itself_and_the_next_run_removes_it(
+async def test_jobs_of_killed_run_expire_and_next_run_removes_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(schedule, "READ_EVERY_S", 0.1)
@@ -245,7 +245,7 @@ async def test_what_a_killed_run_leaves_ends_by_itself_and_the_next_run_removes_
     ("address", "told"),
     [("unix:/nowhere/n1.sock", "there is no such socket"), ("n1", "use unix:"), ("10.0.0.1:7000", "in plain text")],
 )
-async def test_a_cluster_that_cannot_be_reached_is_told_at_once(tmp_path: Path, address: str, told: str) -> None:
+async def test_unreachable_cluster_is_reported_immediately(tmp_path: Path, address: str, told: str) -> None:
     agents = Agents({"n1": address}, Workload(), tmp_path / "run", started_us=0)
     with pytest.raises(AgentsError, match=told):
         await agents.__aenter__()

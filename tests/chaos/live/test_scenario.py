@@ -17,7 +17,7 @@ PATH = Path("mine.yaml")
 
 @pytest.mark.process  # the first call of `faults.equipment` starts a process that probes the machine
 @pytest.mark.parametrize("name", built_in())
-def test_a_scenario_that_comes_with_the_suite_can_be_run(name: str) -> None:
+def test_built_in_scenarios_are_valid(name: str) -> None:
     found = find(name)
     # What is for the cluster of somebody else breaks nothing.
     alone = built_in()[name].parent.name == "against"
@@ -29,23 +29,23 @@ def test_a_scenario_that_comes_with_the_suite_can_be_run(name: str) -> None:
     assert set(faults.equipment(found.kinds())) <= set(EQUIPMENT)
 
 
-def test_each_fault_alone_has_a_mistake_to_find() -> None:
+def test_each_single_fault_scenario_has_its_own_mutant() -> None:
     found = [find(name).mistake for name, path in built_in().items() if path.parent.name == "single"]
     assert len(set(found)) == len(found)
     assert set(LIVE_MUTANTS) <= set(found) <= {*LIVE_MUTANTS, *MUTANTS}
 
 
-def test_times_are_written_with_their_units() -> None:
+def test_scenario_durations_are_parsed_with_units() -> None:
     found = parse(b"{about: x, duration: 1m30s, faults: [{kind: kill, at: 500ms}]}", PATH)
     assert (found.name, found.duration, strikes(found, 0)[0].at_ms) == ("mine", 90_000, 500)
 
 
-def test_a_fault_strikes_again_and_again_until_the_end() -> None:
+def test_repeating_fault_fires_until_its_end_time() -> None:
     found = parse(b"{about: x, duration: 10s, faults: [{kind: kill, at: 1s, every: 2s, until: 6s}]}", PATH)
     assert [strike.at_ms for strike in strikes(found, 0)] == [1_000, 3_000, 5_000]
 
 
-def test_a_seed_draws_the_same_faults_and_another_seed_others() -> None:
+def test_seed_determines_the_fault_sequence() -> None:
     found = parse(b"{about: x, duration: 60s, faults: [{any_of: [kill, pause, reset], every: 3s}]}", PATH)
     assert strikes(found, 4) == strikes(found, 4)
     assert strikes(found, 4) != strikes(found, 5)
@@ -75,16 +75,16 @@ def test_a_seed_draws_the_same_faults_and_another_seed_others() -> None:
         ("about: x\nfaults: [{kind: kill, at: 1s, options: {delay_ms: 3}}]\n", "kill has no option delay_ms"),
     ],
 )
-def test_a_mistake_is_named_with_its_place(text: str, said: str) -> None:
+def test_scenario_error_names_its_location(text: str, said: str) -> None:
     with pytest.raises(ScenarioError) as refused:
         parse(text.encode(), PATH)
     assert said in str(refused.value)
 
 
-def test_a_scenario_that_there_is_not_is_answered_with_a_near_one() -> None:
+def test_unknown_scenario_suggests_similar_name() -> None:
     with pytest.raises(ScenarioError, match="did you mean leader-lost"):
         find("leader-last")
 
 
-def test_every_list_has_scenarios() -> None:
+def test_every_scenario_group_is_nonempty() -> None:
     assert {path.parent.name for path in built_in().values()} == set(scenario.LISTS)

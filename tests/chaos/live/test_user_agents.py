@@ -55,7 +55,7 @@ class Noted:
 
 
 @pytest.mark.parametrize("checked", [True, False])
-async def test_the_small_agent_is_safe_because_it_checks_its_token(
+async def test_example_agent_is_safe_only_with_fencing_check(
     checked: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One is stopped in the middle of its work, and wakes up when another has done it."""
@@ -91,7 +91,7 @@ async def test_the_small_agent_is_safe_because_it_checks_its_token(
     assert len(history.effects) >= 3 * len(PARTS)
 
 
-async def test_what_is_wrong_with_an_agent_is_told(tmp_path: Path) -> None:
+async def test_broken_user_agent_is_reported(tmp_path: Path) -> None:
     with pytest.raises(DevError, match=r"nothing\.yaml"):
         UserAgents(program(tmp_path, jobs="nothing.yaml"), tmp_path, Access())
     writer = Writer(tmp_path / "run.jsonl")

@@ -53,7 +53,7 @@ def cases(folder: Path) -> dict[str, list[str]]:
     return found
 
 
-def test_a_clean_run(tmp_path: Path) -> None:
+def test_clean_run_reports_all_guarantees_held(tmp_path: Path) -> None:
     page = Page(report.write([sample_runs.clean()], tmp_path / "new" / "folder"))
     assert "All guarantees held" in page.text
     assert "Agents sent 12,000 requests for 2 minutes, while 5 faults were injected." in page.text
@@ -62,11 +62,11 @@ def test_a_clean_run(tmp_path: Path) -> None:
     assert len(cases(tmp_path / "new" / "folder")["passed"]) == 4
 
 
-def test_a_run_without_faults_says_so(tmp_path: Path) -> None:
+def test_report_mentions_that_no_fault_was_injected(tmp_path: Path) -> None:
     assert "No fault was injected in this run." in Page(report.write([sample_runs.clean(faults=0)], tmp_path)).text
 
 
-def test_what_faults_cost_together_is_no_single_ones(tmp_path: Path) -> None:
+def test_overlapping_faults_are_reported_together(tmp_path: Path) -> None:
     history, verdict = sample_runs.clean()
     outages = [msgspec.structs.replace(each, alone=each.kind != "power-cut") for each in verdict.outages]
     page = Page(report.write([(history, msgspec.structs.replace(verdict, outages=tuple(outages)))], tmp_path))
@@ -74,13 +74,13 @@ def test_what_faults_cost_together_is_no_single_ones(tmp_path: Path) -> None:
     assert "several at once13.84 s" in page.text
 
 
-def test_settings_read_as_a_scenario_does(tmp_path: Path) -> None:
+def test_settings_are_shown_as_scenario_yaml(tmp_path: Path) -> None:
     history, verdict = sample_runs.clean()
     history.header = msgspec.structs.replace(history.header, settings={"cluster": {"nodes": 3}, "faults": ["kill"]})
     assert "cluster:\n  nodes: 3\nfaults:\n- kill\n" in Page(report.write([(history, verdict)], tmp_path)).text
 
 
-def test_a_broken_run_leads_to_what_shows_it(tmp_path: Path) -> None:
+def test_violations_link_to_their_details(tmp_path: Path) -> None:
     history, verdict = sample_runs.broken()
     page = Page(report.write([(history, verdict)], tmp_path))
     assert "Guarantees were violated 3 times" in page.text
@@ -99,7 +99,7 @@ def test_a_broken_run_leads_to_what_shows_it(tmp_path: Path) -> None:
     assert msgspec.convert(whole["runs"][0]["verdict"], Verdict) == verdict
 
 
-def test_what_was_left_of_half_done_work_is_marked(tmp_path: Path) -> None:
+def test_operations_of_partial_work_are_highlighted(tmp_path: Path) -> None:
     history, verdict = sample_runs.broken()
     half = msgspec.structs.replace(verdict, findings=verdict.findings[2:])
     assert Page(report.write([(history, half)], tmp_path)).looks.count("named") == 3
@@ -113,7 +113,7 @@ def nodes_only() -> tuple[History, Verdict]:
 
 
 @pytest.mark.parametrize("make", [sample_runs.empty, nodes_only])
-def test_nothing_tested_is_no_success(make: type, tmp_path: Path) -> None:
+def test_empty_run_is_reported_as_untested(make: type, tmp_path: Path) -> None:
     page = Page(report.write([make()], tmp_path))
     assert "Nothing was tested, so this report proves nothing" in page.text
     assert "good" not in page.looks
@@ -121,11 +121,11 @@ def test_nothing_tested_is_no_success(make: type, tmp_path: Path) -> None:
     assert json.loads((tmp_path / "report.json").read_text())["status"] == "untested"
 
 
-def test_no_run_at_all(tmp_path: Path) -> None:
+def test_report_without_runs_is_untested(tmp_path: Path) -> None:
     assert "Nothing was tested" in Page(report.write([], tmp_path)).text
 
 
-def test_many_runs_are_one_page(tmp_path: Path) -> None:
+def test_several_runs_produce_one_report(tmp_path: Path) -> None:
     """They are read one after another."""
     makers = [sample_runs.clean, sample_runs.empty, sample_runs.clean]
     page = Page(report.write((make() for make in makers), tmp_path))
@@ -134,7 +134,7 @@ def test_many_runs_are_one_page(tmp_path: Path) -> None:
     assert "Agents sent 24,000 requests in 3 runs" in page.text
 
 
-def test_whatever_a_history_says_is_text(tmp_path: Path) -> None:
+def test_history_text_is_escaped_in_report(tmp_path: Path) -> None:
     """In the page, in what its program reads, and in the test cases."""
     bad = "</script><script>alert(1)</script>\x00\x1b<!--\" onload='x' ]]>&amp;"
     history, verdict = sample_runs.broken()
@@ -149,19 +149,19 @@ def test_whatever_a_history_says_is_text(tmp_path: Path) -> None:
     assert len(cases(tmp_path)["failure"]) == 3
 
 
-def test_the_page_loads_nothing(tmp_path: Path) -> None:
+def test_report_loads_no_external_resources(tmp_path: Path) -> None:
     text = report.write([sample_runs.broken()], tmp_path).read_text(encoding="utf-8")
     assert not re.search(r"https?://|@import|url\(|<link|<img|fetch\(", text)
 
 
 @pytest.mark.slow
-def test_an_hour_with_many_operations_stays_small(tmp_path: Path) -> None:
+def test_report_of_hour_long_run_stays_small(tmp_path: Path) -> None:
     history, verdict = sample_runs.clean(duration_s=3_600, rate_hz=30, faults=120)
     assert len(history.operations) > 100_000
     assert report.write([(history, verdict)], tmp_path).stat().st_size < 500_000
 
 
-def test_many_findings_are_shown_within_bounds(tmp_path: Path) -> None:
+def test_displayed_findings_are_capped(tmp_path: Path) -> None:
     history, verdict = sample_runs.broken()
     many = msgspec.structs.replace(verdict, findings=verdict.findings[:1] * 300)
     page = Page(report.write([(history, many)], tmp_path))
@@ -170,7 +170,7 @@ def test_many_findings_are_shown_within_bounds(tmp_path: Path) -> None:
     assert f"And {300 - LISTED_MAX} more" in page.text
 
 
-def test_around_a_finding() -> None:
+def test_finding_shows_surrounding_operations() -> None:
     history, verdict = sample_runs.broken()
     finding = verdict.findings[0]
     found = around(history.operations, finding)
@@ -181,7 +181,7 @@ def test_around_a_finding() -> None:
     assert nameless[0].start_us < finding.at_us < nameless[-1].start_us
 
 
-def test_check_writes_a_report_of_all_that_it_could_read(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_reports_all_readable_histories(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     good, bad = tmp_path / "good.jsonl", tmp_path / "bad.jsonl"
     save(histories.history("a.1 acquire lease/x 0..10 token=1"), good)
     bad.write_text("no history\n")
@@ -192,7 +192,7 @@ def test_check_writes_a_report_of_all_that_it_could_read(tmp_path: Path, capsys:
     ]
 
 
-def test_check_goes_on_where_no_report_can_be_written(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_prints_verdict_when_report_is_unwritable(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "good.jsonl"
     save(histories.history("a.1 acquire lease/x 0..10 token=1"), path)
     assert command.main([str(path), "--report", str(path / "under-a-file")]) == 2

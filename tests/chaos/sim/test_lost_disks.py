@@ -20,7 +20,7 @@ WANTED = {
 
 @pytest.mark.sim
 @pytest.mark.parametrize("profile", WANTED)
-def test_a_profile_reaches_its_situations(profile: str) -> None:
+def test_fault_profile_reaches_expected_situations(profile: str) -> None:
     missing = set(WANTED[profile])
     for seed in range(60):  # any change to the product reshuffles the seeds, so stop as soon as possible
         outcome = simulate(profile, seed)

@@ -16,12 +16,12 @@ from chaos.sim.profiles import PROFILES
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_a_mistake_is_found() -> None:
+def test_mutant_is_caught() -> None:
     """`make sim-mutants` looks for all of them."""
     assert hunt.main(["let-two-hold-one-lease", "--jobs", "1"]) == hunt.EXIT_CAUGHT
 
 
-def test_there_are_enough_of_them_and_each_says_what_is_wrong() -> None:
+def test_mutants_are_numerous_and_described() -> None:
     assert len(MUTANTS) >= 35
     for mutant in MUTANTS.values():
         assert mutant.about.endswith("."), mutant.name
@@ -29,7 +29,7 @@ def test_there_are_enough_of_them_and_each_says_what_is_wrong() -> None:
 
 
 @pytest.mark.parametrize("name", list(MUTANTS))
-def test_a_mistake_is_taken_out_again(name: str) -> None:
+def test_mutant_patches_are_reverted(name: str) -> None:
     places = [(owner, attribute) for owner, attribute, _ in MUTANTS[name].patches()]
     before = [inspect.getattr_static(*place) for place in places]
     with pytest.raises(KeyboardInterrupt), apply_mutant(name):
@@ -50,7 +50,7 @@ def test_a_mutant_patches_only_the_product(name: str) -> None:
 
 
 @pytest.mark.process
-def test_the_product_knows_nothing_of_it() -> None:
+def test_product_does_not_import_chaos() -> None:
     modules = [
         ".".join(path.relative_to(ROOT).with_suffix("").parts)
         for path in sorted((ROOT / "sidecar").rglob("*.py"))
@@ -61,7 +61,7 @@ def test_the_product_knows_nothing_of_it() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_one_that_survives_fails_the_command(
+def test_surviving_mutant_fails_the_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     harmless = Mutant("harmless", "Nothing is wrong.", lambda: iter(()), ("quiet",), frozenset({"token"}), 1)
@@ -70,7 +70,7 @@ def test_one_that_survives_fails_the_command(
     assert "a gap: harmless" in capsys.readouterr().out
 
 
-def test_a_wrong_name_is_answered_with_near_ones(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_mutant_suggests_similar_names(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as stop:
         hunt.main(["forget-request"])
     assert stop.value.code == 2

@@ -22,7 +22,7 @@ MUTANT, PROFILE, SEED, KIND = "let-two-hold-one-lease", "core", 0, "two-holders"
 
 
 @pytest.mark.sim
-def test_a_failing_run_gets_smaller_and_stays_a_failing_run() -> None:
+def test_shrunk_run_still_fails() -> None:
     with apply_mutant(MUTANT):
         whole = simulate(PROFILE, SEED)
         found = shrink(whole, KIND, seconds_max=5)
@@ -38,7 +38,7 @@ def test_a_failing_run_gets_smaller_and_stays_a_failing_run() -> None:
 
 
 @pytest.mark.sim
-def test_what_is_printed_can_be_run_again_on_any_machine(capsys: pytest.CaptureFixture[str]) -> None:
+def test_printed_command_reproduces_the_failure(capsys: pytest.CaptureFixture[str]) -> None:
     status = campaign.main(["--profile", PROFILE, "--seed", str(SEED), "--mutant", MUTANT])
     told = capsys.readouterr().out
     assert status == campaign.EXIT_SAFETY
@@ -56,7 +56,7 @@ def test_what_is_printed_can_be_run_again_on_any_machine(capsys: pytest.CaptureF
 
 
 @pytest.mark.sim
-def test_faults_that_are_left_out_do_not_strike() -> None:
+def test_excluded_faults_are_not_injected() -> None:
     whole = simulate("kill9", 3)
     assert len(whole.faults) > 2
     assert simulate("kill9", 3, part=Part(faults=())).faults == ()
@@ -64,7 +64,7 @@ def test_faults_that_are_left_out_do_not_strike() -> None:
     assert simulate("kill9", 3, part=ALL).digest == whole.digest
 
 
-def test_seeds_are_the_same_runs_in_other_processes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_seeds_give_same_digests_in_worker_processes(capsys: pytest.CaptureFixture[str]) -> None:
     def digests(jobs: str) -> list[str]:
         assert campaign.main(["--profile", "quiet", "--seeds", "0-3", "--digest", "--jobs", jobs]) == 0
         return [line for line in capsys.readouterr().out.splitlines() if "digest" in line]
@@ -77,7 +77,7 @@ def test_seeds_are_the_same_runs_in_other_processes(capsys: pytest.CaptureFixtur
 @pytest.mark.parametrize(
     "arguments", [["--until", "nonsense"], ["--mutant", "nonsense"], ["--only-faults", "x"], ["--jobs", "0"]]
 )
-def test_a_wrong_part_is_usage(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_part_option_is_usage_error(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as stop:
         campaign.main(arguments)
     assert stop.value.code == campaign.EXIT_USAGE

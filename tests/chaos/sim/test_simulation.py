@@ -31,7 +31,7 @@ def report(outcome: Outcome) -> str:
 
 @pytest.mark.sim
 @pytest.mark.parametrize("profile", list(PROFILES))
-def test_a_short_campaign_of_ours_is_clean(profile: str) -> None:
+def test_short_campaign_has_no_violations(profile: str) -> None:
     for seed in range(10):
         outcome = simulate(profile, seed)
         assert not outcome.violations, report(outcome)
@@ -39,7 +39,7 @@ def test_a_short_campaign_of_ours_is_clean(profile: str) -> None:
 
 
 @pytest.mark.sim
-def test_a_campaign_comes_to_where_bugs_live() -> None:
+def test_campaign_reaches_risky_situations() -> None:
     """A simulation that never truncates, installs or loses anything would be clean for the wrong reason."""
     reached: dict[str, int] = {}
     for profile, seeds in (("snapcrash", 7), ("kill9", 4), ("power", 4), ("wipe", 4), ("slow", 2), ("stale", 2)):
@@ -192,13 +192,13 @@ def _a_stop_without_a_reason(c: Checkers) -> None:
         (_a_stop_without_a_reason, "stopped"),
     ],
 )
-def test_a_bad_history_is_called_by_its_name(history: Callable[[Checkers], Any], kind: str) -> None:
+def test_bad_history_reports_expected_violation(history: Callable[[Checkers], Any], kind: str) -> None:
     bad = checkers()
     history(bad)
     assert list(bad.violations) == [kind]
 
 
-def test_a_good_history_is_not_called_anything() -> None:
+def test_good_history_has_no_violations() -> None:
     good = checkers()
     good.on_leader("n1", 1, image(1))
     good.check_log_entry("n1", 2, 1, b"a", 1)
@@ -236,14 +236,14 @@ def _run_with(hash_seed: str) -> str:
 
 
 @pytest.mark.sim
-def test_a_seed_is_the_same_run_whatever_python_hashes_to() -> None:
+def test_run_does_not_depend_on_python_hash_seed() -> None:
     one, two = _run_with("1"), _run_with("4242")
     assert one == two
     here = "".join(f"{profile} {simulate(profile, 4).digest}\n" for profile in _PROFILES)
     assert one == here, "a run depends on what ran before it in the same process"
 
 
-def test_another_seed_is_another_run() -> None:
+def test_different_seeds_give_different_runs() -> None:
     assert simulate("net", 1).digest != simulate("net", 2).digest
 
 
@@ -257,13 +257,13 @@ def test_the_worst_finding_decides_the_status() -> None:
     assert pick_worst_status([EXIT_CODE, EXIT_SAFETY, EXIT_LIVENESS]) == EXIT_SAFETY
 
 
-def test_a_clean_campaign_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+def test_clean_campaign_reports_no_violations(capsys: pytest.CaptureFixture[str]) -> None:
     assert campaign.main(["--profile", "quiet", "--seeds", "0-1", "--jobs", "1"]) == EXIT_CLEAN
     assert "seeds 2, violations: none" in capsys.readouterr().out
 
 
 @pytest.mark.sim
-def test_a_failing_seed_comes_with_the_command_that_shows_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_failing_seed_prints_reproduction_command(capsys: pytest.CaptureFixture[str]) -> None:
     mistake = ["--mutant", "grant-to-a-dead-waiter", "--profile", "core"]
     assert campaign.main([*mistake, "--seeds", "0-19", "--no-shrink"]) == EXIT_SAFETY
     output = capsys.readouterr().out
@@ -271,7 +271,7 @@ def test_a_failing_seed_comes_with_the_command_that_shows_it(capsys: pytest.Capt
     assert re.search(r"python -m chaos sim --profile core --seed \d+ .*--mutant grant-to-a-dead-waiter", output)
 
 
-def test_a_trace_can_be_read(capsys: pytest.CaptureFixture[str]) -> None:
+def test_verbose_trace_describes_key_events(capsys: pytest.CaptureFixture[str]) -> None:
     campaign.main(["--profile", "kill9", "--seed", "0", "-v"])
     output = capsys.readouterr().out
     for words in ("boots (life 1)", "leads term", "fault", "Append after", "all faults end", "converged"):
@@ -287,7 +287,7 @@ def test_a_trace_can_be_read(capsys: pytest.CaptureFixture[str]) -> None:
         ["--nonsense"],
     ],
 )
-def test_a_wrong_command_line_is_usage(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_are_usage_error(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as stop:
         campaign.main(arguments)
     assert stop.value.code == EXIT_USAGE

@@ -17,7 +17,7 @@ from tests.services.work import apply, definition, get_job
 
 
 @pytest.mark.process
-async def test_the_group_command_retries_only_that_group_or_is_a_preview(tmp_path: Path) -> None:
+async def test_group_retry_advice_affects_only_its_group(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as cluster:
         outage = provider_errors(30, "it's [a] digest-")
         mixed = {"mail-ann": "no route", "mail-bob": "no route", "mail-eve": "no template"}
@@ -35,7 +35,7 @@ async def test_the_group_command_retries_only_that_group_or_is_a_preview(tmp_pat
 
 
 @pytest.mark.process
-async def test_a_success_does_not_hide_failed_triggers_and_one_command_retries_them(tmp_path: Path) -> None:
+async def test_failed_triggers_stay_listed_after_a_success(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as cluster:
         await fail_triggers_then_succeed(cluster, "orders", [b"one", b"two", b"three"])
         await overview_with(cluster, failed=1)

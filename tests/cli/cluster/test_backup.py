@@ -52,7 +52,7 @@ def begun(folder: Path, node: str = "n2") -> Machine:
     return machine
 
 
-def test_a_backup_of_each_release_can_be_restored(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_backup_of_each_release_can_be_restored(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["backup", "verify", str(KEPT), "--json"]) == 0
     held = json.loads(capsys.readouterr().out)
     assert (held["cluster_id"], held["release"], held["saved_wall_ms"]) == ("prod", "0.2.0", 1_800_000_000_000)
@@ -65,7 +65,7 @@ def test_a_backup_of_each_release_can_be_restored(tmp_path: Path, capsys: pytest
     assert switch is not None and "restored from a backup of 2027-01-15" in switch.reason
 
 
-def test_all_nodes_begin_with_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restored_nodes_have_identical_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     digests = set()
     for node in ("n1", "n2", "n3"):
         monkeypatch.setenv("USER", f"somebody-on-{node}")
@@ -74,14 +74,14 @@ def test_all_nodes_begin_with_the_same(tmp_path: Path, monkeypatch: pytest.Monke
     assert len(digests) == 1
 
 
-def test_the_new_cluster_begins_at_the_entry_of_the_backup(tmp_path: Path) -> None:
+def test_restored_cluster_starts_at_backup_index(tmp_path: Path) -> None:
     header, _ = decode_backup(KEPT, KEPT.read_bytes())
     assert run(["backup", "restore", str(KEPT)]) == 0
     with closing(SqliteLogStore(tmp_path / "data", StoreIdentity("again", "n2"), ("n1", "n2", "n3"))) as store:
         assert (store.commit_index, store.term) == (header.index, header.term)
 
 
-def test_a_new_cluster_is_told_its_first_token(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_first_token_option_sets_next_fencing_token(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["backup", "restore", "--first-token", "5000"]) == 0
     machine = begun(tmp_path / "data")
     assert machine.last_token == 4_999
@@ -90,7 +90,7 @@ def test_a_new_cluster_is_told_its_first_token(tmp_path: Path, capsys: pytest.Ca
     assert "--first-token 7 is not allowed: 292 to" in capsys.readouterr().err
 
 
-def test_a_folder_with_data_is_left_as_it_is(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_restore_leaves_nonempty_data_directory_unchanged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["backup", "restore", str(KEPT)]) == 0
     before = begun(tmp_path / "data").digest()
     assert run(["backup", "restore"]) == 1
@@ -100,7 +100,7 @@ def test_a_folder_with_data_is_left_as_it_is(tmp_path: Path, capsys: pytest.Capt
     assert begun(tmp_path / "data").digest() == before
 
 
-def test_if_empty_needs_the_backup_only_once(tmp_path: Path) -> None:
+def test_if_empty_needs_the_backup_only_on_first_restore(tmp_path: Path) -> None:
     without = ["backup", "restore", str(tmp_path / "gone"), "--if-empty"]
     assert run(without) == 1
     assert run(["backup", "restore", str(KEPT), "--if-empty"]) == 0
@@ -109,7 +109,7 @@ def test_if_empty_needs_the_backup_only_once(tmp_path: Path) -> None:
     assert begun(tmp_path / "data").counts()["jobs"] > 0
 
 
-def test_only_a_backup_with_jobs_is_said_to_be_paused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_pause_notice_appears_only_for_backup_with_jobs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["backup", "restore"]) == 0
     (empty,) = (tmp_path / "data" / "snapshots").glob("*.snapshot")
     for name, file in (("a", empty), ("b", KEPT)):
@@ -118,12 +118,12 @@ def test_only_a_backup_with_jobs_is_said_to_be_paused(tmp_path: Path, capsys: py
 
 
 @pytest.mark.process
-def test_a_backup_comes_through_a_pipe() -> None:
+def test_backup_is_read_from_stdin() -> None:
     command = [sys.executable, "-m", "sidecar", "backup", "verify", "-"]
     assert b"the backup is intact" in subprocess.check_output(command, input=KEPT.read_bytes(), timeout=120)
 
 
-def test_a_snapshot_out_of_a_data_folder_is_as_good(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_snapshot_file_works_as_backup(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["backup", "restore", str(KEPT)]) == 0
     (snapshot,) = (tmp_path / "data" / "snapshots").glob("*.snapshot")
     assert run(["backup", "verify", str(snapshot)]) == 0
@@ -132,7 +132,7 @@ def test_a_snapshot_out_of_a_data_folder_is_as_good(tmp_path: Path, capsys: pyte
     assert run(["backup", "restore", str(snapshot), *other]) == 0
 
 
-def test_the_new_cluster_has_an_id_of_its_own(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_restore_requires_new_cluster_id(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["backup", "restore", str(KEPT), "--cluster-id", "prod"]) == 2
     assert "give the new cluster another cluster_id" in capsys.readouterr().err
     assert not (tmp_path / "data").exists()
@@ -149,7 +149,7 @@ def test_the_new_cluster_has_an_id_of_its_own(tmp_path: Path, capsys: pytest.Cap
     ],
     ids=["cut off", "a changed byte", "empty", "another file", "missing"],
 )
-def test_a_file_that_is_no_whole_backup(
+def test_damaged_backup_is_rejected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], damage: object, said: str
 ) -> None:
     file = tmp_path / "damaged"

@@ -30,7 +30,7 @@ def hold(terminal: Terminal, job: str) -> str:
     return asyncio.run(run())
 
 
-def test_every_view_shows_both_calls(terminal: Terminal) -> None:
+def test_every_view_shows_old_and_new_effect_call(terminal: Terminal) -> None:
     key = hold(terminal, "shown")
     (_, entry) = sorted(
         json.loads(terminal.ok("explain shown --json").out)["occurrences"][0]["progress"]["entries"],
@@ -47,14 +47,14 @@ def test_every_view_shows_both_calls(terminal: Terminal) -> None:
         assert "If it happened" not in text
 
 
-def test_the_same_work_gets_the_earlier_result(terminal: Terminal) -> None:
+def test_resolving_as_completed_reuses_earlier_result(terminal: Terminal) -> None:
     key = hold(terminal, "same")
     text = terminal.ok(f"dedup resolve {key} --attempt 1 --as completed --reason same").out
     assert "It is skipped" in text and "continues" in text
     assert "result   7" in terminal.ok(f"dedup get {key}").out
 
 
-def test_rejected_new_work_is_counted(terminal: Terminal) -> None:
+def test_new_path_resolution_counts_effect_as_not_done(terminal: Terminal) -> None:
     key = hold(terminal, "new")
     assert "need no longer reach" in terminal.ok(f"dedup resolve {key} --attempt 1 --as new-path --reason new").out
 

@@ -127,7 +127,7 @@ def test_jobs_are_applied_shown_changed_and_rolled_back(run: Run, tmp_path: Path
     assert "report" not in ok(run("job", "ls", "--tenant", "acme"))
 
 
-def test_a_file_is_applied_whole_or_not_at_all(run: Run, tmp_path: Path) -> None:
+def test_job_file_is_applied_atomically(run: Run, tmp_path: Path) -> None:
     good, bad = tmp_path / "good.yaml", tmp_path / "bad.yaml"
     good.write_text(MANUAL.format(name="whole", more=""))
     bad.write_text(MANUAL.format(name="broken", more="schedule: 0 25 * * *"))
@@ -169,7 +169,7 @@ def test_due_times_are_previewed(run: Run, tmp_path: Path) -> None:
     refused(run("job", "preview", "--cron", "@daily", "--dst-policy", "summer"), 2, "vixie, skip, twice, shift")
 
 
-def test_of_several_sidecars_one_that_is_ready_is_asked(run: Run, address: str, tmp_path: Path) -> None:
+def test_cli_skips_sidecar_that_is_not_ready(run: Run, address: str, tmp_path: Path) -> None:
     ok(apply(run, "found"))
     other = sidecars.one(tmp_path, bootstrap="false")  # it listens, and never gets a leader
     other.start()
@@ -212,7 +212,7 @@ async def test_a_triggered_run_is_followed_to_its_outcome_and_explained(run: Run
         assert text in told, told
 
 
-async def test_a_failure_is_the_exit_status(run: Run, address: str) -> None:
+async def test_failed_run_sets_exit_status(run: Run, address: str) -> None:
     ok(await asyncio.to_thread(apply, run, "fails"))
     async with agent(address) as worker:
         waiting = asyncio.create_task(asyncio.to_thread(run, "job", "trigger", "fails", "--reason", "x", "--wait"))
@@ -227,7 +227,7 @@ async def test_a_failure_is_the_exit_status(run: Run, address: str) -> None:
     assert json.loads(never.stdout)["state"] == "OCCURRENCE_STATE_PENDING"
 
 
-async def test_a_lost_holder_is_held_for_a_person(run: Run, address: str) -> None:
+async def test_run_of_lost_holder_is_held_for_review(run: Run, address: str) -> None:
     ok(await asyncio.to_thread(apply, run, "once", "delivery: at_most_once"))
     async with agent(address) as worker:
         ok(await asyncio.to_thread(run, "job", "trigger", "once", "--reason", "x"))
@@ -253,7 +253,7 @@ def advised(text: str, start: str) -> list[list[str]]:
     return [shlex.split(line)[1:] for line in text.splitlines() if line.startswith(start)]
 
 
-async def test_the_advised_commands_settle_doubts_and_the_occurrence_continues(run: Run, address: str) -> None:
+async def test_advised_commands_resolve_doubts_and_occurrence_continues(run: Run, address: str) -> None:
     async def printed(*arguments: str) -> str:
         return ok(await asyncio.to_thread(run, *arguments, COLUMNS="40"))
 
@@ -312,7 +312,7 @@ def answered_at_a_terminal(address: str, arguments: list[str], answer: str) -> i
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-async def test_an_at_most_once_occurrence_continues_after_a_warning(run: Run, address: str, terminal: bool) -> None:
+async def test_at_most_once_retry_warns_before_continuing(run: Run, address: str, terminal: bool) -> None:
     name = f"pay-{int(terminal)}"
     ok(await asyncio.to_thread(apply, run, name, "delivery: at_most_once"))
     async with agent(address) as worker:
@@ -334,7 +334,7 @@ async def test_an_at_most_once_occurrence_continues_after_a_warning(run: Run, ad
         await worker.complete(await worker.claim(name))
 
 
-async def test_a_kill_waits_for_its_effect(run: Run, address: str) -> None:
+async def test_kill_waits_until_runs_have_stopped(run: Run, address: str) -> None:
     ok(await asyncio.to_thread(apply, run, "acme/costly"))
     async with agent(address, tenant="acme") as worker:
         ok(await asyncio.to_thread(run, "job", "trigger", "acme/costly", "--reason", "x"))
@@ -355,7 +355,7 @@ async def test_a_kill_waits_for_its_effect(run: Run, address: str) -> None:
     assert "cleared" in shown
 
 
-async def test_a_kill_names_who_did_not_acknowledge(run: Run, address: str) -> None:
+async def test_kill_lists_agents_that_did_not_acknowledge(run: Run, address: str) -> None:
     ok(await asyncio.to_thread(apply, run, "acme/deaf", "interrupt_grace: 100ms"))
     async with agent(address, "silent-agent", "acme") as worker:
         ok(await asyncio.to_thread(run, "job", "trigger", "acme/deaf", "--reason", "x"))
@@ -408,7 +408,7 @@ def test_switches_are_set_replaced_and_cleared_by_id(run: Run) -> None:
     assert parsed(run("switch", "ls", "--json")) == []
 
 
-async def test_what_was_missed_is_backfilled(run: Run, address: str) -> None:
+async def test_missed_occurrences_are_backfilled(run: Run, address: str) -> None:
     ok(await asyncio.to_thread(apply, run, "tick", "misfire_policy: skip", "every 1h"))
     shown = ok(await asyncio.to_thread(
         run, "job", "backfill", "tick", "2026-03-29 09:30", "2026-03-29T11:30:00Z", "--reason", "outage", "--dry-run"
@@ -434,7 +434,7 @@ async def test_what_was_missed_is_backfilled(run: Run, address: str) -> None:
     refused(await asyncio.to_thread(run, *backwards), 2, "which is not before TO, 2026-01-01 00:00:00Z")
 
 
-def test_why_nothing_ran_is_explained(run: Run) -> None:
+def test_explain_reports_why_nothing_ran(run: Run) -> None:
     ok(apply(run, "quiet", schedule="{cron: 0 9 * * *, zone: Europe/Berlin}"))
     before = ok(run("explain", "quiet", "2026-03-28 09:00"))
     assert "2026-03-28 08:00:00Z (2026-03-28 09:00:00 +01:00 CET)" in before
@@ -459,7 +459,7 @@ def test_why_nothing_ran_is_explained(run: Run) -> None:
     refused(run("job", "rollback", "past", "--reason", "x"), 1, "there is no older revision than 1")
 
 
-def test_who_waits_for_a_worker_is_told_so(run: Run) -> None:
+def test_trigger_reports_that_no_worker_serves_the_job(run: Run) -> None:
     ok(apply(run, "unserved"))
     trigger = ("job", "trigger", "unserved", "--reason", "x")
     assert "  no session serves the job; it stays queued" in ok(run(*trigger))
@@ -473,7 +473,7 @@ def test_who_waits_for_a_worker_is_told_so(run: Run) -> None:
     refused(run("explain", "a/b/c"), 2, "write NAME or TENANT/NAME")
 
 
-def test_what_is_imported_is_applied(run: Run, tmp_path: Path) -> None:
+def test_imported_crontab_can_be_applied(run: Run, tmp_path: Path) -> None:
     tab = tmp_path / "tab"
     tab.write_text("CRON_TZ=Europe/Berlin\n*/5 * * * * /opt/sync.sh\n@daily /opt/sync.sh --all\n")
     own = ("--owner", "ops", "--runbook-url", "https://example.org/r", "--tenant", "acme")
@@ -483,7 +483,7 @@ def test_what_is_imported_is_applied(run: Run, tmp_path: Path) -> None:
     assert parsed(run("job", "show", "acme/sync-2", "--json"))["spec"]["owner"] == "ops"
 
 
-async def test_pages_are_fetched_one_after_another(run: Run) -> None:
+async def test_job_ls_fetches_all_pages(run: Run) -> None:
     text = "jobs:\n" + "".join(
         f"  - {{name: many-{n:04}, owner: a, runbook_url: 'https://example.org/', schedule: manual}}\n"
         for n in range(1_000)
@@ -493,7 +493,7 @@ async def test_pages_are_fetched_one_after_another(run: Run) -> None:
     assert [row["name"] for row in rows] == [f"many-{n:04}" for n in range(1_000)]
 
 
-def test_jobs_that_have_left_their_file_are_removed(run: Run, tmp_path: Path) -> None:
+def test_prune_removes_jobs_missing_from_file(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "jobs.yaml"
     stays, goes = MANUAL.format(name="pruned-stays", more=""), MANUAL.format(name="pruned-goes", more="")
     file.write_text(stays + goes.replace("\njobs:\n", ""))
@@ -510,7 +510,7 @@ def test_jobs_that_have_left_their_file_are_removed(run: Run, tmp_path: Path) ->
     ok(run("job", "show", "pruned-stays"))
 
 
-def test_limits_come_and_go_with_their_file(run: Run, tmp_path: Path) -> None:
+def test_limits_are_created_and_removed_with_their_file(run: Run, tmp_path: Path) -> None:
     file, job = tmp_path / "limited.yaml", MANUAL.format(name="limited", more="limits: [openai, all]")
     file.write_text(
         f"limits:\n  - {{name: openai, runs_at_once: 2}}\n  - {{name: all, fleet: true, starts_per_minute: 9}}{job}"
@@ -532,7 +532,7 @@ def test_limits_come_and_go_with_their_file(run: Run, tmp_path: Path) -> None:
     ok(run("limit", "set", "openai", "--reason", "gone"))
 
 
-async def test_jobs_that_have_left_the_code_are_named_and_removed(run: Run, address: str) -> None:
+async def test_prune_removes_jobs_no_longer_defined_in_code(run: Run, address: str) -> None:
     async with tenure.connect(address) as client:
         client.job("coded", owner="team-a", runbook_url="https://example.org/runbook")(print)
         work = asyncio.create_task(client.work())
@@ -551,7 +551,7 @@ async def test_jobs_that_have_left_the_code_are_named_and_removed(run: Run, addr
     refused(run("job", "show", "coded"), 1, "JOB_NOT_FOUND")
 
 
-async def test_a_paused_job_is_tried_once_by_hand(run: Run, address: str) -> None:
+async def test_paused_job_can_be_triggered_once_manually(run: Run, address: str) -> None:
     ok(apply(run, "tried", "pause_after_failures: 1"))
     ok(run("pause", "tried", "--reason", "bills"))
     refused(run("job", "trigger", "tried", "--reason", "now"), 1, "bills")
@@ -561,7 +561,7 @@ async def test_a_paused_job_is_tried_once_by_hand(run: Run, address: str) -> Non
     assert "succeeded" in ok(run("job", "occurrences", "tried"))
 
 
-def test_days_are_left_out_as_a_file_says(run: Run, tmp_path: Path) -> None:
+def test_excluded_days_in_job_file_are_skipped(run: Run, tmp_path: Path) -> None:
     daily = "{cron: 0 9 * * *, zone: Europe/Berlin, exclude: [2030-12-25, 12-31, 2031-01-01 08:00/2031-01-02 10:00]}"
     ok(apply(run, "closed", "", daily))
     shown = ok(run("job", "preview", "closed", "--from", "2030-12-24T00:00:00Z", "-n", "6"))
@@ -573,7 +573,7 @@ def test_days_are_left_out_as_a_file_says(run: Run, tmp_path: Path) -> None:
     assert "is excluded by the schedule" in ok(run("explain", "closed", "2030-12-25T08:00:00Z"))
 
 
-def test_jobs_of_all_tenants_go_into_another_cluster(run: Run, tmp_path: Path) -> None:
+def test_export_of_all_tenants_can_be_applied_again(run: Run, tmp_path: Path) -> None:
     own = "  owner: team\n  runbook_url: https://runbooks.test/x\n  schedule: 0 6 * * *\n"
     jobs = f"jobs:\n- name: out\n{own}  payload: 'two: words'\n- name: acme/out\n{own}  payload_base64: /w==\n"
     assert "2 created" in ok(run("job", "apply", "-f", "-", given=jobs))

@@ -12,7 +12,7 @@ from sidecar.files.job_files import PAYLOADS
 DOCS = Path(__file__).parents[3] / "docs"
 
 
-def test_every_key_of_a_job_is_described() -> None:
+def test_every_job_file_key_is_documented() -> None:
     text = (DOCS / "reference/job-files.md").read_text()
     for key in (*forms_of(job_pb2.JobSpec.DESCRIPTOR), *forms_of(job_pb2.RetryPolicy.DESCRIPTOR), *PAYLOADS):
         if not key.endswith("_ms"):

@@ -23,7 +23,7 @@ def write(file: str, **sections: Any) -> str:
     return file
 
 
-def test_a_dry_run_and_the_real_command_end_alike(terminal: Terminal) -> None:
+def test_dry_run_fails_like_the_real_command(terminal: Terminal) -> None:
     hourly, limit, money = {"schedule": "every 1h"}, {"name": "l", "runs_at_once": 1}, {"name": "b", "usd": "1/day"}
     jobs = [job("open", **hourly), job("paused", **hourly), job("user", budget="b")]
     terminal.ok(f"job apply -f {write('jobs', jobs=jobs)}")
@@ -77,7 +77,7 @@ def test_a_dry_run_that_passes_changes_nothing(terminal: Terminal) -> None:
     assert (terminal.ok("job export own").out, terminal.ok("audit --json").out) == before
 
 
-def test_a_file_in_parts_is_rejected_as_a_whole(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_multi_part_file_is_rejected_atomically(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_files, "PART_JOBS_MAX", 2)
     terminal.ok("tenant share big jobs=5 --reason test")
     jobs = [job(f"big/j{number}") for number in range(6)]
@@ -87,7 +87,7 @@ def test_a_file_in_parts_is_rejected_as_a_whole(terminal: Terminal, monkeypatch:
 
 
 @pytest.mark.parametrize("ahead_ms", [240_000, -240_000])
-def test_now_is_the_time_of_the_sidecar(terminal: Terminal, monkeypatch: pytest.MonkeyPatch, ahead_ms: int) -> None:
+def test_now_is_resolved_by_sidecar_clock(terminal: Terminal, monkeypatch: pytest.MonkeyPatch, ahead_ms: int) -> None:
     terminal.ok(f"job apply -f {write('clock', jobs=[job('clock', schedule='every 1m')])}")
     real_now = times.now_ms
     monkeypatch.setattr(times, "now_ms", lambda: real_now() + ahead_ms)

@@ -13,7 +13,7 @@ from tests.cli.jobs.test_dry_runs import job, write
 pytestmark = pytest.mark.process
 
 
-def test_limits_are_exported_and_the_rest_is_named(terminal: Terminal) -> None:
+def test_export_includes_limits_and_lists_omissions(terminal: Terminal) -> None:
     jobs = [job("acme/mail", limits=["model", "smtp"])]
     assert "limit model is not set" in terminal.ok(f"job apply -f {write('jobs', jobs=jobs)}").out
     terminal.ok("limit set model --tenant acme --runs 2 --reason test")

@@ -37,7 +37,7 @@ def cronjobs(text: str) -> tuple[list[Imported], list[str]]:
     return validate_jobs(number_duplicates(found), report), report.lines
 
 
-def test_a_line_keeps_what_cron_means_by_it() -> None:
+def test_crontab_line_keeps_its_cron_meaning() -> None:
     (job,), lines = crontab("30 4 * * mon-fri\t/usr/local/bin/backup.sh --all\n")
     spec = job.definition.spec
     assert (job.definition.tenant, job.definition.name) == ("acme", "backup")
@@ -50,7 +50,7 @@ def test_a_line_keeps_what_cron_means_by_it() -> None:
     assert worker in file_of([job])
 
 
-def test_what_is_set_before_a_line_counts() -> None:
+def test_crontab_variables_apply_to_later_lines() -> None:
     text = 'CRON_TZ=Europe/Berlin\nMAILTO=me@example.org\nRANDOM_DELAY = 90\nPATH="/bin:/opt"\n@daily x\n'
     text += "CRON_TZ=Asia/Tokyo\n@hourly y"
     (first, second), lines = crontab(text, zone="")
@@ -75,13 +75,13 @@ def test_what_is_set_before_a_line_counts() -> None:
         ("CRON_TZ=Mars/Olympus\n@daily x", "schedule.zone is 'Mars/Olympus'"),
     ],
 )
-def test_what_cannot_be_carried_over_is_said(line: str, said: str) -> None:
+def test_unsupported_crontab_line_is_reported(line: str, said: str) -> None:
     found, lines = crontab(line)
     assert found == []
     assert any(said in each for each in lines), lines
 
 
-def test_input_users_and_signs() -> None:
+def test_crontab_stdin_user_and_percent_signs_are_imported() -> None:
     (job,), lines = crontab("-5 4 * * * root  mail -s 100\\% you%hello%there", user_field=True)
     assert job.definition.spec.payload == b'{"command":"mail -s 100% you","stdin":"hello\\nthere\\n"}'
     assert job.definition.spec.labels["cron-user"] == "root"
@@ -93,7 +93,7 @@ COMMANDS = st.lists(st.text(alphabet="ab/-|&.\"'$\\(\xa0\x0b\u2028", min_size=1,
 
 
 @given(data=st.data(), gaps=st.lists(BLANKS, min_size=7, max_size=7), words=COMMANDS, user_field=st.booleans())
-def test_any_blanks_between_the_fields_are_alike(
+def test_any_whitespace_separates_crontab_fields(
     data: st.DataObject, gaps: list[str], words: list[str], *, user_field: bool
 ) -> None:
     command = " ".join(words)
@@ -106,7 +106,7 @@ def test_any_blanks_between_the_fields_are_alike(
     assert job.definition.spec.labels.get("cron-user") == ("root" if user_field else None)
 
 
-def test_a_user_where_none_is_expected_and_none_where_one_is() -> None:
+def test_unexpected_or_missing_user_field_is_rejected() -> None:
     root = "25 6\t* * *\troot\ttest -x /usr/sbin/anacron || run-parts /etc/cron.daily\n"
     for text in (root, root + "@daily /srv/x\n"):
         with pytest.raises(FileError, match="tab:1: is 'root' the user that 'test -x") as caught:
@@ -120,7 +120,7 @@ def test_a_user_where_none_is_expected_and_none_where_one_is() -> None:
     assert any("nobody-here, which this machine does not know" in line for line in lines)
 
 
-def test_the_machines_zone_is_asked_for() -> None:
+def test_missing_time_zone_is_reported() -> None:
     _, lines = crontab("@daily x", zone="")
     assert "cron used its machine's time zone" in lines[0]
 
@@ -135,11 +135,11 @@ def test_the_machines_zone_is_asked_for() -> None:
         ("'unbalanced", "unbalanced"), ("((", "job"), ("/opt/ä", "job"),
     ],
 )  # fmt: skip
-def test_names_are_found(command: str, name: str) -> None:
+def test_job_name_is_derived_from_command(command: str, name: str) -> None:
     assert valid_name(import_crontab.derive_name(command)) == name
 
 
-def test_names_are_unique() -> None:
+def test_duplicate_job_names_get_numeric_suffix() -> None:
     found, _ = crontab("@daily a.sh\n@hourly a.sh\n@weekly /x/a\n")
     assert [each.definition.name for each in found] == ["a", "a-2", "a-3"]
     assert "--job acme/a-3 --" in file_of(found)
@@ -178,7 +178,7 @@ spec:
 """
 
 
-def test_a_cronjob() -> None:
+def test_cronjob_fields_are_imported() -> None:
     (job,), lines = cronjobs(FULL)
     spec = job.definition.spec
     assert (spec.schedule.cron, spec.schedule.zone) == ("0 7 * * 1-5", "Europe/Berlin")
@@ -201,7 +201,7 @@ def minimal(name: str, spec: str) -> str:
     return f"{{kind: CronJob, metadata: {{name: {name}}}, spec: {{schedule: 0 1 * * *, {template}, {spec}}}}}"
 
 
-def test_lists_documents_and_other_kinds() -> None:
+def test_lists_and_documents_are_read_and_other_kinds_reported() -> None:
     text = f"kind: List\nitems: [{minimal('a', '')}, {{kind: Service}}]\n---\n{minimal('a', '')}\n---\n- 1\n"
     text += f"---\nkind: CronJobList\nitems: [{minimal('b', '').replace('kind: CronJob, ', '')}]\n"
     found, lines = cronjobs(text)
@@ -220,20 +220,20 @@ def test_lists_documents_and_other_kinds() -> None:
         ("x: 1", "has no timeZone"),
     ],
 )
-def test_what_a_cronjob_says_oddly(spec: str, said: str) -> None:
+def test_unusual_cronjob_settings_are_reported(spec: str, said: str) -> None:
     found, lines = cronjobs(minimal("a", spec))
     assert len(found) == 1
     assert any(said in line for line in lines), lines
 
 
-def test_zones_and_intervals_inside_of_a_schedule() -> None:
+def test_inline_zone_and_interval_in_schedule_are_imported() -> None:
     (job,), _ = cronjobs(minimal("a", "x: 1").replace("0 1 * * *", "'CRON_TZ=Asia/Tokyo 0 1 ? * *'"))
     assert (job.definition.spec.schedule.cron, job.definition.spec.schedule.zone) == ("0 1 * * *", "Asia/Tokyo")
     (job,), _ = cronjobs(minimal("a", "x: 1").replace("0 1 * * *", "'@every 1h30m'"))
     assert job.definition.spec.schedule.interval.every_ms == 5_400_000
 
 
-def test_the_command_prints_jobs_and_reports_the_rest(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_import_prints_jobs_and_reports_omissions(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     tab = tmp_path / "tab"
     tab.write_text("@daily backup\n@reboot x\n")
     given_ = ["job", "import", "crontab", str(tab), "--owner", "o", "--runbook-url", "https://example.org/"]
@@ -253,5 +253,5 @@ def test_the_command_prints_jobs_and_reports_the_rest(tmp_path: Path, capsys: py
 
 
 @given(text=st.text(alphabet="*/0159 -,@~%\\=\"'\tabSHMAILTO#\n\x01ä:&;(", max_size=80))
-def test_no_crontab_makes_it_raise(text: str) -> None:
+def test_arbitrary_crontab_does_not_crash_importer(text: str) -> None:
     crontab(text)

@@ -17,7 +17,7 @@ def applied(name: str, change: str, before: job_pb2.JobSpec | None, after: job_p
     )  # fmt: skip
 
 
-def test_a_change_with_its_risk_and_the_way_back() -> None:
+def test_changed_job_shows_risk_and_rollback() -> None:
     old = job_spec({**OWNED, "run_timeout": "10m", "payload": "secret-1"})
     new = job_spec({**OWNED, "run_timeout": "20m", "payload": "secret-2", "description": "```\n# fake"})
     text = markdown([applied("my job", "CHANGED", old, new), applied("same", "UNCHANGED", new, new)], dry_run=True)
@@ -30,14 +30,14 @@ def test_a_change_with_its_risk_and_the_way_back() -> None:
     assert "secret" not in text and "acme/same" not in text
 
 
-def test_a_new_job_is_taken_back_by_its_removal() -> None:
+def test_new_job_shows_delete_as_rollback() -> None:
     new = job_spec({**OWNED, "schedule": "every 10m", "payload": "secret"})
     text = markdown([applied("`x`", "CREATED", None, new)], dry_run=False)
     assert "### `acme/'x'`: new" in text and "* It starts running on its schedule." in text and "secret" not in text
     assert "tenure job delete 'acme/`x`' --reason '...'" in text
 
 
-def test_of_every_key_the_risk_is_told() -> None:
+def test_every_behavioural_key_has_a_risk_text() -> None:
     assert all(text.format(**dict.fromkeys(RISKS, "x")) for text in RISKS.values())
     keys = {field.name.removesuffix("_ms") for field in job_pb2.JobSpec.DESCRIPTOR.fields}
     for_people = {"owner", "runbook_url", "description", "labels", "history_count", "history_age"}

@@ -124,7 +124,7 @@ async def test_a_pattern_is_previewed_confirmed_and_retried_once(shell: Shell, w
     ]
 
 
-async def test_each_command_for_a_held_occurrence_does_what_it_says(shell: Shell, worker: Agent) -> None:
+async def test_advised_commands_for_held_occurrence_work(shell: Shell, worker: Agent) -> None:
     name = awkward("bill")
     apply(shell, name, delivery="at_most_once")
     for _ in range(3):
@@ -144,7 +144,7 @@ async def test_each_command_for_a_held_occurrence_does_what_it_says(shell: Shell
     assert await states(worker, name) == ["succeeded", "failed", "pending"]
 
 
-async def test_a_rejected_retry_leads_to_the_command_that_settles_the_doubt(shell: Shell, worker: Agent) -> None:
+async def test_rejected_retry_advises_resolve_command(shell: Shell, worker: Agent) -> None:
     name = awkward("doubt")
     apply(shell, name)
     run = await start(worker, name)
@@ -155,7 +155,7 @@ async def test_a_rejected_retry_leads_to_the_command_that_settles_the_doubt(shel
     assert "continues" in shell.paste(settle).text
 
 
-async def test_the_advice_of_an_error_reaches_the_same_tenant_and_job(shell: Shell, worker: Agent) -> None:
+async def test_error_advice_targets_same_tenant_and_job(shell: Shell, worker: Agent) -> None:
     name = awkward("error")
     job = shlex.quote(name)
     apply(shell, name)

@@ -59,7 +59,7 @@ def test_a_long_list_is_summarised_but_shows_every_doubt() -> None:
     assert len(progress_lines(many, complete=True)) == 201
 
 
-def test_each_doubt_has_two_commands_and_nothing_else_is_advised() -> None:
+def test_effect_in_doubt_gets_exactly_two_resolve_commands() -> None:
     response = held("effect_in_doubt", email("ann", IN_DOUBT, "TimeoutError"), email("bob"))
     text = story(response)
     start = ["tenure", "dedup", "resolve", "k/ann", "--tenant", "acme", "--attempt", "2", "--as"]
@@ -73,7 +73,7 @@ def test_each_doubt_has_two_commands_and_nothing_else_is_advised() -> None:
     assert "commands" not in done
 
 
-def test_no_backfill_is_advised_while_another_occurrence_of_the_due_time_is_held() -> None:
+def test_no_backfill_is_advised_while_sibling_occurrence_is_held() -> None:
     response = held("effect_in_doubt", email("ann", IN_DOUBT))
     response.occurrences.append(told(state=job_pb2.OCCURRENCE_STATE_FAILED, sequence=1).occurrences[0])
     assert "backfill" not in story(response)
@@ -86,7 +86,7 @@ def test_no_backfill_is_advised_while_another_occurrence_of_the_due_time_is_held
         "key_format",
     ],
 )  # fmt: skip
-def test_an_occurrence_that_does_not_continue_by_itself_has_complete_commands(reason: str) -> None:
+def test_held_occurrence_gets_retry_and_give_up_commands(reason: str) -> None:
     response = held(reason)
     retry, give_up = commands(story(response))
     start = ["tenure", "job", "resolve", "acme/bill", "2026-03-29T07:00:00Z", "--attempt", "1", "--as"]
@@ -98,7 +98,7 @@ def test_an_occurrence_that_does_not_continue_by_itself_has_complete_commands(re
     assert commands(story(response)) == [give_up]
 
 
-def test_the_command_in_a_clients_error_is_not_repeated() -> None:
+def test_command_in_client_error_is_not_repeated() -> None:
     error = "email is in doubt: tenure dedup resolve k/a"
     response = held("effect_in_doubt", email("ann", IN_DOUBT, error))
     response.occurrences[0].error = error
@@ -107,7 +107,7 @@ def test_the_command_in_a_clients_error_is_not_repeated() -> None:
 
 
 @pytest.mark.parametrize("advice", ["tenure dedup resolve k/a --as completed`. If not, run `...`", "tenure ded"])
-def test_the_sentence_that_introduces_a_clients_command_is_removed_with_it(advice: str) -> None:
+def test_client_command_is_removed_with_its_introduction(advice: str) -> None:
     cause = "email is in doubt (ann): an earlier try timed out."
     error = f"{cause} If it happened, run `{advice}"
     response = held("effect_in_doubt", email("ann", IN_DOUBT, error))
@@ -117,7 +117,7 @@ def test_the_sentence_that_introduces_a_clients_command_is_removed_with_it(advic
     assert len(lines) == 4 and all(line.endswith(cause) for line in lines)
 
 
-def test_users_text_cannot_add_a_command() -> None:
+def test_user_text_cannot_inject_a_command() -> None:
     forged = "x\ntenure kill --fleet"
     entry = job_pb2.ProgressEntry(kind=EFFECT, state=IN_DOUBT, name=forged, detail=forged, key=forged, error=forged)
     lines = story(held("effect_in_doubt", entry)).splitlines()
@@ -134,13 +134,13 @@ def test_a_shell_passes_the_key_unchanged(key: str) -> None:
     assert words[-2:] == ["--", key] if key.startswith("-") else words[2] == key
 
 
-def test_commands_name_the_sidecar_only_if_the_environment_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_include_address_only_if_environment_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_ADDRESS", "unix:/a")
     assert Target(address="unix:/a").connection_flags == ""
     assert Target(address="unix:/b c").connection_flags == " --address 'unix:/b c'"
 
 
-def test_settling_reports_an_occurrence_that_has_ended() -> None:
+def test_resolve_reports_that_occurrence_has_ended() -> None:
     response = told(state=job_pb2.OCCURRENCE_STATE_CANCELLED)
     (line,) = records.continuation_lines(response.occurrences[0], response.job, "")
     assert line.endswith("has ended: cancelled.")
@@ -172,7 +172,7 @@ def test_a_backfill_is_advised_only_if_a_retry_cannot_work() -> None:
 
 
 @pytest.mark.parametrize(("settled", "expected"), [("mail", "tried the effect again"), ("other", "still has 1 effect")])
-def test_a_new_doubt_about_a_settled_effect_is_not_reported_as_the_old_one(settled, expected):
+def test_new_doubt_on_settled_effect_is_reported_as_new(settled, expected):
     occurrence = job_pb2.Occurrence(tenant="acme", job="bill", held=True)
     occurrence.progress.effects_in_doubt = 1
     occurrence.progress.entries.add(key="mail", kind="PROGRESS_KIND_EFFECT", state="PROGRESS_STATE_IN_DOUBT")

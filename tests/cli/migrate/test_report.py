@@ -58,14 +58,14 @@ def test_each_difference_has_its_reason(schedule, starts, said):
     assert said in difference and comparison.obstacles(0)[0].startswith("1 difference")
 
 
-def test_what_tenure_missed_is_a_difference():
+def test_missed_occurrence_counts_as_difference():
     missed = {"first_due_wall_ms": at("28 09:00"), "due_wall_ms": at("29 09:00"), "reason": "misfire_skip"}
     rows = compared(DAILY, AGREE, [missed | {"state": "OCCURRENCE_STATE_MISSED"}]).rows
     assert [row.tenure for row in rows] == ["computed", "missed", "missed"]
     assert "would not have run it: it was due while nothing could be started" in rows[1].difference
 
 
-def test_a_job_is_ready_only_with_all_the_evidence():
+def test_job_is_ready_to_migrate_only_with_full_evidence():
     seen = [{"due_wall_ms": at("29 09:00"), "reason": "shadow"}]
     assert compared(DAILY, AGREE, seen).obstacles(2 * times.DAY_MS) == []
     for said, (obstacle,) in {
@@ -79,14 +79,14 @@ def test_a_job_is_ready_only_with_all_the_evidence():
 
 
 @given(st.lists(st.builds("{} {}:{}".format, st.integers(27, 29), st.integers(0, 22), st.sampled_from(["00", "59"]))))
-def test_no_start_and_no_due_time_is_dropped(starts):
+def test_comparison_keeps_every_start_and_due_time(starts):
     rows = compared({"cron": "0 */6 * * *"}, starts).rows
     assert sorted(row.old_ms for row in rows if row.old_ms) == sorted(map(at, starts))
     due = [row.due_ms for row in rows if row.due_ms and "again" not in row.difference]
     assert due[:12] == list(range(at("27"), at("30"), 6 * 3_600_000))
 
 
-def test_the_forms_of_a_line(tmp_path):
+def test_old_run_lines_are_parsed_in_every_format(tmp_path):
     ms = at("27 09:00:00.250")
     lines = ["name,time", "# a comment", "", '"a, b","2026-03-27T09:00:00.25Z"', "a, b\t2026-03-27 10:00:00,250"]
     lines += [" a, b | 2026-03-27 09:00:00.250123+00", f"a, b {ms}", f"a, b;{ms / 1000}"]
@@ -102,14 +102,14 @@ def test_the_forms_of_a_line(tmp_path):
         ("a,12\n" * 13, "and 3 more"),
     ],
 )
-def test_a_wrong_file_is_refused(tmp_path, text, said):
+def test_invalid_file_is_rejected(tmp_path, text, said):
     (tmp_path / "old").write_text(text)
     with pytest.raises(FileError, match=said):
         old_runs.read(str(tmp_path / "old"), None)
 
 
 @pytest.mark.process
-def test_a_migration_from_start_to_end(tmp_path, capsys, monkeypatch):
+def test_migration_report_works_end_to_end(tmp_path, capsys, monkeypatch):
     file = tmp_path / "old.csv"
 
     def report(*arguments):

@@ -86,7 +86,7 @@ def none_left() -> Iterator[None]:
 
 @pytest.mark.parametrize("status", [0, 1])
 @pytest.mark.parametrize("left", LEFT)
-async def test_it_is_over_when_all_of_its_work_has_ended(left: str, status: int) -> None:
+async def test_program_finishes_when_all_descendants_have_exited(left: str, status: int) -> None:
     async with start_child(f"{LEFT[left]} {WRITTEN} exit {status}") as program:
         assert await program.wait() == status
         await program.wait_descendants()
@@ -95,7 +95,7 @@ async def test_it_is_over_when_all_of_its_work_has_ended(left: str, status: int)
         assert any(each.startswith(f"{written()[0]} ") for each in program.left), program.left
 
 
-async def test_without_the_tree_the_group_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_process_group_is_killed_where_tree_tracking_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on macOS."""
     monkeypatch.setattr(child, "WHOLE_TREE", False)
     async with start_child(f"{LEFT['background']} {WRITTEN} exit 3") as program:
@@ -106,14 +106,14 @@ async def test_without_the_tree_the_group_counts(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.usefixtures("none_left")
-async def test_a_daemon_can_be_started_on_purpose() -> None:
+async def test_keep_background_leaves_daemon_running() -> None:
     async with start_child(f"{LEFT['daemon']} {WRITTEN} exit 0", keep_background=True) as program:
         assert await program.wait() == 0
         await program.wait_descendants()
     assert all(map(alive, written()))
 
 
-async def test_a_stop_also_ends_what_it_would_have_kept() -> None:
+async def test_stop_also_kills_kept_background_processes() -> None:
     async with start_child(f"{LEFT['daemon']} {WRITTEN} touch ready; sleep 600", keep_background=True) as program:
         await eventually(lambda: there("ready"))
         program.stop(60)
@@ -133,7 +133,7 @@ open("survived", "w")
 """
 
 
-async def test_who_starts_others_and_ends_at_once_is_caught() -> None:
+async def test_rapidly_forking_descendants_are_killed() -> None:
     """No process lives long enough to be found and killed by its id."""
     async with start_child(f"{sys.executable} -S -c '{HYDRA}' & {WRITTEN} exit 0") as program:
         assert await program.wait() == 0
@@ -143,7 +143,7 @@ async def test_who_starts_others_and_ends_at_once_is_caught() -> None:
 
 
 @pytest.mark.parametrize("tidy", ["setsid ./tidy", "./tidy"])
-async def test_after_a_stop_all_of_it_has_the_whole_time(tidy: str, here: Path) -> None:
+async def test_descendants_get_full_grace_period_after_stop(tidy: str, here: Path) -> None:
     """The shell exits at once. The commands that its child runs to clean up receive no SIGTERM."""
     async with start_child(f"{tidy}; true") as program:
         await eventually(written)
@@ -165,7 +165,7 @@ async def test_a_process_that_the_cleanup_abandons_receives_sigterm() -> None:
         await eventually(lambda: len(written()) == 2 and not any(map(alive, written())))
 
 
-async def test_leaving_it_ends_it_however_often_that_is_cancelled() -> None:
+async def test_exit_kills_process_despite_repeated_cancellation() -> None:
     async def leave() -> None:
         async with start_child(f"{LEFT['deaf']} ./work"):
             await eventually(lambda: len(written()) == 2)
@@ -179,7 +179,7 @@ async def test_leaving_it_ends_it_however_often_that_is_cancelled() -> None:
     assert not any(map(alive, written()))
 
 
-async def test_it_ends_when_its_time_is_over() -> None:
+async def test_process_is_killed_at_deadline() -> None:
     until = safe()
     async with start_child(f"{LEFT['session of its own']} ./work", lambda: until) as program:
         await eventually(lambda: len(written()) == 2)
@@ -189,14 +189,14 @@ async def test_it_ends_when_its_time_is_over() -> None:
         assert not any(map(alive, written()))
 
 
-async def test_it_does_not_start_when_its_time_is_over() -> None:
+async def test_process_does_not_start_after_deadline() -> None:
     async with start_child("touch begun", lambda: tenure.now() - 1) as program:
         with pytest.raises(NotStarted, match="time was over"):
             await program.wait()
     assert not there("begun")
 
 
-async def test_after_a_pause_the_guard_reads_before_it_judges(here: Path) -> None:
+async def test_paused_guard_reads_new_deadline_before_killing(here: Path) -> None:
     """The guard is paused until the time that it knew of has passed, and a later one has arrived."""
     until, go = safe(), here / "go"
     async with start_child("touch begun; while [ ! -e go ]; do sleep 0.05; done", lambda: until) as program:
@@ -217,7 +217,7 @@ def unread(program: GuardedChild) -> int:
     return int(struct.unpack("i", fcntl.ioctl(program.commands, termios.FIONREAD, bytes(4)))[0])
 
 
-async def test_a_guard_that_is_killed_takes_the_program_with_it() -> None:
+async def test_killing_the_guard_kills_the_process() -> None:
     async with start_child(f"{LEFT['background']} ./work") as program:
         await eventually(lambda: len(written()) == 2)
         os.kill(program.guard_pid, signal.SIGKILL)
@@ -269,14 +269,14 @@ def test_nothing_outlives_a_killed_owner_or_guard(here: Path, who: str, left: st
     assert who == "guard" or not folder.exists()
 
 
-async def test_an_end_by_a_signal_is_one() -> None:
+async def test_death_by_signal_is_reported_as_signal() -> None:
     """SIGPIPE, too, which Python ignores."""
     async with start_child("kill -PIPE $$; exit 0") as program:
         assert await program.wait() == -signal.SIGPIPE
 
 
 @pytest.mark.parametrize(("content", "status", "said"), [("exit 9", 9, ""), ("#!/no/such/shell", 127, "No such file")])
-async def test_a_file_is_run_as_a_shell_runs_it(here: Path, content: str, status: int, said: str) -> None:
+async def test_executable_file_is_run_like_in_a_shell(here: Path, content: str, status: int, said: str) -> None:
     program, words = here / "program", here / "words"
     program.write_text(content)
     program.chmod(0o755)
@@ -295,7 +295,7 @@ exec(open({guarded!r}).read())
 """
 
 
-async def test_what_cannot_be_ended_is_named(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unkillable_process_is_reported(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As with what sudo has started."""
     powerless = here / "powerless.py"
     powerless.write_text(NO_KILL.format(guarded=child.GUARD_SCRIPT))
@@ -317,7 +317,7 @@ exec(open({guarded!r}).read())
 """
 
 
-async def test_without_room_for_the_program_there_is_no_guard(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_fork_of_command_raises_not_started(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     crowded = here / "crowded.py"
     crowded.write_text(NO_FORK.format(guarded=child.GUARD_SCRIPT))
     monkeypatch.setattr(child, "GUARD_SCRIPT", str(crowded))
@@ -327,7 +327,7 @@ async def test_without_room_for_the_program_there_is_no_guard(here: Path, monkey
     assert not there("begun")
 
 
-async def test_without_room_for_the_guard_there_is_no_program(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_command_does_not_start_if_guard_cannot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/no/such/python")
     with pytest.raises(NotStarted, match="/no/such/python: No such file"):
         start_child("touch begun")

@@ -38,7 +38,7 @@ def test_the_sum_does_not_depend_on_where_writes_are_split(tmp_path_factory, cut
     assert not costs.problem
 
 
-def test_a_unit_that_is_never_named_stays_unknown(costs):
+def test_unreported_unit_stays_unknown(costs):
     assert drain(costs) == (None, None)
     append(costs, b"usd=0\n")
     assert drain(costs) == (0, None)
@@ -54,13 +54,13 @@ def test_a_rewritten_total_counts_once_and_never_falls(costs):
 
 
 @pytest.mark.parametrize("bad", [b"usd=nan", b"usd=-1", b"eur=1", b"\xff", b"x" * 3 * READ_BYTES_MAX], ids=range(5))
-def test_a_malformed_term_loses_no_other(costs, bad):
+def test_malformed_term_does_not_discard_valid_terms(costs, bad):
     append(costs, b"usd=1 " + bad + b"\nusd=2\n")
     assert drain(costs) == (3_000_000, None)
     assert "is not a cost; write usd=0.012" in costs.problem
 
 
-def test_amounts_are_written_as_in_a_job_file(costs):
+def test_cost_file_accepts_job_file_amount_syntax(costs):
     append(costs, b"usd=$0.50 USD=3 Tokens=2k tokens=1.5M\n")
     assert (drain(costs), costs.problem) == ((3_500_000, 1_502_000), "")
 
@@ -71,7 +71,7 @@ def test_a_long_file_counts_in_full(costs):
 
 
 @pytest.mark.parametrize("make", [os.mkfifo, os.mkdir])
-def test_something_other_than_a_file_does_not_block(costs, make):
+def test_non_regular_file_does_not_block_reader(costs, make):
     make(costs.path)
     assert drain(costs, final=True) == (None, None)
     assert "cannot be read" in costs.problem

@@ -52,7 +52,7 @@ def spent(run, name):
     return budget["uses"][0].get("spent", 0)
 
 
-def test_costs_count_during_the_run_and_the_command_is_stopped_at_the_cap(run, address, tmp_path):
+def test_costs_are_counted_live_and_command_stops_at_cap(run, address, tmp_path):
     with spender(run, address, tmp_path, "lab") as calls:
         calls.write(b"usd=0.25\n")
         wait_until(lambda: spent(run, "lab") == 250_000, 60)

@@ -46,7 +46,7 @@ def start(settings: dict[str, str], command: Sequence[str], **more: Any) -> subp
     return subprocess.Popen([*LOCK, *command], env=settings, text=True, **how)
 
 
-def test_the_lease_is_held_until_all_of_the_work_has_ended(settings: dict[str, str], tmp_path: Path) -> None:
+def test_lease_is_held_until_all_descendants_exit(settings: dict[str, str], tmp_path: Path) -> None:
     seen, work = tmp_path / "seen", tmp_path / "work"
     work.write_text(f"trap '' TERM; while :; do echo $TENURE_FENCING_TOKEN >> {seen}; sleep 0.02; done")
     script = f"setsid sh {work} & while [ ! -s {seen} ]; do sleep 0.02; done; exit 7"
@@ -60,7 +60,7 @@ def test_the_lease_is_held_until_all_of_the_work_has_ended(settings: dict[str, s
     assert seen.read_text().split()[-1] == "next"
 
 
-def test_the_command_gets_the_environment_that_it_would_have_without(settings: dict[str, str]) -> None:
+def test_command_inherits_environment_plus_lease_variables(settings: dict[str, str]) -> None:
     with start(settings, ["environment", "--", "env", "-0"]) as lock:
         said, _ = lock.communicate(timeout=WAIT_S)
     given = dict(line.split("=", 1) for line in said.split("\0") if line)
@@ -77,7 +77,7 @@ def test_the_default_grace_fits_every_ttl(settings: dict[str, str], ttl: str) ->
     assert lock.returncode in (0, 76), said  # half a second may pass too soon
 
 
-def test_a_daemon_can_be_started_on_purpose(settings: dict[str, str], tmp_path: Path) -> None:
+def test_keep_background_leaves_daemon_running(settings: dict[str, str], tmp_path: Path) -> None:
     pid = tmp_path / "pid"
     script = f"setsid sleep 600 >&- 2>&- & echo $! > {pid}"
     with start(settings, ["daemon", "--keep-background", "--", "sh", "-c", script]) as lock:
@@ -85,7 +85,7 @@ def test_a_daemon_can_be_started_on_purpose(settings: dict[str, str], tmp_path: 
     os.kill(int(pid.read_text()), signal.SIGKILL)
 
 
-def test_a_command_that_is_deaf_to_a_stop_is_killed_in_time(settings: dict[str, str]) -> None:
+def test_command_ignoring_sigterm_is_killed_in_time(settings: dict[str, str]) -> None:
     script = "trap '' TERM; echo begun; while :; do sleep 0.05; done"
     with start(settings, ["deaf", "--stop-wait", "500ms", "--", "sh", "-c", script]) as lock:
         assert lock.stdout is not None
@@ -112,7 +112,7 @@ def test_a_signal_ends_the_wait_for_a_lease(
     assert not begun.exists()
 
 
-def test_as_process_1_it_leaves_no_zombies(settings: dict[str, str]) -> None:
+def test_lock_as_pid_1_reaps_zombies(settings: dict[str, str]) -> None:
     script = "setsid sh -c 'setsid true & setsid true &' & sleep 0.2; echo begun; read line"
     with Container([*LOCK, "inside", "--", "sh", "-c", f"{script}; sleep 600"], settings) as container:
         assert container.outside.stdout is not None
@@ -121,7 +121,7 @@ def test_as_process_1_it_leaves_no_zombies(settings: dict[str, str]) -> None:
         assert container.stopped(signal.SIGTERM)[0] == 128 + signal.SIGTERM
 
 
-def test_ctrl_c_at_a_terminal_is_the_command_s(settings: dict[str, str]) -> None:
+def test_ctrl_c_reaches_the_command_once(settings: dict[str, str]) -> None:
     """It reaches the command once, which goes on, and ends when it wants to."""
     here, terminal = os.openpty()
     script = "trap 'echo heard' INT; echo begun; read line; read line; exit 5"
@@ -144,7 +144,7 @@ def heard(terminal: int, word: bytes) -> bytes:
     return said
 
 
-def test_a_log_that_nobody_reads_holds_nothing_up(settings: dict[str, str]) -> None:
+def test_full_log_pipe_does_not_block_lock(settings: dict[str, str]) -> None:
     there, full = os.pipe()
     os.set_blocking(full, False)
     try:
@@ -158,7 +158,7 @@ def test_a_log_that_nobody_reads_holds_nothing_up(settings: dict[str, str]) -> N
     os.close(full)
 
 
-def test_nohup_stays_in_force(settings: dict[str, str], tmp_path: Path) -> None:
+def test_ignored_sighup_stays_ignored(settings: dict[str, str], tmp_path: Path) -> None:
     go = tmp_path / "go"
     script = f"echo begun; while [ ! -e {go} ]; do sleep 0.05; done"
     ignoring = ["sh", "-c", "trap '' HUP; exec \"$@\"", "sh", *LOCK, "nohup", "--", "sh", "-c", script]

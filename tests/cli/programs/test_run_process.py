@@ -53,7 +53,7 @@ def exists(named_in: Path) -> bool:
     return Path(named_in.read_text().strip()).parent.exists()
 
 
-async def test_it_is_told_everything(tmp_path: Path) -> None:
+async def test_command_receives_run_context(tmp_path: Path) -> None:
     names = "RUN_ID JOB TENANT DUE DUE_MS ATTEMPT FENCING_TOKEN IDEMPOTENCY_KEY DEADLINE_MS TRACEPARENT"
     shown = " ".join(f"$TENURE_{name}" for name in names.split(" "))
     script = f'cd {tmp_path}; cat > stdin; echo "{shown} $TRACEPARENT" > env; cp "$TENURE_CHECKPOINT_FILE" state'
@@ -72,7 +72,7 @@ async def test_it_is_told_everything(tmp_path: Path) -> None:
     assert (tmp_path / "state").read_text() == "page 3"
 
 
-async def test_a_result_is_what_it_wrote() -> None:
+async def test_result_is_read_from_result_file() -> None:
     done = await ended('printf done > "$TENURE_RESULT_FILE"; echo new > "$TENURE_CHECKPOINT_FILE"')
     assert (done.status, done.result, done.state, done.error) == (0, b"done", None, "")
     large = await ended('head -c 900001 /dev/zero > "$TENURE_RESULT_FILE"')
@@ -84,7 +84,7 @@ async def test_a_result_is_what_it_wrote() -> None:
 @pytest.mark.parametrize(
     ("status", "retryable"), [(1, True), (75, True), (64, False), (65, False), (78, False), (126, False), (127, False)]
 )
-async def test_what_an_exit_status_means(status: int, retryable: bool) -> None:
+async def test_exit_status_decides_retryability(status: int, retryable: bool) -> None:
     failed = await ended(f"echo no such document >&2; exit {status}")
     assert (failed.status, failed.retryable) == (status, retryable)
     assert failed.error == f"exit status {status}: no such document"
@@ -99,14 +99,14 @@ async def test_what_an_exit_status_means(status: int, retryable: bool) -> None:
         ("soon", 0, "exit status 79: busy (TENURE_NOT_NOW_FILE: after must be a duration"),
     ],
 )
-async def test_not_now(written: str, after: float, reason: str) -> None:
+async def test_not_now_file_defers_the_run(written: str, after: float, reason: str) -> None:
     told = failure(await ended(f'printf "{written}" > "$TENURE_NOT_NOW_FILE"; echo busy >&2; exit 79'))
     assert isinstance(told, tenure.NotNow)
     assert told.after == after and str(told).startswith(reason)
 
 
 @pytest.mark.parametrize(("written", "limit"), [("30", None), ("30 limit=model", "model")])
-async def test_a_deferral_holds_only_the_limit_that_the_command_names(written: str, limit: str | None) -> None:
+async def test_deferral_applies_only_to_named_limit(written: str, limit: str | None) -> None:
     deferral = failure(await ended(f'echo "{written}" > "$TENURE_NOT_NOW_FILE"; exit 79'))
     assert isinstance(deferral, tenure.NotNow)
     assert (deferral.after, deferral.limit) == (30, limit)
@@ -121,14 +121,14 @@ async def test_a_deferral_holds_only_the_limit_that_the_command_names(written: s
         ('40 limit="api some reason', None, '"api some reason; busy (TENURE_NOT_NOW_FILE: no limit is held'),
     ],
 )
-async def test_a_reason_never_becomes_the_name_of_a_limit(line: str, limit: str | None, reason: str) -> None:
+async def test_deferral_reason_is_not_parsed_as_limit_name(line: str, limit: str | None, reason: str) -> None:
     deferral = failure(await ended(f'printf "%s\\nbusy" {shlex.quote(line)} > "$TENURE_NOT_NOW_FILE"; exit 79'))
     assert isinstance(deferral, tenure.NotNow)
     assert (deferral.after, deferral.limit) == (40, limit)
     assert str(deferral).startswith(reason)
 
 
-async def test_a_failure_hands_its_state_on() -> None:
+async def test_failed_run_keeps_its_checkpoint() -> None:
     failed = await ended('printf "page 4" > "$TENURE_CHECKPOINT_FILE"; exit 1')
     assert failed.state == b"page 4"
     assert (await ended("exit 1")).state is None
@@ -136,20 +136,20 @@ async def test_a_failure_hands_its_state_on() -> None:
     assert (killed.status, killed.retryable, killed.error) == (137, True, "ended by SIGKILL")
 
 
-async def test_the_last_words_are_the_error() -> None:
+async def test_error_contains_tail_of_stderr() -> None:
     failed = await ended("yes ä | head -n 5000 >&2; echo the cause >&2; exit 3")
     assert failed.error.endswith("the cause")
     assert failed.error.startswith("exit status 3: ")
     assert len(failed.error.encode()) <= 4_096
 
 
-async def test_it_need_not_read_its_input() -> None:
+async def test_command_may_ignore_stdin() -> None:
     large = replace(DETAILS, payload=bytes(65_536))
     assert (await ended("exit 0", large)).succeeded
     assert (await ended("exec <&-; sleep 0.1", large)).succeeded
 
 
-async def test_a_stop_is_a_signal_to_all_of_it_and_then_the_end(tmp_path: Path) -> None:
+async def test_stop_signals_all_processes_then_kills_them(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     async with process(f"sleep 600 & echo $! > {pids}; trap 'exit 9' TERM; while :; do sleep 0.05; done") as run:
         await eventually(lambda: pids.exists() and pids.read_text().strip())
@@ -165,7 +165,7 @@ async def test_a_stop_is_a_signal_to_all_of_it_and_then_the_end(tmp_path: Path) 
     assert not alive(int(deaf.read_text()))
 
 
-async def test_what_is_left_in_the_background_does_not_hold_it_up() -> None:
+async def test_background_process_does_not_delay_completion() -> None:
     async with asyncio.timeout(30):
         done = await ended("sleep 600 & exit 0")
     assert done.succeeded
@@ -173,7 +173,7 @@ async def test_what_is_left_in_the_background_does_not_hold_it_up() -> None:
     assert "sleep 600" in done.remark
 
 
-async def test_what_cannot_be_ended_is_named() -> None:
+async def test_unkillable_process_is_named_in_error() -> None:
     async with process("echo the cause >&2; exit 3") as run:
         await run.wait()
         run.child.stuck.append("4711 sudo backup")
@@ -192,7 +192,7 @@ def unread() -> Iterator[tuple[int, Outlet]]:
         os.close(there)
 
 
-async def test_a_program_that_nobody_reads_waits_alone(unread: tuple[int, Outlet], tmp_path: Path) -> None:
+async def test_unread_output_blocks_only_the_command(unread: tuple[int, Outlet], tmp_path: Path) -> None:
     """As with Ctrl-S: nothing is lost, little is kept in memory, and the event loop goes on."""
     there, onward = unread
     written = tmp_path / "written"
@@ -217,25 +217,25 @@ def read_until(descriptor: int, end: bytes) -> bytes:
     return heard
 
 
-async def test_an_end_is_known_also_when_nobody_reads(unread: tuple[int, Outlet]) -> None:
+async def test_exit_is_detected_while_output_is_blocked(unread: tuple[int, Outlet]) -> None:
     _, onward = unread
     onward.write(bytes(2 * FULL_BYTES))
     async with process("echo the cause >&2; exit 3", onward=onward) as run:
         assert (await run.wait()).error == "exit status 3: the cause"
 
 
-async def test_its_files_may_be_of_any_kind() -> None:
+async def test_result_file_may_be_fifo_or_directory() -> None:
     async with asyncio.timeout(30):
         assert (await ended('mkfifo "$TENURE_RESULT_FILE"')).result == b""
         odd = await ended('mkdir "$TENURE_RESULT_FILE"')
     assert odd.remark == "result is not kept: Is a directory"
 
 
-async def test_any_signal_may_end_it() -> None:
+async def test_unnamed_signal_is_reported_by_number() -> None:
     assert (await ended("kill -40 $$")).error == "ended by signal 40"
 
 
-async def test_leaving_it_ends_it(tmp_path: Path) -> None:
+async def test_leaving_the_block_kills_the_command(tmp_path: Path) -> None:
     pid, folder = tmp_path / "pid", tmp_path / "folder"
     with pytest.raises(RuntimeError):
         async with process(f'echo "$TENURE_RESULT_FILE" > {folder}; echo $$ > {pid}; sleep 600'):
@@ -245,7 +245,7 @@ async def test_leaving_it_ends_it(tmp_path: Path) -> None:
     assert not exists(folder)
 
 
-def test_it_does_not_outlive_a_killed_worker(tmp_path: Path) -> None:
+def test_command_does_not_outlive_killed_worker(tmp_path: Path) -> None:
     pid = tmp_path / "pid"
     script = f"""
 import asyncio
@@ -260,7 +260,7 @@ asyncio.run(ended("sleep 600 & echo $! $$ > {pid}; wait"))
         wait_until(lambda: not alive(int(each)), 10)  # noqa: B023
 
 
-async def test_it_ends_when_the_run_is_no_longer_ours(tmp_path: Path) -> None:
+async def test_guard_kills_command_when_run_ownership_expires(tmp_path: Path) -> None:
     """By the guard alone, as when the worker is stopped."""
     until, begun = safe(), tmp_path / "begun"
     command = ["-c", f"touch {begun}; sleep 600"]

@@ -114,7 +114,7 @@ def alive(pid: str) -> bool:
     return status.exists() and "State:\tZ" not in status.read_text()
 
 
-def test_a_script_works_for_a_job(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+def test_script_serves_a_job(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     applied(run, "echo")
     script = f'cat > {tmp_path}/in; printf "%s %s" "$TENURE_JOB" "$TENURE_ATTEMPT" > "$TENURE_RESULT_FILE"; echo hello'
     jobs = ("--job", "acme/ecco", "--job", "acme/none-*")
@@ -134,7 +134,7 @@ def test_a_script_works_for_a_job(run: Callable[..., Done], address: str, tmp_pa
     assert "result    echo 1" in run("explain", "acme/echo").stdout
 
 
-def test_a_failure_is_tried_again_from_its_checkpoint(run: Callable[..., Done], address: str) -> None:
+def test_failed_script_retries_from_checkpoint(run: Callable[..., Done], address: str) -> None:
     applied(run, "steps")
     script = """
     if [ -s "$TENURE_CHECKPOINT_FILE" ]; then cp "$TENURE_CHECKPOINT_FILE" "$TENURE_RESULT_FILE"; exit 0; fi
@@ -149,7 +149,7 @@ def test_a_failure_is_tried_again_from_its_checkpoint(run: Callable[..., Done], 
 DEFERS_ONCE = 'test $TENURE_ATTEMPT = 2 && exit; printf "1\\ntoo many requests" > "$TENURE_NOT_NOW_FILE"; exit 79'
 
 
-def test_not_now_uses_up_no_attempt(run: Callable[..., Done], address: str) -> None:
+def test_deferral_uses_no_attempt(run: Callable[..., Done], address: str) -> None:
     applied(run, "limited", "delivery: at_most_once")
     with worker(address, "acme/limited", f'touch "$TENURE_NOTHING_DONE_FILE"; {DEFERS_ONCE}'):
         ended = triggered(run, "limited")
@@ -157,7 +157,7 @@ def test_not_now_uses_up_no_attempt(run: Callable[..., Done], address: str) -> N
     assert ends(run, "limited") == ["too many requests"]
 
 
-def test_not_now_alone_does_not_restart_an_at_most_once_job(run: Callable[..., Done], address: str) -> None:
+def test_deferral_alone_does_not_restart_at_most_once_job(run: Callable[..., Done], address: str) -> None:
     applied(run, "partly", "delivery: at_most_once")
     with worker(address, "acme/partly", DEFERS_ONCE):
         ended = triggered(run, "partly")
@@ -165,7 +165,7 @@ def test_not_now_alone_does_not_restart_an_at_most_once_job(run: Callable[..., D
     assert ended["reason"] == "at most once: deferred"
 
 
-def test_a_failure_for_good_is_one(run: Callable[..., Done], address: str) -> None:
+def test_permanent_failure_is_not_retried(run: Callable[..., Done], address: str) -> None:
     applied(run, "bad")
     with worker(address, "acme/bad", "echo wrong data >&2; exit 65"):
         ended = triggered(run, "bad")
@@ -199,7 +199,7 @@ def powerless(tmp_path: Path) -> list[str]:
     return [sys.executable, "-c", start]
 
 
-def test_a_kill_does_not_say_that_what_cannot_be_ended_has_stopped(
+def test_kill_does_not_report_unkillable_process_as_stopped(
     run: Callable[..., Done], address: str, tmp_path: Path, powerless: list[str]
 ) -> None:
     applied(run, "sudo", "interrupt_grace: 6s")
@@ -216,7 +216,7 @@ def test_a_kill_does_not_say_that_what_cannot_be_ended_has_stopped(
     assert run("resume", "acme/sudo", "--reason", "x").returncode == 0
 
 
-def test_the_error_of_a_run_names_what_cannot_be_ended(
+def test_run_error_names_unkillable_process(
     run: Callable[..., Done], address: str, tmp_path: Path, powerless: list[str]
 ) -> None:
     applied(run, "leaves", "delivery: at_most_once")
@@ -244,7 +244,7 @@ def test_a_leftover_process_does_not_fail_a_script_that_succeeded(
     assert len(survivors) == (0 if killable else 1)
 
 
-def test_a_script_that_is_too_slow_is_ended(run: Callable[..., Done], address: str) -> None:
+def test_slow_script_times_out(run: Callable[..., Done], address: str) -> None:
     applied(run, "slow", "timeout: 1s, interrupt_grace: 2s, delivery: at_most_once")
     with worker(address, "acme/slow", "trap '' TERM; while :; do sleep 0.1; done"):
         ended = triggered(run, "slow", "--wait-max", "60s")
@@ -252,7 +252,7 @@ def test_a_script_that_is_too_slow_is_ended(run: Callable[..., Done], address: s
     assert "timeout" in ended["reason"]
 
 
-def test_a_worker_that_is_stopped_lets_its_runs_end(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+def test_stopping_worker_lets_runs_finish(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     applied(run, "patient")
     begun, go = tmp_path / "begun", tmp_path / "go"
     script = f'echo > {begun}; while [ ! -e {go} ]; do sleep 0.05; done; printf "to the end" > "$TENURE_RESULT_FILE"'
@@ -274,7 +274,7 @@ echo > {begun}; while :; do sleep 0.05; done
 """
 
 
-def test_a_stopped_worker_hands_its_runs_on(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+def test_stopped_worker_hands_over_its_runs(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     applied(run, "moved")
     begun = tmp_path / "begun"
     script = STEPS.format(begun=begun)
@@ -303,7 +303,7 @@ def test_deployments_do_not_use_up_the_attempts(run: Callable[..., Done], addres
 
 
 @pytest.mark.parametrize(("trap", "how"), [("", "ended by SIGTERM"), ("trap 'exit 1' TERM;", "exit status 1")])
-def test_a_stop_of_the_whole_service_is_no_failure_of_the_work(
+def test_service_wide_sigterm_does_not_fail_the_run(
     run: Callable[..., Done], address: str, tmp_path: Path, trap: str, how: str
 ) -> None:
     """As systemd stops a service: all of its processes get SIGTERM."""
@@ -326,7 +326,7 @@ def ends(run: Callable[..., Done], name: str) -> list[str]:
 
 
 @pytest.mark.parametrize("how", ["", "setsid"])
-def test_what_an_attempt_leaves_behind_does_not_meet_the_next(
+def test_leftover_processes_do_not_overlap_next_attempt(
     run: Callable[..., Done], address: str, tmp_path: Path, how: str
 ) -> None:
     name = f"index{how}"
@@ -343,7 +343,7 @@ def test_what_an_attempt_leaves_behind_does_not_meet_the_next(
     assert attempts == sorted(attempts)
 
 
-def test_status_0_is_success_whatever_was_cancelled(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+def test_exit_zero_succeeds_despite_cancellation(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     applied(run, "done")
     begun = tmp_path / "begun"
     with worker(address, "acme/done", f"trap 'exit 0' TERM; echo > {begun}; while :; do sleep 0.05; done"):
@@ -363,7 +363,7 @@ def pass_time(seconds: float) -> None:
     wait_until(lambda: time.monotonic() > until, 2 * seconds)
 
 
-def test_a_pause_of_the_machine_costs_no_run(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+def test_machine_pause_does_not_lose_the_run(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     """As when a virtual machine is moved: worker, guard and program stand still together."""
     applied(run, "paused")
     begun, go = tmp_path / "begun", tmp_path / "go"
@@ -381,7 +381,7 @@ def test_a_pause_of_the_machine_costs_no_run(run: Callable[..., Done], address: 
     assert explained(run, "paused")["occurrences"][0]["attempt"] == 1
 
 
-def test_output_that_nobody_reads_costs_no_run(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+def test_unread_output_does_not_lose_the_run(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     """As with Ctrl-S for longer than the state of the switches may be unknown."""
     applied(run, "chatty")
     begun = tmp_path / "begun"
@@ -399,7 +399,7 @@ def test_output_that_nobody_reads_costs_no_run(run: Callable[..., Done], address
     assert explained(run, "chatty")["occurrences"][0]["attempt"] == 1
 
 
-def test_as_process_1_of_a_container(run: Callable[..., Done], address: str) -> None:
+def test_worker_as_pid_1_reaps_zombies_and_handles_signals(run: Callable[..., Done], address: str) -> None:
     """It leaves no zombies, and hears a signal."""
     applied(run, "inside")
     command = [sys.executable, "-m", "sidecar", "worker", "--job", "acme/inside", "--", "sh", "-c", "setsid sleep 60 &"]
@@ -412,7 +412,7 @@ def test_as_process_1_of_a_container(run: Callable[..., Done], address: str) -> 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
 @pytest.mark.parametrize("command", [["worker", "--job", "a"], ["lock", "a"]])
-def test_a_signal_is_heard_while_there_is_no_sidecar(tmp_path: Path, command: list[str], number: int) -> None:
+def test_signal_stops_worker_waiting_for_sidecar(tmp_path: Path, command: list[str], number: int) -> None:
     """As process 1, which gets no signal that it does not listen for."""
     silent = tmp_path / "silent.sock"
     with socket.socket(socket.AF_UNIX) as listening:
@@ -425,13 +425,13 @@ def test_a_signal_is_heard_while_there_is_no_sidecar(tmp_path: Path, command: li
             assert container.stopped(number) == (128 + number, "")
 
 
-def test_all_limits_together_are_well_below_those_of_kubernetes() -> None:
+def test_default_stop_times_fit_kubernetes_grace_period() -> None:
     for command, more_s in ((worker_command, OWN_GRACE_S), (lock_command, 0.0)):
         stop_wait = inspect.signature(command).parameters["stop_wait"].default
         assert stop_wait + more_s + CLEANUP_S <= 25
 
 
-def test_a_second_signal_ends_them(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+def test_second_signal_stops_running_scripts(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     applied(run, "hurry", "delivery: at_most_once")
     begun = tmp_path / "begun"
     with worker(address, "acme/hurry", f"echo $$ > {begun}; sleep 600") as process:
@@ -474,12 +474,12 @@ def test_the_script_does_not_outlive_a_killed_worker(run: Callable[..., Done], a
         (["--job", "a", "--", "no-such-program"], "no such command"),
     ],
 )
-def test_wrong_usage(options: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_options_are_rejected(options: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_here(["worker", *options]) != 0
     assert said in capsys.readouterr().err
 
 
-def test_the_command_of_a_frozen_worker_is_killed_at_the_deadline_of_its_run(
+def test_command_of_frozen_worker_is_killed_at_run_deadline(
     run: Callable[..., Done], address: str, tmp_path: Path
 ) -> None:
     applied(run, "frozen", "timeout: 2s, interrupt_grace: 1s")

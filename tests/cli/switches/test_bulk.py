@@ -69,7 +69,7 @@ def test_a_pattern_never_shortens_or_weakens_a_switch(console: Console) -> None:
     assert ": unpaid" in console.tenure("resume 'a-*' --dry-run").text
 
 
-def test_the_limit_of_switches_is_checked_before_any_is_set(console: Console) -> None:
+def test_switch_quota_is_checked_before_any_switch_is_set(console: Console) -> None:
     console.apply("a", "b", "c")
     console.tenure(f"tenant share {console.tenant} switches=2 --reason test")
     for options in ("--dry-run", ""):
@@ -133,7 +133,7 @@ def test_no_match_and_wrong_options_are_errors(console: Console) -> None:
     assert console.switches() == {}
 
 
-def test_delete_asks_and_counts_what_it_cancels(console: Console) -> None:
+def test_delete_prompts_and_counts_cancelled_occurrences(console: Console) -> None:
     console.apply("a-1", "a-2", "b", "c")
     for job in ("a-1", "a-2", "b"):
         console.tenure(f"job trigger {job} --reason order")

@@ -51,7 +51,7 @@ def test_triggers_stay_queued_with_their_payloads(console: Console, command: str
     assert work_off(console, 3) == [b"a", b"b", b"c"]
 
 
-def test_a_kill_counts_what_it_cancelled_and_its_advice_continues_it(console: Console) -> None:
+def test_kill_counts_cancelled_occurrences_and_advises_retry(console: Console) -> None:
     queue(console, "a", "b")
     assert "2 waiting occurrences would be cancelled" in console.tenure("kill invoice --dry-run").text
     killed = console.tenure("kill invoice")
@@ -63,7 +63,7 @@ def test_a_kill_counts_what_it_cancelled_and_its_advice_continues_it(console: Co
     assert work_off(console, 2) == [b"a", b"b"]
 
 
-def test_the_advice_of_resume_runs_a_skipped_scheduled_occurrence(console: Console) -> None:
+def test_resume_advice_retries_skipped_occurrence(console: Console) -> None:
     console.apply("poll", schedule={"every": "1s"})
     wait_until(lambda: console.states("poll"), 60)
     assert "skipped" in console.tenure("pause poll").text
@@ -82,7 +82,7 @@ def test_resume_reports_a_wider_switch(console: Console) -> None:
     assert f"pause of tenant {console.tenant}" in console.paste(resumed.command("switch show")).text
 
 
-def test_resume_does_not_advise_a_retry_to_a_cluster_without_retries() -> None:
+def test_resume_omits_retry_advice_on_old_cluster() -> None:
     response = switch_pb2.ClearSwitchResponse(switch=switch_pb2.Switch(tenant="t", job="j", suppressed=2))
     text = "\n".join(reports.cleared_lines(Target(), response))
     assert "job retry" not in text and "repeat any triggers" in text

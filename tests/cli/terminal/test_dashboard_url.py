@@ -50,7 +50,7 @@ def start(tmp_path, capsys, monkeypatch):
 
 
 @pytest.mark.process
-def test_a_link_leads_to_the_bound_port_and_can_be_revoked(start):
+def test_link_uses_bound_port_and_can_be_revoked(start):
     (port,) = free_ports(1)
     tenure = start(page_listen="127.0.0.1:0", grpc_listen=f"127.0.0.1:{port}")
     made = tenure("dashboard --all-tenants")
@@ -98,7 +98,7 @@ async def test_the_address_of_an_old_sidecar_is_not_guessed(monkeypatch):
         ("192.0.2.1", ("tenure.example",), ""),
     ],
 )
-def test_the_url_of_a_bound_address(bound, hosts, url):
+def test_dashboard_url_is_derived_from_bound_address(bound, hosts, url):
     server = DashboardServer(None, "default", hosts)
     server.host, server.port = bound, 9
     found, problem = server.locate()

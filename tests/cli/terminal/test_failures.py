@@ -45,20 +45,20 @@ def definite(reason: str) -> error_pb2.ErrorDetail:
         (rpc_error(grpc.StatusCode.UNAVAILABLE), 3),
     ],
 )
-def test_exit_statuses(error: Exception, status: int) -> None:
+def test_errors_map_to_exit_statuses(error: Exception, status: int) -> None:
     assert render(error, ["tenure"]) == status
 
 
-def test_the_words_of_grpc_are_translated() -> None:
+def test_grpc_messages_are_reworded() -> None:
     late = explain(errors.Indefinite("Stream removed (Deadline Exceeded)"))
     assert late is not None and late.message == "the request timed out; --timeout allows more time"
 
 
-def test_a_bug_of_ours_is_not_dressed_up() -> None:
+def test_unexpected_exception_is_not_reworded() -> None:
     assert explain(KeyError("x")) is None
 
 
-def test_for_a_person(capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_is_rendered_as_text(capsys: pytest.CaptureFixture[str]) -> None:
     error = errors.LeaseHeld(
         "'nightly' is held", reason="LEASE_HELD", facts={"holder_session_id": "s1"}, retry_delay=1.5
     )
@@ -72,7 +72,7 @@ def test_for_a_person(capsys: pytest.CaptureFixture[str]) -> None:
     )
 
 
-def test_facts_are_told_once_in_order_and_as_a_person_reads_them(capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_facts_are_deduplicated_ordered_and_formatted(capsys: pytest.CaptureFixture[str]) -> None:
     facts = {"since_wall_ms": "1774767600000", "actor": "lena", "mode": "PAUSE", "wait_ms": "90000", "field": "x"}
     for order in (list(facts), sorted(facts)):
         error = errors.Definite("x is paused by lena", facts={name: facts[name] for name in order})
@@ -81,7 +81,7 @@ def test_facts_are_told_once_in_order_and_as_a_person_reads_them(capsys: pytest.
         assert lines == ["  mode: PAUSE", "  since: 2026-03-29 07:00:00.000Z", "  wait: 90.0 s"]
 
 
-def test_for_a_program(capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_is_rendered_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     render(errors.OperationTimeout("no answer", reason="CLIENT_TIMEOUT"), ["tenure", "status", "--json"])
     out, err = capsys.readouterr()
     assert out == ""
@@ -90,7 +90,7 @@ def test_for_a_program(capsys: pytest.CaptureFixture[str]) -> None:
     assert error["todo"]
 
 
-def test_json_given_to_a_command_that_is_run_for_somebody_is_not_for_us() -> None:
+def test_json_flag_after_double_dash_is_ignored() -> None:
     assert json_wanted(["tenure", "lock", "x", "--json", "--", "true"])
     assert not json_wanted(["tenure", "lock", "x", "--", "kubectl", "--json"])
 
@@ -103,7 +103,7 @@ def test_json_given_to_a_command_that_is_run_for_somebody_is_not_for_us() -> Non
         ("shares[jobs]", "the quota jobs is 7200000; allowed: 1000 to 3600000"),
     ],
 )
-def test_only_durations_get_units(field: str, expected: str) -> None:
+def test_only_duration_fields_are_shown_with_units(field: str, expected: str) -> None:
     facts = {"field": field, "value": "7200000", "allowed": "1000 to 3600000"}
     failure = explain(errors.InvalidArgument(f"{field} is 7200000; allowed: 1000 to 3600000", facts=facts))
     assert failure is not None

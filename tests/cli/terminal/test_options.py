@@ -17,7 +17,7 @@ def nobody_known(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def test_the_names_of_the_environment_count_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_current_user_comes_from_environment_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LOGNAME", "lena")
     assert current_user() == "lena"
     monkeypatch.setenv("USER", "ulla")
@@ -26,7 +26,7 @@ def test_the_names_of_the_environment_count_first(monkeypatch: pytest.MonkeyPatc
     assert current_user() == "lena"
 
 
-def test_without_them_it_is_the_user_of_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_current_user_falls_back_to_process_owner(monkeypatch: pytest.MonkeyPatch) -> None:
     assert current_user() == getpass.getuser()
 
     def unknown() -> str:
@@ -46,7 +46,7 @@ def test_without_them_it_is_the_user_of_the_process(monkeypatch: pytest.MonkeyPa
         ("dedup ls --state over", "'over' is not one of in-progress, completed"),
     ],
 )
-def test_a_word_that_is_none_is_refused_with_those_there_are(
+def test_invalid_choice_is_rejected_with_valid_choices(
     command: str, said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(command.split()) == 2
@@ -71,8 +71,6 @@ BIG = "9" * 20
         ("lock x --ttl 0.1 -- true", "'0.1' is not allowed: 500ms to 1h"),
     ],
 )
-def test_a_number_that_the_api_cannot_carry_is_refused(
-    command: str, said: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_number_beyond_api_range_is_rejected(command: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(command.split()) == 2
     assert said in capsys.readouterr().err

@@ -9,7 +9,7 @@ from sidecar.cli.terminal.outlet import BYTES_MAX, Outlet
 LINE = b"x" * 1_000 + b"\n"
 
 
-def test_what_nobody_reads_is_bounded_and_the_newest_is_kept() -> None:
+def test_unread_output_is_bounded_and_keeps_newest() -> None:
     there, here = os.pipe()
     outlet = Outlet(here)
     written = 0
@@ -28,7 +28,7 @@ def test_what_nobody_reads_is_bounded_and_the_newest_is_kept() -> None:
     os.close(there)
 
 
-def test_a_reader_that_has_gone_is_no_error() -> None:
+def test_closed_reader_is_not_an_error() -> None:
     there, here = os.pipe()
     outlet = Outlet(here)
     os.close(there)
@@ -36,7 +36,7 @@ def test_a_reader_that_has_gone_is_no_error() -> None:
     assert outlet.drain(10)
 
 
-def test_a_descriptor_that_does_not_wait_gets_all_of_it() -> None:
+def test_nonblocking_descriptor_receives_all_output() -> None:
     """Somebody else has made it non-blocking, as node does with its terminal."""
     there, here = os.pipe()
     os.set_blocking(here, False)

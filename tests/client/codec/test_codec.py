@@ -170,7 +170,7 @@ def renamed(value: Any, old: str, new: str) -> bytes:
 
 
 @pytest.mark.parametrize("value", SCALARS + COMPOUNDS, ids=lambda value: type(value).__name__)
-def test_a_value_comes_back_equal_and_of_the_same_type(value: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_value_round_trips_with_its_type(value: Any, caplog: pytest.LogCaptureFixture) -> None:
     for hint in (Any, type(value), str):
         back = again(value, hint)
         assert (back, type(back), repr(back)) == (value, type(value), repr(value))
@@ -178,7 +178,7 @@ def test_a_value_comes_back_equal_and_of_the_same_type(value: Any, caplog: pytes
 
 
 @pytest.mark.process
-def test_values_come_back_in_a_fresh_process_without_an_import() -> None:
+def test_values_decode_in_fresh_process_without_imports() -> None:
     program = """
 import sys
 from tests.client.codec.test_codec import COMPOUNDS, SCALARS, decode
@@ -207,7 +207,7 @@ def random_value(dice: random.Random, depth: int) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_random_nested_values_come_back(seed: int) -> None:
+def test_random_nested_values_round_trip(seed: int) -> None:
     dice = random.Random(seed)
     for _ in range(200):
         value = random_value(dice, 4)
@@ -215,7 +215,7 @@ def test_random_nested_values_come_back(seed: int) -> None:
         assert (back, repr(back)) == (value, repr(value))
 
 
-def test_only_values_that_json_keeps_are_plain_json() -> None:
+def test_only_json_safe_values_are_stored_as_plain_json() -> None:
     value = {"a": [1, 2.0, None, True, "é"], "list": ["tuple", {}]}
     assert json.loads(encode(value)) == again(value) == value
     assert not is_tagged(encode(value))
@@ -234,12 +234,12 @@ def test_results_of_this_format_stay_readable() -> None:
     assert decode(data) == Frozen({1: (b"a", date(2026, 1, 2), Decimal("1.5"))})
 
 
-def test_numbers_that_json_cannot_hold() -> None:
+def test_huge_integers_and_nan_round_trip() -> None:
     assert again(-(10**9000)) == -(10**9000)
     assert repr(again([float("nan"), Decimal("NaN")])) == "[nan, Decimal('NaN')]"
 
 
-def test_a_model_keeps_its_bookkeeping_and_is_not_validated_again() -> None:
+def test_pydantic_model_round_trips_without_revalidation() -> None:
     order = Order(orderId=1, more=2)
     order._note = {"seen"}
     back = again(order)
@@ -296,7 +296,7 @@ def test_returned_exceptions_keep_their_type_and_message() -> None:
     assert [(repr(each), str(each)) for each in again(errors)] == [(repr(each), str(each)) for each in errors]
 
 
-def test_locks_are_new_and_caches_are_optional() -> None:
+def test_decoding_recreates_locks_and_drops_unstorable_caches() -> None:
     class Report:
         def __init__(self) -> None:
             self._lock = threading.Lock()
@@ -324,7 +324,7 @@ def local_classes() -> tuple[Any, Any]:
     return Draft, Line
 
 
-def test_a_local_class_is_the_hinted_one_or_else_the_latest() -> None:
+def test_local_class_resolves_to_hint_or_latest_definition() -> None:
     (draft, line), (latest, latest_line) = local_classes(), local_classes()
     value = [draft(lines=[line("a")])]
     assert again(value, list[draft] | None) == value
@@ -332,7 +332,7 @@ def test_a_local_class_is_the_hinted_one_or_else_the_latest() -> None:
 
 
 @pytest.mark.process
-def test_classes_of_a_script_come_back_and_pydantic_is_not_needed() -> None:
+def test_script_classes_round_trip_without_pydantic() -> None:
     script = """
 import dataclasses, sys
 sys.modules["pydantic"] = None
@@ -368,7 +368,7 @@ def test_fields_that_a_deployment_added_get_their_defaults() -> None:
     assert decode(renamed(Frozen(1), "Frozen", "NewerPage"), NewerPage).model_dump() == {"value": 1}
 
 
-def test_a_class_that_is_not_loaded_gets_a_stand_in(caplog: pytest.LogCaptureFixture) -> None:
+def test_unloaded_class_decodes_to_placeholder(caplog: pytest.LogCaptureFixture) -> None:
     value = Order(orderId=1, anything=[Frozen(1), Frozen(2)], items=Point(3), tier=Tier.GOLD, tags=Tags(["a"]))
     back = decode(renamed(value, __name__, "absent"))
     assert (back.order_id, back["title"], back.anything[1].value) == (2, "untitled", 2)
@@ -388,7 +388,7 @@ def test_a_class_that_is_not_loaded_gets_a_stand_in(caplog: pytest.LogCaptureFix
     assert decode(renamed(Cents(5), __name__, "absent")) == 5
 
 
-def test_decoding_does_not_wake_a_lazy_module(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decoding_does_not_trigger_lazy_imports(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[str] = []
 
     class Lazy(ModuleType):
@@ -434,7 +434,7 @@ def test_damaged_data_raises_value_error(data: bytes) -> None:
         decode(data)
 
 
-def test_a_newer_format_asks_for_an_upgrade() -> None:
+def test_newer_format_error_advises_upgrade() -> None:
     with pytest.raises(ValueError, match="Upgrade this client"):
         decode(b"tenure-value:2:[]")
 

@@ -148,7 +148,7 @@ def test_released_attributes_of_a_run_can_be_assigned() -> None:
     assert seen == values
 
 
-def test_the_table_is_sorted_and_leads_from_released_paths_to_current_ones() -> None:
+def test_alias_table_is_sorted_and_maps_old_paths_to_current() -> None:
     assert list(ALIASES) == sorted(ALIASES, key=lambda old: old.split(":"))
     released = {module for release in releases.RELEASES for module in parse_release(release)}
     for old, new in ALIASES.items():
@@ -184,7 +184,7 @@ def test_old_paths_work_as_the_first_import_of_a_process(program: str) -> None:
 
 
 @pytest.mark.process
-def test_importing_the_package_does_not_load_the_table() -> None:
+def test_importing_package_does_not_load_alias_table() -> None:
     run_python("import sys, tenure; assert 'tenure._compat.aliases' not in sys.modules")
 
 

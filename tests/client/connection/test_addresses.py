@@ -17,7 +17,7 @@ SEPARATING = " ,\t\n"
 @given(
     names=st.lists(st.text(min_size=1, max_size=20).filter(lambda name: not set(name) & set(SEPARATING)), min_size=1)
 )
-def test_a_socket_may_have_any_name(names: list[str]) -> None:
+def test_socket_path_may_have_any_name(names: list[str]) -> None:
     paths = [f"/run/{name}.sock" for name in names]
     for written in (paths, [f"unix:{path}" for path in paths], [f"unix://{path}" for path in paths]):
         assert [each.path for each in parse_addresses(" , ".join(written))] == paths
@@ -25,14 +25,14 @@ def test_a_socket_may_have_any_name(names: list[str]) -> None:
 
 
 @given(text=st.one_of(st.text(max_size=30), st.text(alphabet="unix:/[].,0123456789²a-", max_size=30)))
-def test_what_is_no_address_is_refused_in_words(text: str) -> None:
+def test_address_parsing_succeeds_or_raises_value_error(text: str) -> None:
     with contextlib.suppress(ValueError):
         for each in parse_addresses(text):
             assert each.path or (each.host and 0 < each.port < 65_536)
             assert isinstance(each.local, bool) and isinstance(each.named, bool)
 
 
-def test_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_addresses_come_from_argument_environment_or_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TENURE_ADDRESS", raising=False)
     assert [str(each) for each in addresses.parse_addresses(None)] == ["unix:/run/tenure/tenure.sock"]
     monkeypatch.setenv("TENURE_ADDRESS", "unix:/a.sock, 127.0.0.1:8320")
@@ -45,7 +45,7 @@ def test_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (parsed.host, parsed.port, parsed.local) == ("::1", 80, True)
 
 
-def test_plain_text_leaves_the_machine_only_on_request() -> None:
+def test_remote_plaintext_connection_requires_insecure() -> None:
     with pytest.raises(tenure.ConnectError, match="not on this machine"):
         tenure.connect("10.0.0.1:8320")
     tenure.connect("10.0.0.1:8320", insecure=True)

@@ -16,7 +16,7 @@ from tests.client.timed import connected
 from tests.support.waiting import eventually
 
 
-def test_jitter_is_only_ever_later() -> None:
+def test_jitter_only_lengthens_delay() -> None:
     """B07."""
     delays = [positive_jitter(60.0) for _ in range(300)]
     assert all(60 <= delay <= 72 for delay in delays)
@@ -29,21 +29,21 @@ async def waits_after(connection, failures):
     return [call.args[0] for call in connection._wait_for_wakeup.call_args_list]
 
 
-async def test_addresses_are_tried_in_turn_with_a_jittered_and_bounded_back_off(connection):
+async def test_addresses_are_tried_in_turn_with_jittered_backoff(connection):
     waits = await waits_after(connection, [errors.ConnectError("away")] * 19)
     assert [call.args[0] for call in connection._dial.call_args_list] == [*connection.options.addresses] * 10
     assert waits[0] < waits[-1] and max(waits) <= BACKOFF_MAX
     assert len(set(waits[10:])) > 1
 
 
-async def test_retries_leave_the_applications_random_numbers_alone(connection):
+async def test_retries_do_not_touch_global_random_state(connection):
     before = random.getstate()
     await waits_after(connection, [errors.ConnectError("away"), errors.Overloaded("full", retry_delay=7)])
     connection._delay(errors.Unavailable("no leader"), 1)
     assert random.getstate() == before
 
 
-async def test_a_refused_attach_is_not_repeated_before_its_delay(connection):
+async def test_rejected_attach_waits_for_retry_delay(connection):
     (wait,) = await waits_after(connection, [errors.Overloaded("full", retry_delay=7)])
     assert wait >= 7
 
@@ -57,7 +57,7 @@ async def test_a_silent_stream_stays_open_until_another_has_attached(connection)
 
 
 @pytest.mark.parametrize(("after", "which", "cut"), [(0, 0, False), (2 * DEATH_NOTICED_WITHIN, 0, True), (0, 1, True)])
-def test_only_a_death_that_explains_the_break_lifts_the_cut(connection, clock, after, which, cut):
+def test_full_ttl_returns_only_if_sidecar_death_caused_disconnect(connection, clock, after, which, cut):
     session, known = connection.session, connection.options.addresses
     connection._mark_disconnected(known[0], session)
     clock.now += after
@@ -69,9 +69,7 @@ def test_only_a_death_that_explains_the_break_lifts_the_cut(connection, clock, a
     ("direct", "reason", "cut"),
     [(True, "DISCONNECTED", False), (False, "DISCONNECTED", True), (True, "NO_ANSWER", True)],
 )
-async def test_a_refusal_explains_a_failed_attach_only_if_the_sidecar_itself_broke_it(
-    connection, monkeypatch, direct, reason, cut
-):
+async def test_refused_dial_restores_ttl_only_if_sidecar_broke_attach(connection, monkeypatch, direct, reason, cut):
     async def dial(*arguments):
         arguments[-1]()  # The attach request has been sent.
         raise errors.ConnectError("failed", reason=reason)
@@ -85,14 +83,14 @@ async def test_a_refusal_explains_a_failed_attach_only_if_the_sidecar_itself_bro
 
 
 @pytest.mark.parametrize(("reason", "cut"), [("DISCONNECTED", False), (TAKEN_OVER, True)])
-def test_the_guarantee_of_a_stream_does_not_cover_an_abandoned_attach_that_takes_over(connection, reason, cut):
+def test_superseded_stream_does_not_keep_its_ttl_guarantee(connection, reason, cut):
     stream = connection._stream = Mock(keeps_ttl=True, error=errors.ConnectError("ended", reason=reason))
     connection._carried = connection.session
     connection._on_stream_end(stream)
     assert connection.session.validity.cut == cut
 
 
-def test_a_process_that_stood_still_renews_and_reads_once_before_it_judges(connection, clock):
+def test_resumed_process_renews_before_checking_expiry(connection, clock):
     session = connection.session
     connection._schedule_tick, connection._tick_due_at, session.tick = Mock(), clock.now, Mock(return_value=1)
     clock.now += 14
@@ -103,7 +101,7 @@ def test_a_process_that_stood_still_renews_and_reads_once_before_it_judges(conne
     assert session.tick.called
 
 
-async def test_a_session_that_ended_only_here_is_ended_in_the_cluster_and_not_opened_again(server, clock):
+async def test_locally_ended_session_is_closed_and_not_reopened(server, clock):
     async with connected(server, clock) as client:
         await client.acquire("report")
         client._connection.io_thread.post(client._connection.session.end, "expired")
@@ -111,7 +109,7 @@ async def test_a_session_that_ended_only_here_is_ended_in_the_cluster_and_not_op
         assert len({attach.open.request_id for attach in server.attaches} - {""}) == 2
 
 
-async def test_a_later_refusal_of_a_plain_call_leaves_the_outcome_of_its_first_try_open(connection):
+async def test_unary_retry_rejection_keeps_first_try_indefinite(connection):
     answers = [errors.Indefinite("broken"), errors.Unavailable("away", reason="NO_LEADER", retry_delay=601)]
     connection._try_unary = AsyncMock(side_effect=answers)
     with pytest.raises(errors.Indefinite):

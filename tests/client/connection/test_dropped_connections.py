@@ -37,7 +37,7 @@ async def relay(cluster: Cluster) -> AsyncIterator[DroppingProxy]:
 @pytest.mark.slow
 @pytest.mark.parametrize("silently", [False, True], ids=["reset at the next packet", "silent"])
 @pytest.mark.parametrize("grace_ms", [None, 0, 300])
-async def test_the_next_holder_begins_after_a_client_has_stopped(
+async def test_next_holder_starts_after_disconnected_client_stops(
     cluster: Cluster, relay: DroppingProxy, silently: bool, grace_ms: int | None
 ) -> None:
     far = f"127.0.0.1:{relay.port}"
@@ -54,9 +54,7 @@ async def test_the_next_holder_begins_after_a_client_has_stopped(
         assert not lease.valid
 
 
-async def test_the_next_holder_begins_after_an_agent_of_another_make_has_stopped(
-    cluster: Cluster, relay: DroppingProxy
-) -> None:
+async def test_next_holder_starts_after_raw_grpc_client_stops(cluster: Cluster, relay: DroppingProxy) -> None:
     """It counts as the comment at KeepAliveAck says, with plain stubs."""
     stubs = Stubs(f"127.0.0.1:{relay.port}")
     one, loop = Agent(stubs), asyncio.get_running_loop()
@@ -73,7 +71,7 @@ async def test_the_next_holder_begins_after_an_agent_of_another_make_has_stopped
     await stubs.channel.close()
 
 
-async def test_an_agent_that_is_back_in_time_keeps_its_lease(cluster: Cluster, relay: DroppingProxy) -> None:
+async def test_agent_reconnecting_in_time_keeps_its_lease(cluster: Cluster, relay: DroppingProxy) -> None:
     async with tenure.connect(f"127.0.0.1:{relay.port}", ttl_ms=TTL_MS) as one:
         lease = await one.acquire("job")
         connection = cluster[0].runtime.proposer.machine.session(one.session_id)

@@ -26,13 +26,13 @@ def session():
 
 
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="only Linux has this clock")
-def test_time_goes_on_while_the_machine_is_suspended(monkeypatch):
+def test_clock_advances_during_machine_suspend(monkeypatch):
     before, read = time.clock_gettime(time.CLOCK_BOOTTIME), time.clock_gettime  # other tests move clock.now()
     monkeypatch.setattr(time, "clock_gettime", lambda which: read(which) + 3_600 * (which == time.CLOCK_BOOTTIME))
     assert runpy.run_path(clock.__file__)["now"]() >= before + 3_599  # it takes its clock when it is loaded
 
 
-def test_the_grace_that_the_cluster_grants_counts_and_not_the_one_asked_for():
+def test_granted_grace_overrides_requested_grace():
     held = validity(grace_ms=5_000)
     held.attached(0, 15_000, 1_000)
     held.disconnected(1)
@@ -40,7 +40,7 @@ def test_the_grace_that_the_cluster_grants_counts_and_not_the_one_asked_for():
 
 
 @pytest.mark.parametrize(("told_ms", "safe_s"), [(10_000, 9.9), (60_000, 14.85)])
-def test_a_renewal_counts_from_its_sending_for_the_shorter_ttl(session, told_ms, safe_s):
+def test_renewal_counts_from_send_time_with_shorter_ttl(session, told_ms, safe_s):
     session.clock.now += 10
     asked = session.clock.now
     session.renew_now()
@@ -51,14 +51,14 @@ def test_a_renewal_counts_from_its_sending_for_the_shorter_ttl(session, told_ms,
 
 
 @pytest.mark.parametrize("attached", [False, True])
-def test_after_a_break_the_session_looks_again_in_time_to_cancel_its_work(session, attached):
+def test_disconnect_schedules_tick_in_time_to_cancel_work(session, attached):
     session.hooks.rearm = Mock()
     session.on_disconnect(session.clock.now)
     assert session.hooks.rearm.called
     assert session.tick(attached) == pytest.approx(session.validity.cancel_at - session.clock.now)
 
 
-def test_a_new_stream_cancels_only_the_acquires_that_were_given_up(session):
+def test_new_stream_cancels_only_abandoned_acquires(session):
     wanted, given_up = Operation(ACQUIRE, 9.0), Operation(ACQUIRE, 9.0)
     given_up.undo = Mock()
     for operation in (wanted, given_up):
@@ -70,7 +70,7 @@ def test_a_new_stream_cancels_only_the_acquires_that_were_given_up(session):
     assert session.outgoing(0).cancelled_ids == [given_up.id]
 
 
-def test_a_session_that_the_cluster_has_ended_ends_once_and_holds_nothing_again(session):
+def test_session_ended_by_cluster_ends_once_and_stays_invalid(session):
     session.hooks.ended, lease = Mock(), Mock()
     session.on_message(session_pb2.ConnectResponse(pushes=[{"session_lost": {}}]))
     assert not session.valid
@@ -108,7 +108,7 @@ def acknowledge(session: Session, number: int) -> None:
     session.on_message(session_pb2.ConnectResponse(keep_alive_acks=[ack]))
 
 
-async def test_keepalives_and_the_end_of_a_session_in_time() -> None:
+async def test_session_sends_keepalives_and_expires_on_time() -> None:
     clock = Clock()
     ended: list[Session] = []
     session = attached_session(clock, ended=ended.append)
@@ -146,7 +146,7 @@ async def test_keepalives_and_the_end_of_a_session_in_time() -> None:
         session.submit(Operation(CHECK, 1.0), lease_pb2.CheckLeaseRequest())
 
 
-async def test_what_is_confirmed_is_as_old_as_the_question_and_questions_end_with_their_stream() -> None:
+async def test_keepalive_confirmation_is_dated_by_send_time() -> None:
     clock = Clock()
     session = attached_session(clock)
     asked = clock.now
@@ -166,7 +166,7 @@ async def test_what_is_confirmed_is_as_old_as_the_question_and_questions_end_wit
     assert session.confirmed_at == clock.now - 1
 
 
-async def test_a_late_confirmation_makes_safe_again() -> None:
+async def test_late_confirmation_ends_jeopardy() -> None:
     clock = Clock()
     session = attached_session(clock)
     lease = FakeLease("job", 1)
@@ -182,7 +182,7 @@ async def test_a_late_confirmation_makes_safe_again() -> None:
     assert not session.stalled
 
 
-async def test_a_loss_that_overtakes_the_grant_is_not_missed() -> None:
+async def test_loss_arriving_before_grant_is_applied() -> None:
     session = attached_session(Clock())
     lost = session_pb2.LeaseLost(name="job", token=7, cause="operator", current_token=8)
     session.on_message(session_pb2.ConnectResponse(pushes=[session_pb2.Push(lease_lost=lost)]))
@@ -192,7 +192,7 @@ async def test_a_loss_that_overtakes_the_grant_is_not_missed() -> None:
     assert not session.leases
 
 
-async def test_messages_carry_what_is_ready_in_order_and_acknowledge_what_was_answered() -> None:
+async def test_messages_batch_operations_in_order_and_acknowledge() -> None:
     session = attached_session(Clock())
     request = lease_pb2.CheckLeaseRequest(name="job")
     operations = [Operation(CHECK, 5.0) for _ in range(3)]
@@ -214,7 +214,7 @@ async def test_messages_carry_what_is_ready_in_order_and_acknowledge_what_was_an
     assert message.acknowledged_id == 1
 
 
-async def test_what_is_abandoned_and_how() -> None:
+async def test_abandoned_operation_is_dropped_cancelled_or_undone() -> None:
     session = attached_session(Clock())
     undone: list[Any] = []
 
@@ -266,7 +266,7 @@ async def test_what_is_abandoned_and_how() -> None:
         submit()
 
 
-async def test_what_is_abandoned_without_an_outcome_is_asked_for_until_it_can_be_undone() -> None:
+async def test_abandoned_operation_is_resent_until_it_can_be_undone() -> None:
     session, undone = attached_session(Clock()), list[Any]()
     abandoned = Operation(ACQUIRE, 5.0)
     abandoned.undo = undone.append
@@ -287,7 +287,7 @@ async def test_what_is_abandoned_without_an_outcome_is_asked_for_until_it_can_be
     assert [each.token for each in undone] == [9]
 
 
-async def test_a_release_that_nobody_waits_for_is_dropped_at_the_next_stream() -> None:
+async def test_unawaited_release_is_dropped_on_next_stream() -> None:
     session = attached_session(Clock())
     operation = Operation(RELEASE, 5.0)
     session.submit(operation, lease_pb2.ReleaseLeaseRequest())
@@ -298,7 +298,7 @@ async def test_a_release_that_nobody_waits_for_is_dropped_at_the_next_stream() -
     assert session.in_flight == 0
 
 
-async def test_what_a_resumed_session_holds_is_compared() -> None:
+async def test_resumed_session_reconciles_its_leases() -> None:
     clock = Clock()
     granted: list[tuple[str, int]] = []
     session = attached_session(clock, granted=lambda session, name, token: granted.append((name, token)))
@@ -314,7 +314,7 @@ async def test_what_a_resumed_session_holds_is_compared() -> None:
     assert granted == [("new", 3)]
 
 
-async def test_a_suspected_cut_is_looked_into_at_once() -> None:
+async def test_suspected_disconnect_triggers_immediate_renewal() -> None:
     """A second stream was tried and given up while the first carries the session: the next renewal may be too late."""
     clock = Clock()
     session = attached_session(clock)
@@ -329,7 +329,7 @@ async def test_a_suspected_cut_is_looked_into_at_once() -> None:
     assert session.validity.safe_until > clock() + 10
 
 
-def test_a_refused_dial_that_moves_no_deadline_requests_no_tick() -> None:
+def test_refused_dial_does_not_cause_busy_loop() -> None:
     """A tick ends the backoff of a stalled session, so the client would dial in a busy loop."""
     clock, ticks = Clock(), []
     session = attached_session(clock, rearm=lambda: ticks.append(clock()))
@@ -342,7 +342,7 @@ def test_a_refused_dial_that_moves_no_deadline_requests_no_tick() -> None:
     assert ticks == []
 
 
-async def test_unanswered_calls_learn_of_the_end() -> None:
+async def test_pending_calls_fail_when_session_ends() -> None:
     session = attached_session(Clock())
     told: list[object] = []
 
@@ -379,7 +379,7 @@ async def test_an_error_without_an_outcome_is_definite_only_for_a_read(session, 
         (switch_pb2.SWITCH_MODE_PAUSE, switch_pb2.SWITCH_SCOPE_TENANT, "lost"),
     ],
 )
-def test_a_missing_lease_counts_as_killed_only_under_a_kill_switch_that_covers_leases(session, mode, scope, cause):
+def test_missing_lease_is_killed_only_under_matching_switch(session, mode, scope, cause):
     session.hold(lease := FakeLease("job", 1))
     shown = session_pb2.Session(session_id="s1", ttl_ms=15_000, disconnect_grace_ms=1_000)
     switches = {"switches": [{"mode": mode, "scope": scope}]}
@@ -398,7 +398,7 @@ def test_a_message_takes_operations_until_it_reaches_its_target_size(session, mo
     assert len(session.outgoing(0.0).operations) == count
 
 
-def test_abandoning_an_operation_that_was_never_submitted_drops_no_other(session):
+def test_abandoning_unsubmitted_operation_drops_no_other(session):
     session.submit(Operation(CHECK, 5.0), lease_pb2.CheckLeaseRequest())
     session.abandon(Operation(CHECK, 5.0))
     assert session.in_flight == 1
@@ -410,6 +410,6 @@ def test_the_error_for_a_cancel_margin_names_the_largest_valid_one():
         Timing.of(6_000, None, 3_001)
 
 
-def test_the_timing_that_successive_sessions_share_is_immutable(session):
+def test_shared_timing_is_immutable(session):
     with pytest.raises(dataclasses.FrozenInstanceError):
         session.timing.ttl_ms = 1

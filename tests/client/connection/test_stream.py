@@ -30,7 +30,7 @@ async def connect(server: Double, **options: object) -> tenure.Client:
     return await tenure.connect(server.address, **options)  # type: ignore[arg-type]
 
 
-async def test_acquire_and_release(server: Double) -> None:
+async def test_lease_is_valid_until_released(server: Double) -> None:
     async with tenure.connect(server.address, agent="a") as client:
         async with client.lease("job") as lease:
             assert lease.valid
@@ -43,7 +43,7 @@ async def test_acquire_and_release(server: Double) -> None:
     assert server.closed_sessions == ["s1"]
 
 
-async def test_a_lock_leaves_nothing_to_the_garbage_collector(server: Double) -> None:
+async def test_released_lease_is_freed_without_garbage_collector(server: Double) -> None:
     """Its work was a seventh of what a lock cost."""
     async with tenure.connect(server.address) as client:
         gc.disable()
@@ -57,7 +57,7 @@ async def test_a_lock_leaves_nothing_to_the_garbage_collector(server: Double) ->
             gc.enable()
 
 
-async def test_operations_of_one_turn_share_messages(server: Double) -> None:
+async def test_concurrent_operations_are_batched(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         server.received.clear()
         await asyncio.gather(*(client.check("job", n + 1) for n in range(100)))
@@ -66,7 +66,7 @@ async def test_operations_of_one_turn_share_messages(server: Double) -> None:
         assert len([m for m in server.received if m.operations]) <= 20
 
 
-async def test_an_answer_that_was_lost_is_asked_for_again_with_the_same_id(server: Double) -> None:
+async def test_lost_response_is_retried_with_same_id(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         server.drop_answers = True
         acquiring = asyncio.create_task(client.acquire("job"))
@@ -90,7 +90,7 @@ async def test_answers_are_acknowledged(server: Double) -> None:
         assert server.received[-1].acknowledged_id == 3
 
 
-async def test_a_restarted_sidecar_finds_the_same_session_and_token(server: Double) -> None:
+async def test_session_and_token_survive_sidecar_restart(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         lost: list[tenure.Lease] = []
         async with client.lease("job") as lease:
@@ -107,9 +107,7 @@ async def test_a_restarted_sidecar_finds_the_same_session_and_token(server: Doub
         assert not lost
 
 
-async def test_a_sidecar_that_was_away_for_long_is_found_at_once(
-    server: Double, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_client_reconnects_quickly_after_long_outage(server: Double, monkeypatch: pytest.MonkeyPatch) -> None:
     """G04: the pause between two tries does not grow with their number. It is a hundredth here."""
     longest_ms = dict(addresses.CHANNEL_OPTIONS)["grpc.max_reconnect_backoff_ms"]
     assert connection.BACKOFF_MAX <= 1 and int(longest_ms) <= 1_000
@@ -123,7 +121,7 @@ async def test_a_sidecar_that_was_away_for_long_is_found_at_once(
         assert lease.valid
 
 
-async def test_every_stream_of_a_session_is_counted(server: Double) -> None:
+async def test_stream_generation_increases_with_every_attach(server: Double) -> None:
     """Also those that attached nothing: a late attach of one that was given up must be smaller than its successor's."""
     async with tenure.connect(server.address) as client:
         await client.acquire("job")
@@ -136,7 +134,7 @@ async def test_every_stream_of_a_session_is_counted(server: Double) -> None:
         assert server.attaches[-1].generation == 1  # of another session
 
 
-async def test_a_broken_stream_of_a_living_sidecar_cuts_to_the_grace_until_it_is_resumed(server: Double) -> None:
+async def test_broken_stream_shortens_validity_to_grace_period(server: Double) -> None:
     async with tenure.connect(server.address, disconnect_grace_ms=700) as client:
         lease = await client.acquire("job")
         before = lease.remaining()
@@ -159,7 +157,7 @@ async def test_a_broken_stream_keeps_the_ttl_if_the_sidecar_has_guaranteed_it(se
         assert server.attaches[0].socket_id == ""
 
 
-async def test_a_resumed_stream_is_used_at_once_so_that_its_grace_period_applies(server: Double) -> None:
+async def test_resumed_stream_identifies_its_socket(server: Double) -> None:
     async with connected(server, Clock(), ttl_ms=600_000, disconnect_grace_ms=60_000):
         assert server.attaches[0].socket_id == read_socket_id(server.address.removeprefix("unix:"))
         server.received.clear()
@@ -197,7 +195,7 @@ async def test_a_silent_sidecar_makes_the_handle_invalid_in_time(server: Double)
             assert not lease.valid
 
 
-async def test_a_lease_is_not_valid_beyond_its_time_though_nobody_has_looked_at_the_clock(server: Double) -> None:
+async def test_lease_expires_without_waiting_for_a_tick(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock) as client:
         lease = await client.acquire("job")
@@ -240,7 +238,7 @@ async def test_a_lease_lost_while_disconnected_is_noticed_at_the_resume(server: 
         await eventually(lambda: lease.lost is not None)
 
 
-async def test_a_lost_session_is_told_once_and_replaced(server: Double) -> None:
+async def test_lost_session_is_reported_once_and_replaced(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         lost: list[tenure.Lease] = []
         sessions: list[str] = []
@@ -257,7 +255,7 @@ async def test_a_lost_session_is_told_once_and_replaced(server: Double) -> None:
         assert len(lost) == 2
 
 
-async def test_the_body_is_cancelled_and_the_loss_surfaces_after_cleanup(server: Double) -> None:
+async def test_lease_loss_cancels_block_and_raises_after_cleanup(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         cleaned = False
         with pytest.raises(tenure.LeaseLost) as caught:
@@ -276,7 +274,7 @@ async def test_the_body_is_cancelled_and_the_loss_surfaces_after_cleanup(server:
         assert task.cancelling() == 0
 
 
-async def test_a_cancellation_from_outside_stays_one_and_gives_the_lease_back(server: Double) -> None:
+async def test_external_cancellation_propagates_and_releases_lease(server: Double) -> None:
     async with tenure.connect(server.address) as client:
 
         async def body() -> None:
@@ -291,7 +289,7 @@ async def test_a_cancellation_from_outside_stays_one_and_gives_the_lease_back(se
         await eventually(lambda: "job" not in server.leases)
 
 
-async def test_a_timeout_around_the_body_stays_a_timeout(server: Double) -> None:
+async def test_timeout_around_lease_block_stays_a_timeout(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05), client.lease("job"):
@@ -299,7 +297,7 @@ async def test_a_timeout_around_the_body_stays_a_timeout(server: Double) -> None
         await eventually(lambda: "job" not in server.leases)
 
 
-async def test_a_lost_outer_lease_does_not_blame_the_inner_one(server: Double) -> None:
+async def test_lease_lost_error_names_the_outer_lease(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         with pytest.raises(tenure.LeaseLost) as caught:
             async with client.lease("outer") as outer, client.lease("inner"):
@@ -310,7 +308,7 @@ async def test_a_lost_outer_lease_does_not_blame_the_inner_one(server: Double) -
         await eventually(lambda: "inner" not in server.leases)
 
 
-async def test_an_error_of_the_body_is_kept_when_the_lease_is_lost_too(server: Double) -> None:
+async def test_block_error_is_kept_when_lease_is_also_lost(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         with pytest.raises(ZeroDivisionError) as caught:
             async with client.lease("job") as lease:
@@ -323,7 +321,7 @@ async def test_an_error_of_the_body_is_kept_when_the_lease_is_lost_too(server: D
         assert "is lost: operator" in caught.value.__notes__[0]
 
 
-async def test_the_release_comes_after_the_body(server: Double) -> None:
+async def test_lease_is_released_only_after_block_exits(server: Double) -> None:
     """L04: however long the body takes to stop, its lease is renewed until it has."""
     clock = Clock()
     async with connected(server, clock) as client:
@@ -349,7 +347,7 @@ async def test_the_release_comes_after_the_body(server: Double) -> None:
         assert "job" not in server.leases
 
 
-async def test_close_waits_for_bodies(server: Double) -> None:
+async def test_close_waits_for_lease_blocks(server: Double) -> None:
     client = await connect(server)
     begun, stop = asyncio.Event(), asyncio.Event()
 
@@ -373,13 +371,13 @@ async def test_close_waits_for_bodies(server: Double) -> None:
     assert "job" not in server.leases
 
 
-async def test_close_inside_a_body_is_refused(server: Double) -> None:
+async def test_close_inside_lease_block_is_rejected(server: Double) -> None:
     async with tenure.connect(server.address) as client, client.lease("job"):
         with pytest.raises(RuntimeError, match="exit the block first"):
             await client.close()
 
 
-async def test_a_cancelled_acquire_leaves_the_line(server: Double) -> None:
+async def test_cancelled_acquire_leaves_the_queue(server: Double) -> None:
     """L12."""
     server.last_token += 1
     server.leases["job"] = Held(server.last_token, "another")
@@ -392,7 +390,7 @@ async def test_a_cancelled_acquire_leaves_the_line(server: Double) -> None:
         await eventually(lambda: not server.waiting["job"])
 
 
-async def test_an_acquire_cancelled_after_the_grant_gives_it_back(server: Double) -> None:
+async def test_acquire_cancelled_after_grant_releases_lease(server: Double) -> None:
     """L12: the answer was lost, the caller gave up, and the sidecar is back only then."""
     async with tenure.connect(server.address) as client:
         server.drop_answers = True
@@ -406,7 +404,7 @@ async def test_an_acquire_cancelled_after_the_grant_gives_it_back(server: Double
         await eventually(lambda: "job" not in server.leases)
 
 
-async def test_a_begin_that_nobody_waits_for_frees_its_key(server: Double) -> None:
+async def test_cancelled_begin_frees_its_key(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         server.drop_answers = True
         beginning = asyncio.create_task(client.begin("key"))
@@ -419,7 +417,7 @@ async def test_a_begin_that_nobody_waits_for_frees_its_key(server: Double) -> No
         await eventually(lambda: server.records["key"].state == 5)
 
 
-async def test_a_release_that_was_cancelled_goes_on(server: Double) -> None:
+async def test_cancelled_release_still_completes(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         lease = await client.acquire("job")
         server.drop_answers = True
@@ -460,7 +458,7 @@ async def test_random_cancellations_leave_nothing_behind(server: Double) -> None
         assert not state_of(two).leases._queue._waiting
 
 
-async def test_one_name_is_held_by_one_task_of_a_client(server: Double) -> None:
+async def test_only_one_task_per_client_holds_a_lease(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         first = await client.acquire("job")
         with pytest.raises(tenure.LeaseHeld) as caught:
@@ -488,7 +486,7 @@ async def test_many_acquires_and_releases_leave_no_renewal_behind(server: Double
         assert len(client._connection._background) <= 2
 
 
-async def test_a_refusal_says_who_holds_it(server: Double) -> None:
+async def test_lease_held_error_names_the_holder(server: Double) -> None:
     async with tenure.connect(server.address) as one, tenure.connect(server.address) as two:
         lease = await one.acquire("job")
         with pytest.raises(tenure.LeaseHeld) as caught:
@@ -498,7 +496,7 @@ async def test_a_refusal_says_who_holds_it(server: Double) -> None:
         assert caught.value.retry_delay == 0.5
 
 
-async def test_a_definite_refusal_is_tried_again_and_not_before_its_delay(server: Double) -> None:
+async def test_definite_rejection_is_retried_after_its_delay(server: Double) -> None:
     """B07."""
     times: list[float] = []
 
@@ -516,7 +514,7 @@ async def test_a_definite_refusal_is_tried_again_and_not_before_its_delay(server
         assert len({operation.id for operation in server.operations("acquire_lease")}) == 3
 
 
-async def test_an_indefinite_answer_is_asked_for_again_with_the_same_id(server: Double) -> None:
+async def test_indefinite_result_is_retried_with_same_id(server: Double) -> None:
     answers = 0
 
     def unsure(operation: session_pb2.Operation) -> object:
@@ -541,7 +539,7 @@ async def test_an_attach_with_an_unknown_outcome_reports_the_sidecars_reason(ser
         await Stream.dial(parse_addresses(server.address)[0], None, session_pb2.Attach(), None, Clock(), lambda: None)
 
 
-async def test_a_repeat_that_finds_no_session_says_nothing_of_the_first_try(server: Double) -> None:
+async def test_retry_after_session_loss_is_indefinite(server: Double) -> None:
     """The record was completed, the answer was lost, and then the session ended: nobody knows any more."""
     async with tenure.connect(server.address) as client:
         attempt = await client.begin("charge", 7)
@@ -557,7 +555,7 @@ async def test_a_repeat_that_finds_no_session_says_nothing_of_the_first_try(serv
             await completing
 
 
-async def test_a_refusal_of_a_repeat_says_nothing_of_the_first_try(server: Double) -> None:
+async def test_rejected_retry_keeps_id_of_indefinite_first_try(server: Double) -> None:
     """The first try was done, and the repeat meets a node without a leader. Asked under a new id, the client would hear
     that its own attempt is somebody else's."""
     out_of_reach: dict[int, session_pb2.OperationResult] = {}
@@ -582,7 +580,7 @@ async def test_a_refusal_of_a_repeat_says_nothing_of_the_first_try(server: Doubl
         assert isinstance(await beginning, tenure.Attempt)
 
 
-async def test_a_change_that_is_refused_after_a_try_without_an_outcome_may_have_happened(server: Double) -> None:
+async def test_write_rejected_after_indefinite_try_stays_indefinite(server: Double) -> None:
     answers = iter((False, True))
 
     def unsure(operation: session_pb2.Operation) -> object:
@@ -596,7 +594,7 @@ async def test_a_change_that_is_refused_after_a_try_without_an_outcome_may_have_
         server.refuse = lambda operation: None
 
 
-async def test_no_answer_is_indefinite_for_a_change_and_unavailable_for_a_read(server: Double) -> None:
+async def test_timeout_is_indefinite_for_write_unavailable_for_read(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         lease = await client.acquire("job")
         server.mute = True
@@ -608,7 +606,7 @@ async def test_no_answer_is_indefinite_for_a_change_and_unavailable_for_a_read(s
         server.mute = False
 
 
-async def test_what_was_never_sent_did_not_happen(server: Double) -> None:
+async def test_unsent_operation_fails_definitely(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         await server.stop()
         await eventually(lambda: not client.node_id)
@@ -650,7 +648,7 @@ async def test_a_second_address_takes_over_from_a_silent_one(folder: Path, serve
             await lease.release()
 
 
-async def test_transfer(server: Double) -> None:
+async def test_transfer_gives_receiver_a_higher_token(server: Double) -> None:
     async with tenure.connect(server.address) as one, tenure.connect(server.address) as two:
         got: list[tenure.Lease] = []
         two.on_granted(got.append)
@@ -669,7 +667,7 @@ async def test_transfer(server: Double) -> None:
         assert not lost
 
 
-async def test_a_transferred_lease_that_nobody_looks_after_is_given_back(server: Double) -> None:
+async def test_unclaimed_transferred_lease_is_released(server: Double) -> None:
     async with tenure.connect(server.address) as one, tenure.connect(server.address) as two:
         lease = await one.acquire("job")
         token = await lease.transfer(two.session_id)
@@ -678,14 +676,14 @@ async def test_a_transferred_lease_that_nobody_looks_after_is_given_back(server:
         await eventually(lambda: "job" not in server.leases)
 
 
-async def test_no_socket(folder: Path) -> None:
+async def test_missing_socket_error_advises_tenure_serve(folder: Path) -> None:
     with pytest.raises(tenure.ConnectError) as caught:
         await tenure.connect(f"unix:{folder}/none.sock", connect_timeout=0.2)
     assert "there is no such socket" in str(caught.value)
     assert "tenure serve" in str(caught.value)
 
 
-async def test_a_socket_that_nobody_listens_on(server: Double, folder: Path) -> None:
+async def test_dead_socket_reports_nothing_listening(server: Double, folder: Path) -> None:
     dead = socket.socket(socket.AF_UNIX)
     dead.bind(f"{folder}/dead.sock")
     dead.close()
@@ -693,7 +691,7 @@ async def test_a_socket_that_nobody_listens_on(server: Double, folder: Path) -> 
         await tenure.connect(f"unix:{folder}/dead.sock", connect_timeout=0.2)
 
 
-async def test_a_socket_that_speaks_something_else(folder: Path) -> None:
+async def test_non_grpc_socket_raises_connect_error(folder: Path) -> None:
     async def garbage(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         writer.close()
@@ -706,7 +704,7 @@ async def test_a_socket_that_speaks_something_else(folder: Path) -> None:
             await tenure.connect(f"unix:{folder}/garbage.sock", connect_timeout=0.5)
 
 
-async def test_an_attach_that_never_left_is_told_from_one_that_may_have_arrived(folder: Path, server: Double) -> None:
+async def test_unsent_attach_is_distinguished_from_sent_attach(folder: Path, server: Double) -> None:
     """Only the second may have attached a session, and cut it when it was given up."""
     left: list[str] = []
 
@@ -726,7 +724,7 @@ async def test_an_attach_that_never_left_is_told_from_one_that_may_have_arrived(
     assert left == [server.address]
 
 
-async def test_a_slow_start_is_waited_for(folder: Path) -> None:
+async def test_connect_waits_for_slow_sidecar_start(folder: Path) -> None:
     server = Double(folder / "late.sock")
     connecting = asyncio.ensure_future(_await(tenure.connect(server.address)))
     await asyncio.sleep(0)
@@ -736,7 +734,7 @@ async def test_a_slow_start_is_waited_for(folder: Path) -> None:
     await server.stop()
 
 
-async def test_a_session_that_was_long_in_opening_is_a_fresh_one(server: Double) -> None:
+async def test_session_ttl_counts_from_the_answered_attach(server: Double) -> None:
     """As when the cluster has no leader yet: its ttl counts from the try that was answered, not from the first."""
     server.mute = True
     connecting = asyncio.ensure_future(_await(tenure.connect(server.address, ttl_ms=600)))

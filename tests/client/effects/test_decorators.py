@@ -42,13 +42,13 @@ def test_decorated_functions_look_like_the_originals():
     assert pickle.loads(pickle.dumps(double)) is double  # noqa: S301
 
 
-async def test_only_a_step_works_outside_a_run(caplog):
+async def test_only_steps_may_be_called_outside_a_run(caplog):
     assert double(2) == 4 and not caplog.text
     with pytest.raises(RuntimeError, match=r"notify uses tenure\.effect, but was called outside a run"):
         await notify("ann")
 
 
-def test_a_step_passes_on_stop_iteration():
+def test_step_propagates_stop_iteration():
     with pytest.raises(StopIteration):
         tenure.step(lambda: next(iter(())))()
 
@@ -72,14 +72,14 @@ async def stream():
         (lambda: tenure.step(name="x" * 129)(lambda: None), "1 to 128 bytes"),
     ],
 )
-def test_a_wrong_decoration_raises_at_once(decorate, message):
+def test_invalid_decoration_raises_immediately(decorate, message):
     with pytest.raises(tenure.InvalidArgument, match=message):
         decorate()
 
 
 @process
 @pytest.mark.parametrize("key", [None, "prompt"])
-async def test_every_call_of_a_step_counts(start, style, key):
+async def test_each_repeated_step_call_has_its_own_result(start, style, key):
     numbers, seen = itertools.count(), []
 
     @style.step(key=key)
@@ -102,7 +102,7 @@ async def test_every_call_of_a_step_counts(start, style, key):
 
 
 @process
-async def test_steps_count_within_their_enclosing_call(start, style):
+async def test_step_calls_are_numbered_per_enclosing_call(start, style):
     numbers, seen = itertools.count(), []
     sample = style.step(lambda: next(numbers))
 
@@ -121,7 +121,7 @@ async def test_steps_count_within_their_enclosing_call(start, style):
 
 @process
 @pytest.mark.parametrize("poll_is_step", [True, False])
-async def test_an_attempt_that_only_replays_and_defers_warns(start, style, caplog, poll_is_step):
+async def test_attempt_that_only_replays_and_defers_warns(start, style, caplog, poll_is_step):
     poll = style.step(lambda attempt: "pending")
 
     async def handler(run):
@@ -269,7 +269,7 @@ def two_classes():
         (lambda: double(f"Dear {notify('ann')}"), "notify(...) was never awaited"),
     ],
 )
-async def test_a_caught_mistake_still_fails_the_run(address, mistake, remedy):
+async def test_caught_usage_error_still_fails_the_run(address, mistake, remedy):
     def handler(run):
         with contextlib.suppress(Exception):
             mistake()
@@ -286,7 +286,7 @@ async def test_an_effect_that_calls_itself_raises(address):
 
 
 @process
-async def test_arguments_that_change_before_the_start_raise(address, mail):
+async def test_mutating_effect_arguments_before_start_raises(address, mail):
     message = {}
 
     @tenure.effect(key=lambda message: message["to"])

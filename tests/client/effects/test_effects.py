@@ -50,7 +50,7 @@ def ignores_the_response(mail, to):
         (ignores_the_response, {"ann": [500]}),
     ],
 )
-async def test_an_error_without_proof_is_held(start, style, mail, act, faults):
+async def test_error_without_proof_of_rejection_holds_occurrence(start, style, mail, act, faults):
     mail.faults = {to: list(answers) for to, answers in faults.items()}
     send = style.effect(lambda to: act(mail, to))
 
@@ -79,7 +79,7 @@ def states_it(mail, to):
         (states_it, 429),
     ],
 )
-async def test_an_error_with_proof_is_tried_again(start, style, mail, act, fault):
+async def test_provably_rejected_effect_is_retried(start, style, mail, act, fault):
     mail.faults, send = {"bob": [fault]}, style.effect(lambda to: act(mail, to))
 
     async def handler(run):
@@ -91,7 +91,7 @@ async def test_an_error_with_proof_is_tried_again(start, style, mail, act, fault
     assert [to for to in mail.received if to != "token"] == ["ann", "bob", "eve"]
 
 
-async def test_an_ignored_rejection_is_not_lost(start, style, mail):
+async def test_swallowed_http_rejection_puts_effect_in_doubt(start, style, mail):
     mail.faults, send = {"ann": [429]}, style.effect(lambda to: ignores_the_response(mail, to))
 
     async def handler(run):
@@ -103,7 +103,7 @@ async def test_an_ignored_rejection_is_not_lost(start, style, mail):
     assert mail.received == ["ann"]
 
 
-async def test_a_returned_response_raises_and_replays(start, style, mail):
+async def test_returned_error_response_raises_and_success_replays(start, style, mail):
     mail.faults, seen, send = {"bob": [429]}, [], style.effect(mail.post)
 
     async def handler(run):
@@ -120,7 +120,7 @@ async def test_a_returned_response_raises_and_replays(start, style, mail):
     assert (seen, mail.received) == ([{"id": "to ann"}] * 2, ["ann"])
 
 
-async def test_a_statement_covers_only_its_own_effect(start, style, mail):
+async def test_not_done_applies_only_to_its_own_effect(start, style, mail):
     @style.effect
     def log(to):
         raise tenure.NotDone
@@ -155,7 +155,7 @@ async def test_requests_of_an_inner_step_cause_no_doubt(start, style, mail):
 
 
 @pytest.mark.parametrize("found", [0, "", "receipt", None])
-async def test_a_lookup_decides_unless_it_returns_none(start, style, mail, found):
+async def test_in_doubt_lookup_decides_unless_it_returns_none(start, style, mail, found):
     mail.faults, results = {"ann": ["reset"]}, []
     send = style.effect(mail.send, in_doubt=lambda to: found)
 
@@ -167,7 +167,7 @@ async def test_a_lookup_decides_unless_it_returns_none(start, style, mail, found
     assert (results, mail.received) == (([found], ["ann"]) if found is not None else (["to ann"], ["ann", "ann"]))
 
 
-async def test_a_lookup_that_is_a_step_is_not_replayed(start, style, mail):
+async def test_in_doubt_lookup_step_is_not_replayed(start, style, mail):
     mail.faults = {"ann": [429, "reset"]}
     send = style.effect(mail.send, in_doubt=tenure.step(lambda to: to in mail.received or None))
 
@@ -224,7 +224,7 @@ async def test_no_effect_starts_in_a_run_lost_during_begin(start, style, mail, m
 
 
 @pytest.mark.parametrize("form", ["step", "effect", "run.step", "run.once"])
-async def test_a_loop_that_catches_a_shutdown_continues_elsewhere(start, style, mail, form):
+async def test_loop_that_catches_shutdown_resumes_in_next_attempt(start, style, mail, form):
     calls = {"step": style.step(mail.send), "effect": style.effect(mail.send)}
 
     async def handler(run):
@@ -242,7 +242,7 @@ async def test_a_loop_that_catches_a_shutdown_continues_elsewhere(start, style, 
 
 
 @pytest.mark.parametrize("kind", ["step", "effect"])
-async def test_a_call_that_caught_a_refusal_is_not_stored(start, style, mail, kind):
+async def test_call_that_caught_a_stop_error_is_not_stored(start, style, mail, kind):
     send, runs = style.effect(mail.send), []
 
     async def send_all():
@@ -263,7 +263,7 @@ async def test_a_call_that_caught_a_refusal_is_not_stored(start, style, mail, ki
     assert mail.received == ["ann", "bob"]
 
 
-async def test_a_late_return_without_a_refusal_succeeds(start, style, mail):
+async def test_handler_returning_normally_after_stop_succeeds(start, style, mail):
     send = style.effect(mail.send)
 
     async def handler(run):
@@ -275,7 +275,7 @@ async def test_a_late_return_without_a_refusal_succeeds(start, style, mail):
         assert (await job.reaches("SUCCEEDED")).attempt == 1
 
 
-async def test_a_loop_continues_past_a_doubt(start, style, mail):
+async def test_loop_continues_past_effect_in_doubt(start, style, mail):
     mail.faults, send = {"ann": ["reset"]}, style.effect(mail.send)
 
     async def handler(run):
@@ -295,7 +295,7 @@ async def test_a_loop_continues_past_a_doubt(start, style, mail):
 @pytest.mark.parametrize(
     ("status", "state", "sent"), [(429, "SUCCEEDED", 1), (500, "UNKNOWN", 1), (404, "SUCCEEDED", 0)]
 )
-async def test_run_once_returns_and_judges_a_response(start, style, mail, status, state, sent):
+async def test_run_once_returns_response_and_checks_its_status(start, style, mail, status, state, sent):
     mail.faults, statuses = {"ann": [status]}, []
 
     async def handler(run):
@@ -307,7 +307,7 @@ async def test_run_once_returns_and_judges_a_response(start, style, mail, status
     assert (statuses[0], len(mail.received)) == (status, sent)
 
 
-async def test_released_forms_name_the_decorators_once(start, style, caplog):
+async def test_older_call_forms_warn_once_about_decorators(start, style, caplog):
     def fail():
         raise KeyError
 

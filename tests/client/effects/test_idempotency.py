@@ -10,7 +10,7 @@ from tenure._effects.idempotency import Idempotency
 from tenure.dedup import Attempt, Completed, JsonSerializer
 
 
-async def test_results_that_cannot_be_stored_or_read_say_why() -> None:
+async def test_unstorable_or_unreadable_result_error_explains_why() -> None:
     unused: Any = None
     result: Any = {"ok": 1}
     with pytest.raises(TypeError, match=r"not dict: encode it, as in json\.dumps"):

@@ -42,7 +42,7 @@ async def test_the_next_attempt_gets_the_result_of_the_first() -> None:
     assert (ended.json(), mails.sent) == ([1, 2, 1], ["ann: hello", "bob: hello"])
 
 
-def test_in_a_thread() -> None:
+def test_once_replays_result_in_sync_handler() -> None:
     mails = Mails()
 
     def handler(run: tenure.SyncRun) -> int:
@@ -54,7 +54,7 @@ def test_in_a_thread() -> None:
     assert (testing.run(handler, attempts=2).json(), mails.sent) == (1, ["ann: hello"])
 
 
-async def test_an_effect_that_failed_is_tried_again_and_arguments_may_differ_under_a_key() -> None:
+async def test_failed_effect_is_retried_with_new_arguments_under_key() -> None:
     tried: list[str] = []
 
     async def handler(run: tenure.Run) -> str:
@@ -89,9 +89,7 @@ def find(found: int | None) -> Any:
         (find(None), "succeeded", 2, 2),
     ],
 )
-async def test_what_was_cut_off_in_the_middle_is_in_doubt(
-    in_doubt: Any, state: str, result: int | None, sent: int
-) -> None:
+async def test_interrupted_effect_is_in_doubt(in_doubt: Any, state: str, result: int | None, sent: int) -> None:
     mails = Mails()
 
     async def handler(run: tenure.Run) -> int:
@@ -114,7 +112,7 @@ async def test_what_was_cut_off_in_the_middle_is_in_doubt(
         assert ended.json() == result
 
 
-async def test_tools_of_a_model() -> None:
+async def test_once_decorator_deduplicates_tool_calls() -> None:
     refunded: list[int] = []
 
     @tenure.once
@@ -141,7 +139,7 @@ async def test_tools_of_a_model() -> None:
         await refund(9)
 
 
-async def test_what_cannot_be_meant() -> None:
+async def test_invalid_once_arguments_are_rejected() -> None:
     async def handler(run: tenure.Run) -> None:
         with pytest.raises(tenure.InvalidArgument, match="in_doubt must be"):
             await run.once("mail", MAIL, print, in_doubt="maybe")  # type: ignore[arg-type]

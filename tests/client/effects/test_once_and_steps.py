@@ -103,7 +103,7 @@ async def triggered(address, handler, **options):
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-async def test_a_lost_answer_holds_the_occurrence_until_a_program_settles_it(address, mail, asynchronous):
+async def test_lost_response_holds_occurrence_until_resolved(address, mail, asynchronous):
     mail.faults, raised = {"ann": "reset"}, []
 
     def handler(run):
@@ -133,7 +133,7 @@ async def test_a_lost_answer_holds_the_occurrence_until_a_program_settles_it(add
     assert [isinstance(error, ConnectionError) for error in raised] == [True]
 
 
-async def test_a_loop_continues_past_a_doubt_and_pays_for_each_step_once(address, mail):
+async def test_loop_continues_past_doubt_and_runs_each_step_once(address, mail):
     mail.faults, drafts = {"ann": "reset", "cay": "reject"}, []
 
     def draft(to):
@@ -197,7 +197,7 @@ async def test_every_form_of_once_classifies_errors_alike(address, error, option
     assert tried == ["method", "decorator", "idempotent"] * calls
 
 
-async def test_an_error_that_the_caller_is_handling_puts_no_other_effect_in_doubt(address):
+async def test_error_being_handled_puts_no_other_effect_in_doubt(address):
     def refuse():
         raise ConnectionRefusedError
 
@@ -310,7 +310,7 @@ async def test_a_usage_mistake_fails_the_run_and_names_the_remedy(address, handl
 
 @pytest.mark.parametrize("use", [lambda text: {"parts": [text]}, lambda text: f"Dear {text}"])
 @pytest.mark.parametrize("is_effect", [True, False])
-async def test_a_step_without_await_reaches_no_other_call(address, use, is_effect):
+async def test_unawaited_step_fails_run_before_any_effect(address, use, is_effect):
     sent = []
 
     async def handler(run):
@@ -357,7 +357,7 @@ async def test_a_checkpoint_without_await_is_logged(address, caplog):
     assert "run.checkpoint(...) was never awaited" in caplog.text
 
 
-async def test_at_most_once_is_deferred_only_while_the_handler_has_done_nothing(address, mail):
+async def test_at_most_once_run_defers_only_if_nothing_was_done(address, mail):
     def handler(run):
         if run.attempt == 1:
             raise tenure.NotNow(after=0.1, nothing_done=True)
@@ -369,7 +369,7 @@ async def test_at_most_once_is_deferred_only_while_the_handler_has_done_nothing(
     assert (held.held, held.reason, mail.received) == (True, "at most once: deferred", ["ann"])
 
 
-async def test_operators_see_neither_secrets_nor_long_texts_of_the_arguments(address):
+async def test_effect_detail_omits_secrets_and_long_text(address):
     arguments = {"to": "ann", "api_key": "sk-123", "text": "word " * 100}
     async with triggered(address, lambda run: run.once("mail", arguments, lambda **_: None)) as job:
         (entry,) = (await job.reaches("SUCCEEDED")).progress.entries

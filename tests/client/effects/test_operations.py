@@ -28,7 +28,7 @@ async def running(node):
         node.kill()
 
 
-async def test_a_lookup_is_called_after_a_restore(folder, style, mail):
+async def test_in_doubt_lookup_is_called_after_restore(folder, style, mail):
     def find(to):
         return "found" if to in mail.received else None
 
@@ -57,7 +57,7 @@ async def test_a_lookup_is_called_after_a_restore(folder, style, mail):
     assert mail.received == ["ann", "bob", "eve"]
 
 
-async def test_a_settled_hold_waits_for_the_end_of_a_pause(address, start, style, mail):
+async def test_resolved_occurrence_waits_for_pause_to_end(address, start, style, mail):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -75,7 +75,7 @@ async def test_a_settled_hold_waits_for_the_end_of_a_pause(address, start, style
     assert mail.received == ["ann", "bob"]
 
 
-async def test_a_forgotten_hold_continues_after_a_rollback(address, start, style, mail):
+async def test_held_occurrence_continues_after_code_rollback(address, start, style, mail):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -90,7 +90,7 @@ async def test_a_forgotten_hold_continues_after_a_rollback(address, start, style
     assert mail.received == ["ann", "bob"]
 
 
-async def test_a_caught_full_record_store_fails_the_run(folder, style, mail):
+async def test_full_record_store_fails_run_even_if_caught(folder, style, mail):
     send = style.effect(mail.send)
 
     async def handler(run):
@@ -139,7 +139,7 @@ agent.run()
 
 
 @pytest.mark.parametrize(("choice", "received"), [("completed", ["ann", "bob"]), ("new-path", ["ann", "ann", "bob"])])
-async def test_the_printed_command_settles_a_deploy(folder, mail, choice, received):
+async def test_printed_command_resolves_hold_after_deploy(folder, mail, choice, received):
     @contextlib.contextmanager
     def agent(address, release):
         environment = os.environ | {"TENURE_ADDRESS": address, "NO_PROXY": "*"}

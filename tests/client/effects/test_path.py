@@ -93,7 +93,7 @@ async def test_changed_code_is_held_and_settled(start, style, mail, change, same
 
 
 @pytest.mark.parametrize("same", [True, False])
-async def test_one_command_settles_ever_changing_arguments(start, style, mail, same):
+async def test_one_resolution_covers_always_changing_arguments(start, style, mail, same):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -107,7 +107,7 @@ async def test_one_command_settles_ever_changing_arguments(start, style, mail, s
     assert mail.received == ["ann"] * (not same) + list(CUSTOMERS)
 
 
-async def test_a_settled_hold_covers_no_other_recipient(start, style, mail):
+async def test_resolving_hold_covers_no_other_recipient(start, style, mail):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -119,7 +119,7 @@ async def test_a_settled_hold_covers_no_other_recipient(start, style, mail):
         assert "bob" in (await job.doubt()).detail
 
 
-async def test_new_work_excuses_no_other_call(start, style, mail):
+async def test_resolving_as_new_work_covers_no_other_call(start, style, mail):
     audit, send = style.effect(lambda to: None, name="audit"), style.effect(lambda to, text: mail.send(to), name="send")
 
     async def handler(run):
@@ -136,7 +136,7 @@ async def test_new_work_excuses_no_other_call(start, style, mail):
 
 @pytest.mark.parametrize("changes", ["once", "always"])
 @pytest.mark.parametrize("rejected", CUSTOMERS)
-async def test_truthful_answers_repeat_nothing(start, style, mail, rejected, changes):
+async def test_correct_resolutions_repeat_no_effect(start, style, mail, rejected, changes):
     mail.faults, send = {rejected: [429]}, style.effect(lambda to, cents, at: mail.send(to))
 
     async def handler(run):
@@ -154,7 +154,7 @@ async def test_truthful_answers_repeat_nothing(start, style, mail, rejected, cha
     assert sorted(mail.received) == list(CUSTOMERS)
 
 
-async def test_a_caught_hold_is_recorded_once(start, style, mail):
+async def test_caught_path_mismatch_is_recorded_once(start, style, mail):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -168,7 +168,7 @@ async def test_a_caught_hold_is_recorded_once(start, style, mail):
     assert mail.received == ["ann"]
 
 
-async def test_a_timeout_with_a_lookup_must_be_reached(start, style, mail):
+async def test_timed_out_effect_with_changed_arguments_is_held(start, style, mail):
     mail.faults = {"ann": ["reset"]}
     send = style.effect(lambda to, text: mail.send(to), in_doubt=lambda to, text: None)
 
@@ -181,7 +181,7 @@ async def test_a_timeout_with_a_lookup_must_be_reached(start, style, mail):
 
 
 @pytest.mark.parametrize("in_doubt", ["raise", "repeat", lambda to: None])
-async def test_a_rejected_effect_does_not_follow_its_fallback(start, style, mail, in_doubt):
+async def test_rejected_effect_is_held_if_its_fallback_already_ran(start, style, mail, in_doubt):
     mail.faults, send = {"email": [429]}, style.effect(mail.send, in_doubt=in_doubt)
 
     async def handler(run):
@@ -196,7 +196,7 @@ async def test_a_rejected_effect_does_not_follow_its_fallback(start, style, mail
     assert mail.received == ["sms"]
 
 
-async def test_a_rejected_effect_may_change(start, style, mail):
+async def test_rejected_effect_may_change_its_arguments(start, style, mail):
     mail.faults, send = {"bob": [429]}, style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -209,7 +209,7 @@ async def test_a_rejected_effect_may_change(start, style, mail):
 
 
 @pytest.mark.parametrize("key", ["to", lambda to, text: {"to": to}])
-async def test_a_shrinking_list_with_a_key_runs_on(start, style, mail, key):
+async def test_keyed_effects_allow_a_shrinking_list(start, style, mail, key):
     draft, send = style.step(lambda to: uuid.uuid4().hex), style.effect(lambda to, text: mail.send(to), key=key)
     report = style.effect(lambda: mail.send("boss"), name="report")
 
@@ -225,7 +225,7 @@ async def test_a_shrinking_list_with_a_key_runs_on(start, style, mail, key):
 
 
 @pytest.mark.parametrize("loss", ["too large", "unreadable"])
-async def test_a_lost_step_ends_the_trust_in_keys(start, style, mail, monkeypatch, loss):
+async def test_lost_step_result_prevents_repeat_under_new_key(start, style, mail, monkeypatch, loss):
     plan = style.step(lambda: [uuid.uuid4().hex, "x" * 1_000_000 * (loss == "too large")])
     pay = style.effect(lambda order: mail.send("bank"), key="order")
 
@@ -241,7 +241,7 @@ async def test_a_lost_step_ends_the_trust_in_keys(start, style, mail, monkeypatc
 
 
 @pytest.mark.parametrize("kind", ["step", "effect", "run.step"])
-async def test_a_replay_reaches_what_is_inside(start, style, mail, kind):
+async def test_replayed_step_counts_nested_effects_as_reached(start, style, mail, kind):
     send = style.effect(mail.send)
 
     @style.step
@@ -264,7 +264,7 @@ async def test_a_replay_reaches_what_is_inside(start, style, mail, kind):
     assert mail.received == list(CUSTOMERS)
 
 
-async def test_a_retried_effect_passes_its_own_parts(start, style, mail):
+async def test_retried_effect_skips_completed_nested_effects(start, style, mail):
     mail.faults, send = {"bob": [429]}, style.effect(mail.send)
 
     @style.effect
@@ -281,7 +281,7 @@ async def test_a_retried_effect_passes_its_own_parts(start, style, mail):
 
 
 @pytest.mark.parametrize(("loads", "reworded"), [(True, False), (True, True), (False, False)])
-async def test_a_loaded_checkpoint_reaches_earlier_effects(start, style, mail, loads, reworded):
+async def test_loaded_checkpoint_marks_earlier_effects_as_reached(start, style, mail, loads, reworded):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -301,7 +301,7 @@ async def test_a_loaded_checkpoint_reaches_earlier_effects(start, style, mail, l
             assert mail.received == ["ann", "bob"]
 
 
-async def test_the_rule_covers_no_other_occurrence(start, style, mail):
+async def test_path_check_does_not_apply_to_run_once(start, style, mail):
     style.effect(mail.send)
 
     async def handler(run):
@@ -314,7 +314,7 @@ async def test_the_rule_covers_no_other_occurrence(start, style, mail):
 
 
 @pytest.mark.parametrize("changes", [False, True])
-async def test_the_rule_covers_a_runs_own_keys(address, mail, changes):
+async def test_path_check_covers_explicit_run_keys(address, mail, changes):
     send = tenure.effect(mail.send)
 
     async def handler(run):
@@ -400,7 +400,7 @@ async def test_concurrent_tasks_replay_in_their_order(address, mail, shape):
     assert sorted(mail.received) == sorted(names)
 
 
-async def test_a_thread_pool_carries_the_run(address, mail):
+async def test_thread_pool_inherits_the_run_context(address, mail):
     names = [f"c{number}" for number in range(40)]
     mail.faults = {"c39": [429]}
     draft, send = tenure.step(lambda to: uuid.uuid4().hex), tenure.effect(lambda to, text: mail.send(to))
@@ -414,7 +414,7 @@ async def test_a_thread_pool_carries_the_run(address, mail):
     assert sorted(mail.received) == sorted(names)
 
 
-async def test_changed_concurrent_calls_make_one_hold(address, mail):
+async def test_changed_concurrent_calls_cause_one_hold(address, mail):
     @tenure.effect
     async def send(to, text):
         mail.send(to)

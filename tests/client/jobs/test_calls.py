@@ -18,7 +18,7 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.parametrize("time", [math.inf, 1e12, timedelta(days=10_000), timedelta(seconds=20), "1m", None])
-async def test_times_of_any_length(address: str, time: Any) -> None:
+async def test_calls_accept_extreme_durations(address: str, time: Any) -> None:
     async with tenure.connect(address, timeout=time, connect_timeout=time) as client:
         lease = await client.acquire("x", wait=time, timeout=time, lock_delay_ms=timedelta(seconds=1))
         assert [held.name async for held in client.list_leases(timeout=time)] == ["x"]
@@ -33,7 +33,9 @@ async def test_times_of_any_length(address: str, time: Any) -> None:
             tenure.connect(address, timeout=wrong)
 
 
-async def test_work_that_is_triggered_is_done(client: tenure.Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_triggered_job_runs_and_overlap_is_skipped(
+    client: tenure.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     done: list[Any] = []
     go = asyncio.Event()
 
@@ -55,7 +57,7 @@ async def test_work_that_is_triggered_is_done(client: tenure.Client, caplog: pyt
     assert done == [{"customer": customer} for customer in range(20)]
 
 
-async def test_reminders_come_and_go(client: tenure.Client) -> None:
+async def test_one_off_reminder_runs_once_and_is_removed(client: tenure.Client) -> None:
     came: list[str] = []
     client.job("remind-*")(lambda run: came.append(run.job))
     now = datetime.now(UTC)
@@ -74,7 +76,7 @@ async def test_reminders_come_and_go(client: tenure.Client) -> None:
     assert came.count("remind-now") == 1, "its due time has been dealt with"
 
 
-async def test_a_schedule_is_deployed_with_the_code_and_an_operators_change_is_kept(
+async def test_code_deploys_schedule_and_keeps_operator_edit(
     address: str, client: tenure.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "tenure")
@@ -127,7 +129,7 @@ async def test_a_schedule_is_deployed_with_the_code_and_an_operators_change_is_k
         assert "timeout: 1 min in the code, 2 min in the cluster" in caplog.text
 
 
-async def test_a_job_that_only_fails_pauses_itself_and_can_be_tried_by_hand(client: tenure.Client) -> None:
+async def test_failing_job_auto_pauses_and_allows_manual_trigger(client: tenure.Client) -> None:
     works = False
 
     @client.job("poll", **options(pause_after_failures=2, attempts_max=1))

@@ -46,7 +46,7 @@ def ask_sidecar(options: Any) -> tenure.InvalidArgument | None:
 
 
 @pytest.mark.parametrize("name", tenure.jobs.HandlerOptions.__annotations__)
-def test_every_option_with_wrong_values(name: str) -> None:
+def test_invalid_option_values_are_rejected_consistently(name: str) -> None:
     for value, base in itertools.product(VALUES, ({}, {"schedule": "@daily", "zone": "UTC"})):
         options: Any = REQUIRED | base | {name: value}
         messages = []
@@ -87,7 +87,7 @@ def test_the_client_accepts_every_cron_expression_that_the_sidecar_accepts() -> 
     ],
 )
 @pytest.mark.process
-def test_a_rejected_value_raises_one_line_when_the_agent_runs(address, options, kind, message) -> None:
+def test_invalid_option_raises_short_traceback_in_agent_run(address, options, kind, message) -> None:
     agent = tenure.Agent("shop", address)
     agent.job("report", **REQUIRED | options)(lambda run: None)
     with pytest.raises(kind, match=re.escape(message)) as caught:
@@ -105,7 +105,9 @@ def test_a_rejected_value_raises_one_line_when_the_agent_runs(address, options, 
         ({"after": 5}, ValueError, "only apply_job accepts it"),
     ],
 )
-def test_the_decorator_raises_one_line(options: dict[str, Any], kind: type[Exception], message: str) -> None:
+def test_invalid_decorator_option_raises_short_traceback(
+    options: dict[str, Any], kind: type[Exception], message: str
+) -> None:
     with pytest.raises(kind, match=re.escape(message)) as caught:
         define(**options)
     assert type(caught.value) is kind
@@ -114,7 +116,7 @@ def test_the_decorator_raises_one_line(options: dict[str, Any], kind: type[Excep
 
 
 @pytest.mark.process
-def test_a_mistake_that_only_the_sidecar_finds_is_one_line_too(address: str) -> None:
+def test_sidecar_rejection_raises_short_traceback(address: str) -> None:
     agent = tenure.Agent("shop", address)
     agent.job("report", zone="Europe/Berlim", **REQUIRED)(lambda run: None)
     with pytest.raises(tenure.InvalidArgument, match=r"job 'report': zone is .*did you mean Europe/Berlin") as caught:
@@ -135,7 +137,7 @@ def test_a_mistake_that_only_the_sidecar_finds_is_one_line_too(address: str) -> 
         ({"max_cost_micros": 4, "estimated_cost_micros": 5}, "estimated_cost_micros must be at most max_cost_micros"),
     ],
 )
-def test_an_estimate_that_contradicts_another_option(options: Any, text: str) -> None:
+def test_contradictory_estimate_is_rejected_in_python_terms(options: Any, text: str) -> None:
     rejection = ask_sidecar(REQUIRED | options)
     assert rejection is not None
     assert text in str(reword_rejection(rejection, "report", job_spec(REQUIRED | options), options))

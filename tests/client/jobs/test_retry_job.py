@@ -54,7 +54,7 @@ async def shop(folder: Path) -> AsyncIterator[Shop]:
 
 
 @pytest.mark.parametrize("origin", ["scheduled", "triggered", "paused"])
-async def test_a_retry_repeats_nothing(client: tenure.Client, shop: Shop, origin: str) -> None:
+async def test_retry_repeats_no_step_or_effect(client: tenure.Client, shop: Shop, origin: str) -> None:
     client.job(origin)(shop.handler)
     if origin == "scheduled":
         await client.apply_job(origin, **options(attempts_max=1, after=0, payload={"order": 7}))

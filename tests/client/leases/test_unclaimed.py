@@ -22,7 +22,7 @@ def connect(sidecar: Process):
     return tenure.connect(f"unix:{sidecar.socket}", **LONG_TTL)
 
 
-async def test_a_lease_that_is_transferred_and_killed_during_a_disconnect_is_released(nodes: list[Process]) -> None:
+async def test_lease_transferred_and_killed_while_offline_is_released(nodes: list[Process]) -> None:
     async with connect(nodes[0]) as receiver, connect(nodes[1]) as giver:
         lease, session = await giver.acquire("report"), receiver.session_id
         nodes[0].kill()
@@ -36,7 +36,7 @@ async def test_a_lease_that_is_transferred_and_killed_during_a_disconnect_is_rel
         assert receiver.session_id == session
 
 
-async def test_a_lease_that_is_transferred_during_an_acquire_that_fails_is_released(sidecar: Process) -> None:
+async def test_lease_transferred_during_failing_acquire_is_released(sidecar: Process) -> None:
     async with connect(sidecar) as receiver, connect(sidecar) as giver:
         lease = await giver.acquire("report")
         # Take the turn that an acquire has until its caller has processed the rejection.
@@ -48,7 +48,7 @@ async def test_a_lease_that_is_transferred_during_an_acquire_that_fails_is_relea
         await nothing_left(sidecar.address)
 
 
-async def test_a_transferred_lease_that_an_acquire_receives_is_kept(sidecar: Process) -> None:
+async def test_transferred_lease_claimed_by_acquire_is_kept(sidecar: Process) -> None:
     async with connect(sidecar) as receiver, connect(sidecar) as giver:
         lease = await giver.acquire("report")
         assert state_of(receiver).leases._queue.try_enter("report")

@@ -50,7 +50,7 @@ def short_interval(monkeypatch):
 
 
 @pytest.mark.parametrize("share", [None, {"tokens": 1_000}])
-async def test_many_costs_make_one_report_and_an_idle_run_makes_none(share):
+async def test_costs_are_batched_and_idle_run_sends_no_report(share):
     cluster = Cluster(share)
     for _ in range(100):
         cluster.account.charge(None, 1)
@@ -63,7 +63,7 @@ async def test_many_costs_make_one_report_and_an_idle_run_makes_none(share):
     assert (cluster.reports[1].needed.tokens, cluster.reports[1].HasField("wanted")) == (125, False)
 
 
-async def test_a_run_that_ends_first_sends_only_its_final_cost():
+async def test_short_run_sends_only_final_cost():
     cluster, final = Cluster({"tokens": 50, "usd_micros": 7}), job_pb2.CompleteRunRequest()
     cluster.account.charge(None, 10)
     cluster.account.charge(None, 3, in_doubt=True)
@@ -74,7 +74,7 @@ async def test_a_run_that_ends_first_sends_only_its_final_cost():
     assert (final.spent, final.in_doubt) == tuple(job_pb2.Cost(usd_micros=7, tokens=each) for each in (33, 23))
 
 
-async def test_an_exceeded_allowance_is_reported_at_once_and_an_exhausted_budget_stops_the_run(monkeypatch):
+async def test_overspend_is_reported_and_exhausted_budget_stops_run(monkeypatch):
     monkeypatch.setattr(accounts, "REPORT_INTERVAL_S", 3_600)
     cluster = Cluster({"tokens": 10})
     cluster.answers.append(budget_pb2.ExtendShareResponse(share={"tokens": 12}, refused_by="lab"))
@@ -122,7 +122,7 @@ async def test_a_rejected_report_is_not_repeated_every_second(error):
 
 
 @pytest.mark.parametrize(("level", "expected"), [(0, [(5, 0), (6, 0)]), (2, [(5, 5), (5, 0), (6, 0)])])
-async def test_an_older_sidecar_receives_the_total_without_the_doubt(level, expected):
+async def test_older_sidecar_gets_total_without_unconfirmed_cost(level, expected):
     cluster = Cluster(level=level)
     if level:
         cluster.answers.append(errors.InvalidArgument("unknown", reason="UNKNOWN_FIELD"))
@@ -144,7 +144,7 @@ async def test_the_fake_cluster_accepts_a_report_within_the_allowance():
     assert (ended.state, ended.spent.usd) == ("succeeded", 3)
 
 
-async def test_a_unit_without_any_cost_is_not_requested():
+async def test_unused_cost_unit_is_not_requested():
     cluster = Cluster({"usd_micros": 0, "tokens": 0})
     cluster.share = {"usd_micros": 0}
     cluster.account.spend(0, 300)
@@ -152,7 +152,7 @@ async def test_a_unit_without_any_cost_is_not_requested():
     assert cluster.reports[0].needed == job_pb2.Cost(tokens=301)
 
 
-async def test_a_rejection_ends_with_the_reservation_that_caused_it():
+async def test_rejection_does_not_outlast_its_reservation():
     cluster = Cluster({"tokens": 100})
     cluster.answers.append(budget_pb2.ExtendShareResponse(share={"tokens": 110}, refused_by="lab"))
     cluster.account.take(None, 80)

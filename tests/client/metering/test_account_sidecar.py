@@ -93,7 +93,7 @@ async def test_the_cost_shows_while_the_run_continues_and_is_counted_once(folder
 
 
 @pytest.mark.parametrize("ending", ["success", "failure", "deferral", "interrupt", "loss"])
-async def test_a_doubt_survives_every_ending_until_an_operator_settles_it(folder, ending):
+async def test_unconfirmed_cost_persists_until_operator_settles_it(folder, ending):
     runs = []
 
     async def handler(run):
@@ -131,7 +131,7 @@ async def test_a_doubt_survives_every_ending_until_an_operator_settles_it(folder
 
 @pytest.mark.process
 @pytest.mark.parametrize(("budget", "expected"), [("lab", (100, 90, 0)), ("", (0, 0, 0))])
-async def test_a_killed_agent_leaves_its_reported_cost_and_its_allowance_in_doubt(folder, budget, expected):
+async def test_killed_agent_leaves_reported_and_unconfirmed_cost(folder, budget, expected):
     async with triggered(folder, budget=budget) as cluster:
         process = await asyncio.create_subprocess_exec(sys.executable, "-c", SPENDS, cluster[0].socket)
         try:
@@ -144,7 +144,7 @@ async def test_a_killed_agent_leaves_its_reported_cost_and_its_allowance_in_doub
 
 
 @pytest.mark.parametrize("money", [{}, {"usd": 0}], ids=["no money", "zero dollars"])
-async def test_the_tokens_of_a_free_job_do_not_touch_an_exhausted_budget_of_money(folder, money):
+async def test_free_job_tokens_do_not_charge_exhausted_usd_budget(folder, money):
     async def handler(run):
         if not metric(cluster, "budget_spent"):
             run.spend(usd=0.001)

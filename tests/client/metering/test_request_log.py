@@ -51,7 +51,7 @@ def test_an_earlier_request_that_may_be_billed_keeps_the_reservation(script, usd
         assert server.requests == len(script)
 
 
-def test_a_refused_connection_costs_nothing_unless_an_earlier_request_was_answered():
+def test_refused_connection_is_free_unless_earlier_request_ran():
     with refusing() as port, serving(Http, "200") as server:
         assert cost_of_block(with_urllib, f"http://127.0.0.1:{port}") == 0
         assert cost_of_block(with_urllib, server.url, f"http://127.0.0.1:{port}") == 1

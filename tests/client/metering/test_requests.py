@@ -36,7 +36,7 @@ def read(body, path=CHAT):
         ("unknown", ["/v1/batches", "/v1/messages/batches", "/v1/audio/speech", "/v1/threads/t/runs"]),
     ],
 )
-def test_requests_are_told_apart(kind, paths):
+def test_requests_are_classified_by_method_and_path(kind, paths):
     assert {path: kind_of("POST", path) for path in paths} == dict.fromkeys(paths, kind)
     assert {kind_of(method, path) for path in paths for method in ("GET", "DELETE")} == {"free"}
 
@@ -52,7 +52,7 @@ def test_requests_are_told_apart(kind, paths):
         ({"model": 5}, CHAT, ""),
     ],
 )
-def test_the_model_is_found(body, path, model):
+def test_model_is_read_from_body_or_path(body, path, model):
     assert read(body, path).model == model
 
 
@@ -72,11 +72,11 @@ def test_the_model_is_found(body, path, model):
         ({"generationConfig": {"maxOutputTokens": 10, "thinkingConfig": {"thinking_budget": 90}}}, 100),
     ],
 )
-def test_the_output_is_bounded(body, output):
+def test_output_bound_is_read_from_request(body, output):
     assert read(body).output == output
 
 
-def test_text_counts_by_its_bytes_and_a_limit_takes_a_typical_size():
+def test_input_bound_uses_bytes_and_limit_uses_typical_size():
     body = {"input": "語" * 1_000, "max_output_tokens": 10}
     request, embedding = read(body), read(body, "/v1/embeddings")
     assert 3_000 < request.input - TEMPLATE_TOKENS == embedding.input < 3_100 and embedding.output == 0
@@ -108,11 +108,11 @@ def test_text_counts_by_its_bytes_and_a_limit_takes_a_typical_size():
         ({"context_management": {"edits": [{"type": "compact_20260112"}]}}, 100_000),
     ],
 )
-def test_input_beyond_the_text_is_bounded(body, more):
+def test_non_text_input_has_a_token_bound(body, more):
     assert 0 < read(body).input - TEMPLATE_TOKENS - more < 200
 
 
-def test_only_a_completion_stream_is_asked_for_its_usage():
+def test_usage_is_requested_only_for_completion_streams():
     body = {"stream": True, "stream_options": {"include_usage": False, "other": 1}}
     asked = json.loads(read(body).body_with_usage)
     assert asked == {"stream": True, "stream_options": {"include_usage": True, "other": 1}}
@@ -142,6 +142,6 @@ def test_a_malformed_request_still_has_a_bound(body):
 
 
 @pytest.mark.parametrize(("kind", "tokens"), [("image", IMAGE_TOKENS), ("document", ASSUMED.input)])
-def test_the_attachments_of_bedrock_count_as_assumed(kind, tokens):
+def test_bedrock_attachments_use_assumed_size(kind, tokens):
     body = {"messages": [{"content": [{kind: {"source": {"bytes": DATA}}}]}]}
     assert tokens < read(body, "/model/a/converse").input < tokens + 1_000

@@ -163,6 +163,6 @@ def test_memory_is_bounded(start, filler, end, found):
     assert tokens(reader) == found
 
 
-def test_a_response_and_its_items_have_sizes():
+def test_sizes_are_stored_for_response_and_its_items():
     answer = {**RESPONSE, "id": "resp", "output": [{"id": "item"}, {"id": "x" * 999}, 5]}
     assert dict(stored_sizes(answer, 15)) == {"resp": 15, "item": 5}

@@ -86,11 +86,11 @@ def linked(error: BaseException, **links: BaseException) -> BaseException:
     ],
     ids=repr,
 )
-def test_errors_and_their_chains(error: BaseException, expected: str | None) -> None:
+def test_errors_are_classified_through_their_cause_chains(error: BaseException, expected: str | None) -> None:
     assert outcome_of(error) == expected
 
 
-def test_a_stopped_request_is_a_strict_rejection() -> None:
+def test_request_stopped_by_budget_is_not_done_in_strict_mode() -> None:
     stopped = errors.Definite("over budget")
     Mark.STOPPED_A_REQUEST.put_on(stopped)
     for error in (stopped, linked(ValueError(), cause=stopped)):
@@ -102,7 +102,7 @@ def test_the_error_that_the_caller_was_handling_is_ignored() -> None:
     assert outcome_of(linked(ValueError(), context=earlier), handled=earlier) is None
 
 
-def test_a_cycle_ends_and_an_oversized_chain_is_in_doubt() -> None:
+def test_cyclic_chain_terminates_and_oversized_one_is_in_doubt() -> None:
     error: BaseException = ValueError()
     assert outcome_of(linked(error, cause=linked(KeyError(), cause=error))) is None
     for _ in range(ERRORS_MAX):
@@ -143,7 +143,7 @@ print(*sorted({"aiohttp", "httpx", "requests", "smtplib", "urllib3"} & set(sys.m
     ],
     ids=str,
 )
-def test_urllib(script: list[str], expected: str) -> None:
+def test_urllib_errors_are_classified(script: list[str], expected: str) -> None:
     with serving(Http, *script) as server:
         assert outcome_of(error_of(lambda: post(server.url, timeout_for(*script)))) == expected
 
@@ -156,7 +156,7 @@ def test_a_strict_503_needs_retry_after(action: str, expected: str) -> None:
     assert outcome_of(error) == outcome_of_response(error.fp, strict=False) == "not_done"
 
 
-def test_urllib_cannot_connect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_urllib_connect_failure_is_not_done(monkeypatch: pytest.MonkeyPatch) -> None:
     with not_accepting() as port:
         assert outcome_of(error_of(lambda: post(f"http://127.0.0.1:{port}", TIMEOUT))) == "not_done"
     with refusing() as port:
@@ -177,7 +177,7 @@ def test_a_refused_fallback_does_not_hide_a_timeout() -> None:
 
 
 @pytest.mark.parametrize("action", ["hang", "reset", "garbage"])
-def test_a_failed_tls_handshake_is_not_done(action: str) -> None:
+def test_failed_tls_handshake_is_classified_not_done(action: str) -> None:
     with serving(Handler, action) as server:
         assert outcome_of(error_of(lambda: post(f"https://127.0.0.1:{server.port}", timeout_for(action)))) == "not_done"
 
@@ -205,7 +205,7 @@ def test_a_tls_error_is_in_doubt_only_after_the_handshake(tmp_path: Path) -> Non
         ("quit 421", "in_doubt"),
     ],
 )
-def test_smtplib(action: str, expected: str) -> None:
+def test_smtplib_errors_are_classified(action: str, expected: str) -> None:
     class Client(smtplib.SMTP):
         def data(self, msg: Any) -> tuple[int, bytes]:
             assert self.sock
@@ -243,7 +243,7 @@ def call_grpc(port: int, request: str = "", timeout: float = PATIENCE) -> None:
         *[(each, "not_done") for each in ("INVALID_ARGUMENT", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED")],
     ],
 )
-def test_grpc(action: str, expected: str) -> None:
+def test_grpc_errors_are_classified(action: str, expected: str) -> None:
     def pay(_: bytes, context: grpc.ServicerContext) -> bytes:
         if action.isupper():
             context.abort(grpc.StatusCode[action], "scripted")
@@ -266,7 +266,7 @@ def test_grpc(action: str, expected: str) -> None:
             server.stop(0).wait()
 
 
-async def test_grpc_cannot_connect() -> None:
+async def test_grpc_connect_failure_is_not_done() -> None:
     with refusing() as port:
         assert outcome_of(error_of(lambda: call_grpc(port))) == "not_done"
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", [("grpc.enable_http_proxy", 0)]) as channel:

@@ -49,7 +49,7 @@ def error(message: str = "no", **fields: Any) -> dict[str, Any]:
         (500, None),
     ],
 )
-def test_waiting_does_not_help(status: int, body: dict[str, Any] | None) -> None:
+def test_permanent_provider_error_is_not_deferred(status: int, body: dict[str, Any] | None) -> None:
     verdict = classify_response(status, {"retry-after": "1"}, body)
     assert (verdict.defer, verdict.after) == (False, None)
 
@@ -73,7 +73,9 @@ def test_waiting_does_not_help(status: int, body: dict[str, Any] | None) -> None
         (400, {}, {"__type": "ThrottlingException"}, None, False),
     ],
 )
-def test_waiting_helps(status: int, headers: dict[str, str], body: Any, after: float | None, guessed: bool) -> None:
+def test_temporary_provider_error_is_deferred(
+    status: int, headers: dict[str, str], body: Any, after: float | None, guessed: bool
+) -> None:
     verdict = classify_response(status, headers, body)
     assert (verdict.defer, verdict.after, verdict.guessed) == (True, after, guessed)
 
@@ -89,7 +91,7 @@ def caused(outer: Exception, inner: Exception) -> Exception:
     return outer
 
 
-def test_all_causes_count() -> None:
+def test_classification_considers_all_chained_causes() -> None:
     assert providers.not_now(caused(StatusError(429), StatusError(429, code="insufficient_quota"))) is None
     group = ExceptionGroup("two", [StatusError(429, {"retry-after": "7"}), StatusError(529)])
     deferral = providers.not_now(caused(RuntimeError("the graph failed"), group))
@@ -98,7 +100,7 @@ def test_all_causes_count() -> None:
     assert classify(caused(circular, circular)) is None
 
 
-def test_a_decision_or_a_bug_of_the_application_is_not_a_deferral() -> None:
+def test_permanent_error_or_app_bug_is_not_a_deferral() -> None:
     assert providers.not_now(caused(RuntimeError(), caused(tenure.Permanent(), StatusError(429)))) is None
     assert providers.not_now(ValueError("rate_limit_exceeded: a text of the application")) is None
     with pytest.raises(KeyError), providers.patient:
@@ -108,6 +110,6 @@ def test_a_decision_or_a_bug_of_the_application_is_not_a_deferral() -> None:
             raise KeyError("fallback") from None
 
 
-def test_a_deferral_can_be_sent_to_another_process() -> None:
+def test_deferral_can_be_pickled() -> None:
     deferral = pickle.loads(pickle.dumps(providers.not_now(StatusError(429, {"retry-after": "7"}))))  # noqa: S301
     assert deferral.after == 7

@@ -35,7 +35,7 @@ def test_a_child_never_collects_the_calls_and_tasks_of_its_parent():
 
 
 @pytest.mark.parametrize("kind", ["lease", "guard"])
-async def test_before_a_fork_an_agent_that_holds_or_guards_something_stays_open(server, kind):
+async def test_agent_with_lease_or_guard_stays_open_across_fork(server, kind):
     busy, close = tenure.Agent("busy", server.address), Mock()
     async with getattr(busy, kind)("report"):
         with patch.multiple(agent, _agents={busy}, _close_in_time=close):
@@ -45,7 +45,7 @@ async def test_before_a_fork_an_agent_that_holds_or_guards_something_stays_open(
 
 
 @pytest.mark.parametrize("environment", [{}, {forks.FORK_SUPPORT: "1"}])
-def test_grpc_begins_without_its_support_for_forks_unless_the_environment_asks_for_it(environment):
+def test_grpc_fork_support_is_off_unless_environment_sets_it(environment):
     seen, present = [], dict(environment)
     library = Mock(insecure_channel=lambda _: seen.append(present.get(forks.FORK_SUPPORT)) or Mock())
     with patch.multiple(forks, _initialized=False, grpc=library, os=Mock(environ=present)):

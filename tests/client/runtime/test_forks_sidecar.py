@@ -15,7 +15,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.process
 
 
-async def test_what_a_handler_forks_cannot_use_or_disturb_its_run(sidecar: Process) -> None:
+async def test_forked_child_cannot_use_or_disturb_the_run(sidecar: Process) -> None:
     async with program("fork-work", sidecar.address, "4") as process, asyncio.timeout(60):
         out, _ = await process.communicate()
         assert out.decode().splitlines() == [
@@ -74,15 +74,15 @@ async def test_forked_children_cannot_use_or_disturb_the_client(sidecar: Process
         assert kinds == [tenure.EventKind.LEASE_RELEASED], (kinds, out)
 
 
-async def test_a_forked_child_takes_nothing_that_its_parent_waits_for(sidecar: Process) -> None:
+async def test_forked_child_does_not_consume_parent_responses(sidecar: Process) -> None:
     assert (await output(await start_program("fork-reader", sidecar.address))).split() == ["ok"]
 
 
-async def test_children_forked_while_no_client_is_open_connect_by_themselves(sidecar: Process) -> None:
+async def test_child_forked_without_open_client_can_connect(sidecar: Process) -> None:
     """Before the first, and after the last."""
     assert (await output(await start_program("fork-first", sidecar.address), timeout=120)).split() == 9 * ["0"]
 
 
-async def test_multiprocessing_children(sidecar: Process) -> None:
+async def test_multiprocessing_child_leaves_parent_lease_valid(sidecar: Process) -> None:
     out = await output(await start_program("fork-multiprocessing", sidecar.address))
     assert out.split() == ["forked", "valid"], out

@@ -34,7 +34,7 @@ print(threading.Thread.start is not start, ThreadPoolExecutor.submit is not subm
 """
 
 
-def test_only_one_module_reaches_into_the_process() -> None:
+def test_only_one_module_patches_the_host_process() -> None:
     intrusive = re.compile(r"\bctypes\b|_current_frames|get_referents|os\._exit|\.submit = |\.start = ")
     files = Path(host_process.__file__).parents[1].rglob("*.py")
     assert [path.name for path in files if intrusive.search(path.read_text())] == ["host_process.py"]
@@ -42,13 +42,13 @@ def test_only_one_module_reaches_into_the_process() -> None:
 
 @pytest.mark.process
 @pytest.mark.parametrize(("setting", "wrapped"), [("", True), ("exit, executors", False), ("all", False)])
-def test_only_submit_is_wrapped_and_only_if_allowed(setting: str, wrapped: bool) -> None:
+def test_executor_submit_is_patched_only_if_enabled(setting: str, wrapped: bool) -> None:
     environment = os.environ | {host_process.VARIABLE: setting}
     printed = subprocess.check_output([sys.executable, "-c", PATCHED], env=environment, text=True)
     assert printed == f"False {wrapped}\n"
 
 
-def test_a_misspelled_name_is_reported(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_misspelled_patch_name_is_reported(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setenv(host_process.VARIABLE, "exit,executor")
     assert host_process.enabled("executors") and not host_process.enabled("exit")
     assert "ignoring executor. Use all, or any of executors" in caplog.text

@@ -11,7 +11,7 @@ from tenure._runtime import loop
 from tests.support.waiting import eventually
 
 
-async def test_another_thread_writes_what_is_logged_on_the_io_thread(monkeypatch):
+async def test_io_thread_logs_are_written_by_another_thread(monkeypatch):
     writers, log = {}, logging.getLogger("tenure")
     handler = Mock(level=0, handle=lambda record: writers.update({record.msg: threading.current_thread().name}))
     monkeypatch.setattr(log, "handlers", [handler])

@@ -9,7 +9,7 @@ from tenure._runtime.mailbox import Mailbox
 from tests.support.waiting import eventually
 
 
-async def test_what_is_posted_arrives_in_order():
+async def test_posted_calls_arrive_in_order():
     mailbox, arrived = Mailbox(asyncio.get_running_loop()), []
     for number in range(3):
         mailbox.post(arrived.append, number)

@@ -22,7 +22,7 @@ async def cancel_at_every_turn(task: asyncio.Future[Any], done: asyncio.Event) -
     done.set()
 
 
-async def test_the_caller_of_a_function_in_a_thread_gets_his_own_cancellation(server: Double) -> None:
+async def test_caller_of_threaded_function_gets_own_cancellation(server: Double) -> None:
     async with connected(server) as client:
         begun, go = threading.Event(), threading.Event()
 
@@ -44,7 +44,7 @@ async def test_the_caller_of_a_function_in_a_thread_gets_his_own_cancellation(se
         assert await refund() == "refunded"
 
 
-async def test_the_end_of_a_run_is_reported_however_often_work_is_cancelled(server: Double) -> None:
+async def test_run_result_is_reported_despite_repeated_cancellation(server: Double) -> None:
     async with connected(server) as client:
         begun = asyncio.Event()
 
@@ -70,7 +70,7 @@ async def test_the_end_of_a_run_is_reported_however_often_work_is_cancelled(serv
         assert (what, request.error, request.worker_stopped) == ("fail", "cancelled: stopped", True)
 
 
-async def test_whatever_is_cancelled_whenever_leaves_no_lease_behind(server: Double) -> None:
+async def test_cancellation_at_any_point_leaks_no_lease(server: Double) -> None:
     """At each turn of the loop on the way into a body, through it and out of it."""
     async with connected(server) as client:
 
@@ -89,7 +89,7 @@ async def test_whatever_is_cancelled_whenever_leaves_no_lease_behind(server: Dou
         await eventually(lambda: not server.leases)
 
 
-async def test_a_close_that_is_cancelled_goes_on(server: Double) -> None:
+async def test_cancelled_close_still_completes(server: Double) -> None:
     client = await tenure.connect(server.address)
     await client.acquire("ledger")
     closing = asyncio.create_task(client.close())

@@ -70,7 +70,7 @@ GOES_ON, ENDS = b"goes on\n", b""
     ],
 )
 @pytest.mark.process
-async def test_a_program_ends_in_order(
+async def test_signal_shuts_process_down_gracefully(
     server: Double, kind: str, number: signal.Signals, status: int, output: bytes
 ) -> None:
     pipe = asyncio.subprocess.PIPE
@@ -115,7 +115,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("kind", ["blocked", "thread"])
 @pytest.mark.process
-async def test_what_cannot_be_ended_in_order_ends_all_the_same(server: Double, kind: str) -> None:
+async def test_stuck_process_is_forced_to_exit(server: Double, kind: str) -> None:
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", ENDLESS, server.address, kind, stdout=pipe, stderr=pipe
@@ -186,7 +186,7 @@ for _ in range(100):
 
 
 @pytest.mark.process
-async def test_one_event_loop_after_another_leaves_no_word_on_stderr(server: Double) -> None:
+async def test_successive_event_loops_print_nothing_to_stderr(server: Double) -> None:
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", MANY, server.address, stderr=pipe)
     _, errors = await asyncio.wait_for(process.communicate(), 120)
@@ -225,7 +225,7 @@ async def test_a_child_connects_when_its_parent_has_closed_its_clients(server: D
 
 
 @pytest.mark.parametrize("handled", [False, True])
-def test_work_takes_two_signals_at_most_and_none_that_the_program_handles(handled):
+def test_work_handles_two_signals_unless_app_has_own_handler(handled):
     own, asked = Mock() if handled else signal.default_int_handler, []
     before = signal.signal(signal.SIGINT, own)
     try:

@@ -13,7 +13,7 @@ from tests.client.timed import connected, settle
 from tests.support.waiting import eventually
 
 
-async def test_runs_that_end_together_share_one_look_and_a_later_end_gets_a_new_one():
+async def test_runs_ending_together_share_one_task_scan():
     loop, over = asyncio.get_running_loop(), asyncio.Event()
     runs = [SpawnTracker() for _ in range(100)]
     for run in runs:
@@ -37,7 +37,7 @@ async def test_runs_that_end_together_share_one_look_and_a_later_end_gets_a_new_
     assert runs[0].list_unfinished(time.perf_counter()) == []
 
 
-def test_calls_belong_to_the_code_that_began_them_and_to_the_code_around_it():
+def test_calls_belong_to_starting_and_enclosing_scopes():
     outer, other, context, go = SpawnTracker(), SpawnTracker(), contextvars.Context(), threading.Event()
     inner = SpawnTracker(outer)
     inner.enter(context)
@@ -49,7 +49,7 @@ def test_calls_belong_to_the_code_that_began_them_and_to_the_code_around_it():
     assert inner.list_unfinished(0) == outer.list_unfinished(0) == []
 
 
-async def test_a_call_in_a_thread_keeps_the_lease_of_its_body(server, clock):
+async def test_running_thread_call_keeps_lease_of_its_block(server, clock):
     go = threading.Event()
     async with connected(server, clock) as client:
         try:

@@ -72,7 +72,9 @@ async def queued(client: tenure.Client, name: str, count: int) -> None:
     await eventually(enough)
 
 
-async def test_capacity(address: str, client: tenure.Client, other: tenure.Client, name: str) -> None:
+async def test_lease_admits_holders_up_to_capacity(
+    address: str, client: tenure.Client, other: tenure.Client, name: str
+) -> None:
     first, second = await client.acquire(name, capacity=2, metadata="a"), await other.acquire(name, capacity=2)
     info = await client.get_lease(name)
     holders = [(each.token, each.agent, each.metadata) for each in info.holders]
@@ -87,7 +89,7 @@ async def test_capacity(address: str, client: tenure.Client, other: tenure.Clien
     assert await client.check(name, second.token) and not await client.check(name, first.token)
 
 
-async def test_waits_end_and_follow_priority(
+async def test_waiters_time_out_and_are_served_by_priority(
     address: str, client: tenure.Client, other: tenure.Client, name: str
 ) -> None:
     lease = await client.acquire(name)
@@ -105,7 +107,7 @@ async def test_waits_end_and_follow_priority(
     assert (await low).token > urgent.token
 
 
-async def test_listing_and_reading_without_a_session(address: str, client: tenure.Client, name: str) -> None:
+async def test_leases_can_be_read_without_a_session(address: str, client: tenure.Client, name: str) -> None:
     leases = [await client.acquire(f"{name}/{suffix}") for suffix in "cab"]
     await leases[2].release()
     async with tenure.connect(address, session=False) as reader:
@@ -115,7 +117,7 @@ async def test_listing_and_reading_without_a_session(address: str, client: tenur
         assert not await reader.check(f"{name}/c", 2**60)
 
 
-async def test_revoking_and_transferring(client: tenure.Client, other: tenure.Client, name: str) -> None:
+async def test_lease_can_be_revoked_and_transferred(client: tenure.Client, other: tenure.Client, name: str) -> None:
     lease = await client.acquire(name)
     await other.revoke_lease(name, lease.token, "stuck")
     await eventually(lambda: lease.lost)
@@ -132,7 +134,7 @@ async def test_revoking_and_transferring(client: tenure.Client, other: tenure.Cl
     assert granted[0].token == token > lease.token
 
 
-async def test_invalid_arguments(client: tenure.Client, name: str) -> None:
+async def test_invalid_arguments_are_rejected(client: tenure.Client, name: str) -> None:
     calls: list[tuple[str, Callable[[], Awaitable[object]]]] = [
         ("NAME_INVALID", lambda: client.acquire(" bad/")),
         ("NAME_INVALID", lambda: client.acquire("x" * 257)),
@@ -177,13 +179,15 @@ async def test_a_record_completes_once(client: tenure.Client, other: tenure.Clie
 
 
 @pytest.mark.parametrize(("policy", "outcome"), [("retry", tenure.Attempt), ("unknown", tenure.UnknownOutcome)])
-async def test_owner_loss(address: str, client: tenure.Client, name: str, policy: str, outcome: type) -> None:
+async def test_owner_loss_follows_its_policy(
+    address: str, client: tenure.Client, name: str, policy: str, outcome: type
+) -> None:
     async with tenure.connect(address) as owner:
         await begin(owner, name, on_owner_loss=policy)
     assert isinstance(await client.begin(name), outcome)
 
 
-async def test_a_fence(client: tenure.Client, other: tenure.Client, name: str) -> None:
+async def test_revoked_fence_rejects_completion(client: tenure.Client, other: tenure.Client, name: str) -> None:
     lease = await client.acquire(name)
     attempt = await begin(client, name, fence=lease)
     await other.revoke_lease(name, lease.token, "stuck")
@@ -194,7 +198,7 @@ async def test_a_fence(client: tenure.Client, other: tenure.Client, name: str) -
 # ---- switches and limits ---------------------------------------------------------------------------------------
 
 
-async def test_a_kill_of_the_tenant(client: tenure.Client, other: tenure.Client, name: str) -> None:
+async def test_tenant_kill_revokes_leases(client: tenure.Client, other: tenure.Client, name: str) -> None:
     lease = await client.acquire(name)
     switch = await other.set_switch("kill", "incident")
     try:
@@ -213,7 +217,7 @@ async def test_a_kill_of_the_tenant(client: tenure.Client, other: tenure.Client,
         await other.clear_switch("k999999", "no such switch")
 
 
-async def test_a_paused_job(client: tenure.Client, name: str) -> None:
+async def test_paused_job_rejects_triggers(client: tenure.Client, name: str) -> None:
     await client.apply_job(name, **JOB)
     switch = await client.set_switch("pause", "maintenance", job=name)
     assert (await client.get_job(name)).switch_id == switch.switch_id
@@ -224,7 +228,7 @@ async def test_a_paused_job(client: tenure.Client, name: str) -> None:
     assert (await client.trigger_job(name)).state == "pending"
 
 
-async def test_a_held_limit(client: tenure.Client, name: str) -> None:
+async def test_limit_in_backoff_rejects_take(client: tenure.Client, name: str) -> None:
     await client.limit(name).take(tokens=9)
     await client.limit(name).hold(600)
     with pytest.raises(tenure.LimitReached) as caught:
@@ -235,7 +239,7 @@ async def test_a_held_limit(client: tenure.Client, name: str) -> None:
 # ---- definitions of jobs ---------------------------------------------------------------------------------------
 
 
-async def test_revisions_and_deletion(client: tenure.Client, name: str) -> None:
+async def test_jobs_get_revisions_and_can_be_deleted(client: tenure.Client, name: str) -> None:
     for call in (client.get_job, client.trigger_job, client.delete_job):
         with rejected(tenure.NotFound, "JOB_NOT_FOUND"):
             await call(name)
@@ -281,14 +285,14 @@ INVALID_OPTIONS: list[tuple[str, dict[str, Any]]] = [
 ]
 
 
-async def test_valid_schedules(client: tenure.Client, name: str) -> None:
+async def test_valid_schedules_are_accepted(client: tenure.Client, name: str) -> None:
     for revision, cron in enumerate(VALID_CRON, 1):
         options = {"schedule": cron, "zone": "Asia/Tokyo", "exclude": ["12-25", "2026-12-24 18:00/2026-12-27"], **JOB}
         assert await client.apply_job(name, **options) == revision, cron
     await client.delete_job(name)
 
 
-async def test_invalid_definitions(client: tenure.Client, name: str) -> None:
+async def test_invalid_definition_is_rejected_with_field(client: tenure.Client, name: str) -> None:
     for field, options in INVALID_OPTIONS:
         try:
             outcome: object = await client.apply_job(name, **{**JOB, **options})
@@ -342,7 +346,7 @@ async def test_a_run_receives_the_definition_of_its_job(client: tenure.Client, n
         (tenure.Permanent("no"), {}, 1),
     ],
 )
-async def test_retries(
+async def test_failed_run_retries_from_its_checkpoint(
     client: tenure.Client, name: str, error: Exception, options: dict[str, Any], attempts: int
 ) -> None:
     seen: list[bytes] = []
@@ -443,7 +447,7 @@ async def test_a_retry_continues_the_same_occurrence(client: tenure.Client, name
         await client.retry_job(name)
 
 
-async def test_a_retry_is_rejected_under_a_kill_and_without_its_confirmation(client: tenure.Client, name: str) -> None:
+async def test_retry_is_rejected_under_kill_or_without_confirmation(client: tenure.Client, name: str) -> None:
     async def handler(run: tenure.Run) -> None:
         raise ValueError("no")
 
@@ -484,7 +488,7 @@ async def test_jobs_and_occurrences_are_listed_by_pattern(client: tenure.Client,
 # ---- steps and effects in doubt --------------------------------------------------------------------------------
 
 
-async def test_a_step_is_paid_for_once(client: tenure.Client, name: str) -> None:
+async def test_step_runs_once_across_attempts(client: tenure.Client, name: str) -> None:
     asked: list[str] = []
     answers: list[object] = []
 
@@ -570,7 +574,7 @@ async def test_a_changed_path_is_held_until_settled(
 
 @pytest.mark.usefixtures("brief_wait")
 @pytest.mark.parametrize(("saved_first", "state"), [(False, "succeeded"), (True, "unknown")])
-async def test_a_checkpoint_reaches_only_earlier_effects(
+async def test_checkpoint_marks_only_earlier_effects_as_reached(
     client: tenure.Client, name: str, saved_first: bool, state: str
 ) -> None:
     @tenure.effect
@@ -589,7 +593,7 @@ async def test_a_checkpoint_reaches_only_earlier_effects(
 
 
 @pytest.mark.usefixtures("brief_wait")
-async def test_an_unstored_step_ends_trust_in_keys(client: tenure.Client, name: str) -> None:
+async def test_unstored_step_makes_changed_effect_key_a_hold(client: tenure.Client, name: str) -> None:
     @tenure.effect(key="to")
     async def send(to: str) -> None: ...
 
@@ -621,9 +625,7 @@ async def test_a_success_reports_its_rejected_effects(client: tenure.Client, nam
     assert record.run_token and record.ended_revision
 
 
-async def test_an_at_most_once_occurrence_stays_held_when_its_doubt_is_settled(
-    client: tenure.Client, name: str
-) -> None:
+async def test_at_most_once_stays_held_after_doubt_is_resolved(client: tenure.Client, name: str) -> None:
     async with triggered(client, name, Newsletter().handler, delivery="at_most_once"):
         await outcome(client, name)
         (effect,) = await client.effects_in_doubt(name)
@@ -653,7 +655,7 @@ async def test_a_kill_inside_an_effect_leaves_it_in_doubt(client: tenure.Client,
 
 
 @pytest.mark.parametrize(("nothing_done", "expected"), [(True, ("succeeded", False, 2)), (False, ("unknown", True, 1))])
-async def test_a_deferral_of_an_at_most_once_run(
+async def test_at_most_once_run_defers_only_if_nothing_was_done(
     client: tenure.Client, name: str, nothing_done: bool, expected: tuple[str, bool, int]
 ) -> None:
     async def handler(run: tenure.Run) -> None:
@@ -675,7 +677,7 @@ async def test_a_deferral_of_an_at_most_once_run(
         (tenure.NotNow("busy"), {"delivery": "at_most_once"}, "unknown", "held"),
     ],
 )
-async def test_run_predicts_the_outcome_in_a_real_cluster(
+async def test_testing_run_predicts_real_cluster_outcome(
     real: sidecars.Process, name: str, error: Exception | None, options: dict[str, Any], state: str, for_run: str
 ) -> None:
     zones: list[tuple[str, timedelta | None]] = []

@@ -24,7 +24,7 @@ def outbox() -> list[Any]:
     return []
 
 
-def test_it_prints_the_shortest_story(outbox: list[Any]) -> None:
+def test_explore_prints_shortest_failing_scenario(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         outbox.append("ann")
         run.checkpoint("sent")
@@ -43,7 +43,7 @@ def test_it_prints_the_shortest_story(outbox: list[Any]) -> None:
         result.assert_ok()
 
 
-def test_a_long_story_leaves_out_other_customers(outbox: list[Any]) -> None:
+def test_long_scenario_omits_unrelated_effects(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         for number in range(20):
             run.once("email", [number], outbox.append, in_doubt="repeat" if number == 9 else "raise")
@@ -55,7 +55,7 @@ def test_a_long_story_leaves_out_other_customers(outbox: list[Any]) -> None:
 
 @pytest.mark.parametrize("fault", ["crash", "timeout", "deferral", "shutdown"])
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_each_interruption_repeats_a_bare_effect(outbox: list[Any], fault: Any, asynchronous: bool) -> None:
+def test_each_interruption_duplicates_unprotected_effect(outbox: list[Any], fault: Any, asynchronous: bool) -> None:
     def handler(run: tenure.SyncRun) -> None:
         outbox.append("ann")
         run.step("summarize", str)
@@ -68,7 +68,7 @@ def test_each_interruption_repeats_a_bare_effect(outbox: list[Any], fault: Any, 
     assert (result.twice, result.never) == (["email"], [])
 
 
-def test_a_killed_occurrence_may_stay_incomplete_and_its_cleanup_counts(outbox: list[Any]) -> None:
+def test_killed_run_may_stay_incomplete_and_its_cleanup_counts(outbox: list[Any]) -> None:
     async def handler(run: tenure.Run) -> None:
         for customer in CUSTOMERS:
             try:
@@ -83,7 +83,7 @@ def test_a_killed_occurrence_may_stay_incomplete_and_its_cleanup_counts(outbox: 
 
 
 @pytest.mark.parametrize("kind", ["list", "mock", "function"])
-def test_nothing_counts_after_a_crash(outbox: list[Any], kind: str) -> None:
+def test_effects_after_simulated_crash_are_ignored(outbox: list[Any], kind: str) -> None:
     send = Mock(return_value=None) if kind == "mock" else outbox.append
 
     def handler(run: tenure.SyncRun) -> None:
@@ -112,7 +112,7 @@ def test_a_finally_block_cannot_save_progress_after_a_crash(outbox: list[Any]) -
     assert explore(handler, effects={"email": outbox}, state=[sent], faults=["crash"]).twice == ["email"]
 
 
-def test_a_crash_can_come_just_before_a_bare_effect(outbox: list[Any]) -> None:
+def test_crash_before_unprotected_effect_loses_it(outbox: list[Any]) -> None:
     sent: set[str] = set()
 
     def handler(run: tenure.SyncRun) -> None:
@@ -125,7 +125,7 @@ def test_a_crash_can_come_just_before_a_bare_effect(outbox: list[Any]) -> None:
 
 
 @pytest.mark.parametrize("model", ["random", "scripted", "attempt"])
-def test_changing_text_is_no_false_alarm(outbox: list[Any], model: str) -> None:
+def test_varying_effect_text_is_not_a_duplicate(outbox: list[Any], model: str) -> None:
     chance, drafts = random.Random(1), Mock(side_effect=(f"draft {number}" for number in itertools.count()))
 
     def handler(run: tenure.SyncRun) -> None:
@@ -136,7 +136,7 @@ def test_changing_text_is_no_false_alarm(outbox: list[Any], model: str) -> None:
     explore(handler, effects={"email": outbox, "model": drafts}, may_repeat=["model"]).assert_ok()
 
 
-def test_a_model_may_choose_the_recipients(outbox: list[Any]) -> None:
+def test_nondeterministic_recipients_are_tolerated(outbox: list[Any]) -> None:
     chance = random.Random(2)
 
     def handler(run: tenure.SyncRun) -> None:
@@ -148,7 +148,7 @@ def test_a_model_may_choose_the_recipients(outbox: list[Any]) -> None:
     assert "varies without any interruption" in str(result)
 
 
-def test_keys_find_a_repeat_that_hides_a_loss() -> None:
+def test_keys_detect_duplicate_that_hides_a_lost_effect() -> None:
     send, chance = create_autospec(lambda text: None, return_value=None), random.Random(3)
 
     def handler(run: tenure.SyncRun) -> None:
@@ -159,7 +159,7 @@ def test_keys_find_a_repeat_that_hides_a_loss() -> None:
     assert (result.twice, result.never) == (["email"], ["email"])
 
 
-def test_effects_in_the_handlers_own_threads(outbox: list[Any]) -> None:
+def test_effects_in_handler_threads_are_explored(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         with ThreadPoolExecutor(3) as pool:
             list(pool.map(lambda customer: run.once("email", customer, outbox.append), CUSTOMERS))
@@ -167,7 +167,7 @@ def test_effects_in_the_handlers_own_threads(outbox: list[Any]) -> None:
     explore(handler, effects={"email": outbox}).assert_ok()
 
 
-async def test_it_works_inside_an_event_loop_with_a_synchronous_tool(outbox: list[Any]) -> None:
+async def test_explore_works_in_event_loop_with_sync_tool(outbox: list[Any]) -> None:
     @tenure.once
     def send(to: str) -> None:
         outbox.append(to)
@@ -199,7 +199,7 @@ def test_a_sample_depends_only_on_its_seed(outbox: list[Any]) -> None:
     assert explore(handler, effects={"email": outbox}).seed is None
 
 
-def test_a_timeout_can_be_the_error_of_a_library(outbox: list[Any]) -> None:
+def test_timeout_error_type_is_configurable(outbox: list[Any]) -> None:
     class SlowError(Exception):
         pass
 
@@ -230,7 +230,7 @@ def test_a_handler_that_cannot_resume_is_reported(outbox: list[Any]) -> None:
     assert "unreadable checkpoint" in str(problem)
 
 
-def test_it_leaves_the_tests_objects_as_they_were() -> None:
+def test_explore_restores_test_objects() -> None:
     outbox, page, stock, profile = ["earlier"], Mock(), {"lamp": [1]}, sys.getprofile()
 
     def handler(run: tenure.SyncRun) -> None:
@@ -244,7 +244,7 @@ def test_it_leaves_the_tests_objects_as_they_were() -> None:
     assert (outbox, page.call_count, stock, sys.getprofile()) == (["earlier"], 1, {"lamp": [1]}, profile)
 
 
-def test_an_assertion_in_the_handler_fails_the_test_with_its_story(outbox: list[Any]) -> None:
+def test_handler_assertion_fails_test_with_its_scenario(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         assert run.attempt == 1
         outbox.append("ann")
@@ -254,7 +254,7 @@ def test_an_assertion_in_the_handler_fails_the_test_with_its_story(outbox: list[
     assert "The process crashes" in failure.value.__notes__[0]
 
 
-def test_a_test_that_would_prove_nothing_fails(outbox: list[Any]) -> None:
+def test_exploration_without_effects_fails(outbox: list[Any]) -> None:
     with pytest.raises(AssertionError, match="none of the effects"):
         explore(lambda run: None, effects={"email": outbox})
     with pytest.raises(AssertionError, match=r"(?s)fails without any interruption.*ZeroDivisionError"):

@@ -41,7 +41,7 @@ def version(bug: str, **found: list[str]) -> Any:
         version("checkpoint before the email", never=["email"]),
     ],
 )
-def test_a_newsletter(bug: str, found: dict[str, list[str]]) -> None:
+def test_explore_finds_newsletter_bugs(bug: str, found: dict[str, list[str]]) -> None:
     outbox: list[tuple[str, str]] = []
 
     def send(to: str, text: str) -> None:
@@ -63,7 +63,7 @@ def test_a_newsletter(bug: str, found: dict[str, list[str]]) -> None:
 
 
 @pytest.mark.parametrize(("bug", "found"), [version(""), version("two effects in one once", partially=["bill"])])
-def test_a_payment_with_a_receipt(bug: str, found: dict[str, list[str]]) -> None:
+def test_explore_finds_payment_and_receipt_bugs(bug: str, found: dict[str, list[str]]) -> None:
     charge, receipt = AsyncMock(side_effect=lambda customer, cents: uuid.uuid4().hex), AsyncMock(return_value=None)
 
     async def bill(customer: str) -> None:
@@ -87,7 +87,7 @@ def test_a_payment_with_a_receipt(bug: str, found: dict[str, list[str]]) -> None
 
 
 @pytest.mark.parametrize(("bug", "found"), [version(""), version("retries inside once", twice=["ticket"])])
-def test_an_agent_with_tools_that_run_concurrently(bug: str, found: dict[str, list[str]]) -> None:
+def test_explore_finds_concurrent_tool_bugs(bug: str, found: dict[str, list[str]]) -> None:
     tickets: list[dict[str, str]] = []
 
     async def post(host: str, text: str) -> None:
@@ -115,7 +115,7 @@ def test_an_agent_with_tools_that_run_concurrently(bug: str, found: dict[str, li
 
 
 @pytest.mark.parametrize(("bug", "found"), [version(""), version("swallows every error", never=["reminder"])])
-def test_reminders_that_continue_after_an_error(bug: str, found: dict[str, list[str]]) -> None:
+def test_explore_finds_swallowed_error_bugs(bug: str, found: dict[str, list[str]]) -> None:
     send = Mock(return_value=None)
     tolerated = (Exception,) if bug else (TimeoutError, tenure.RecordUnknown)
 
@@ -138,7 +138,7 @@ def bank() -> Iterator[sqlite3.Connection]:
     ("bug", "found"),
     [version(""), version("repeats in doubt", twice=["payout"]), version("finds any payout", never=["payout"])],
 )
-def test_payouts_that_ask_the_bank(bank: sqlite3.Connection, bug: str, found: dict[str, list[str]]) -> None:
+def test_explore_finds_payout_lookup_bugs(bank: sqlite3.Connection, bug: str, found: dict[str, list[str]]) -> None:
     def payouts() -> list[tuple[str]]:
         return bank.execute("SELECT seller FROM payouts ORDER BY seller DESC").fetchall()
 
@@ -158,7 +158,7 @@ def test_payouts_that_ask_the_bank(bank: sqlite3.Connection, bug: str, found: di
 
 
 @pytest.mark.parametrize(("bug", "found"), [version(""), version("removes the order first", never=["parcel"])])
-def test_a_queue_of_orders(bug: str, found: dict[str, list[str]]) -> None:
+def test_explore_finds_order_queue_bugs(bug: str, found: dict[str, list[str]]) -> None:
     orders = {1: "lamp", 2: "desk"}
     parcels: list[str] = []
 

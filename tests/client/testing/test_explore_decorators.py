@@ -91,7 +91,7 @@ def test_a_correct_concurrent_handler_passes(outbox: list[Any], slots: int) -> N
 
 
 @pytest.mark.parametrize(("key", "found"), [(None, {"held"}), ("to", set())])
-def test_a_shrinking_list_needs_a_key(outbox: list[Any], key: str | None, found: set[str]) -> None:
+def test_shrinking_list_needs_effect_key(outbox: list[Any], key: str | None, found: set[str]) -> None:
     send, waiting = sender(outbox, key=key), list(CUSTOMERS)
 
     def handler(run: tenure.SyncRun) -> None:
@@ -115,14 +115,14 @@ CLOCKS: dict[str, Callable[[], object]] = {
 
 
 @pytest.mark.parametrize("clock", CLOCKS)
-def test_a_clock_in_the_arguments_is_held(outbox: list[Any], clock: str) -> None:
+def test_timestamp_in_arguments_causes_hold(outbox: list[Any], clock: str) -> None:
     send = sender(outbox)
     result = explore(lambda run: send("ann", CLOCKS[clock]()), effects={"email": outbox})
     assert (result.held, kinds(result)) == (["send"], {"held"})
     assert "has not reached the earlier" in str(result) and "key=" in str(result)
 
 
-def test_a_clock_makes_run_once_repeat(outbox: list[Any]) -> None:
+def test_timestamp_in_arguments_makes_run_once_repeat(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         run.once("email", ("ann", time.strftime("%H:%M")), lambda to, subject: outbox.append(to))
 
@@ -143,7 +143,7 @@ def test_a_hold_is_found_in_tasks_and_threads(outbox: list[Any]) -> None:
         assert kinds(explore(handler, effects={"email": outbox})) == {"held"}
 
 
-def test_the_clock_is_restored_and_spares_deadlines(outbox: list[Any]) -> None:
+def test_explore_restores_clock_and_keeps_deadlines_valid(outbox: list[Any]) -> None:
     def clocks() -> list[object]:
         return [time.time, time.strftime, strftime, vars(datetime)["now"], vars(date)["today"]]
 
@@ -169,7 +169,7 @@ def test_the_clock_is_restored_and_spares_deadlines(outbox: list[Any]) -> None:
     ],
 )
 @pytest.mark.parametrize("mocked", [False, True])
-def test_an_effects_own_error_handling_is_checked(
+def test_explore_checks_error_handling_inside_effect(
     outbox: list[Any], mocked: bool, reaction: str, fault: Any, found: set[str]
 ) -> None:
     post = Mock(return_value=None) if mocked else outbox.append
@@ -191,7 +191,7 @@ def test_an_effects_own_error_handling_is_checked(
 
 
 @pytest.mark.parametrize(("key", "found"), [(None, {"held"}), ("to", set())])
-def test_passing_a_rejected_effect_needs_a_key(outbox: list[Any], key: str | None, found: set[str]) -> None:
+def test_skipping_rejected_effect_needs_a_key(outbox: list[Any], key: str | None, found: set[str]) -> None:
     send = sender(outbox, key=key)
 
     def handler(run: tenure.SyncRun) -> None:
@@ -207,7 +207,7 @@ def test_passing_a_rejected_effect_needs_a_key(outbox: list[Any], key: str | Non
 
 
 @pytest.mark.parametrize("decorated", [False, True])
-def test_a_settled_effect_has_no_result(outbox: list[Any], decorated: bool) -> None:
+def test_explore_finds_reliance_on_result_of_resolved_effect(outbox: list[Any], decorated: bool) -> None:
     send = sender(outbox)
 
     def handler(run: tenure.SyncRun) -> None:
@@ -218,7 +218,7 @@ def test_a_settled_effect_has_no_result(outbox: list[Any], decorated: bool) -> N
     explore(handler, effects={"email": outbox}, faults=["crash", "timeout"]).assert_ok()
 
 
-def test_a_recipient_in_a_closure_is_reported(outbox: list[Any]) -> None:
+def test_effect_argument_hidden_in_closure_is_reported(outbox: list[Any]) -> None:
     def released(run: tenure.SyncRun) -> None:
         for to in CUSTOMERS:
             run.once("send", {}, lambda: outbox.append(to))  # noqa: B023
@@ -243,7 +243,7 @@ def test_run_reports_a_changed_path(outbox: list[Any]) -> None:
     assert (ended.state, ended.in_doubt, outbox) == ("held", ("send",), ["ann"])
 
 
-async def test_run_lets_slow_tasks_replay(outbox: list[Any]) -> None:
+async def test_testing_run_replays_slow_tasks(outbox: list[Any]) -> None:
     @tenure.effect
     async def send(to: str) -> None:
         outbox.append(to)

@@ -42,7 +42,7 @@ def test_a_handler_needs_no_cluster() -> None:
 
 
 @pytest.mark.parametrize("attempts", [1, 2])
-def test_a_crash(attempts: int) -> None:
+def test_simulated_crash_resumes_from_checkpoint(attempts: int) -> None:
     for ended in (
         asyncio.run(testing.run(pages, payload={"pages": 3}, crash_after=2, attempts=attempts)),
         testing.run(pages_in_a_thread, payload={"pages": 3}, crash_after=2, attempts=attempts),
@@ -67,7 +67,7 @@ async def test_a_kill_lets_a_handler_clean_up() -> None:
     assert len(cleaned) == 1 and cleaned[0] > 0
 
 
-def test_what_a_handler_raises() -> None:
+def test_handler_exception_determines_outcome() -> None:
     def handler(run: tenure.SyncRun) -> None:
         if run.attempt == 1:
             raise tenure.Retry("busy", after=30)
@@ -90,7 +90,7 @@ def test_what_a_handler_raises() -> None:
         testing.run(handler, playload=b"")  # type: ignore[call-overload]
 
 
-def test_what_a_handler_is_given() -> None:
+def test_handler_receives_given_run_attributes() -> None:
     due = datetime(2026, 3, 29, 1, 30, tzinfo=UTC)
 
     def handler(run: tenure.SyncRun) -> None:
@@ -130,7 +130,7 @@ async def test_a_coroutine_function_may_have_other_decorators(tenure_cluster: te
         await testing.run(handler, attempt=2)
 
 
-async def test_time_can_be_moved(tenure_cluster: testing.Cluster) -> None:
+async def test_advancing_time_expires_the_run(tenure_cluster: testing.Cluster) -> None:
     agent = tenure.Agent("shop")
 
     async def handler(run: tenure.Run) -> None:
@@ -144,7 +144,7 @@ async def test_time_can_be_moved(tenure_cluster: testing.Cluster) -> None:
     assert (ended.state, ended.error) == ("retrying", "cancelled: timeout")
 
 
-async def test_the_pretend_cluster_answers_every_operation(tenure_cluster: testing.Cluster) -> None:
+async def test_fake_cluster_implements_every_operation(tenure_cluster: testing.Cluster) -> None:
     for field in session_pb2.Operation.DESCRIPTOR.oneofs_by_name["body"].fields:
         assert hasattr(tenure_cluster.sidecar, f"_{field.name}")
     async with tenure.connect() as client, client.lease("report", metadata="page 1") as lease:
@@ -159,7 +159,7 @@ async def test_the_pretend_cluster_answers_every_operation(tenure_cluster: testi
         assert (await client.trigger_job("next", payload=7)).state == "pending"
 
 
-async def test_a_lost_lease(tenure_cluster: testing.Cluster) -> None:
+async def test_fake_cluster_can_take_a_lease_away(tenure_cluster: testing.Cluster) -> None:
     agent = tenure.Agent("shop")
 
     async def handler(run: tenure.Run) -> None:
@@ -178,7 +178,7 @@ async def test_a_lost_lease(tenure_cluster: testing.Cluster) -> None:
 
 
 @pytest.mark.process
-def test_a_real_sidecar(tenure_sidecar: testing.Sidecar) -> None:
+def test_helper_starts_a_real_sidecar(tenure_sidecar: testing.Sidecar) -> None:
     agent = tenure.Agent("shop")
     with agent.lease("report") as lease:
         assert agent.connect_sync().check("report", lease.token)
@@ -202,7 +202,7 @@ async def test_results_need_no_pydantic(tenure_cluster: testing.Cluster, monkeyp
             assert await once(datetime.min) == {"value": datetime.min}
 
 
-async def test_a_shared_limit_has_room_in_the_pretend_cluster(tenure_cluster: testing.Cluster) -> None:
+async def test_shared_limit_never_blocks_in_fake_cluster(tenure_cluster: testing.Cluster) -> None:
     async with tenure.connect(tenure_cluster.address) as client, client.limit("openai", tokens=9):
         await client.limit("openai").hold(1)
 
@@ -234,7 +234,7 @@ def test_a_run_has_the_zone_of_its_job() -> None:
         testing.run(report, job="broken")
 
 
-def test_effects_belong_to_their_due_time(tenure_cluster: testing.Cluster) -> None:
+def test_effects_are_deduplicated_per_due_time(tenure_cluster: testing.Cluster) -> None:
     sent: list[str] = []
     for due in (DUE, DUE, DUE + timedelta(days=1)):
         testing.run(lambda run: run.once("email", ["ann"], sent.append), due=due)
@@ -247,7 +247,7 @@ def test_a_fault_that_never_happens_fails_the_test(fault: dict[str, Any]) -> Non
         testing.run(lambda run: run.once("email", ["ann"], str.upper), **fault)
 
 
-def test_steps_count_for_a_crash_and_survive_it() -> None:
+def test_steps_count_as_crash_points_and_are_replayed() -> None:
     asked: list[str] = []
 
     def handler(run: tenure.SyncRun) -> None:
@@ -301,7 +301,7 @@ def test_an_at_most_once_run_does_not_start_again(error: Exception, fault: dict[
 NAMES_THE_REAL_ONE = r"tenure\.testing\.sidecar\(\)"
 
 
-async def test_unsupported_calls_name_the_real_sidecar(tenure_cluster: testing.Cluster) -> None:
+async def test_unsupported_call_recommends_real_sidecar(tenure_cluster: testing.Cluster) -> None:
     async with tenure.connect() as client, tenure.connect(tenant="acme") as foreign, client.lease("report"):
         await client.apply_job("report", budget="models", **JOB)
         for call in (
@@ -316,7 +316,7 @@ async def test_unsupported_calls_name_the_real_sidecar(tenure_cluster: testing.C
                 await call
 
 
-def test_a_handler_may_trigger_other_jobs_but_unsupported_calls_fail_the_test() -> None:
+def test_handler_can_trigger_jobs_but_unsupported_calls_fail() -> None:
     client = tenure.Agent("shop").connect_sync
     assert testing.run(lambda run: client().trigger_job("next").state).result == b"pending"
     with pytest.raises(tenure.Definite, match=NAMES_THE_REAL_ONE):
@@ -331,7 +331,7 @@ def test_advancing_past_a_due_time_is_rejected(tenure_cluster: testing.Cluster, 
         tenure_cluster.advance(timedelta(hours=1))
 
 
-async def test_advancing_ends_waits_retention_and_switches(tenure_cluster: testing.Cluster) -> None:
+async def test_advancing_time_expires_waits_records_and_switches(tenure_cluster: testing.Cluster) -> None:
     tenure_cluster.take_lease("report")
     async with tenure.connect() as client:
         attempt = await client.begin("order", retention_ms=60_000)

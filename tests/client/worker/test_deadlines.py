@@ -54,7 +54,7 @@ def test_a_fresh_run_keeps_its_timeout_although_the_last_keepalive_is_old(connec
     assert not deadlines.needs_confirmation(run)
 
 
-def test_a_pause_after_the_arrival_of_a_run_needs_a_confirmation(connection, clock, began):
+def test_freeze_after_run_arrives_requires_confirmation(connection, clock, began):
     run = assigned(connection, 3_600_000)
     connection._tick_due_at = clock() + 1
     assert not deadlines.needs_confirmation(run)
@@ -83,7 +83,7 @@ def test_a_grace_period_does_not_count_from_a_late_arrival(
 
 
 @pytest.mark.parametrize("in_thread", [False, True])
-async def test_a_run_that_expires_before_its_handler_is_called_has_done_nothing(server, clock, monkeypatch, in_thread):
+async def test_run_expired_before_start_reports_nothing_done(server, clock, monkeypatch, in_thread):
     started: list[tenure.Run] = []
     in_span = handlers.in_span
 
@@ -116,7 +116,7 @@ async def test_a_run_with_an_imprecise_deadline_is_confirmed_before_it_starts(se
     assert left == ([] if lost else [1.0])
 
 
-async def test_a_burst_of_runs_is_confirmed_a_few_at_a_time_and_without_threads(server, clock, monkeypatch):
+async def test_run_confirmations_are_bounded_and_use_no_threads(server, clock, monkeypatch):
     count, confirm, fetch = 2 * CONFIRMING_MAX, deadlines.confirm, deadlines._fetch_run
     waiting: set[str] = set()
     fetching: set[str] = set()
@@ -172,7 +172,7 @@ async def test_a_keepalive_confirms_a_run_if_the_read_fails(server, clock, monke
             assert (await server.until_reported(run))[0] == "complete"
 
 
-async def test_a_handler_that_stops_at_its_deadline_has_timed_out_and_not_failed(server, clock):
+async def test_handler_stopping_at_deadline_counts_as_timeout(server, clock):
     runs, go = [], asyncio.Event()
     async with connected(server, clock) as client:
 
@@ -203,7 +203,7 @@ async def test_an_agent_that_wakes_from_a_freeze_starts_no_run_that_it_has_lost(
 
 
 @pytest.mark.process
-async def test_an_at_most_once_run_that_timed_out_before_its_start_is_not_dropped(client, monkeypatch):
+async def test_at_most_once_run_expired_before_start_is_retried(client, monkeypatch):
     attempts: list[int] = []
     in_span = handlers.in_span
 

@@ -17,7 +17,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.process
 
 
-async def test_every_replica_does_what_all_must_do(sidecar: Process) -> None:
+async def test_every_replica_runs_the_function_once(sidecar: Process) -> None:
     heard: list[tuple[str, datetime]] = []
     async with tenure.connect(sidecar.address) as one, tenure.connect(sidecar.address) as two:
 
@@ -43,7 +43,7 @@ async def test_every_replica_does_what_all_must_do(sidecar: Process) -> None:
             assert len(heard) == len(set(heard)), "once each"
 
 
-async def test_a_replica_without_a_watch_logs_the_quota_and_no_occurrence_succeeds_unheard(
+async def test_replica_over_watch_quota_logs_and_misses_nothing(
     sidecar: Process, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_quota_log, "_logged_at", {})

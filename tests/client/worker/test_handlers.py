@@ -24,7 +24,7 @@ def test_a_handler_is_cancelled_once(connection):
 
 
 @pytest.mark.parametrize("left_s", [math.inf, 0], ids=["waited for", "named"])
-async def test_a_run_ends_with_all_that_its_handler_started(server, clock, monkeypatch, left_s):
+async def test_run_waits_for_tasks_its_handler_started(server, clock, monkeypatch, left_s):
     monkeypatch.setattr(leftovers, "TASKS_WAIT_S", left_s)
     go, tasks = asyncio.Event(), []
     async with connected(server, clock) as client:

@@ -109,7 +109,7 @@ async def assert_succeeded_once(client: tenure.Client, counts: dict[str, int]) -
     assert set(counts.values()) == {1}
 
 
-async def test_no_leftover_repeats_a_run_with_a_short_timeout(client: tenure.Client, library: Library) -> None:
+async def test_leftovers_do_not_repeat_run_with_short_timeout(client: tenure.Client, library: Library) -> None:
     counts = define_jobs(client, library, KINDS, timeout=3, interrupt_grace=0.1)
     working = await serve_and_trigger(client, list(counts), slots=len(counts))
     await assert_succeeded_once(client, counts)
@@ -155,7 +155,7 @@ async def test_a_success_is_reported_when_the_wait_is_cut_short(
 
 
 @pytest.mark.parametrize(("error", "report"), [(None, "complete"), (tenure.Retry("again"), "fail")])
-async def test_an_unfinished_call_holds_back_the_report(
+async def test_unfinished_call_delays_the_report(
     server: Double, library: Library, monkeypatch: pytest.MonkeyPatch, error: Exception | None, report: str
 ) -> None:
     monkeypatch.setattr(leftovers, "TASKS_WAIT_S", 0)

@@ -25,7 +25,7 @@ from tests.client.session_helpers import run_of
         ([tenure.NotNow(), KeyError()], {"retryable"}),
     ],
 )
-async def test_a_report_says_whether_the_attempt_counts_and_another_may_follow(connection, raised, flags):
+async def test_report_flags_match_the_handler_exception(connection, raised, flags):
     connection.call, body = AsyncMock(), asyncio.Future()
     body.set_exception(ExceptionGroup("tasks", raised))
     await Reports(connection).report_outcome(run_of(connection), body)
@@ -34,7 +34,7 @@ async def test_a_report_says_whether_the_attempt_counts_and_another_may_follow(c
 
 
 @pytest.mark.parametrize("cause", ["timeout", "stopped", "client_closed", "session_in_danger", "switch_state_unknown"])
-async def test_a_cancelled_attempt_counts_only_if_it_was_at_fault(connection, cause):
+async def test_cancelled_attempt_counts_only_on_timeout(connection, cause):
     connection.call, body, run = AsyncMock(), asyncio.Future(), run_of(connection)
     run.stop = body.cancel
     run.cancel(cause)

@@ -71,7 +71,7 @@ async def test_only_a_wait_for_a_slot_is_logged(
         assert warning._not_before > asyncio.get_running_loop().time() + slot_warning.WARN_AGAIN_S / 2
 
 
-async def test_a_worker_of_one_job_reads_it_once(client: tenure.Client, checks: Checks) -> None:
+async def test_slot_check_reads_single_job_once(client: tenure.Client, checks: Checks) -> None:
     client.job("report")(block)
     await client.apply_job("report", **MANUAL)
     async with working(client, finish_timeout=0):
@@ -80,7 +80,7 @@ async def test_a_worker_of_one_job_reads_it_once(client: tenure.Client, checks: 
     assert checks.reads == 1
 
 
-async def test_tenure_worker_names_its_option(client: tenure.Client, address: str) -> None:
+async def test_cli_worker_warning_names_slots_option(client: tenure.Client, address: str) -> None:
     for job in ("sync-a", "sync-b"):
         await client.apply_job(job, **MANUAL)
         await client.trigger_job(job)

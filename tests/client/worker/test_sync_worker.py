@@ -44,7 +44,7 @@ async def started(server: Double) -> Worker:
     return worker
 
 
-async def test_stop_work_from_another_thread_ends_it_in_order(server: Double) -> None:
+async def test_stop_from_another_thread_ends_work_gracefully(server: Double) -> None:
     worker = await started(server)
     assert server.served == [("s1", ("digest",), 2)]
     run = server.assign("s1", payload=b"p")
@@ -72,7 +72,7 @@ async def test_close_ends_handlers_and_work(server: Double) -> None:
     assert server.closed_sessions == ["s1"]
 
 
-async def test_close_ends_a_handler_that_is_in_the_body_of_a_lease(server: Double) -> None:
+async def test_close_stops_handler_inside_lease_block(server: Double) -> None:
     def body() -> None:
         with tenure.connect_sync(server.address) as client:
 
@@ -100,7 +100,7 @@ async def test_close_ends_a_handler_that_is_in_the_body_of_a_lease(server: Doubl
     assert "under the run" not in server.leases
 
 
-async def test_errors_of_work_reach_the_caller(server: Double) -> None:
+async def test_work_errors_reach_the_caller(server: Double) -> None:
     def body() -> None:
         with tenure.connect_sync(server.address) as client:
             with pytest.raises(ValueError, match="no handler"):
@@ -118,7 +118,7 @@ async def test_errors_of_work_reach_the_caller(server: Double) -> None:
     await asyncio.to_thread(body)
 
 
-async def test_switch_states(server: Double) -> None:
+async def test_sync_client_reports_switch_state(server: Double) -> None:
     def body(check: Callable[[tenure.SyncClient], Any]) -> Any:
         with tenure.connect_sync(server.address) as client:
             return check(client)
@@ -148,9 +148,7 @@ with tenure.connect_sync(sys.argv[1]) as client:
 @pytest.mark.process
 @pytest.mark.parametrize("thread", ["main", "another"])
 @pytest.mark.parametrize("times", [1, 2])
-async def test_an_interrupted_program_ends_in_order_and_at_the_second_time_at_once(
-    server: Double, times: int, thread: str
-) -> None:
+async def test_first_interrupt_is_graceful_and_second_immediate(server: Double, times: int, thread: str) -> None:
     """Whichever thread the system gives the signal to: one that does not wake the main thread must not be lost."""
     environment = {key: value for key, value in os.environ.items() if key != "GRPC_ENABLE_FORK_SUPPORT"}
     process = await asyncio.create_subprocess_exec(

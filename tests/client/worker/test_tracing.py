@@ -31,7 +31,7 @@ def exporter() -> InMemorySpanExporter:
     return exporter
 
 
-def test_the_run_is_a_trace_and_the_handlers_spans_hang_below_it(exporter: InMemorySpanExporter) -> None:
+def test_handler_spans_are_children_of_run_span(exporter: InMemorySpanExporter) -> None:
     def report(run: tenure.Run) -> None:
         with trace.get_tracer("mine").start_as_current_span("inside"):
             if run.payload == b"later":
@@ -60,7 +60,7 @@ def test_the_run_is_a_trace_and_the_handlers_spans_hang_below_it(exporter: InMem
         (SystemExit(1), "failed", False),
     ],
 )
-def test_only_a_failure_is_an_error(
+def test_only_failure_marks_span_as_error(
     exporter: InMemorySpanExporter, error: BaseException, outcome: str, is_ok: bool
 ) -> None:
     def report(run: tenure.Run) -> None:
@@ -73,7 +73,7 @@ def test_only_a_failure_is_an_error(
     assert span.attributes is not None and (span.attributes["tenure.outcome"], span.status.is_ok) == (outcome, is_ok)
 
 
-async def test_a_coroutine_too(exporter: InMemorySpanExporter) -> None:
+async def test_async_handler_runs_inside_the_span(exporter: InMemorySpanExporter) -> None:
     async def digest(run: tenure.Run) -> None:
         trace.get_current_span().set_attribute("mine", run.attempt)
 
@@ -82,13 +82,13 @@ async def test_a_coroutine_too(exporter: InMemorySpanExporter) -> None:
     assert run.attributes is not None and run.attributes["mine"] == 1
 
 
-def test_nothing_is_imported_for_it() -> None:
+def test_opentelemetry_is_not_imported_when_unused() -> None:
     code = "import sys; from tenure import testing; testing.run(lambda run: None); print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert "tenure._worker.tracing" in done.stdout and "opentelemetry" not in done.stdout
 
 
-async def test_a_triggered_run_hangs_below_its_trigger(exporter: InMemorySpanExporter, folder: Path) -> None:
+async def test_triggered_run_span_is_child_of_trigger_span(exporter: InMemorySpanExporter, folder: Path) -> None:
     exporter.clear()
     node = one(folder)
     try:

@@ -46,7 +46,7 @@ class Handler:
 # ---- what is served --------------------------------------------------------------------------------------------
 
 
-async def test_what_is_served_is_told_and_told_again(server: Double) -> None:
+async def test_served_jobs_are_reannounced_on_change_and_new_session(server: Double) -> None:
     async with connected(server) as client:
         Handler(client)
         async with working(client, server, slots=3):
@@ -61,7 +61,7 @@ async def test_what_is_served_is_told_and_told_again(server: Double) -> None:
         assert [slots for _, _, slots in server.served] == [3, 3, 3, 0]
 
 
-async def test_what_is_refused_for_good_ends_work_whenever_it_is(server: Double) -> None:
+async def test_permanent_rejection_ends_work_at_any_time(server: Double) -> None:
     def refuse(operation: session_pb2.Operation) -> Any:
         wrong = operation.HasField("serve_jobs") and "bad" in operation.serve_jobs.jobs
         return refusal(grpc.StatusCode.INVALID_ARGUMENT, "FIELD_INVALID", field="jobs") if wrong else None
@@ -83,7 +83,7 @@ async def test_what_is_refused_for_good_ends_work_whenever_it_is(server: Double)
             await client.work()
 
 
-async def test_the_announcement_is_patient(server: Double, caplog: pytest.LogCaptureFixture) -> None:
+async def test_announcement_is_retried_while_cluster_is_busy(server: Double, caplog: pytest.LogCaptureFixture) -> None:
     def refuse(operation: session_pb2.Operation) -> Any:
         busy = operation.HasField("serve_jobs") and len(server.operations("serve_jobs")) < 3
         return refusal(grpc.StatusCode.UNAVAILABLE, "NO_LEADER") if busy else None
@@ -125,7 +125,7 @@ async def test_an_announcement_with_an_unknown_outcome_is_corrected(
             assert announced[1] > 0
 
 
-async def test_a_stop_is_heard_while_nothing_can_be_announced(server: Double) -> None:
+async def test_stop_works_while_announcement_is_failing(server: Double) -> None:
     async with connected(server, timeout=0.05) as client:
         server.refuse = lambda operation: refusal(grpc.StatusCode.UNAVAILABLE, "NO_LEADER")
         Handler(client)
@@ -136,7 +136,7 @@ async def test_a_stop_is_heard_while_nothing_can_be_announced(server: Double) ->
         await task
 
 
-async def test_what_cannot_be_served_is_said_at_once(server: Double) -> None:
+async def test_invalid_work_setup_raises_immediately(server: Double) -> None:
     async with connected(server) as client:
         with pytest.raises(ValueError, match="no handler"):
             await client.work()
@@ -178,7 +178,7 @@ async def test_what_cannot_be_served_is_said_at_once(server: Double) -> None:
 # ---- started once ----------------------------------------------------------------------------------------------
 
 
-async def test_a_run_that_is_told_again_and_again_is_started_once(server: Double) -> None:
+async def test_repeatedly_pushed_run_starts_once(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         async with working(client, server, slots=9):
@@ -199,7 +199,7 @@ async def test_a_run_that_is_told_again_and_again_is_started_once(server: Double
             assert server.reported(run) == ["complete"]
 
 
-async def test_a_run_whose_report_was_refused_is_not_started_again(server: Double) -> None:
+async def test_run_with_rejected_report_is_not_restarted(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         handler.go.set()
@@ -217,9 +217,7 @@ async def test_a_run_whose_report_was_refused_is_not_started_again(server: Doubl
             assert len(handler.runs) == 1
 
 
-async def test_runs_that_are_still_going_are_known_however_many_came_since(
-    server: Double, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_active_runs_are_remembered_beyond_history_limit(server: Double, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_module, "STARTED_REMEMBERED_MAX", 2)
     async with connected(server) as client:
         handler = Handler(client)
@@ -233,7 +231,7 @@ async def test_runs_that_are_still_going_are_known_however_many_came_since(
             handler.go.set()
 
 
-async def test_what_an_attach_lists(server: Double) -> None:
+async def test_attach_starts_new_runs_and_drops_missing_ones(server: Double) -> None:
     """What is new begins, what is left out is lost, and of what is named only, the rest follows."""
     async with connected(server) as client:
         handler = Handler(client)
@@ -256,7 +254,7 @@ async def test_what_an_attach_lists(server: Double) -> None:
             assert not server.reported(gone)
 
 
-async def test_an_interrupt_of_a_run_named_only_comes_with_the_whole_of_it(server: Double) -> None:
+async def test_interrupt_of_abbreviated_run_arrives_with_full_run(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         async with working(client, server):
@@ -274,7 +272,7 @@ async def test_an_interrupt_of_a_run_named_only_comes_with_the_whole_of_it(serve
             assert handler.ended == {run.run_id: "killed"}
 
 
-async def test_what_comes_with_the_answer_to_an_attach_is_not_lost(server: Double) -> None:
+async def test_pushes_in_attach_response_are_not_lost(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         async with working(client, server):
@@ -286,7 +284,7 @@ async def test_what_comes_with_the_answer_to_an_attach_is_not_lost(server: Doubl
             handler.go.set()
 
 
-async def test_a_new_session_begins_while_runs_of_the_old_one_clean_up(server: Double) -> None:
+async def test_new_session_starts_while_old_runs_clean_up(server: Double) -> None:
     async with connected(server) as client:
         cleaned = asyncio.Event()
         causes: list[str | None] = []
@@ -316,7 +314,7 @@ async def test_a_new_session_begins_while_runs_of_the_old_one_clean_up(server: D
             assert not server.reported(old)
 
 
-async def test_nothing_is_started_that_nobody_handles(server: Double) -> None:
+async def test_run_without_handler_fails_as_retryable(server: Double) -> None:
     async with connected(server) as client:
         Handler(client)
         async with working(client, server):
@@ -326,7 +324,7 @@ async def test_nothing_is_started_that_nobody_handles(server: Double) -> None:
             assert "no handler" in request.error
 
 
-async def test_the_longest_pattern_that_fits_is_taken_and_a_name_before_it(server: Double) -> None:
+async def test_exact_name_wins_over_longest_matching_pattern(server: Double) -> None:
     async with connected(server) as client:
         handlers = {name: Handler(client, name) for name in ("*", "imports-*", "imports-eu", "imports-e*")}
         for handler in handlers.values():
@@ -345,7 +343,7 @@ async def test_the_longest_pattern_that_fits_is_taken_and_a_name_before_it(serve
 # ---- what a run is ---------------------------------------------------------------------------------------------
 
 
-async def test_what_a_handler_sees(server: Double) -> None:
+async def test_run_exposes_its_attributes_to_handler(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         async with working(client, server):
@@ -381,7 +379,7 @@ async def test_what_a_handler_sees(server: Double) -> None:
             assert run.remaining() == 0
 
 
-async def test_checkpoints(server: Double) -> None:
+async def test_checkpoint_is_stored_and_size_limited(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         async with working(client, server):
@@ -413,7 +411,7 @@ async def test_checkpoints(server: Double) -> None:
         server.expire(client.session_id)
 
 
-async def test_a_checkpoint_of_a_session_that_is_gone(server: Double) -> None:
+async def test_checkpoint_after_session_loss_raises_run_ended(server: Double) -> None:
     async with connected(server) as client:
         refused: list[BaseException] = []
 
@@ -440,7 +438,7 @@ async def test_a_checkpoint_of_a_session_that_is_gone(server: Double) -> None:
     ("value", "result"),
     [(None, b""), (b"raw", b"raw"), ("text", b"text"), ({"a": [1]}, b'{"a":[1]}'), (bytearray(b"x"), b"x")],
 )
-async def test_a_result(server: Double, value: Any, result: bytes) -> None:
+async def test_return_value_is_reported_as_result(server: Double, value: Any, result: bytes) -> None:
     async with connected(server) as client:
 
         @client.job("digest")
@@ -462,7 +460,7 @@ def nested() -> list[Any]:
 @pytest.mark.parametrize(
     "value", [float("nan"), object(), nested(), b"x" * 900_001], ids=["nan", "object", "deep", "large"]
 )
-async def test_what_was_done_is_done_though_its_result_cannot_be_stored(
+async def test_run_succeeds_even_if_result_cannot_be_stored(
     server: Double, value: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with connected(server) as client:
@@ -508,7 +506,7 @@ FAILURES: list[tuple[BaseException, str, bool, int]] = [
 
 
 @pytest.mark.parametrize(("error", "text", "retryable", "after_ms"), FAILURES)
-async def test_a_failure(
+async def test_exception_is_reported_as_failure(
     server: Double, error: BaseException, text: str, retryable: bool, after_ms: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.CRITICAL, logger="tenure")  # what is no Unicode cannot be passed on by parallel tests
@@ -525,12 +523,12 @@ async def test_a_failure(
 
 
 @pytest.mark.parametrize("after", [-1.0, float("nan")])
-def test_a_wait_that_is_none(after: float) -> None:
+def test_invalid_retry_delay_is_rejected(after: float) -> None:
     with pytest.raises(ValueError, match="after must be"):
         tenure.Retry("no", after=after)
 
 
-async def test_a_report_over_a_broken_stream_is_one(server: Double) -> None:
+async def test_report_resent_after_disconnect_keeps_its_id(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         handler.go.set()
@@ -548,7 +546,7 @@ async def test_a_report_over_a_broken_stream_is_one(server: Double) -> None:
             assert len(handler.runs) == 1
 
 
-async def test_a_report_is_repeated_until_it_is_taken(server: Double) -> None:
+async def test_report_is_retried_until_accepted(server: Double) -> None:
     def refuse(operation: session_pb2.Operation) -> Any:
         reports = server.operations("complete_run")
         if not operation.HasField("complete_run") or len(reports) > 3:
@@ -565,7 +563,7 @@ async def test_a_report_is_repeated_until_it_is_taken(server: Double) -> None:
         assert server.reported(run) == ["complete"]
 
 
-async def test_a_report_of_a_session_that_is_gone_is_given_up(server: Double, caplog: pytest.LogCaptureFixture) -> None:
+async def test_report_is_abandoned_when_session_is_lost(server: Double, caplog: pytest.LogCaptureFixture) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         handler.go.set()
@@ -582,7 +580,7 @@ async def test_a_report_of_a_session_that_is_gone_is_given_up(server: Double, ca
 # ---- interrupts ------------------------------------------------------------------------------------------------
 
 
-async def test_an_interrupt_is_acknowledged_when_the_handler_has_ended_and_not_before(server: Double) -> None:
+async def test_interrupt_is_acknowledged_only_after_handler_ends(server: Double) -> None:
     async with connected(server) as client:
         cleaned = asyncio.Event()
         runs: list[tenure.Run] = []
@@ -613,7 +611,7 @@ async def test_an_interrupt_is_acknowledged_when_the_handler_has_ended_and_not_b
 
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
-async def test_an_interrupt_before_the_first_step(server: Double, kind: str) -> None:
+async def test_run_interrupted_before_start_is_acknowledged(server: Double, kind: str) -> None:
     started: list[str] = []
     async with connected(server) as client:
 
@@ -646,7 +644,7 @@ async def test_an_interrupt_before_the_first_step(server: Double, kind: str) -> 
         assert not started
 
 
-async def test_what_a_handler_returns_has_happened_also_after_an_interrupt(server: Double) -> None:
+async def test_handler_returning_after_interrupt_succeeds(server: Double) -> None:
     async with connected(server) as client:
 
         @client.job("digest")
@@ -687,7 +685,7 @@ async def test_an_interrupt_after_the_handler_returned_changes_nothing(server: D
             assert handler.ended == {run.run_id: None}
 
 
-async def test_an_error_of_the_cleanup_is_told_with_the_acknowledgement(server: Double) -> None:
+async def test_cleanup_error_is_sent_with_acknowledgement(server: Double) -> None:
     async with connected(server) as client:
 
         @client.job("digest")
@@ -705,7 +703,7 @@ async def test_an_error_of_the_cleanup_is_told_with_the_acknowledgement(server: 
             assert (what, request.detail) == ("acknowledge", "OSError: disk full")
 
 
-async def test_a_second_interrupt_neither_cuts_the_cleanup_nor_gives_more_time(server: Double) -> None:
+async def test_second_interrupt_leaves_cleanup_time_unchanged(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock) as client:
         cleaned = asyncio.Event()
@@ -734,7 +732,7 @@ async def test_a_second_interrupt_neither_cuts_the_cleanup_nor_gives_more_time(s
             assert (cancellations, left) == (1, [6.0])
 
 
-async def test_nothing_is_reported_of_a_lost_run(server: Double, caplog: pytest.LogCaptureFixture) -> None:
+async def test_lost_run_is_not_reported(server: Double, caplog: pytest.LogCaptureFixture) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         async with working(client, server):
@@ -754,7 +752,7 @@ async def test_nothing_is_reported_of_a_lost_run(server: Double, caplog: pytest.
 # ---- the right to act, by the clock ----------------------------------------------------------------------------
 
 
-async def test_a_run_goes_on_for_as_long_as_everything_is_confirmed(server: Double) -> None:
+async def test_run_stays_valid_while_renewals_are_confirmed(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock) as client:
         handler = Handler(client)
@@ -770,7 +768,7 @@ async def test_a_run_goes_on_for_as_long_as_everything_is_confirmed(server: Doub
             assert not handler.ended
 
 
-async def test_a_run_that_arrives_after_a_freeze_does_not_begin(server):
+async def test_run_arriving_after_freeze_does_not_start(server):
     clock = Clock()
     async with connected(server, clock) as client:
         handler, connection = Handler(client), client._connection
@@ -787,7 +785,7 @@ async def test_a_run_that_arrives_after_a_freeze_does_not_begin(server):
             assert (session.ended, handler.started) == ("expired", [])
 
 
-async def test_the_deadline_is_kept_by_the_clock_where_no_interrupt_comes(server: Double) -> None:
+async def test_deadline_is_enforced_without_an_interrupt(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock) as client:
         handler = Handler(client)
@@ -807,7 +805,7 @@ async def test_the_deadline_is_kept_by_the_clock_where_no_interrupt_comes(server
             assert handler.ended == {run.run_id: "timeout"}
 
 
-async def test_runs_stop_when_nothing_is_known_of_the_switches(server: Double) -> None:
+async def test_runs_stop_when_switch_state_is_stale(server: Double) -> None:
     """K02: the link is silent for longer than the staleness that was asked for."""
     clock = Clock()
     async with connected(server, clock, switch_staleness=5.0) as client:
@@ -825,7 +823,7 @@ async def test_runs_stop_when_nothing_is_known_of_the_switches(server: Double) -
             assert (what, request.error, request.retryable) == ("fail", "cancelled: switch_state_unknown", True)
 
 
-async def test_runs_go_on_while_the_cluster_is_away_and_the_session_is_safe(server: Double) -> None:
+async def test_runs_survive_outage_while_session_is_valid(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock) as client:
         handler = Handler(client)
@@ -849,7 +847,7 @@ async def test_runs_go_on_while_the_cluster_is_away_and_the_session_is_safe(serv
             assert (what, request.error, request.retryable) == ("fail", "cancelled: session_in_danger", True)
 
 
-async def test_fail_open_goes_on_and_says_so_each_minute(server: Double, caplog: pytest.LogCaptureFixture) -> None:
+async def test_fail_open_continues_and_warns_each_minute(server: Double, caplog: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     async with connected(server, clock, fail_open=True, ttl_ms=3_600_000) as client:
         handler = Handler(client)
@@ -866,7 +864,7 @@ async def test_fail_open_goes_on_and_says_so_each_minute(server: Double, caplog:
             assert client.went_on_unknown == 3
 
 
-async def test_a_kill_that_is_known_forbids_to_act_before_its_interrupt_has_come(server: Double) -> None:
+async def test_known_kill_invalidates_run_before_interrupt_arrives(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         async with working(client, server, slots=2, finish_timeout=0.0):
@@ -898,7 +896,7 @@ async def test_runs_stop_before_the_session_can_be_lost(server: Double) -> None:
             server.mute = False
 
 
-async def test_a_run_whose_session_may_be_lost_is_not_valid_though_nobody_has_looked_at_the_clock(
+async def test_run_validity_expires_without_waiting_for_a_tick(
     server: Double,
 ) -> None:
     clock = Clock()
@@ -912,9 +910,7 @@ async def test_a_run_whose_session_may_be_lost_is_not_valid_though_nobody_has_lo
             assert (run.valid, run.cancelled) == (False, False)
 
 
-async def test_a_handler_that_looks_and_ends_has_not_failed_loudly(
-    server: Double, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_cooperative_stop_logs_no_handler_error(server: Double, caplog: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     async with connected(server, clock, switch_staleness=5.0) as client:
 
@@ -935,9 +931,7 @@ async def test_a_handler_that_looks_and_ends_has_not_failed_loudly(
             assert "handler of run" not in caplog.text
 
 
-async def test_a_handler_that_outlives_its_grace_is_complained_of_once(
-    server: Double, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_handler_exceeding_grace_period_is_logged_once(server: Double, caplog: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     async with connected(server, clock) as client:
         cleaned = asyncio.Event()
@@ -963,7 +957,7 @@ async def test_a_handler_that_outlives_its_grace_is_complained_of_once(
         await eventually(lambda: sum("has not stopped" in record.message for record in caplog.records) == 1)
 
 
-async def test_keepalives_are_frequent_while_something_is_served_and_only_then(server: Double) -> None:
+async def test_keepalives_are_frequent_only_while_serving(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock) as client:
 
@@ -987,7 +981,7 @@ async def test_keepalives_are_frequent_while_something_is_served_and_only_then(s
 # ---- threads ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_handler_that_is_a_function(server: Double) -> None:
+async def test_sync_handler_runs_in_a_thread(server: Double) -> None:
     seen: list[Any] = []
     async with connected(server) as client:
 
@@ -1033,7 +1027,7 @@ async def test_a_function_that_returns_a_coroutine_is_asynchronous(server: Doubl
 
 
 @pytest.mark.parametrize("code", [None, 0])
-async def test_a_program_that_exits_with_success_has_succeeded(server: Double, code: int | None) -> None:
+async def test_sys_exit_zero_counts_as_success(server: Double, code: int | None) -> None:
     async def asynchronous(run: tenure.Run) -> None:
         sys.exit(code)
 
@@ -1048,7 +1042,7 @@ async def test_a_program_that_exits_with_success_has_succeeded(server: Double, c
                 assert (await server.until_reported(server.assign(client.session_id, job)))[0] == "complete"
 
 
-async def test_a_handler_that_is_defined_again_counts(server: Double) -> None:
+async def test_redefined_handler_replaces_the_old_one(server: Double) -> None:
     """As when the cell of a notebook is run once more."""
     async with connected(server) as client:
         for version in ("old", "new"):
@@ -1063,7 +1057,7 @@ async def test_a_handler_that_is_defined_again_counts(server: Double) -> None:
 
 
 @pytest.mark.parametrize("error", [StopIteration(1), SystemExit(3), asyncio.CancelledError()])
-async def test_a_thread_that_raises_what_no_future_can_hold(server: Double, error: BaseException) -> None:
+async def test_exception_unsupported_by_futures_still_fails_the_run(server: Double, error: BaseException) -> None:
     async with connected(server) as client:
 
         @client.job("digest")
@@ -1103,7 +1097,7 @@ async def test_a_thread_keeps_its_slot_until_it_ends(server: Double) -> None:
 
 
 @pytest.mark.parametrize("how", ["event", "stop_work", "cancel"])
-async def test_work_ends_in_order(server: Double, how: str) -> None:
+async def test_work_stops_gracefully(server: Double, how: str) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         stop = asyncio.Event()
@@ -1125,7 +1119,7 @@ async def test_work_ends_in_order(server: Double, how: str) -> None:
         assert server.reported(run) == ["complete"]
 
 
-async def test_cancelled_twice_it_ends_at_once(server: Double) -> None:
+async def test_second_cancellation_stops_work_immediately(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         task = asyncio.create_task(client.work())
@@ -1143,7 +1137,7 @@ async def test_cancelled_twice_it_ends_at_once(server: Double) -> None:
         assert (what, request.error, request.retryable) == ("fail", "cancelled: stopped", True)
 
 
-async def test_what_does_not_end_in_time_is_cancelled_and_reported_before_work_returns(server: Double) -> None:
+async def test_slow_runs_are_cancelled_and_reported_before_work_returns(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         task = asyncio.create_task(client.work(finish_timeout=0.05))
@@ -1170,7 +1164,7 @@ async def test_what_does_not_end_in_time_is_cancelled_and_reported_before_work_r
         (ExceptionGroup("", [tenure.ConnectError("no sidecar"), ValueError("no text")]), True),
     ],
 )
-async def test_an_attempt_that_ends_with_its_worker_does_not_count(
+async def test_attempt_ended_by_worker_stop_does_not_count(
     server: Double, error: Exception, fault: bool, asked: bool
 ) -> None:
     """Whatever a handler makes of its cancellation. Of those that end by themselves, only what Tenure has caused."""
@@ -1197,7 +1191,7 @@ async def test_an_attempt_that_ends_with_its_worker_does_not_count(
         await task
 
 
-async def test_a_run_that_was_on_its_way_when_work_was_to_end_is_done(server: Double) -> None:
+async def test_run_in_flight_during_stop_is_completed(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         handler.go.set()
@@ -1227,7 +1221,7 @@ async def test_nothing_is_started_once_work_has_returned(server: Double) -> None
         assert not handler.runs
 
 
-async def test_close_ends_what_runs_and_says_what_became_of_it(server: Double) -> None:
+async def test_close_stops_runs_and_reports_outcomes(server: Double) -> None:
     client = await tenure.connect(server.address)
     handler = Handler(client)
 
@@ -1250,7 +1244,7 @@ async def test_close_ends_what_runs_and_says_what_became_of_it(server: Double) -
     assert server.closed_sessions == ["s1"]
 
 
-async def test_close_does_not_wait_for_a_thread_for_ever(
+async def test_close_does_not_wait_forever_for_a_thread(
     server: Double, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(worker_module, "CANCEL_TIMEOUT_S", 0.05)
@@ -1276,9 +1270,7 @@ async def test_close_does_not_wait_for_a_thread_for_ever(
     await eventually(lambda: ended)
 
 
-async def test_close_does_not_wait_for_reports_that_nobody_takes(
-    server: Double, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_close_does_not_wait_forever_for_reports(server: Double, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_module, "FLUSH_TIMEOUT_S", 0.05)
     client = await tenure.connect(server.address, timeout=0.1)
     handler = Handler(client)
@@ -1292,7 +1284,7 @@ async def test_close_does_not_wait_for_reports_that_nobody_takes(
     await server.start()
 
 
-async def test_close_inside_a_handler_is_refused(server: Double) -> None:
+async def test_close_inside_handler_is_rejected(server: Double) -> None:
     said: list[BaseException] = []
     async with connected(server) as client:
 
@@ -1327,7 +1319,7 @@ async def test_work_leaves_no_task_behind(server: Double) -> None:
 
 
 @pytest.mark.parametrize("number", range(8))
-async def test_random_lives(server: Double, number: int) -> None:
+async def test_random_faults_never_start_a_run_twice(server: Double, number: int) -> None:
     """Whatever happens to runs, streams and sessions: none is started twice, none that is still ours is forgotten."""
     seed = random.randrange(2**32)
     print(f"seed {seed}")
@@ -1415,7 +1407,7 @@ async def test_a_job_is_created_with_its_handler(server: Double, caplog: pytest.
     assert server.jobs["digest"].schedule.cron == "@daily"
 
 
-async def test_definitions_are_patient_and_come_before_the_announcement(server: Double) -> None:
+async def test_definitions_are_retried_and_precede_announcement(server: Double) -> None:
     def refuse(operation: session_pb2.Operation) -> Any:
         early = operation.HasField("apply_jobs") and len(server.operations("apply_jobs")) < 3
         return refusal(grpc.StatusCode.UNAVAILABLE, "NO_LEADER") if early else None
@@ -1429,7 +1421,7 @@ async def test_definitions_are_patient_and_come_before_the_announcement(server: 
             await eventually(lambda: "late" in server.jobs and "late" in server.served[-1][1])
 
 
-async def test_what_cannot_be_a_definition_is_said_at_the_decorator(server: Double) -> None:
+async def test_invalid_definition_raises_at_decoration(server: Double) -> None:
     async with connected(server) as client:
         with pytest.raises(TypeError, match=r"no option ownr \(did you mean owner\?\); tenure.JobOptions lists"):
             client.job("digest", ownr="team")  # type: ignore[call-arg]

@@ -52,7 +52,7 @@ async def test_three_clients_at_three_sidecars_run_each_due_time_once(nodes: lis
     assert {each.state for each in occurrences} <= {"succeeded", "running", "pending"}
 
 
-async def test_forked_workers_of_three_processes_are_one_schedule(sidecar: Process, folder: Path) -> None:
+async def test_forked_workers_share_one_schedule(sidecar: Process, folder: Path) -> None:
     """C24."""
     file = folder / "runs"
     async with AsyncExitStack() as stack:
@@ -91,7 +91,7 @@ async def test_forked_workers_of_three_processes_are_one_schedule(sidecar: Proce
             assert (await client.get_job("tick")).revision == 2
 
 
-async def test_a_killed_holder_is_followed_by_another_with_its_checkpoint(sidecar: Process) -> None:
+async def test_run_of_killed_worker_resumes_from_checkpoint(sidecar: Process) -> None:
     async with (
         tenure.connect(sidecar.address) as client,
         program("serve", sidecar.address, "digest") as one,
@@ -188,9 +188,7 @@ async def test_a_timeout_interrupts_and_the_next_attempt_is_another_run(sidecar:
 
 
 @pytest.mark.parametrize("finishes", [False, True])
-async def test_a_hung_sidecar_stops_the_run_and_takes_its_report_when_it_is_back(
-    sidecar: Process, finishes: bool
-) -> None:
+async def test_hung_sidecar_stops_run_and_accepts_report_later(sidecar: Process, finishes: bool) -> None:
     """K02: guarded work stops when nothing is known for longer than the staleness. The session lives on: its holder's
     word about its run counts, be it that it has stopped, or that it was done."""
     async with tenure.connect(sidecar.address, ttl_ms=60_000, switch_staleness=1.0) as client:
@@ -233,7 +231,7 @@ async def test_a_hung_sidecar_stops_the_run_and_takes_its_report_when_it_is_back
 
 
 @pytest.mark.quick
-async def test_a_holder_that_was_cut_off_is_followed_and_its_late_word_does_not_count(nodes: list[Process]) -> None:
+async def test_partitioned_worker_is_replaced_and_late_report_ignored(nodes: list[Process]) -> None:
     async with AsyncExitStack() as stack:
         one, two, three = [
             await stack.enter_async_context(tenure.connect(f"unix:{node.socket}", ttl_ms=2_000)) for node in nodes
@@ -304,7 +302,7 @@ async def test_a_handler_that_blocks_its_event_loop_keeps_its_run(
         assert "in pages (" in caplog.text
 
 
-async def test_bodies_that_block_for_longer_than_the_ttl_keep_what_they_have(sidecar: Process) -> None:
+async def test_blocking_beyond_ttl_keeps_lease_and_guard(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as client:
         session = client.session_id
         async with client.lease("ledger") as lease, client.guard():
@@ -314,7 +312,7 @@ async def test_bodies_that_block_for_longer_than_the_ttl_keep_what_they_have(sid
         assert client.session_id == session
 
 
-async def test_a_sidecar_that_is_away_for_seconds_costs_no_attempt(sidecar: Process) -> None:
+async def test_short_sidecar_outage_costs_no_attempt(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address, ttl_ms=60_000) as client:  # a start takes long on a busy machine
         attempts: list[int] = []
         back = asyncio.Event()
@@ -341,7 +339,7 @@ async def test_a_sidecar_that_is_away_for_seconds_costs_no_attempt(sidecar: Proc
         assert attempts == [1]
 
 
-async def test_what_ends_while_agents_and_sidecars_are_stopped_is_not_lost(nodes: list[Process]) -> None:
+async def test_results_survive_graceful_shutdown_of_whole_site(nodes: list[Process]) -> None:
     """As when a whole site goes down in order. The other sidecars have no agents to wait for."""
     async with tenure.connect(f"unix:{nodes[0].socket}") as client:
         begun = asyncio.Event()

@@ -35,7 +35,7 @@ def filled() -> tuple[Machine, str]:
     return machine, opened.session
 
 
-def test_all_are_over_at_the_millisecond(filled: tuple[Machine, str]) -> None:
+def test_all_records_expire_at_exact_retention_time(filled: tuple[Machine, str]) -> None:
     machine, session = filled
     before, _ = machine.apply(Stamp(RETENTION_MS - 1, 0), begin(session, COUNT - 1))
     assert isinstance(before, RecordBegun) and before.outcome is BeginOutcome.COMPLETED
@@ -47,7 +47,7 @@ def test_all_are_over_at_the_millisecond(filled: tuple[Machine, str]) -> None:
     check_derived(machine)
 
 
-def test_they_are_cleared_up_little_by_little(filled: tuple[Machine, str]) -> None:
+def test_expired_records_are_removed_incrementally(filled: tuple[Machine, str]) -> None:
     machine, _ = filled
     for left in (COUNT - FORGOTTEN_PER_TICK_MAX, 0):
         deadline_ms = machine.next_deadline_ms()

@@ -14,7 +14,7 @@ def requests(**limits: int) -> Requests:
     return Machine(Limits(**limits))._requests
 
 
-def test_a_forgotten_answer_that_is_given_anew_keeps_its_new_place_in_the_order() -> None:
+def test_re_added_result_is_evicted_in_its_new_order() -> None:
     """Also when all of it happens in one millisecond: what is dropped first must not depend on a restore in between."""
     machine = Machine(Limits(requests_max=2, request_retention_min_ms=1))
     table = machine._requests
@@ -30,7 +30,7 @@ def test_a_forgotten_answer_that_is_given_anew_keeps_its_new_place_in_the_order(
         assert list(each._requests.unary) == [("t", "one")]
 
 
-def test_operations_are_acknowledged_in_a_step_that_the_client_made_up() -> None:
+def test_acknowledgement_tolerates_sequence_gaps() -> None:
     table = requests()
     for sequence in (1, 2, 5, 9):
         table.remember(RequestKey("t", "s", "", sequence), b"f", Done())
@@ -45,7 +45,7 @@ def test_operations_are_acknowledged_in_a_step_that_the_client_made_up() -> None
     assert not table.acknowledged
 
 
-def test_amending_what_was_forgotten_does_nothing() -> None:
+def test_amending_forgotten_request_does_nothing() -> None:
     table = requests()
     for key in (None, RequestKey("t", "", "r"), RequestKey("t", "s", "", 1)):
         table.amend(key, LeaseGranted(token=1, already_held=False, ttl_ms=1, revision=1))
@@ -53,7 +53,7 @@ def test_amending_what_was_forgotten_does_nothing() -> None:
     assert len(table) == 0
 
 
-def test_the_fingerprint_leaves_out_what_the_sidecar_chose() -> None:
+def test_fingerprint_excludes_sidecar_chosen_fields() -> None:
     opened = OpenSession(tenant="t", suffix="a", connection="c1", node="n1")
     assert fingerprint_of(opened) == fingerprint_of(OpenSession(tenant="t", suffix="b", connection="c2", node="n2"))
     assert fingerprint_of(opened) != fingerprint_of(OpenSession(tenant="t", suffix="a", agent="other"))

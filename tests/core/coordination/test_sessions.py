@@ -3,5 +3,5 @@
 from sidecar.core.coordination.sessions import Session
 
 
-def test_a_row_is_immutable_and_costs_the_garbage_collector_nothing():
+def test_rows_are_frozen_and_not_gc_tracked():
     assert (Session.__struct_config__.frozen, Session.__struct_config__.gc) == (True, False)

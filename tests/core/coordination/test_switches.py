@@ -82,7 +82,7 @@ def test_a_switch_is_in_force_over_its_scope_and_no_other() -> None:
     assert [row.switch for row in life.machine.switches_concerning("u")] == [of_fleet]
 
 
-def test_of_equally_strong_ones_the_widest_counts() -> None:
+def test_widest_scope_wins_among_equal_switches() -> None:
     life = Life()
     life.set(PAUSE, "t")
     of_fleet = life.set(PAUSE)
@@ -90,7 +90,7 @@ def test_of_equally_strong_ones_the_widest_counts() -> None:
     assert row is not None and row.switch == of_fleet
 
 
-def test_a_stronger_one_takes_the_place_of_a_weaker_one_and_never_the_other_way_round() -> None:
+def test_only_stronger_switch_replaces_existing_one() -> None:
     life = Life()
     first = life.set(PAUSE)
     second = life.get(switch(KILL), results.SwitchIsSet)
@@ -107,7 +107,7 @@ def test_a_stronger_one_takes_the_place_of_a_weaker_one_and_never_the_other_way_
     ]
 
 
-def test_a_reason_is_added_and_nothing_is_stopped_again() -> None:
+def test_updating_reason_does_not_repeat_kill() -> None:
     life = Life()
     found = life.set(KILL, "t")
     epoch = life.machine.kill_epoch
@@ -121,7 +121,7 @@ def test_a_reason_is_added_and_nothing_is_stopped_again() -> None:
     life.refused(told, Reason.SWITCH_STALE)
 
 
-def test_clearing_needs_the_id_of_what_is_in_force() -> None:
+def test_clearing_requires_id_of_active_switch() -> None:
     life = Life()
     first = life.set(KILL, "t")
     life.refused(c.ClearSwitch(tenant="u", switch=first, actor="b", reason="r"), Reason.SWITCH_NOT_FOUND)
@@ -134,7 +134,7 @@ def test_clearing_needs_the_id_of_what_is_in_force() -> None:
     assert life.refused(late, Reason.SWITCH_STALE)["current_switch_id"] == ""
 
 
-def test_it_expires_by_cluster_time_and_survives_a_restart_until_then() -> None:
+def test_switch_survives_restart_and_expires_by_cluster_time() -> None:
     life = Life()
     found = life.set(PAUSE, expires_after_ms=5_000)
     life.restart()
@@ -149,7 +149,7 @@ def test_it_expires_by_cluster_time_and_survives_a_restart_until_then() -> None:
     assert row is not None and (row.end_cause, row.ended_ms) == ("expired", 6_000)
 
 
-def test_a_kill_stops_acquire_and_begin_also_of_what_is_held_or_known() -> None:
+def test_kill_rejects_acquire_and_begin_even_when_repeated() -> None:
     life = Life()
     a, b = life.open(), life.open("u")
     token = life.token(a)
@@ -179,7 +179,7 @@ def test_a_pause_and_a_drain_leave_leases_and_records_alone(mode: SwitchMode) ->
     assert life.machine.kill_epoch == 0
 
 
-def test_settling_goes_on_under_a_kill() -> None:
+def test_records_can_be_completed_under_kill() -> None:
     life = Life()
     a = life.open()
     token = life.token(a)
@@ -192,7 +192,7 @@ def test_settling_goes_on_under_a_kill() -> None:
     life.get(c.ReleaseLease(tenant="t", name="x", token=token, session=a), results.Done)
 
 
-def test_a_fence_of_an_older_epoch_is_stale_for_ever() -> None:
+def test_fence_from_before_kill_stays_stale() -> None:
     life = Life()
     a = life.open()
     token = life.token(a)
@@ -209,7 +209,7 @@ def test_a_fence_of_an_older_epoch_is_stale_for_ever() -> None:
     assert life.refused(transfer, Reason.TOKEN_STALE)["killed_by"] == found
 
 
-def test_a_killed_place_stays_taken_until_it_is_given_back_or_taken_anew() -> None:
+def test_killed_slot_stays_taken_until_released_or_reacquired() -> None:
     life = Life()
     a, b = life.open(), life.open()
     old = life.token(a)
@@ -227,7 +227,7 @@ def test_a_killed_place_stays_taken_until_it_is_given_back_or_taken_anew() -> No
     assert life.machine.killed_by("t", row.holders[0].kill_epoch) == ""
 
 
-def test_who_waits_stays_in_line_and_is_granted_after_the_clear() -> None:
+def test_waiter_stays_queued_and_is_granted_after_clear() -> None:
     life = Life()
     a, b = life.open(), life.open()
     token = life.token(a)
@@ -245,7 +245,7 @@ def test_who_waits_stays_in_line_and_is_granted_after_the_clear() -> None:
     assert other is not None and other.end_cause == "expired"
 
 
-def test_a_line_is_not_served_while_another_kill_is_still_in_force() -> None:
+def test_queue_stays_blocked_while_another_kill_is_active() -> None:
     life = Life()
     a, b = life.open(), life.open()
     token = life.token(a)
@@ -260,7 +260,7 @@ def test_a_line_is_not_served_while_another_kill_is_still_in_force() -> None:
     assert row is not None and [holder.session for holder in row.holders] == [b]
 
 
-def test_a_wait_that_ends_under_a_kill_ends_as_switched_off() -> None:
+def test_wait_timing_out_under_kill_reports_switched_off() -> None:
     life = Life()
     a, b = life.open(), life.open()
     life.token(a)
@@ -275,7 +275,7 @@ def test_a_wait_that_ends_under_a_kill_ends_as_switched_off() -> None:
     assert isinstance(result, results.Rejected) and result.reason is Reason.SWITCHED_OFF
 
 
-def test_the_epoch_only_grows_and_a_kill_of_a_job_has_no_floor_here() -> None:
+def test_kill_epoch_only_grows_and_applies_per_scope() -> None:
     life = Life()
     life.clear(life.set(KILL, "t"), "t")
     life.clear(life.set(KILL, "u"), "u")
@@ -288,7 +288,7 @@ def test_the_epoch_only_grows_and_a_kill_of_a_job_has_no_floor_here() -> None:
     assert life.machine.killed_by("t", 3) == ""
 
 
-def test_floors_that_nobody_needs_make_room() -> None:
+def test_unused_epoch_floors_are_evicted() -> None:
     life = Life()
     life.do(c.SetLimits(limits=c.Limits(switches_max=2)))
     life.open("t1")
@@ -307,7 +307,7 @@ def test_switches_in_force_are_bounded_but_the_fleet_can_always_be_stopped() -> 
     life.set(KILL)
 
 
-def test_pages_are_newest_first_and_ended_ones_are_kept_for_a_while() -> None:
+def test_switches_list_newest_first_with_bounded_history() -> None:
     life = Life()
     ids = [life.set(PAUSE, "t") for _ in range(ENDED_MAX + 5)]
     other = life.set(PAUSE, "u")

@@ -69,7 +69,7 @@ class Life:
 
 
 @pytest.mark.parametrize("setter", [None, AGENT, OPERATOR, ADMIN])
-def test_a_switch_is_ended_by_the_role_that_set_it_or_a_higher_one(setter: Role | None) -> None:
+def test_clearing_switch_requires_equal_or_higher_role(setter: Role | None) -> None:
     """Nor is it replaced: the next one could end by itself, a moment later."""
     life = Life()
     life.apply("j")
@@ -90,7 +90,7 @@ def test_a_switch_is_ended_by_the_role_that_set_it_or_a_higher_one(setter: Role 
     assert isinstance(life.clear(result.switch, setter or OPERATOR), results.Done)
 
 
-def test_an_agent_ends_what_it_has_set_itself() -> None:
+def test_agent_can_clear_only_its_own_switch() -> None:
     life = Life()
     life.apply("j")
     pause = c.SetSwitch(mode=SwitchMode.PAUSE, actor="ann", reason="cost", tenant="t", job="j")
@@ -109,7 +109,7 @@ def test_an_agent_ends_what_it_has_set_itself() -> None:
 # ---- the record ------------------------------------------------------------------------------------------------------
 
 
-def test_a_change_is_recorded_with_who_has_asked_for_it() -> None:
+def test_audit_entry_records_the_caller() -> None:
     life = Life()
     life.apply("a", "b", by=OPERATOR)
     life.apply("a", "b", by=OPERATOR)  # as they are
@@ -126,7 +126,7 @@ def test_a_change_is_recorded_with_who_has_asked_for_it() -> None:
     assert [row.number for row in life.machine.audit_entries(0, deleted.number)] == [applied.number, first.number]
 
 
-def test_what_the_sidecar_asks_again_by_itself_is_recorded_once() -> None:
+def test_internal_retry_is_audited_once() -> None:
     life = Life()
     job = c.JobDefinition(tenant="t", name="j", spec=SPEC)
     life.do(c.ApplyJobs(jobs=(job,), actor="ann", reason="new"), OPERATOR)
@@ -138,7 +138,7 @@ def test_what_the_sidecar_asks_again_by_itself_is_recorded_once() -> None:
     assert [row.call for row in life.changes()] == ["DeleteJob", "ApplyJobs"]
 
 
-def test_nobody_pushes_out_what_others_did(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_audit_flood_does_not_evict_entries_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit, "PEOPLE_PARTITION_MAX", 20)
     monkeypatch.setattr(audit, "DEFINITIONS_PARTITION_MAX", 5)
     life = Life()
@@ -155,7 +155,7 @@ def test_nobody_pushes_out_what_others_did(monkeypatch: pytest.MonkeyPatch) -> N
     assert len(kept) == 22 and kept[0].number == 62
 
 
-def test_all_tenants_together_have_a_bound_and_the_fullest_gives_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_audit_log_evicts_from_largest_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit, "ALL_PARTITIONS_MAX", 20)
     life = Life()
     life.apply("x", tenant="quiet", by=OPERATOR)
@@ -192,7 +192,7 @@ def test_a_token_is_valid_until_it_expires_or_is_revoked() -> None:
     assert [row.call for row in life.changes()] == ["RevokeToken", "CreateToken"]
 
 
-def test_expired_tokens_make_room() -> None:
+def test_expired_tokens_free_capacity() -> None:
     life = Life()
     for number in range(TOKENS_MAX):
         assert isinstance(life.do(make(f"t{number}", expires_after_ms=10_000)), results.Done)
@@ -220,7 +220,7 @@ def token_names(life: Life) -> list[str]:
     return [row.name for row in life.machine.tokens()]
 
 
-def test_a_cascade_passes_through_removed_tokens_and_stops_requests_in_flight() -> None:
+def test_cascade_crosses_removed_tokens_and_stops_pending_requests() -> None:
     life = Life()
     create_chain(life, "root", "a", "b", "c", "d")
     create_chain(life, "sibling", creator="root")
@@ -232,7 +232,7 @@ def test_a_cascade_passes_through_removed_tokens_and_stops_requests_in_flight() 
     assert isinstance(late, results.Rejected) and late.reason is Reason.TOKEN_CREATOR_INVALID
 
 
-def test_a_cascade_tells_the_holders_of_a_name_apart() -> None:
+def test_cascade_distinguishes_tokens_with_same_name() -> None:
     life, ids = Life(), []
     for child in ("first", "second", "third"):
         create_chain(life, "ci", child)
@@ -245,7 +245,7 @@ def test_a_cascade_tells_the_holders_of_a_name_apart() -> None:
 
 
 @pytest.mark.parametrize("start", ["root", "t0"])
-def test_a_token_cannot_escape_a_cascade_by_replacing_itself(start: str) -> None:
+def test_token_cannot_escape_cascading_revoke_by_self_renewal(start: str) -> None:
     life = Life()
     life.do(make("root", expires_after_ms=1_000_000))
     for number in range(3 * ENDED_MAX):
@@ -257,7 +257,7 @@ def test_a_token_cannot_escape_a_cascade_by_replacing_itself(start: str) -> None
 
 
 @pytest.mark.parametrize("level", [2, 3])
-def test_a_full_tenant_blocks_no_other_from_level_3_on(level: int) -> None:
+def test_full_token_quota_blocks_no_other_tenant_from_level_3(level: int) -> None:
     life = Life(level)
     for number in range(TOKENS_MAX):
         assert isinstance(life.do(make(f"t{number}", expires_after_ms=10_000)), results.Done)

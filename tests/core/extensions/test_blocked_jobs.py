@@ -31,7 +31,7 @@ def settle(world, tenant="t", **facts):
 
 
 @pytest.mark.parametrize("policy", list(WhenSpent))
-def test_an_exhausted_budget_holds_a_job_once_and_the_next_success_recovers_it(policy):
+def test_exhausted_budget_sends_one_blocked_and_one_recovery_alert(policy):
     world = CostWorld(**HOOKS)
     world.budget("a", 10, when_spent=policy)
     world.spend(usd(10))
@@ -55,7 +55,7 @@ def test_an_approval_request_replaces_the_notification():
 
 
 @pytest.mark.parametrize(("estimate", "expected"), [(1, []), (11, ["held budget"])])
-def test_a_window_that_starts_soon_holds_only_a_run_that_never_fits(estimate, expected):
+def test_budget_resetting_soon_notifies_only_for_oversized_run(estimate, expected):
     world = CostWorld(**HOOKS)
     world.budget("a", 10, Window.HOUR)
     world.job("a", estimated_cost_micros=usd(estimate).usd_micros, **HOOKS)
@@ -66,7 +66,7 @@ def test_a_window_that_starts_soon_holds_only_a_run_that_never_fits(estimate, ex
     assert sent(world) == expected
 
 
-def test_a_missing_budget_holds_a_job_and_the_default_target_is_notified():
+def test_missing_budget_notifies_default_target():
     world = World(budget="typo")
     world.do(c.SetWebhooks(tenant="", hooks=WebhookTargets(on_missed=URL), **WHO))
     world.trigger()
@@ -74,13 +74,13 @@ def test_a_missing_budget_holds_a_job_and_the_default_target_is_notified():
     assert (row.what, row.target, row.reason) == ("held", URL, "budget: there is no budget typo")
 
 
-def test_a_held_run_that_a_notification_started_triggers_no_job():
+def test_blocked_notification_job_does_not_notify_recursively():
     world = World(budget="typo", on_missed="pager")
     world.do(c.TriggerJob(tenant="t", name="j", actor=BY_HOOK, reason="test"))
     assert sent(world) == []
 
 
-def test_a_success_is_no_recovery_while_the_budget_still_blocks_the_job():
+def test_no_recovery_is_sent_while_budget_blocks_job():
     world = CostWorld(overlap=Overlap.ALLOW, concurrent_max=2, **HOOKS)
     world.budget("a", 10)
     holder = world.start()
@@ -90,7 +90,7 @@ def test_a_success_is_no_recovery_while_the_budget_still_blocks_the_job():
     assert sent(world) == ["held budget"]
 
 
-def test_each_automatic_pause_holds_the_job_until_it_is_resumed_and_succeeds():
+def test_each_auto_pause_notifies_and_success_recovers():
     world = World(pause_after_failures=1, **HOOKS)
     for _ in range(2):
         world.trigger()
@@ -106,7 +106,7 @@ def test_each_automatic_pause_holds_the_job_until_it_is_resumed_and_succeeds():
 
 @pytest.mark.parametrize(("for_ms", "expected"), [(10_000, []), (LONG_WAIT_MS * 3, ["held limit"])])
 @pytest.mark.parametrize("queued_first", [False, True])
-def test_only_a_long_hold_on_a_limit_holds_a_job(for_ms, expected, queued_first):
+def test_only_long_limit_backoff_sends_blocked_notification(for_ms, expected, queued_first):
     world = World(**HOOKS)
     world.leave()
     world.do(c.ApplyJobs(jobs=(_with_limit(world),), actor="ann"))
@@ -128,7 +128,7 @@ def _with_limit(world):
 
 
 @pytest.mark.parametrize("overlap", [Overlap.SKIP, Overlap.BUFFER_ONE, Overlap.CANCEL_RUNNING])
-def test_occurrences_that_are_dropped_behind_a_waiting_one_hold_the_job(overlap):
+def test_repeated_overlap_skips_send_blocked_notification(overlap):
     world = World(overlap=overlap, **HOOKS)
     world.leave()
     for minute in range(12):
@@ -138,7 +138,7 @@ def test_occurrences_that_are_dropped_behind_a_waiting_one_hold_the_job(overlap)
 
 
 @pytest.mark.parametrize("cause", ["long run", "pause", "no worker"])
-def test_an_ordinary_wait_holds_nothing(cause):
+def test_ordinary_wait_sends_no_notification(cause):
     world = World(**HOOKS)
     if cause != "long run":
         world.leave()
@@ -152,14 +152,14 @@ def test_an_ordinary_wait_holds_nothing(cause):
     assert sent(world) == []
 
 
-def test_a_schedule_that_cannot_be_computed_holds_the_job_once():
+def test_uncomputable_schedule_notifies_once():
     world = World(**HOOKS)
     for _ in range(2):
         settle(world, failed=True)
     assert sent(world) == ["held schedule"]
 
 
-def test_a_restore_does_not_repeat_a_notification_and_a_new_job_of_the_same_name_does():
+def test_restore_does_not_resend_but_recreated_job_notifies_again():
     world = World(budget="typo", **HOOKS)
     world.trigger()
     world.restore()
@@ -172,7 +172,7 @@ def test_a_restore_does_not_repeat_a_notification_and_a_new_job_of_the_same_name
     assert sent(world).count("held budget") == 2
 
 
-def test_nothing_is_held_below_level_3():
+def test_no_blocked_notification_below_level_3():
     world = World(level=2, budget="typo", **HOOKS)
     world.trigger()
     world.wait(LONG_WAIT_MS + 10)

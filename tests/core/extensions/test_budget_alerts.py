@@ -55,21 +55,21 @@ def test_each_cap_has_its_own_alert():
     assert {(row.tenant, row.budget, row.owner) for row in rows(world)} == {("a", "team", "finance")}
 
 
-def test_a_reservation_causes_nothing():
+def test_reservation_sends_no_alert():
     world = with_budget(estimated_cost_micros=usd(100).usd_micros)
     world.spend(usd(1))
     assert sent(world) == []
 
 
 @pytest.mark.parametrize(("spent", "expected"), [(60, []), (90, ["warning", "exhausted"])])
-def test_a_budget_that_blocks_a_run_is_exhausted_from_80_percent_on(spent, expected):
+def test_blocking_budget_alerts_as_exhausted_from_80_percent(spent, expected):
     world = with_budget(estimated_cost_micros=usd(50).usd_micros)
     world.spend(usd(spent))
     assert world.start() is None
     assert sent(world) == expected
 
 
-def test_corrections_around_a_mark_repeat_nothing_and_a_large_one_ends_the_alert():
+def test_only_large_correction_resets_alert():
     world = with_budget()
     run = world.spend(usd(80))
     for dollars in (79, 81, 100, 99, 100, 75):
@@ -79,7 +79,7 @@ def test_corrections_around_a_mark_repeat_nothing_and_a_large_one_ends_the_alert
     assert sent(world)[2:] == ["recovered"]
 
 
-def test_raising_lowering_and_removing_a_cap():
+def test_cap_changes_update_alert_state():
     world = with_budget()
     world.spend(usd(100))
     world.do(c.RaiseBudget(tenant="a", name="a", by=usd(100), for_ms=60_000, **WHO))
@@ -107,7 +107,7 @@ def test_raising_lowering_and_removing_a_cap():
         ("", "pager", {"a": TENANT_URL, "": "pager"}, []),
     ],
 )
-def test_the_target_and_that_no_tenant_is_notified_of_a_fleet_budget(tenant, notify, defaults, expected):
+def test_alert_target_is_chosen_by_budget_scope(tenant, notify, defaults, expected):
     world = CostWorld(on_missed=JOB_URL)
     for scope, target in defaults.items():
         world.do(c.SetWebhooks(tenant=scope, hooks=WebhookTargets(on_missed=target), **WHO))
@@ -116,7 +116,7 @@ def test_the_target_and_that_no_tenant_is_notified_of_a_fleet_budget(tenant, not
     assert [(row.tenant, row.target) for row in rows(world)] == [(tenant, target) for target in expected]
 
 
-def test_a_parent_has_its_own_alert_without_the_overrun_of_a_tenant():
+def test_parent_alert_excludes_tenant_overrun():
     world = CostWorld()
     world.budget("", 100, notify=FLEET_URL, all_jobs=False)
     world.budget("a", 10, notify=URL, parent="all")

@@ -21,7 +21,7 @@ def world():
 
 
 @pytest.mark.parametrize("how", [None, {"retryable": False}, {"retryable": True}, {"retryable": True, "not_now": True}])
-def test_any_ended_run_is_corrected_up_and_down_in_one_unit(world, how):
+def test_ended_run_cost_is_corrected_up_and_down_per_unit(world, how):
     holder, spent = world.start(), usd(5_000, 70)
     world.do(c.FailRun(**holder, error="no", spent=spent, **how) if how else c.CompleteRun(**holder, spent=spent))
     for amounts, total in [((2, None), usd(2, 70)), ((9, None), usd(9, 70)), ((None, 0), usd(9)), ((0, 5), usd(0, 5))]:
@@ -41,7 +41,7 @@ def test_an_earlier_attempt_is_corrected():
     assert (world.row.cost, world.costs.last, world.costs.recent) == (usd(4), usd(3), (usd(3),))
 
 
-def test_a_run_without_a_cost_or_a_budget_gets_a_cost():
+def test_correction_adds_cost_to_run_without_cost_or_budget():
     world = CostWorld()
     run = world.spend(None)
     assert not list(world.machine.run_costs.rows())
@@ -66,7 +66,7 @@ def test_running_unknown_and_foreign_runs_are_rejected(world):
     assert world.account().spent == usd(5)
 
 
-def test_a_later_window_is_never_freed_or_charged(world):
+def test_correction_does_not_affect_later_window(world):
     run = world.spend(usd(50))
     world.next_hour()
     world.spend(usd(7))
@@ -75,7 +75,7 @@ def test_a_later_window_is_never_freed_or_charged(world):
         assert (world.account("a", Window.HOUR).spent, world.account().spent) == (usd(7), usd(7 + dollars))
 
 
-def test_a_window_frees_only_its_portion_of_a_run(world):
+def test_correction_frees_only_the_portion_in_each_window(world):
     holder = world.start()
     world.do(c.ExtendAllowance(**holder, spent=usd(50)))
     world.next_hour(holder)
@@ -86,7 +86,7 @@ def test_a_window_frees_only_its_portion_of_a_run(world):
         assert (world.account("a", Window.HOUR).spent, world.account().spent) == (usd(in_hour), usd(dollars))
 
 
-def test_a_new_budget_or_job_of_the_same_name_does_not_change(world):
+def test_correction_spares_recreated_budget_or_job(world):
     run = world.spend(usd(50))
     world.do(c.SetBudget(tenant="a", name="a", spec=None, actor="ann"))
     world.delete("a")
@@ -98,7 +98,7 @@ def test_a_new_budget_or_job_of_the_same_name_does_not_change(world):
 
 
 @pytest.mark.parametrize("policy", WhenSpent)
-def test_a_correction_releases_an_occurrence_that_waits_with_the_wrong_estimate(world, policy):
+def test_correction_releases_occurrence_blocked_by_wrong_estimate(world, policy):
     world.budget("a", 100, when_spent=policy)
     run = world.spend(usd(5_000))
     assert world.start() is None
@@ -115,7 +115,7 @@ def test_a_run_that_the_budget_stopped_continues_after_a_correction(world):
     assert world.machine.run(world.start(trigger=False)["run"]).share.granted == usd(6)
 
 
-def test_an_omitted_unit_stays_in_doubt(world):
+def test_omitted_unit_stays_unconfirmed(world):
     holder = world.start()
     world.do(c.CompleteRun(**holder, spent=usd(5, 50), in_doubt=usd(2, 20)))
     world.correct(holder["run"], 4)
@@ -144,7 +144,7 @@ def test_a_correction_frees_the_cap_of_an_occurrence(world):
     assert run_caps.remaining(world.machine.job("a", "j").spec, world.row).usd_micros == usd(3).usd_micros
 
 
-def test_a_free_job_runs_again_when_its_cost_is_corrected_to_nothing(world):
+def test_free_job_runs_again_after_correction_to_zero(world):
     world.job("a", free=True, estimated_cost_micros=0)
     run = world.spend(usd(5))
     world.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant="a", name="k", spec=world.machine.job("b", "j").spec),), **WHO))
@@ -155,7 +155,7 @@ def test_a_free_job_runs_again_when_its_cost_is_corrected_to_nothing(world):
     assert world.start(trigger=False)
 
 
-def test_a_budget_that_came_later_frees_only_what_it_was_charged(world):
+def test_correction_refunds_new_budget_only_what_it_was_charged(world):
     holder = world.start()
     world.do(c.ExtendAllowance(**holder, spent=usd(30), needed=Cost(), wanted=Cost()))
     world.budget("", 1_000)
@@ -199,7 +199,7 @@ def test_the_audit_log_has_the_old_and_the_new_amounts(world):
     assert next(world.machine.audit_entries(0, 0)).detail == "j: $5,000 -> $2, 70 tokens"
 
 
-def test_runs_from_before_the_upgrade():
+def test_only_lost_runs_from_before_upgrade_can_be_corrected():
     world = CostWorld(level=2)
     world.budget("a", 100)
     ended, lost = world.spend(usd(5)), world.start()
@@ -211,7 +211,7 @@ def test_runs_from_before_the_upgrade():
     assert (world.account().spent, world.account().in_doubt) == (usd(9), Cost())
 
 
-def test_a_busy_job_keeps_its_expensive_runs_and_the_state_stays_bounded(monkeypatch):
+def test_cost_history_is_bounded_and_keeps_expensive_runs(monkeypatch):
     monkeypatch.setattr(run_costs, "RETIRED_PER_JOB", 2)
     world = CostWorld(history_count=1)
     empty = world.machine.counts()["job_bytes"]
@@ -227,7 +227,7 @@ def test_a_busy_job_keeps_its_expensive_runs_and_the_state_stays_bounded(monkeyp
     assert {row.run for row in world.machine.run_costs.rows()} == set(recent)
 
 
-def test_the_tenant_with_the_most_retired_runs_loses_its_cheapest(monkeypatch):
+def test_cost_history_evicts_cheapest_run_of_largest_tenant(monkeypatch):
     monkeypatch.setattr(run_costs, "RETIRED_MAX", 3)
     world = CostWorld(history_count=1)
     small = [world.spend(usd(1), "b") for _ in range(2)]
@@ -254,7 +254,7 @@ def test_an_attempt_that_only_reuses_results_is_free(level, total):
     assert (world.costs.recent, world.costs.unreported) == ((), int(level < 3))
 
 
-def test_a_failed_attempt_without_a_report_is_in_doubt_after_one_with_a_report():
+def test_unreported_failed_attempt_has_unconfirmed_cost():
     world = CostWorld()
     _, second = second_attempt(world, usd(3))
     world.do(c.FailRun(**second, error="timeout", retryable=False))

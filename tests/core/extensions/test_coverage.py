@@ -57,7 +57,7 @@ class Running(World):
         return budgets.table[tenant, name].accounts[-1].spent.tokens, budgets.reserved((tenant, name)).tokens
 
 
-def test_a_new_budget_counts_what_is_reported_after_it_and_stops_the_run():
+def test_new_budget_counts_later_costs_and_stops_run():
     world = Running()
     world.ask(spent=52_000)
     world.do(budget(all_jobs=True))
@@ -87,7 +87,7 @@ STRICTER = {
 
 
 @pytest.mark.parametrize("change", STRICTER)
-def test_an_earlier_allowance_does_not_outlast(change):
+def test_stricter_budget_withdraws_earlier_allowance(change):
     budgets, make_change = STRICTER[change]
     world = Running(*budgets, budget="lab")
     world.ask(needed=4_000)
@@ -106,12 +106,12 @@ def test_a_rollback_of_the_job_brings_its_budget_back():
     assert world.ask(spent=10, needed=61, in_use=10).refused_by == "lab"
 
 
-def test_the_end_of_a_raise_is_a_deadline():
+def test_budget_raise_expiry_schedules_a_deadline():
     world = Running(NARROW, RAISE, budget="lab")
     assert world.machine.next_deadline_ms() == world.now_ms - 1 + RAISE.for_ms
 
 
-def test_a_new_unit_is_withdrawn_alone():
+def test_new_cost_unit_leaves_other_allowances_intact():
     world = Running(WIDE, budget="lab")
     world.ask(needed=4_000)
     world.do(budget("money", 1_000, Unit.USD_MICROS, all_jobs=True, default_estimate=Cost(30)))
@@ -120,7 +120,7 @@ def test_a_new_unit_is_withdrawn_alone():
     assert share.reserved.usd_micros == 30
 
 
-def test_a_new_budget_reserves_no_more_than_the_cap_of_the_job_has_left():
+def test_new_budget_reserves_within_remaining_job_cap():
     world = Running(max_tokens=1_000)
     world.ask(spent=970)
     world.do(budget(all_jobs=True))
@@ -128,7 +128,7 @@ def test_a_new_budget_reserves_no_more_than_the_cap_of_the_job_has_left():
     assert world.use() == (30, 0)
 
 
-def test_a_change_that_leaves_enough_disturbs_no_run():
+def test_change_leaving_enough_allowance_affects_no_run():
     world = Running(WIDE, budget="lab")
     world.ask(needed=4_000)
     for each in (budget(amount=4_000), budget(amount=9_000, owner="bob"), OTHER, RAISE):
@@ -160,7 +160,7 @@ def test_a_lost_run_is_charged_what_it_could_have_spent(confirmation, charged):
     assert world.use() == (charged, 0)
 
 
-def test_a_client_that_cannot_confirm_is_not_blocked_by_its_own_reservation():
+def test_old_client_is_not_blocked_by_its_own_reservation():
     world = Running(WIDE, budget="lab")
     world.ask(needed=4_000)
     world.do(NARROW)
@@ -181,7 +181,7 @@ def test_a_budget_that_is_removed_and_created_again_starts_empty():
     assert world.use() == (400, 0)
 
 
-def test_a_job_cannot_take_unreported_cost_away_from_its_budget():
+def test_leaving_a_budget_still_charges_unreported_cost():
     world = Running(NARROW, budget="lab")
     world.ask(needed=500)
     world.define()
@@ -191,7 +191,7 @@ def test_a_job_cannot_take_unreported_cost_away_from_its_budget():
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-def test_a_run_keeps_its_budget_if_the_job_is_deleted_or_names_a_missing_one(deleted):
+def test_run_keeps_budget_if_job_is_deleted_or_names_missing_one(deleted):
     world = Running(WIDE, budget="lab")
     world.ask(needed=4_000)
     holder = world.holder
@@ -233,7 +233,7 @@ STEPS = st.one_of(
 @pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(STEPS, min_size=8, max_size=25))
-def test_reservations_cover_what_holders_may_spend_and_allowances_fit_under_the_cap(steps):
+def test_reservations_cover_allowances_and_stay_under_cap(steps):
     world = World(estimated_tokens=100, budget="base", overlap=Overlap.ALLOW, concurrent_max=3)
     world.do(budget("base", 10**6))
     world.do(c.ServeJobs(tenant="t", session=world.session, jobs=("j",), slots=3, plain_keys=True))

@@ -44,7 +44,7 @@ def exhausted(caps=CAPS, **spec):
         ({"level": 2}, Cost(50, 9)),
     ],
 )
-def test_the_charge_for_a_run_that_reports_nothing(options, charged, end):
+def test_run_without_report_is_charged_its_estimate(options, charged, end):
     world = BudgetWorld(CAPS, **options)
     world.trigger()
     assert world.machine.budgets.reserved(TEAM) == charged
@@ -52,7 +52,7 @@ def test_the_charge_for_a_run_that_reports_nothing(options, charged, end):
     assert world.spent == charged
 
 
-def test_guesses_from_before_the_upgrade_do_not_count_as_reported_costs():
+def test_estimates_from_before_upgrade_are_not_reported_costs():
     world = BudgetWorld(CAPS, level=2)
     for _ in range(2):
         world.trigger()
@@ -62,7 +62,7 @@ def test_guesses_from_before_the_upgrade_do_not_count_as_reported_costs():
     assert world.spent == Cost(50, 9)
 
 
-def test_a_job_that_has_reported_a_cost_is_charged_the_guess():
+def test_job_with_reported_cost_is_charged_default_estimate():
     world = BudgetWorld(CAPS)
     world.trigger()
     world.fail(retryable=False, spent=Cost(1, 1))
@@ -80,7 +80,7 @@ def test_a_first_run_reserves_within_the_cap_and_is_charged_if_it_is_lost():
     assert world.spent == Cost(20, 0)
 
 
-def test_a_first_run_that_reserves_only_tokens_is_not_free_under_a_cap_of_money():
+def test_token_only_reservation_is_charged_under_usd_cap():
     world = BudgetWorld(DOLLARS)
     world.trigger()
     share = budget_views.run_allowance(world.machine, world.machine.run(world.row.run))
@@ -99,7 +99,7 @@ def test_a_unit_that_a_first_run_left_out_is_reserved_by_the_next():
     assert world.share.granted.usd_micros == 50
 
 
-def test_the_warning_about_unreported_costs_ends_when_the_job_is_declared_free():
+def test_declaring_job_free_ends_unreported_cost_warning():
     world = BudgetWorld(CAPS)
     for _ in range(3):
         world.trigger()
@@ -127,7 +127,7 @@ def test_a_free_job_cannot_reserve_from_a_spent_budget():
     assert (world.row.attempt, world.row.wait.budget) == (1, TEAM)
 
 
-def test_a_free_job_that_had_a_cost_waits_until_a_run_has_none():
+def test_free_job_that_had_a_cost_waits_for_budget():
     world = exhausted(free=True)
     world.trigger()
     world.succeed(Cost(10, 0))
@@ -141,7 +141,7 @@ def test_a_free_job_that_had_a_cost_waits_until_a_run_has_none():
     assert world.row.state is OccurrenceState.RUNNING and "had a cost" not in warnings(world)
 
 
-def test_the_tokens_of_a_free_job_do_not_stop_it_under_a_cap_of_money():
+def test_free_job_tokens_do_not_block_it_under_usd_cap():
     world = exhausted(DOLLARS, free=True)
     for _ in range(2):
         world.trigger()

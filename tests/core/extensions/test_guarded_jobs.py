@@ -22,14 +22,14 @@ def test_only_an_operator_deletes_a_job_that_needs_approvals(required):
     assert isinstance(life.do(DELETE, OPERATOR), results.JobDeleted)
 
 
-def test_an_agent_deletes_a_job_that_asks_only_about_budgets():
+def test_agent_may_delete_job_with_budget_only_approval():
     life = Life()
     life.apply("j", by=AGENT, approval=Approval(required=Required.OVER_BUDGET))
     assert isinstance(life.do(DELETE, AGENT), results.JobDeleted)
 
 
 @pytest.mark.parametrize("approval", [None, Approval(required=Required.AFTER_CHANGE)])
-def test_an_unapproved_change_cannot_make_a_job_go_by_itself(approval):
+def test_unapproved_change_cannot_enable_automatic_job_removal(approval):
     life = Life()
     life.do(c.SetLimits(limits=c.Limits(jobs_max=1)))
     life.apply("j", approval=approval)
@@ -39,7 +39,7 @@ def test_an_unapproved_change_cannot_make_a_job_go_by_itself(approval):
     check_derived(life.machine)
 
 
-def test_a_job_from_before_the_upgrade_has_no_trusted_target_and_no_known_approved_revision():
+def test_pre_upgrade_job_has_no_trusted_target_or_approval():
     life, policy = Life(level=2), Approval(required=Required.AFTER_CHANGE, notify="http://127.0.0.1/hook")
     life.apply("j", by=OPERATOR, approval=policy)
     life.apply("j", by=AGENT, approval=policy, payload=b"first change")
@@ -57,14 +57,14 @@ def test_a_job_from_before_the_upgrade_has_no_trusted_target_and_no_known_approv
     check_derived(life.machine)
 
 
-def test_an_operators_stale_export_does_not_make_an_agents_target_trusted():
+def test_reapplying_stale_export_does_not_trust_agent_webhook():
     life = Life()
     for by, path in ((AGENT, "first"), (AGENT, "second"), (OPERATOR, "first")):
         life.apply("j", by=by, approval=Approval(required=Required.OVER_BUDGET, notify=f"http://127.0.0.1/{path}"))
     assert not life.machine.job("t", "j").trusted_notify
 
 
-def test_the_approved_revision_is_kept_even_if_only_one_revision_should_be():
+def test_approved_revision_survives_revision_limit():
     life = Life()
     life.do(c.SetLimits(limits=c.Limits(job_revisions_max=1)))
     for number in range(5):
@@ -76,7 +76,7 @@ def test_the_approved_revision_is_kept_even_if_only_one_revision_should_be():
 
 
 @pytest.mark.parametrize(("required", "kept"), [(Required.OVER_BUDGET, True), (Required.AFTER_CHANGE, False)])
-def test_an_approval_ends_the_operators_target_only_if_the_approved_change_replaced_it(required, kept):
+def test_operator_webhook_is_untrusted_only_once_replaced(required, kept):
     life, ours = Life(), "http://127.0.0.1/ours"
     life.apply("j", by=OPERATOR, approval=Approval(required=required, notify=ours))
     for description in ("first", "second"):

@@ -38,13 +38,13 @@ def test_an_overrun_blocks_only_its_tenant_until_it_is_corrected(own):
     assert world.start(trigger=False)
 
 
-def test_below_level_3_an_overrun_blocks_everybody():
+def test_overrun_blocks_all_tenants_below_level_3():
     world = fleet(level=2)
     world.spend(usd(5_000))
     assert world.start("b") is None
 
 
-def test_several_overruns_and_a_tenant_without_a_cap():
+def test_overrun_of_uncapped_tenant_blocks_all_tenants():
     world = fleet()
     world.spend(usd(40))
     world.spend(usd(5_000), "b")
@@ -81,7 +81,7 @@ def test_a_withdrawn_allowance_that_was_spent_is_no_overrun():
     assert (world.account("").spent, world.account("").overruns) == (usd(3), ())
 
 
-def test_a_raise_counts_while_it_lasts_but_not_backwards():
+def test_budget_raise_does_not_apply_retroactively():
     world = fleet()
     world.do(c.RaiseBudget(tenant="a", name="a", by=usd(20), for_ms=HOUR_MS, **WHO))
     world.spend(usd(50))
@@ -90,7 +90,7 @@ def test_a_raise_counts_while_it_lasts_but_not_backwards():
 
 
 @pytest.mark.parametrize(("spent", "expected"), [(None, [70, 70, 70]), (usd(45), [55, 70, 70])])
-def test_an_approved_amount_counts_for_everybody(spent, expected):
+def test_approved_excess_counts_against_all_tenants(spent, expected):
     world = fleet(when_spent=WhenSpent.ASK)
     world.job("a", estimated_cost_micros=usd(30).usd_micros)
     assert world.start() is None
@@ -113,7 +113,7 @@ def test_a_late_report_of_a_lost_run_is_an_overrun_too(later):
     assert left(world) == [0, 90, 90]
 
 
-def test_a_cap_in_another_unit_limits_the_same_fraction():
+def test_overrun_scales_across_cap_units():
     world = fleet()
     world.budget("", 2_000, unit=Unit.TOKENS)
     run = world.spend(usd(1_000, 10_000))
@@ -122,7 +122,7 @@ def test_a_cap_in_another_unit_limits_the_same_fraction():
     assert not world.left("b").tokens
 
 
-def test_an_overrun_ends_with_the_window_and_returns_with_the_clock():
+def test_overrun_ends_with_window_and_returns_if_clock_rewinds():
     world = fleet()
     world.budget("", 100, Window.HOUR)
     world.spend(usd(5_000))

@@ -26,11 +26,11 @@ from sidecar.core.extensions.notifications.receivers import check_options, recei
         ("job#format=slack", "generic"),
     ],
 )
-def test_the_url_decides(target, receiver):
+def test_receiver_type_is_derived_from_url(target, receiver):
     assert receiver_of(target) == receiver
 
 
-def test_invalid_options_are_explained_without_being_quoted():
+def test_invalid_option_error_omits_secrets():
     assert "must be one of" in check_options("https://chat.test/#format=slak")
     problem = check_options("https://pager.test/#format=pagerduty&routing_key=secret")
     assert "#routing_key=KEY" in problem and "secret" not in problem

@@ -27,7 +27,7 @@ def started(caps=NOTHING, **options):
 
 
 @pytest.mark.parametrize("options", [{}, {"free": True}, {"budget": "team"}, AT_MOST_ONCE])
-def test_a_run_fails_at_its_cap_although_its_budget_has_more(options):
+def test_run_fails_at_its_cap_despite_remaining_budget(options):
     world = started(usd(1_000_000), **options)
     assert world.extend(usd(100), wanted=usd(200)).granted == usd(100)
     refusal = world.extend(usd(101), spent=usd(60))
@@ -47,7 +47,7 @@ def test_a_cap_needs_no_budget_and_limits_only_its_unit():
 
 
 @pytest.mark.parametrize("how", [{}, {"not_now": True}, {"worker_stopped": True}])
-def test_a_later_attempt_gets_only_what_is_left(how):
+def test_later_attempt_gets_remaining_cap(how):
     world = started()
     world.fail(spent=usd(70), **how)
     world.wait(120_000)
@@ -86,7 +86,7 @@ def test_the_allowance_of_a_lost_attempt_counts_until_it_is_settled(caps):
     assert world.share.cap.usd_micros == 60
 
 
-def test_a_restore_counts_the_allowance_of_a_run():
+def test_restore_charges_open_allowance_against_run_cap():
     world = started()
     world.extend(usd(80))
     world.restore()
@@ -101,7 +101,7 @@ def test_a_budget_that_stops_a_run_below_its_cap_defers_it():
     assert world.row.state is OccurrenceState.RETRYING
 
 
-def test_a_run_that_handles_the_refusal_succeeds():
+def test_run_that_handles_cap_rejection_succeeds():
     world = started()
     world.extend(usd(101))
     world.succeed(usd(90))
@@ -117,7 +117,7 @@ def test_a_run_of_a_deleted_job_keeps_its_cap():
 
 
 @pytest.mark.parametrize("option", [{"free": True}, {"max_cost_micros": 1}, {"max_tokens": 1}])
-def test_the_options_need_level_3(option):
+def test_run_cap_options_require_level_3(option):
     assert (required_level(spec()), required_level(spec(**option))) == (1, 3)
 
 

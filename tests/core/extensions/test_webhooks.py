@@ -9,7 +9,7 @@ from tests.core.job_world import World
 
 
 @pytest.mark.parametrize(("by", "targets"), [(None, []), (Author("bot", Role.AGENT, "unix:", "TriggerJob"), ["pager"])])
-def test_only_a_real_notification_ends_a_chain_of_notified_jobs(by, targets):
+def test_forged_notification_actor_does_not_suppress_triggers(by, targets):
     world = World(on_failure="pager")
     world.created = world.do(c.TriggerJob(tenant="t", name="j", actor=BY_HOOK, reason="test"), by)
     world.fail(retryable=False)

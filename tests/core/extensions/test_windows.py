@@ -23,7 +23,7 @@ def check(zone, offsets, wall_ms):
         assert before < first == now == last < after
 
 
-def test_days_and_months_around_clock_changes():
+def test_day_and_month_windows_match_calendar_at_clock_changes():
     for name in ZONES:
         offsets = offsets_of(name, FROM_MS)
         for change_ms in [FROM_MS, *(at_ms for at_ms, _ in offsets[1:])]:
@@ -32,11 +32,11 @@ def test_days_and_months_around_clock_changes():
 
 
 @given(st.integers(40 * DAY_MS, 200_000 * DAY_MS))
-def test_months_of_any_year(wall_ms):
+def test_month_windows_match_calendar_in_any_year(wall_ms):
     check(zones.zone("UTC"), UTC, wall_ms)
 
 
-def test_an_hour_begins_by_the_clocks_of_the_zone():
+def test_hour_window_follows_zone_offset():
     zone = zones.zone("Asia/Kathmandu")
     start_ms = zone.instant_ms(datetime(2027, 1, 1, 9))
     assert around(Window.HOUR, offsets_of(zone.name, FROM_MS), start_ms + 5) == (start_ms, start_ms + HOUR_MS)

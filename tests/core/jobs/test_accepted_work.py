@@ -50,7 +50,7 @@ def queue(kind, **options):
 
 
 @pytest.mark.parametrize("mode", [c.SwitchMode.PAUSE, c.SwitchMode.DRAIN])
-def test_it_waits_through_a_switch_of_any_length(queued, mode):
+def test_queued_work_outlasts_any_switch(queued, mode):
     switch = queued.switch(mode)
     fleet = queued.do(c.SetSwitch(mode=c.SwitchMode.PAUSE, tenant="", job="", **WHO)).switch
     queued.wait(100 * DAY_MS)
@@ -61,13 +61,13 @@ def test_it_waits_through_a_switch_of_any_length(queued, mode):
     assert queued.row.state is State.RUNNING
 
 
-def test_it_waits_for_a_worker_beyond_the_jobs_starting_deadline(queued):
+def test_queued_work_outlasts_starting_deadline(queued):
     queued.wait(30 * DAY_MS)
     queued.join()
     assert queued.row.state is State.RUNNING
 
 
-def test_after_31_days_it_is_held_for_review(queued):
+def test_queued_work_is_held_after_31_days(queued):
     queued.wait(32 * DAY_MS)
     assert queued.outcome == (State.UNKNOWN, "starting_deadline: no worker", True)
     queued.join()
@@ -76,7 +76,7 @@ def test_after_31_days_it_is_held_for_review(queued):
 
 
 @pytest.mark.parametrize("mode", [None, *c.SwitchMode])
-def test_a_restore_holds_it_and_stops_the_fleet_for_good(queued, mode):
+def test_restore_holds_queued_work_and_stops_fleet(queued, mode):
     if mode is not None:
         queued.do(c.SetSwitch(mode=mode, tenant="", job="", expires_after_ms=15_000, **WHO))
     queued.restore()
@@ -113,7 +113,7 @@ def test_a_one_shot_that_is_too_late_to_catch_up_on_is_held():
     assert world.outcome == (State.UNKNOWN, "catch_up_window", True)
 
 
-def test_an_automatic_pause_and_a_manual_try_leave_the_queue_alone():
+def test_auto_pause_and_manual_trigger_keep_queued_work():
     world = World(pause_after_failures=1, retry=Retry(attempts_max=1))
     first, *rest = [world.trigger(payload=b"%d" % number) for number in range(4)]
     world.created = first
@@ -130,7 +130,7 @@ def test_an_automatic_pause_and_a_manual_try_leave_the_queue_alone():
         assert world.row.state is State.SUCCEEDED
 
 
-def test_cancel_running_cancels_no_queued_work():
+def test_cancel_running_policy_spares_queued_work():
     world = World(overlap=Overlap.CANCEL_RUNNING)
     world.leave()
     first = world.trigger(payload=b"order 7")
@@ -139,7 +139,7 @@ def test_cancel_running_cancels_no_queued_work():
     assert world.row.state is State.PENDING
 
 
-def test_a_one_shot_that_is_due_during_a_pause_does_not_cancel_a_run():
+def test_one_shot_due_during_pause_does_not_cancel_run():
     world = World(schedule=ONE_SHOT, overlap=Overlap.CANCEL_RUNNING)
     world.trigger()
     run = world.row.run
@@ -149,7 +149,7 @@ def test_a_one_shot_that_is_due_during_a_pause_does_not_cancel_a_run():
 
 
 @pytest.mark.parametrize("rollback", [False, True])
-def test_it_outlives_a_change_of_the_schedule(queued, rollback):
+def test_queued_work_survives_schedule_change(queued, rollback):
     queued.switch(c.SwitchMode.PAUSE)
     later = Schedule(kind=ScheduleKind.ONCE, at_ms=DUE_MS + 9 * DAY_MS)
     if queued.row.sequence:
@@ -178,7 +178,7 @@ def test_an_upgrade_extends_the_deadline_of_queued_work(kind):
     assert world.row.state is State.RUNNING
 
 
-def test_an_upgrade_queues_a_one_shot_that_was_about_to_be_skipped_for_an_overlap():
+def test_upgrade_queues_overlapping_one_shot():
     world = World(level=2, schedule=ONE_SHOT)
     world.trigger()
     manual = world.holder
@@ -189,7 +189,7 @@ def test_an_upgrade_queues_a_one_shot_that_was_about_to_be_skipped_for_an_overla
     assert world.row.state is State.RUNNING
 
 
-def test_a_full_table_still_takes_a_one_shot():
+def test_full_occurrence_table_still_accepts_one_shot():
     world = World(c.Limits(occurrences_max=2), schedule=ONE_SHOT)
     world.leave()
     while isinstance(world.trigger(payload=b"order 7"), results.OccurrenceCreated):
@@ -207,7 +207,7 @@ def test_a_job_with_a_held_one_shot_is_not_evicted_for_a_new_job():
     assert isinstance(world.define("other"), results.JobsApplied)
 
 
-def test_a_deferral_past_the_deadline_holds_it(queued):
+def test_deferral_past_deadline_holds_queued_work(queued):
     queued.wait(31 * DAY_MS - 60_000)
     queued.join()
     queued.fail(not_now=True, retry_after_ms=120_000)
@@ -235,7 +235,7 @@ def decide(world, decision):
 
 
 @pytest.mark.parametrize("policy", [WhenSpent.SKIP, WhenSpent.WAIT])
-def test_it_waits_for_an_exhausted_budget(kind, policy):
+def test_queued_work_waits_for_exhausted_budget(kind, policy):
     world = queue_over_budget(kind, policy)
     world.wait(20 * DAY_MS)
     world.join()
@@ -245,7 +245,7 @@ def test_it_waits_for_an_exhausted_budget(kind, policy):
 
 
 @pytest.mark.parametrize("policy", list(WhenSpent))
-def test_it_is_held_if_the_budget_never_fits_and_nobody_answers(kind, policy):
+def test_queued_work_is_held_if_budget_never_allows_it(kind, policy):
     world = queue_over_budget(kind, policy)
     world.wait(32 * DAY_MS)
     assert (world.row.state, world.row.held) == (State.UNKNOWN, True)
@@ -256,13 +256,13 @@ def test_it_is_held_if_the_budget_never_fits_and_nobody_answers(kind, policy):
     assert world.row.state is State.RUNNING
 
 
-def test_an_operator_can_reject_its_request_to_exceed_a_budget(kind):
+def test_operator_can_reject_request_to_exceed_budget(kind):
     world = queue_over_budget(kind, WhenSpent.ASK)
     decide(world, Decision.REJECT)
     assert world.outcome == (State.SKIPPED, "rejected: by ann", False)
 
 
-def test_a_budget_that_is_raised_during_a_pause_does_not_start_it(kind):
+def test_budget_raise_during_pause_does_not_start_work(kind):
     world = queue_over_budget(kind, WhenSpent.SKIP)
     switch = world.switch(c.SwitchMode.PAUSE)
     set_budget(world, 100, WhenSpent.SKIP)
@@ -285,7 +285,7 @@ def test_an_approval_during_a_pause_takes_effect_after_the_pause(kind, by_defaul
     assert world.row.state is State.RUNNING
 
 
-def test_the_end_of_a_pause_neither_approves_it_nor_extends_the_request(kind):
+def test_resume_neither_approves_nor_extends_approval_request(kind):
     world = queue(kind, approval=Approval(required=Required.ALWAYS, within_ms=60_000, otherwise=Decision.REJECT))
     world.join()
     world.clear(world.switch(c.SwitchMode.PAUSE))
@@ -296,7 +296,7 @@ def test_the_end_of_a_pause_neither_approves_it_nor_extends_the_request(kind):
     assert world.row.question is not None
 
 
-def test_history_count_leaves_all_killed_payloads_to_be_retried():
+def test_history_limit_keeps_killed_payloads_retryable():
     world = World(history_count=2)
     world.leave()
     queued = [world.trigger(payload=b"%d" % number) for number in range(5)]
@@ -308,7 +308,7 @@ def test_history_count_leaves_all_killed_payloads_to_be_retried():
         world.complete()
 
 
-def test_a_queued_one_shot_keeps_its_payload_when_the_job_is_scheduled_again():
+def test_queued_one_shot_keeps_payload_when_rescheduled():
     world = World(schedule=ONE_SHOT, payload=b"first")
     world.leave()
     settle_one_shot(world)

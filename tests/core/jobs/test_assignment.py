@@ -15,7 +15,7 @@ from tests.core.derived import check_derived, restored
 from tests.core.job_specs import SPEC
 
 
-def test_groups_are_found_by_name_and_by_prefix_and_never_across_tenants() -> None:
+def test_groups_match_by_name_and_prefix_within_tenant() -> None:
     groups = Groups()
     keys = [("t", ("a/x", "b*")), ("t", ("*",)), ("t", ("a*", "a/x")), ("u", ("*",)), ("t", ("ab*",))]
     for key in keys:
@@ -33,7 +33,7 @@ def test_groups_are_found_by_name_and_by_prefix_and_never_across_tenants() -> No
     assert (groups._exact, groups._prefix, groups._lengths) == ({}, {}, {})
 
 
-def test_many_due_at_once_start_at_the_rate_in_order_and_none_is_forgotten_over_a_restore() -> None:
+def test_burst_starts_in_order_at_rate_limit_across_restore() -> None:
     machine = Machine(c.Limits(starts_per_second_max=50))
     names = [f"job-{number:03}" for number in range(300)]
 
@@ -75,7 +75,7 @@ def test_many_due_at_once_start_at_the_rate_in_order_and_none_is_forgotten_over_
     check_derived(machine)
 
 
-def test_the_cost_of_a_start_does_not_grow_with_the_tenants_that_wait() -> None:
+def test_start_cost_is_independent_of_waiting_tenants() -> None:
     machine = Machine(c.Limits(starts_per_second_max=100_000))
 
     def apply(command: c.Command) -> results.Result:

@@ -52,7 +52,7 @@ def test_a_rollback_survives_the_restart_of_the_new_replica(world):
     assert world.spec == OLD
 
 
-def test_an_edit_survives_old_code_and_gives_way_to_new_code(world):
+def test_edit_survives_old_code_but_not_new_code(world):
     world.edit(replace(NEW, owner="ann"))
     world.leave(world.last)
     assert world.spec == replace(OLD, owner="ann")
@@ -82,7 +82,7 @@ def test_an_apply_after_a_delete_survives_old_code(world):
     assert world.spec == applied
 
 
-def test_a_delete_that_does_not_block_lifts_an_earlier_block(world):
+def test_nonblocking_delete_lifts_earlier_block(world):
     world.delete()
     world.edit(NEWEST)
     assert not world.delete(blocks=False).definitions_blocked
@@ -100,7 +100,7 @@ def test_the_oldest_tombstone_is_evicted():
     assert world.machine.job("t", "a")
 
 
-def test_a_delete_counts_the_work_that_it_ends():
+def test_delete_counts_cancelled_and_interrupted_work():
     world = Code()
     for _ in range(3):
         world.trigger(payload=b"x")

@@ -38,7 +38,7 @@ def served(machine, tenants, **options):
 
 
 @pytest.mark.parametrize("bounds", [{"requests_max": 24}, {"tokens_max": 240}])
-def test_tenants_take_turns_whatever_their_priority_and_leave_no_room_unused(bounds):
+def test_tenants_take_turns_and_use_full_capacity(bounds):
     grants = served(fleet(**bounds), "a" * 40 + "b" * 6 + "c" * 2, a={"priority": 100})
     assert "".join(tenant for _, tenant in grants) == "aa" + "bcbc" + "ab" * 4 + "a" * 34
     own = fleet()
@@ -46,7 +46,7 @@ def test_tenants_take_turns_whatever_their_priority_and_leave_no_room_unused(bou
     assert [at_ms for at_ms, _ in grants] == [at_ms for at_ms, _ in served(own, "a" * 48)]
 
 
-def test_large_requests_win_no_larger_part():
+def test_large_requests_get_no_larger_share_of_limit():
     grants = served(fleet(tokens_max=500), "aaa" + "b" * 8, a={"tokens": 40})
     assert "".join(tenant for _, tenant in grants) == "abbbbabbbba"
 
@@ -55,21 +55,21 @@ def test_large_requests_win_no_larger_part():
     ("trusted", "actor", "holds_all"),
     [("", "", False), ("b", "", False), ("a", "", True), ("*", "", True), ("a", "ann", False)],
 )
-def test_a_429_holds_other_tenants_only_if_the_limit_trusts_its_tenant(trusted, actor, holds_all):
+def test_only_trusted_tenant_429_delays_other_tenants(trusted, actor, holds_all):
     machine = fleet(requests_max=24, trusted=tuple(trusted))
     do(machine, c.HoldSharedLimit(tenant="a", name="api", for_ms=50_000, held_by="bot", actor=actor, reason="secret"))
     assert "secret" not in repr(machine.shared_limit("", "api"))
     assert served(machine, "ab") == ([(50_000, "a"), (51_000, "b")] if holds_all else [(0, "b"), (50_000, "a")])
 
 
-def test_a_trusted_tenant_cannot_end_the_hold_of_the_fleet():
+def test_trusted_tenant_cannot_end_fleet_backoff():
     machine = fleet(trusted=("a",))
     for for_ms in (9, 0):
         do(machine, c.HoldSharedLimit(tenant="a", name="api", for_ms=for_ms, held_by="bot"))
     assert served(machine, "b") == [(9, "b")]
 
 
-def test_a_line_is_bounded_and_a_repeat_takes_once(monkeypatch):
+def test_limit_queue_is_bounded_and_deduplicates_requests(monkeypatch):
     monkeypatch.setattr(limit_queues, "WAITING_MAX", 2)
     machine = fleet(requests_max=12)
     assert [type(take(machine, "a", each)) for each in (0, 1, 2, 1, 3)] == [
@@ -82,7 +82,7 @@ def test_a_line_is_bounded_and_a_repeat_takes_once(monkeypatch):
     assert [type(take(machine, "a", each)) for each in (1, 2)] == [results.Done, results.LimitQueued]
 
 
-def test_a_hold_can_be_repeated_over_another_way_in():
+def test_backoff_request_is_idempotent_across_listeners():
     machine, key = fleet(), c.RequestKey("a", "", "once")
     for by in ("socket", "certificate"):
         assert isinstance(
@@ -90,12 +90,12 @@ def test_a_hold_can_be_repeated_over_another_way_in():
         )
 
 
-def test_a_smaller_request_does_not_pass_the_next_one():
+def test_smaller_request_does_not_overtake_the_queue():
     grants = served(fleet(tokens_max=500), "bab", a={"tokens": 500})
     assert "".join(tenant for _, tenant in grants) == "bab"
 
 
-def test_a_repeat_after_a_wait_that_ended_ungranted_stands_in_line_again():
+def test_cancelled_take_can_be_queued_again():
     machine = fleet(requests_max=12)
     take(machine, "a", 0)
     take(machine, "a", 1)

@@ -60,20 +60,20 @@ UNRECORDED = {
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_log_of_a_release_gives_the_state_it_gave(release: str) -> None:
+def test_released_log_replays_to_recorded_digest(release: str) -> None:
     machine = replay((DATA / f"history_{release}.bin").read_bytes())
     assert Expected(machine.digest(), machine.revision, machine.last_token) == RELEASES[release]
     check_derived(machine)
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_snapshot_of_a_release_is_that_state(release: str) -> None:
+def test_released_snapshot_restores_to_recorded_digest(release: str) -> None:
     machine = Machine()
     machine.restore((DATA / f"snapshot_{release}.bin").read_bytes())
     assert Expected(machine.digest(), machine.revision, machine.last_token) == RELEASES[release]
 
 
-def test_the_logs_are_worth_replaying() -> None:
+def test_recorded_logs_cover_all_events_and_reasons() -> None:
     """Together: every kind of event, and every reason to refuse but a full state."""
     kinds: list[Kind] = []
     reasons: list[Reason | None] = []

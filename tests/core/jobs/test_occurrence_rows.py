@@ -43,13 +43,13 @@ def row(attempt: int = 0, due_ms: int = 0) -> Occurrence:
     )
 
 
-def test_what_is_derived_from_a_name_is_the_same_for_ever() -> None:
+def test_hash_derived_values_are_stable() -> None:
     """Written down once: another value would move every job of every user."""
     assert [spread(999, "jitter", "t", "j", due_ms, 0) for due_ms in (0, 1, 2)] == [964, 216, 267]
     assert spread(0, "x") == 0
 
 
-def test_the_share_of_a_canary_is_about_what_it_says_and_a_larger_share_contains_a_smaller_one() -> None:
+def test_canary_selection_is_proportional_and_monotonic() -> None:
     def chosen(percent: int) -> list[int]:
         spec = msgspec.structs.replace(SPEC, canary=s.Canary(percent=percent, label="ring", value="1"))
         return [due_ms for due_ms in range(0, 2_000_000, 1_000) if is_canary(spec, "t", "j", due_ms)]
@@ -60,7 +60,7 @@ def test_the_share_of_a_canary_is_about_what_it_says_and_a_larger_share_contains
     assert [due_ms for due_ms in tenth if due_ms not in half] == []
 
 
-def test_the_wait_before_an_attempt_grows_up_to_its_maximum_and_its_jitter_is_added() -> None:
+def test_retry_backoff_grows_to_maximum_plus_jitter() -> None:
     retry = s.Retry(initial_ms=1_000, multiplier_percent=150, max_ms=5_000, jitter_percent=0)
     assert [backoff_ms(retry, row(attempt)) for attempt in range(1, 7)] == [1_000, 1_500, 2_250, 3_375, 5_000, 5_000]
     jittered = msgspec.structs.replace(retry, jitter_percent=20)
@@ -77,14 +77,14 @@ def test_jitter_is_within_its_span() -> None:
     assert 58_000 < max(found) <= 60_000
 
 
-def test_a_backfill_has_the_key_of_the_schedules_own_occurrence_and_a_trigger_one_of_its_own() -> None:
+def test_backfill_reuses_scheduled_key_and_trigger_does_not() -> None:
     rows = [run_of("j", origin=origin, sequence=9) for origin in Origin]
     assert [key_of(row, ClusterName()) for row in rows] == ["job/j/5", "job/j/5", "job/j/5/9", "job/j/5"]
     first, second, triggered, backfilled = (idempotency_key(row, ClusterName("prod")) for row in rows)
     assert first == second == backfilled != triggered
 
 
-def test_keys_are_unique_beyond_the_cluster_and_fit_into_headers_and_names_of_files() -> None:
+def test_keys_are_globally_unique_and_header_safe() -> None:
     named = ClusterName("prod/1f", since_ms=4)
     keys = [
         idempotency_key(run_of("Rechnung für März", tenant="a"), named),
@@ -111,7 +111,7 @@ def run_of(job: str, *, tenant: str = "t", origin: Origin = Origin.SCHEDULE, seq
     )  # fmt: skip
 
 
-def test_a_long_story_keeps_its_beginning_and_its_end() -> None:
+def test_long_timeline_keeps_first_and_last_steps() -> None:
     steps: tuple[TimelineEntry, ...] = ()
     for number in range(200):
         steps = append_to_timeline(steps, TimelineEntry(what="assigned", wall_ms=0, cluster_ms=number))
@@ -119,7 +119,7 @@ def test_a_long_story_keeps_its_beginning_and_its_end() -> None:
     assert [step.cluster_ms for step in steps] == [*range(8), *range(200 - (TIMELINE_MAX - 8), 200)]
 
 
-def test_of_a_runs_checkpoints_the_last_is_told() -> None:
+def test_timeline_keeps_only_last_checkpoint_of_each_run() -> None:
     steps: tuple[TimelineEntry, ...] = ()
     for what in ("assigned", "checkpointed", "checkpointed", "run_ended", "checkpointed"):
         steps = append_to_timeline(steps, TimelineEntry(what=what, wall_ms=0, cluster_ms=len(steps)))

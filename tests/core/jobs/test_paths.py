@@ -60,7 +60,7 @@ def abandoned_path(**options):
 # ---- placements
 
 
-def test_only_a_new_try_replaces_the_placement():
+def test_only_new_attempt_updates_effect_position_in_path():
     world = Paths()
     world.begin("ann", decorated=True, inside="a")
     world.begin("ann", inside="b")
@@ -72,7 +72,7 @@ def test_only_a_new_try_replaces_the_placement():
     assert not world.machine.has_path(world.row)
 
 
-def test_a_placement_counts_against_the_byte_limit():
+def test_path_data_counts_against_byte_limit():
     world = Paths(limits=replace(c.Limits(), record_bytes_max=5_000))
     assert world.begin("ann", inside="x" * 1_000).reason is Reason.RECORDS_FULL
     world.begin("ann")
@@ -86,14 +86,14 @@ def test_a_placement_counts_against_the_byte_limit():
 @pytest.mark.parametrize(
     ("field", "most"), [("key_definition", 64), ("inside", 1_024), ("stands_for", field_bounds.KEY_BYTES_MAX)]
 )
-def test_a_placement_is_bounded(field, most):
+def test_path_fields_are_length_limited(field, most):
     world = Paths()
     assert world.begin("ann", **{field: "x" * (most + 1)}).reason is Reason.INVALID_COMMAND
     assert world.begin("ann", **{field: "x" * most}).outcome is BeginOutcome.NEW
 
 
 @pytest.mark.parametrize("undo", [lambda world: world.begin("ann"), lambda world: world.settle("ann")])
-def test_rejected_lasts_until_a_try_or_resolution(undo):
+def test_rejected_flag_lasts_until_retry_or_resolution(undo):
     world = Paths()
     world.begin("ann")
     world.end("ann", **REJECTED)
@@ -103,7 +103,7 @@ def test_rejected_lasts_until_a_try_or_resolution(undo):
 
 
 @pytest.mark.parametrize("ending", [{"retryable": False}, {"retryable": True, "in_doubt": True}])
-def test_only_a_retryable_effect_is_rejected(ending):
+def test_only_retryable_failure_can_be_marked_rejected(ending):
     world = Paths()
     world.begin("ann")
     world.end("ann", rejected=True, **ending)
@@ -114,7 +114,7 @@ def test_only_a_retryable_effect_is_rejected(ending):
 
 
 @pytest.mark.parametrize("ending", [{}, REJECTED, IN_DOUBT, {"retryable": False, "took_effect": True}])
-def test_effects_end_before_or_after_the_checkpoint(ending):
+def test_effect_records_whether_it_ended_before_checkpoint(ending):
     world = Paths()
     world.begin("before")
     world.begin("after")
@@ -125,7 +125,7 @@ def test_effects_end_before_or_after_the_checkpoint(ending):
     assert 0 < world.record("before").effect.ended_revision <= revision < world.record("after").effect.ended_revision
 
 
-def test_a_lost_owner_ends_an_effect_once():
+def test_owner_loss_sets_effect_end_revision_once():
     world = Paths()
     world.begin("ann")
     revision = world.checkpoint(b"1")
@@ -138,7 +138,7 @@ def test_a_lost_owner_ends_an_effect_once():
     assert world.record("ann").effect.ended_revision == 0
 
 
-def test_an_effect_resolved_while_running_ends_then():
+def test_resolving_running_effect_sets_its_end_revision():
     world = Paths()
     world.begin("ann")
     revision = world.checkpoint(b"1")
@@ -166,7 +166,7 @@ def test_a_step_keeps_its_first_position():
 # ---- settling a changed path
 
 
-def test_the_same_work_gets_the_earlier_result():
+def test_resolving_as_completed_reuses_earlier_result():
     world = changed_path()
     world.complete()
     assert world.outcome == (State.UNKNOWN, "effect_in_doubt", True)
@@ -176,19 +176,19 @@ def test_the_same_work_gets_the_earlier_result():
     assert world.record("new").effect.placement.stands_for == world.key("old")
 
 
-def test_an_operators_result_wins():
+def test_operator_result_overrides_earlier_result():
     world = changed_path()
     world.do(c.ResolveRecord(tenant="t", key=world.key("new"), attempt=1, resolution=COMPLETED, result=b"mine", **WHO))
     assert world.record("new").result == b"mine"
 
 
-def test_a_lost_result_stays_an_error():
+def test_unstorable_result_stays_an_error_after_resolution():
     world = changed_path(retryable=False, took_effect=True, error="too large")
     world.settle("new", COMPLETED)
     assert (world.begin("new").outcome, world.record("new").error) == (BeginOutcome.FAILED, "too large")
 
 
-def test_an_earlier_doubt_lends_no_error():
+def test_error_of_earlier_doubt_is_not_inherited():
     world = changed_path(**IN_DOUBT, error="timeout")
     world.settle("new", COMPLETED)
     assert world.begin("new").outcome is BeginOutcome.COMPLETED
@@ -206,7 +206,7 @@ def test_no_result_comes_from_another_occurrence():
     assert world.record("new").result == b""
 
 
-def test_a_new_path_stays_cleared_until_held_again():
+def test_new_path_resolution_lasts_until_next_hold():
     world = changed_path()
     world.settle("new", RETRY, new_path=True)
     world.begin("new", decorated=True)
@@ -218,13 +218,13 @@ def test_a_new_path_stays_cleared_until_held_again():
 
 
 @pytest.mark.parametrize(("name", "resolution"), [("old", RETRY), ("new", RETRY), ("new", FAILED), ("new", COMPLETED)])
-def test_other_resolutions_clear_nothing(name, resolution):
+def test_other_resolutions_do_not_clear_path(name, resolution):
     world = changed_path(**IN_DOUBT)
     world.settle(name, resolution)
     assert not world.record(name).effect.cleared
 
 
-def test_a_forgotten_hold_lets_the_occurrence_continue():
+def test_forgetting_held_effect_continues_occurrence():
     world = changed_path()
     world.complete()
     world.settle("new", FORGET)
@@ -234,7 +234,7 @@ def test_a_forgotten_hold_lets_the_occurrence_continue():
 # ---- older clients
 
 
-def test_an_older_client_leaves_a_path_held():
+def test_occurrence_with_path_is_held_if_only_old_client_serves():
     world = abandoned_path()
     world.join()
     assert world.machine.waits_for(world.row) == Waiting(WaitCause.NEWER_CLIENT)
@@ -246,7 +246,7 @@ def test_an_older_client_leaves_a_path_held():
     assert world.row.state is State.RUNNING and not world.row.needs_paths
 
 
-def test_a_path_goes_to_the_newer_worker():
+def test_occurrence_with_path_goes_to_newer_worker():
     world = Paths()
     world.begin("ann", decorated=True)
     world.end("ann")
@@ -256,14 +256,14 @@ def test_a_path_goes_to_the_newer_worker():
     assert world.holder["session"] == newer
 
 
-def test_a_worker_that_announces_again_continues():
+def test_worker_announcing_path_support_gets_the_run():
     world = abandoned_path()
     session = world.join()
     world.serve(session, plain_keys=True, follows_paths=True)
     assert world.holder["session"] == session
 
 
-def test_a_poller_must_announce_that_it_follows():
+def test_poller_must_announce_path_support():
     world = abandoned_path()
     session = world.do(c.OpenSession(tenant="t", suffix="p")).session
     assert not world.claim(session) and not world.claim(session)
@@ -288,7 +288,7 @@ def test_a_backfill_inherits_the_path():
     )
 
 
-def test_an_older_client_continues_without_decorated_effects():
+def test_old_client_may_continue_if_no_effect_is_decorated():
     world = Paths()
     world.begin("ann", inside="a")
     world.end("ann")
@@ -313,7 +313,7 @@ def test_a_success_counts_effects_not_done(level, not_kept, reason):
 
 
 @pytest.mark.parametrize(("tried", "reason"), [(False, ""), (True, "effects_not_done: 1")])
-def test_a_settled_hold_counts_only_once_tried(tried, reason):
+def test_resolved_effect_counts_as_not_done_only_if_attempted(tried, reason):
     world = changed_path()
     world.complete()
     world.settle("new", RETRY)
@@ -324,7 +324,7 @@ def test_a_settled_hold_counts_only_once_tried(tried, reason):
     assert world.outcome == (State.SUCCEEDED, reason, False)
 
 
-def test_an_effect_done_later_is_not_counted():
+def test_effect_completed_later_is_not_counted_as_not_done():
     world = Paths()
     world.begin("ann")
     world.end("ann", **REJECTED)

@@ -67,7 +67,7 @@ def test_later_occurrences_run_while_one_is_held():
     assert world.row.state is State.SUCCEEDED
 
 
-def test_after_a_crash_in_an_effect_the_next_attempt_can_do_the_rest():
+def test_next_attempt_continues_past_crashed_effect():
     world = World()
     world.trigger()
     world.begin("ann")
@@ -81,7 +81,7 @@ def test_after_a_crash_in_an_effect_the_next_attempt_can_do_the_rest():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("progresses", "attempts"), [(False, 10), (True, 100)])
-def test_lost_workers_end_an_occurrence_sooner_if_it_makes_no_progress(progresses, attempts):
+def test_repeated_worker_loss_fails_sooner_without_progress(progresses, attempts):
     world = World()
     world.trigger()
     while world.row.state is State.RUNNING:
@@ -92,7 +92,7 @@ def test_lost_workers_end_an_occurrence_sooner_if_it_makes_no_progress(progresse
     assert (world.row.reason, world.row.attempt) == ("holder_lost: workers lost too often", attempts)
 
 
-def test_a_doubt_that_is_settled_during_the_run_is_not_left_out():
+def test_effect_resolved_during_run_causes_another_attempt():
     world = in_doubt()
     world.settle("ann")
     world.complete()
@@ -102,7 +102,7 @@ def test_a_doubt_that_is_settled_during_the_run_is_not_left_out():
     assert world.row.state is State.SUCCEEDED
 
 
-def test_a_doubt_in_the_format_of_release_0_2_0_holds_too():
+def test_doubt_in_release_0_2_0_format_holds_occurrence():
     world = World()
     world.trigger()
     world.effect("ann", error="interrupted (CancelledError)")
@@ -120,7 +120,7 @@ def test_a_killed_occurrence_is_reviewed_and_does_not_continue():
     assert world.outcome == (State.CANCELLED, "killed", False)
 
 
-def test_settling_under_a_pause_waits_and_under_a_kill_stays_held():
+def test_resolved_occurrence_does_not_start_under_pause_or_kill():
     paused, killed = in_doubt(), in_doubt()
     for world, mode in ((paused, c.SwitchMode.PAUSE), (killed, c.SwitchMode.KILL)):
         world.complete()
@@ -145,7 +145,7 @@ ONCE = {"delivery": Delivery.AT_MOST_ONCE, "on_holder_loss": HolderLoss.HOLD_FOR
 
 
 @pytest.mark.parametrize(("how", "word"), [("not_now", "deferred"), ("worker_stopped", "stopped")])
-def test_at_most_once_starts_again_only_if_nothing_was_done_or_an_operator_asks(how, word):
+def test_at_most_once_reruns_only_if_nothing_done_or_on_request(how, word):
     world = World(**ONCE)
     world.trigger()
     world.fail(**{how: True}, nothing_done=True)
@@ -165,7 +165,7 @@ def test_at_most_once_does_not_continue_when_its_doubts_are_settled():
     assert world.outcome == (State.UNKNOWN, "effects_settled: at most once", True)
 
 
-def test_steps_and_effects_outlive_their_retention_while_the_occurrence_is_held():
+def test_held_occurrence_keeps_steps_and_effects_past_retention():
     world = in_doubt()
     world.effect("bob")
     world.step("draft", b"text")
@@ -181,7 +181,7 @@ def test_steps_and_effects_outlive_their_retention_while_the_occurrence_is_held(
     assert [world.machine.counts()[kind] for kind in ("records", "record_bytes", "step_bytes")] == [0, 0, 0]
 
 
-def test_full_steps_take_no_space_from_effects_and_evict_only_what_is_finished():
+def test_full_step_store_evicts_only_finished_steps():
     world = World(replace(c.Limits(), step_bytes_max=2_000))
     world.trigger()
     world.step("old", b"x" * 1_000)
@@ -219,7 +219,7 @@ def test_an_old_client_never_continues_an_occurrence_with_plain_keys(new_client_
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_an_occurrence_succeeds_only_when_each_effect_happened_exactly_once(seed):
+def test_occurrence_succeeds_only_if_each_effect_happened_once(seed):
     chance, world, happened = random.Random(seed), World(retry=Retry(attempts_max=20)), []
     world.trigger()
 
@@ -270,7 +270,7 @@ def test_a_run_that_timed_out_before_its_start_uses_no_attempt(nothing_done, sta
     assert world.row.state is state
 
 
-def test_a_run_that_timed_out_before_its_start_ends_if_its_job_was_deleted():
+def test_timeout_before_start_fails_run_of_deleted_job():
     world = World(timeout_ms=1_000)
     world.trigger()
     world.wait(1_000)

@@ -43,7 +43,7 @@ def life():
         *(c.SetSwitch(mode=mode, tenant="t", job="j", **WHO) for mode in c.SwitchMode),
     ],
 )
-def test_only_an_operator_may(life, command):
+def test_only_operator_may_change_protected_job(life, command):
     refusal = life.do(command, AGENT)
     assert refusal.reason is Reason.JOB_PROTECTED and "sk an operator" in refusal.message
     assert (life.machine.job("t", "j").spec, life.machine.job("t", "new")) == (PROTECTED, None)
@@ -51,13 +51,13 @@ def test_only_an_operator_may(life, command):
 
 
 @pytest.mark.parametrize("protected", [False, True])
-def test_an_unchanged_apply_of_an_agent_keeps_the_protection_and_the_source(life, protected):
+def test_unchanged_agent_apply_keeps_protection_and_source(life, protected):
     assert life.do(applying(protected=protected, source="other.yaml"), AGENT).jobs[0].change is JobChange.UNCHANGED
     job = life.machine.job("t", "j")
     assert (job.spec, job.source) == (PROTECTED, "")
 
 
-def test_an_agent_changes_the_job_once_an_operator_has_removed_the_protection(life):
+def test_agent_can_change_job_after_protection_is_removed(life):
     life.apply("j", by=OPERATOR, free=True)
     life.apply("j", by=AGENT, free=True, payload=b"other")
     assert life.machine.job("t", "j").spec.payload == b"other"
@@ -112,7 +112,7 @@ def test_no_definition_from_code_changes_the_job(replaces):
     check_derived(world.machine)
 
 
-def test_a_pending_definition_does_not_change_a_job_that_was_protected_since():
+def test_pending_definition_does_not_change_newly_protected_job():
     world = Code()
     protected = replace(NEW, protected=True)
     world.send(OLD)

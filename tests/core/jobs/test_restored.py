@@ -17,7 +17,7 @@ DAY_MS = 86_400_000
 @pytest.mark.slow
 @pytest.mark.parametrize("history", [random_history, random_job_history])
 @pytest.mark.parametrize("seed", range(6))
-def test_a_new_cluster_begins_with_any_state(history: object, seed: int) -> None:
+def test_any_state_can_be_restored_into_new_cluster(history: object, seed: int) -> None:
     machine = Machine()
     assert callable(history)
     for stamp, request in history(seed, 700):
@@ -41,7 +41,7 @@ def test_a_new_cluster_begins_with_any_state(history: object, seed: int) -> None
     assert again.digest() == machine.digest()
 
 
-def test_a_number_is_beyond_all_that_a_cluster_can_have_given_out() -> None:
+def test_first_token_after_restore_exceeds_all_earlier_ones() -> None:
     year_ms, per_ms = 365 * DAY_MS, 999
     first, wall_ms = 0, 57 * year_ms
     for gap_ms in (1, 1_000, DAY_MS, year_ms):
@@ -53,7 +53,7 @@ def test_a_number_is_beyond_all_that_a_cluster_can_have_given_out() -> None:
     assert next_safe_value(0, 10**15) < 2**53
 
 
-def test_the_first_identity_stays_until_a_restore_starts_a_new_cluster() -> None:
+def test_cluster_identity_changes_only_on_restore() -> None:
     machine = Machine()
 
     def identify(identity: str) -> str:

@@ -42,7 +42,7 @@ def test_a_retry_keeps_the_key_payload_checkpoint_steps_and_effects():
     assert [world.begin(name).outcome for name in ("ann", "bob")] == [BeginOutcome.COMPLETED, BeginOutcome.NEW]
 
 
-def test_each_retry_has_all_attempts_of_the_policy():
+def test_manual_retry_resets_attempt_budget():
     world = World(retry=Retry(attempts_max=2, initial_ms=100))
     world.trigger()
     for last_attempt in (2, 4, 6):
@@ -63,7 +63,7 @@ def test_a_retry_waits_for_the_end_of_a_pause(mode):
     assert world.row.state is State.RUNNING
 
 
-def test_killed_work_is_counted_and_can_be_retried_by_an_operator_after_the_kill():
+def test_operator_can_retry_killed_work_after_kill_is_cleared():
     world = World()
     world.leave()
     world.trigger(payload=b"order 7")
@@ -87,7 +87,7 @@ def test_an_agent_may_retry_a_failure_once():
     assert (world.row.payload, world.row.checkpoint) == (None, b"")
 
 
-def test_at_most_once_needs_an_operators_confirmation():
+def test_at_most_once_retry_needs_operator_confirmation():
     world = failed(delivery=Delivery.AT_MOST_ONCE, on_holder_loss=HolderLoss.SKIP, retry=Retry(attempts_max=1))
     assert cause(world.retry()) == "at_most_once"
     assert world.retry(AGENT, repeat_at_most_once=True).reason is Reason.OCCURRENCE_PROTECTED
@@ -95,7 +95,7 @@ def test_at_most_once_needs_an_operators_confirmation():
     assert world.row.state is State.RUNNING
 
 
-def test_doubts_are_settled_first():
+def test_retry_is_rejected_while_effects_are_in_doubt():
     world = World()
     world.trigger()
     world.effect("ann", in_doubt=True)
@@ -103,7 +103,7 @@ def test_doubts_are_settled_first():
     assert cause(world.retry()) == "effect_in_doubt"
 
 
-def test_kept_payloads_give_way_to_new_work_and_their_retry_is_rejected():
+def test_evicted_payload_makes_retry_fail():
     world = World(limits=c.Limits(job_bytes_max=10_000))
     first = world.trigger(payload=b"x" * 3_000)
     for _ in range(5):

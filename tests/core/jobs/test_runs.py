@@ -4,7 +4,7 @@ from sidecar.core import commands as c
 from tests.core.job_world import World
 
 
-def test_worker_counts_are_workers_with_slots_their_free_slots_and_their_runs():
+def test_worker_counts_report_workers_free_slots_and_runs():
     world = World()
     assert world.machine.worker_counts() == {"t": (1, 1, 0)}
     world.trigger()

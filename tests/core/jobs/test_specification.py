@@ -76,12 +76,12 @@ UNFIT = {
 
 
 @pytest.mark.parametrize("what", FIT)
-def test_a_specification_that_fits(what: str) -> None:
+def test_valid_specification_is_accepted(what: str) -> None:
     assert bounds.specification_problem(FIT[what]) is None
 
 
 @pytest.mark.parametrize("what", UNFIT)
-def test_what_is_wrong_with_a_specification_is_named(what: str) -> None:
+def test_invalid_specification_names_the_field(what: str) -> None:
     found = bounds.specification_problem(UNFIT[what])
     assert found is not None and found.startswith(what)
 
@@ -92,12 +92,12 @@ def test_a_term_of_a_selector_is_bounded(one: tuple[str, tuple[str, ...]]) -> No
 
 
 @pytest.mark.parametrize("name", ["digest", "ä" * 64, "a b", "*a", "größe.täglich"])
-def test_a_name_of_a_job(name: str) -> None:
+def test_valid_job_name_is_accepted(name: str) -> None:
     assert bounds.job_name_problem(name) is None
 
 
 @pytest.mark.parametrize("name", ["", "a/b", " a", "a ", "a*", "a\x00b", "a\nb", "a\x85b", "ä" * 65])
-def test_no_name_of_a_job(name: str) -> None:
+def test_invalid_job_name_is_rejected(name: str) -> None:
     assert bounds.job_name_problem(name) is not None
 
 
@@ -119,7 +119,7 @@ def problem(*settlements: c.Settlement) -> str | None:
     return c.Request(command=c.SettleDue(settlements=settlements)).problem(LEVEL)
 
 
-def test_a_settlement_that_fits() -> None:
+def test_valid_settlement_is_accepted() -> None:
     assert problem(settlement(), settlement(next_due_ms=0), settlement(due=(), missed=(), through_ms=100)) is None
 
 
@@ -142,7 +142,7 @@ def test_a_settlement_that_fits() -> None:
         {"due": tuple(c.Due(due) for due in range(101, 1_102)), "through_ms": 2_000, "next_due_ms": 0, "missed": ()},
     ],
 )
-def test_a_settlement_that_does_not(changes: dict[str, Any]) -> None:
+def test_invalid_settlement_is_rejected(changes: dict[str, Any]) -> None:
     assert problem(settlement(), settlement(**changes)) is not None
 
 
@@ -171,5 +171,5 @@ def test_a_settlement_that_does_not(changes: dict[str, Any]) -> None:
         (c.ApplyJobs(jobs=(c.JobDefinition(tenant="", name="j", spec=SPEC),), actor="a"), False),
     ],
 )
-def test_commands_about_jobs_and_switches(command: c.Command, fits: bool) -> None:
+def test_job_and_switch_commands_are_bounds_checked(command: c.Command, fits: bool) -> None:
     assert (c.Request(command=command).problem(LEVEL) is None) == fits

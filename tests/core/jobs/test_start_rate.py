@@ -13,7 +13,7 @@ from tests.core.derived import restored
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_no_second_sees_more_starts_than_the_limit(seed: int) -> None:
+def test_starts_per_second_never_exceed_limit(seed: int) -> None:
     """Whenever there is an allowance it is used, at random moments and at those that the rate names itself."""
     chance = random.Random(seed)
     limit = chance.choice([1, 2, 7, 15, 200])
@@ -38,7 +38,7 @@ def test_no_second_sees_more_starts_than_the_limit(seed: int) -> None:
 
 
 @pytest.mark.parametrize("limit", [1, 3, 10, 25, 200])
-def test_the_start_rate_names_the_first_moment_at_which_a_start_is_allowed_and_is_not_slower_than_its_limit(
+def test_start_rate_reports_earliest_allowed_start(
     limit: int,
 ) -> None:
     machine = Machine(c.Limits(starts_per_second_max=limit))

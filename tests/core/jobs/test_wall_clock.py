@@ -12,7 +12,7 @@ WALL_MS = 1_700_000_000_000
 
 
 @pytest.mark.parametrize("behind_ms", [0, 1_000, 2_000_000])
-def test_what_one_leader_found_due_is_ready_at_once_under_one_whose_clock_is_behind(behind_ms: int) -> None:
+def test_due_occurrence_starts_although_new_leader_clock_lags(behind_ms: int) -> None:
     machine = Machine()
     schedule = s.Schedule(kind=s.ScheduleKind.INTERVAL, interval_ms=1_000)
     spec = s.JobSpec(owner="team", runbook_url="https://r", schedule=schedule, starting_deadline_ms=10_000)

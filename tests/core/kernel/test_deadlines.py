@@ -30,7 +30,7 @@ def test_deadlines_come_in_order_of_time_and_then_of_key() -> None:
     assert due.deadlines.next_ms() == 9
 
 
-def test_a_deadline_that_was_postponed_comes_later_and_is_not_reported_before() -> None:
+def test_postponed_deadline_fires_only_at_new_time() -> None:
     due = Due()
     due.set("a", 5)
     due.set("b", 8)
@@ -41,7 +41,7 @@ def test_a_deadline_that_was_postponed_comes_later_and_is_not_reported_before() 
     assert due.popped(20) == ["a"]
 
 
-def test_a_deadline_that_comes_nearer_is_armed_again() -> None:
+def test_advanced_deadline_is_rearmed() -> None:
     due = Due()
     due.set("a", 50)
     due.set("a", 5)
@@ -49,7 +49,7 @@ def test_a_deadline_that_comes_nearer_is_armed_again() -> None:
     assert due.popped(50) == []
 
 
-def test_a_key_that_is_gone_never_comes() -> None:
+def test_removed_key_never_fires() -> None:
     due = Due()
     due.set("a", 5)
     due.set("b", 5)
@@ -68,7 +68,7 @@ def test_stale_entries_do_not_pile_up() -> None:
     assert len(due.deadlines._heap) < 3_000
 
 
-def test_sessions_that_are_renewed_all_the_time_cost_the_heap_one_move_per_ttl() -> None:
+def test_frequent_renewals_do_not_grow_the_heap() -> None:
     due = Due()
     for number in range(100):
         due.set(f"s{number:03}", 1_000)

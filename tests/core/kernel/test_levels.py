@@ -46,7 +46,7 @@ def encoded(value: object) -> bytes:
     return msgspec.msgpack.encode(omit_added_defaults(value))
 
 
-def test_what_uses_nothing_new_has_the_bytes_it_had() -> None:
+def test_value_without_new_fields_keeps_its_encoding() -> None:
     assert encoded(New("a", 3)) == msgspec.msgpack.encode(Old("a", 3))
     assert encoded(Box((New("a"), New("b")), "x")) == msgspec.msgpack.encode([[Old("a"), Old("b")], "x"])
 
@@ -54,7 +54,7 @@ def test_what_uses_nothing_new_has_the_bytes_it_had() -> None:
 @pytest.mark.parametrize(
     ("value", "level"), [(New("a"), 1), (New("a", colour="red"), 2), (New("a", weight=6), 3), (New("a", weight=5), 1)]
 )
-def test_a_later_field_that_is_used_is_written_and_needs_its_level(value: New, level: int) -> None:
+def test_used_new_field_is_encoded_and_requires_its_level(value: New, level: int) -> None:
     assert required_level(value) == required_level(Box((New("z"), value))) == level
     assert msgspec.msgpack.decode(encoded(value), type=New) == value
     assert msgspec.msgpack.decode(encoded(Box((value,))), type=Box) == Box((value,))
@@ -66,7 +66,7 @@ def test_below_its_level_a_field_has_its_default() -> None:
     assert as_of_level(1, Old("a")) == Old("a")
 
 
-def test_below_its_level_a_changed_default_is_the_old_one() -> None:
+def test_changed_default_applies_only_from_its_level() -> None:
     class Bounds(msgspec.Struct, frozen=True, array_like=True):
         rows: Annotated[int, Becomes(3, 20)] = 10
         size: int = 1
@@ -75,7 +75,7 @@ def test_below_its_level_a_changed_default_is_the_old_one() -> None:
     assert as_of_level(1, Bounds(rows=15)) == Bounds(rows=15), "somebody has chosen it"
 
 
-def test_a_field_without_a_level_cannot_follow_a_later_one() -> None:
+def test_original_field_cannot_follow_a_newer_field() -> None:
     class Wrong(msgspec.Struct, frozen=True, array_like=True):
         new: Annotated[int, Since(2)] = 0
         old: int = 0
@@ -102,13 +102,13 @@ def test_the_level_only_rises_and_is_part_of_the_state() -> None:
     assert restored(machine).feature == machine.feature
 
 
-def test_older_releases_refuse_a_snapshot_of_a_higher_level_and_read_those_of_their_own() -> None:
+def test_snapshot_format_rises_with_feature_level() -> None:
     """They read format 1 only."""
     formats = [msgspec.msgpack.decode(b"".join(m.capture().encode()))[0] for m in (Machine(), raised(Machine(), 2))]
     assert formats == [1, 2]
 
 
-def test_a_snapshot_of_a_level_that_is_not_understood_names_the_release_to_run() -> None:
+def test_unsupported_snapshot_level_names_required_release() -> None:
     newer = Machine()
     newer._context.feature = FeatureLevel(level=LEVEL + 1, release="7.0.0")
     wire = msgspec.msgpack.decode(b"".join(newer.capture().encode()))
@@ -123,6 +123,6 @@ def test_every_level_names_its_release() -> None:
     assert numbers == sorted(numbers), "a level belongs to this release or to an earlier one"
 
 
-def test_a_bound_that_was_raised_counts_from_its_level_on() -> None:
+def test_raised_bound_applies_from_its_level() -> None:
     bound = field_bounds.Bound(0, 10, later=((2, 99), (4, 500)))
     assert [bound.high_at(level) for level in range(1, 6)] == [10, 99, 99, 500, 500]

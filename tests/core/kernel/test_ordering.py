@@ -11,7 +11,7 @@ from sidecar.core.kernel.ordering import SortedKeys
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
-def test_sorted_keys_are_a_sorted_list(seed: int) -> None:
+def test_sorted_keys_behave_like_sorted_list(seed: int) -> None:
     chance = random.Random(seed)
     plain = sorted({(chance.choice("ab"), f"{chance.randrange(9_000):04}") for _ in range(3_000)})
     keys = SortedKeys(chance.sample(plain, len(plain)))
@@ -40,7 +40,7 @@ def test_sorted_keys_are_a_sorted_list(seed: int) -> None:
         assert list(keys.after("a", prefix, after)) == expected
 
 
-def test_an_after_that_is_itself_a_key_is_left_out_and_the_empty_name_is_kept() -> None:
+def test_after_cursor_is_exclusive_and_empty_name_is_kept() -> None:
     keys = SortedKeys([("t", ""), ("t", "a"), ("t", "ab"), ("u", "a")])
     assert list(keys.after("t", "", "")) == [("t", ""), ("t", "a"), ("t", "ab")]
     assert list(keys.after("t", "a", "a")) == [("t", "ab")]

@@ -23,7 +23,7 @@ def run(machine: Machine, steps: list[Step]) -> list[Result]:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_restore_at_any_point_changes_nothing_after_it(seed: int) -> None:
+def test_snapshot_restore_does_not_change_later_results(seed: int) -> None:
     chance = random.Random(seed)
     steps = random_history(seed, 600)
     direct, broken = Machine(), Machine()
@@ -41,7 +41,7 @@ def test_a_restore_at_any_point_changes_nothing_after_it(seed: int) -> None:
     check_derived(direct)
 
 
-def test_a_picture_does_not_change_when_the_machine_goes_on() -> None:
+def test_capture_is_unaffected_by_later_commands() -> None:
     steps = random_history(3, 600)
     machine = Machine()
     run(machine, steps[:300])
@@ -51,7 +51,7 @@ def test_a_picture_does_not_change_when_the_machine_goes_on() -> None:
     assert picture.digest() == digest
 
 
-def test_a_picture_is_encoded_on_another_thread_while_the_machine_goes_on() -> None:
+def test_capture_encodes_on_another_thread_during_writes() -> None:
     steps = random_history(4, 2_000)
     machine = Machine()
     run(machine, steps[:1_000])
@@ -64,7 +64,7 @@ def test_a_picture_is_encoded_on_another_thread_while_the_machine_goes_on() -> N
     assert encoded == [expected] * 5
 
 
-def test_a_thread_that_encodes_much_gives_way_in_between() -> None:
+def test_large_encoding_yields_periodically() -> None:
     machine, rests = Machine(), 0
 
     def give_way() -> None:
@@ -80,7 +80,7 @@ def test_a_thread_that_encodes_much_gives_way_in_between() -> None:
     assert restored(machine).counts() == machine.counts(), "each part of a large table is there"
 
 
-def test_the_digest_sees_every_table() -> None:
+def test_digest_covers_every_table() -> None:
     machine, seen = Machine(), [Machine().digest()]
     for stamp, request in random_history(5, 200):
         revision = machine.revision
@@ -90,14 +90,14 @@ def test_the_digest_sees_every_table() -> None:
     assert len(set(seen)) == len(seen)
 
 
-def test_another_format_is_refused_by_name() -> None:
+def test_unknown_snapshot_format_is_rejected() -> None:
     wire = msgspec.msgpack.decode(b"".join(Machine().capture().encode()))
     wire[0] = snapshot.FORMAT + 1
     with pytest.raises(SnapshotError, match="format 3, this version reads up to 2"):
         Machine().restore(msgspec.msgpack.encode(wire))
 
 
-def test_damage_is_refused_and_leaves_the_state_as_it_was() -> None:
+def test_damaged_snapshot_is_rejected_and_state_is_kept() -> None:
     machine = Machine()
     run(machine, random_history(6, 300))
     payload, digest = b"".join(machine.capture().encode()), machine.digest()
@@ -108,7 +108,7 @@ def test_damage_is_refused_and_leaves_the_state_as_it_was() -> None:
     assert machine.digest() == digest
 
 
-def test_the_limits_travel_with_the_state() -> None:
+def test_limits_are_stored_in_snapshot() -> None:
     machine = Machine()
     limits = c.Limits(sessions_max=7)
     machine.apply(c.Stamp(1, 1), c.Request(command=c.SetLimits(limits=limits)))

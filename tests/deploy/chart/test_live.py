@@ -79,7 +79,7 @@ def cluster(tmp_path, request):
             yield Cluster(plane, kubelet)
 
 
-def test_plain_manifests_and_new_certificates(cluster):
+def test_plain_manifests_deploy_and_certificates_renew(cluster):
     cluster.kubectl(f"apply -f {DEPLOY}/kubernetes/tenure.yaml")
     cluster.kubectl(f"apply --dry-run=server -f {DEPLOY}/kubernetes")
     cluster.rolled_out()
@@ -137,7 +137,7 @@ def test_agents_scale_and_outlive_their_voters(cluster):
 
 
 @pytest.mark.parametrize("founders", [1, 3])
-def test_more_and_fewer_voters(cluster, founders):
+def test_voters_scale_up_and_down(cluster, founders):
     cluster.apply(voters={"founders": founders, "settings": PATIENT}, agents={"billing": agent(HOLDER)})
     cluster.rolled_out()
     cluster.until(lambda: "token" in cluster.said("billing-.*"))
@@ -165,7 +165,7 @@ def test_more_and_fewer_voters(cluster, founders):
     assert cluster.new_token("billing-.*") > token and holder.status == ("Running", True)
 
 
-def test_a_backup_begins_another_release(cluster):
+def test_backup_restores_into_new_helm_release(cluster):
     cluster.apply(voters={"founders": 1, "backups": {"enabled": True}}, agents={"billing": agent(HOLDER)})
     cluster.until(lambda: "token" in cluster.said("billing-.*"))
     old = cluster.pod("tenure-0")

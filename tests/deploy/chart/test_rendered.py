@@ -43,17 +43,17 @@ def selects(selector, holder):
     return selector["matchLabels"].items() <= holder["metadata"]["labels"].items()
 
 
-def test_lint():
+def test_chart_passes_strict_lint():
     done = helm("lint", "--strict", CHART, EVERYTHING)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("file", TEMPLATES)
-def test_the_plain_manifests_are_those_of_the_chart(file):
+def test_plain_manifests_match_rendered_chart(file):
     assert parsed((DEPLOY / "kubernetes" / file).read_text()) == parsed(render_manifest(file)), "run: make manifests"
 
 
-def test_schemas():
+def test_manifests_match_kubernetes_schemas():
     found = [each for file in sorted((DEPLOY / "kubernetes").glob("*.yaml")) for each in parsed(file.read_text())]
     found += render(EVERYTHING) + render(MANAGED) + render(EVERYTHING, MANAGED, OWN_ISSUER) + render(BARE)
     good = list({json.dumps(each): each for each in found}.values())
@@ -65,7 +65,7 @@ def test_schemas():
     assert mistakes[len(bad) :] == [""] * len(good)
 
 
-def test_the_values_of_the_manual(tmp_path):
+def test_documented_values_render(tmp_path):
     blocks = re.findall(r"```yaml\n(.*?)```", (DEPLOY.parent / "docs/operate/kubernetes.md").read_text(), re.DOTALL)
     assert blocks
     for number, block in enumerate(blocks):
@@ -91,7 +91,7 @@ def test_values_reach_the_processes():
 
 
 @pytest.mark.parametrize(("size", "majority"), [(2, 2), (4, 3), (7, 4)])
-def test_resizing_restarts_nothing_and_founds_no_cluster(size, majority):
+def test_resizing_restarts_nothing_and_bootstraps_no_cluster(size, majority):
     before, after = (render(f"--set=agents.a.image=a,voters.resizeTo={count}") for count in (0, size))
     for kind in ("StatefulSet", "Deployment"):
         assert one(before, kind)["template"] == one(after, kind)["template"]
@@ -101,7 +101,7 @@ def test_resizing_restarts_nothing_and_founds_no_cluster(size, majority):
     assert not first.bootstrap and not last.bootstrap
 
 
-def test_a_single_voter_that_has_grown_waits_for_the_others_and_does_not_bootstrap():
+def test_grown_single_voter_does_not_bootstrap_again():
     """tests/end_to_end/test_lost_history.py shows that a node with these settings rejoins after it loses its disk."""
     first = settings_of(render("--set=voters.founders=1,voters.resizeTo=3"), "StatefulSet", "prod-tenure-0")
     assert (list(first.peers), first.bootstrap) == (["prod-tenure-0"], False) and first.peer_tls_cert
@@ -152,7 +152,7 @@ def test_a_healthy_cluster_allows_an_eviction(founders):
     assert [each["spec"]["minAvailable"] < founders for each in budgets] == [True] * (founders > 1)
 
 
-def test_the_platform_can_assign_all_ids():
+def test_fixed_user_ids_can_be_disabled():
     pods = pods_of(
         render("--set=fixedIds=false,voters.restore=true,agents.a.image=a,agents.b.image=b,agents.b.kind=Job")
     )
@@ -166,11 +166,11 @@ def test_the_platform_can_assign_all_ids():
             assert container["name"] == "agent" or context["runAsNonRoot"]
 
 
-def test_values_of_an_older_release_keep_the_fixed_ids():
+def test_fixed_user_ids_remain_the_default():
     assert render("--set=fixedIds=null") == render()
 
 
-def test_monitoring():
+def test_monitors_select_their_targets():
     found = render(EVERYTHING)
     assert selects(one(found, "ServiceMonitor")["selector"], of_kind(found, "Service")[0])
     assert selects(one(found, "PodMonitor")["selector"], one(found, "Deployment")["template"])
@@ -193,6 +193,6 @@ def test_monitoring():
         ("agents.a.namespace=other,certificates.source=cert-manager", "ClusterIssuer"),
     ],
 )
-def test_mistakes_are_refused(values, said):
+def test_invalid_values_are_rejected(values, said):
     done = helm("template", "tenure", CHART, f"--set={values}")
     assert done.returncode != 0 and said in done.stderr

@@ -29,7 +29,7 @@ def told(receiver="generic", **fields):
 
 
 @pytest.mark.parametrize("chat", CHATS)
-def test_a_chat_gets_one_line_with_the_cause_the_owner_and_links(chat):
+def test_chat_message_has_cause_owner_and_links(chat):
     message = render([told(chat)], SENDER)
     text, links = CHATS[chat](message.body)
     assert text.strip() == "Job t/nightly_sync failed: the ledger answers 503. Owner: billing. Time: 08:00 UTC."
@@ -40,7 +40,7 @@ def test_a_chat_gets_one_line_with_the_cause_the_owner_and_links(chat):
 @pytest.mark.parametrize("count", [1, 3, 30])
 @pytest.mark.parametrize("text", [MARKUP, "\U0001f600" * 256, "&*" * 512], ids=["markup", "emoji", "escapes"])
 @pytest.mark.parametrize("receiver", [*CHATS, "pagerduty"])
-def test_users_text_stays_text_and_within_the_limits(receiver, text, count):
+def test_user_text_is_escaped_and_truncated(receiver, text, count):
     fields = {"owner": text, "reason": text, "error": text[::-1], "runbook_url": "https://wiki.test/a>|)<!here>[b]"}
     facts = json.dumps({"payload_text": text, "warnings": [text], "changes": [{"field": text}]}).encode()
     rows = [told(receiver, job=f"{number}{text[:100]}", facts=facts, **fields) for number in range(count)]
@@ -61,7 +61,7 @@ def test_the_generic_text_is_safe_in_slack_and_the_data_is_unchanged():
 
 
 @pytest.mark.parametrize("chat", CHATS)
-def test_a_group_counts_every_job_and_keeps_the_order_of_each(chat):
+def test_grouped_message_counts_jobs_and_keeps_event_order(chat):
     rows = [told(chat, job=f"j{number}") for number in range(200)] + [told(chat, job="j7", what="recovered")]
     first, failed, recovered = CHATS[chat](render(rows, SENDER).body)[0].splitlines()
     assert first.startswith("199 jobs failed; 1 job failed, then recovered. Cause: the ledger answers 503. Owner: bil")
@@ -77,7 +77,7 @@ def test_a_group_counts_every_job_and_keeps_the_order_of_each(chat):
         (kinds.BUDGET_RECOVERED, "budget.recovered", "Budget t/llm has capacity again: why."),
     ],
 )
-def test_holds_and_budgets_are_rendered(what, kind, line):
+def test_blocked_and_budget_notifications_are_rendered(what, kind, line):
     fields = {"what": what, "reason": "why", "error": ""}
     if what != kinds.HELD:
         fields |= {"job": "", "budget": "llm", "unit": "tokens", "window": "day", "spent": 80, "cap": 100}
@@ -87,7 +87,7 @@ def test_holds_and_budgets_are_rendered(what, kind, line):
         assert read(render([told(chat, **fields)], SENDER).body)[0].startswith(line)
 
 
-def test_discord_is_asked_to_confirm_the_message():
+def test_discord_url_requests_delivery_confirmation():
     row = told(target="https://chat.test/hook?thread_id=5&wait=false#format=discord")
     assert render([row], SENDER).url == "https://chat.test/hook?thread_id=5&wait=true#format=discord"
 

@@ -32,11 +32,11 @@ async def after_one_call(is_committing):
     return batcher
 
 
-async def test_a_call_does_not_wait_unless_a_commit_is_in_flight():
+async def test_call_waits_only_while_commit_is_in_flight():
     assert not await waits(await after_one_call(lambda: False))
 
 
-async def test_a_call_does_not_wait_for_the_commits_of_streams():
+async def test_call_does_not_wait_for_stream_commits():
     batcher = await after_one_call(lambda: True)
     batcher.leave()
     assert not await waits(batcher)
@@ -47,7 +47,7 @@ async def test_an_occasional_call_never_waits(monkeypatch):
     assert not await waits(await after_one_call(lambda: True))
 
 
-async def test_a_batch_stays_open_until_the_earlier_write_has_finished_and_no_more_calls_arrive():
+async def test_batch_stays_open_until_write_ends_and_calls_stop():
     batcher, calls = await after_one_call(lambda: True), []
     for _ in range(2):
         calls.append(asyncio.create_task(batcher.join()))
@@ -62,7 +62,7 @@ async def test_a_batch_stays_open_until_the_earlier_write_has_finished_and_no_mo
         calls.clear()
 
 
-async def test_a_batch_closes_at_its_maximum_age_although_no_write_finishes(monkeypatch):
+async def test_batch_closes_at_maximum_age(monkeypatch):
     monkeypatch.setattr(batching, "AGE_MAX_S", 0)
     batcher, calls = await after_one_call(lambda: True), []
     for _ in range(QUIET_ITERATIONS):
@@ -72,7 +72,7 @@ async def test_a_batch_closes_at_its_maximum_age_although_no_write_finishes(monk
     await asyncio.gather(*calls)
 
 
-async def test_calls_keep_their_order_if_the_commit_ends_and_the_first_is_cancelled():
+async def test_calls_keep_order_when_first_is_cancelled():
     committing, through = True, []
     batcher = await after_one_call(lambda: committing)
 

@@ -150,7 +150,7 @@ async def unseen(channel: grpc.aio.Channel, methods: Methods, seen: Asked) -> li
     return found
 
 
-async def test_no_method_gets_around_the_entrance(registered: Methods, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_method_bypasses_authorization(registered: Methods, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of all that ``tenure serve`` registers, health and reflection included."""
     async with serving() as (sidecar, folder), grpc.aio.insecure_channel(f"unix:{folder / 't.sock'}") as channel:
         seen = Asked(monkeypatch)
@@ -160,9 +160,7 @@ async def test_no_method_gets_around_the_entrance(registered: Methods, monkeypat
         assert sidecar.runtime.proposer.machine.revision == revision, "who was turned away has changed something"
 
 
-async def test_a_method_that_is_registered_by_hand_is_found(
-    registered: Methods, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_manually_registered_method_is_detected(registered: Methods, monkeypatch: pytest.MonkeyPatch) -> None:
     class ByHand(lease_pb2_grpc.LeaseServiceServicer):
         async def GetLease(self, request: Any, context: Any) -> lease_pb2.GetLeaseResponse:
             return lease_pb2.GetLeaseResponse()
@@ -179,9 +177,7 @@ async def test_a_method_that_is_registered_by_hand_is_found(
         await server.stop(0)
 
 
-async def test_no_operation_on_a_stream_gets_around_the_entrance(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_no_stream_operation_bypasses_authorization(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has one name, on a stream or not."""
     seen = Asked(monkeypatch, "Connect")
     stubs, machine = cluster.stubs(), cluster[0].runtime.proposer.machine
@@ -201,7 +197,7 @@ async def test_no_operation_on_a_stream_gets_around_the_entrance(
         assert machine.revision == revision
 
 
-async def test_who_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_caller_is_identified_by_socket_address_or_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
     """The socket, an address, or the name in a certificate: for a call, a stream and what the stream carries."""
     seen = Asked(monkeypatch, "Connect", "OpenSession", "GetLease")
     with tempfile.TemporaryDirectory(prefix="t-") as made:
@@ -261,7 +257,7 @@ SIGNED: dict[str, dict[str, Any]] = {
 }
 
 
-def test_who_acts_is_for_the_caller_to_say(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_actor_comes_from_caller_not_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """No operation takes the name from the request itself: once callers must prove one, all of them do."""
 
     def proved(_: Caller, stated: str, unsaid: str = "") -> str:
@@ -328,7 +324,7 @@ REQUESTS = [
 
 
 @pytest.mark.parametrize("kind", REQUESTS)
-def test_a_field_that_is_not_known_is_refused_at_any_depth(kind: Descriptor) -> None:
+def test_unknown_field_is_rejected_at_any_depth(kind: Descriptor) -> None:
     for message, field in with_unknown(kind):
         with pytest.raises(ApiError) as caught:
             asked(message)
@@ -339,7 +335,7 @@ def test_a_field_that_is_not_known_is_refused_at_any_depth(kind: Descriptor) -> 
             assert word in error.message
 
 
-async def test_a_newer_client_learns_what_its_sidecar_does_not_know(cluster: Cluster) -> None:
+async def test_newer_client_gets_unknown_field_error(cluster: Cluster) -> None:
     """By a unary call and by an operation on a stream, before anything happens. The messages around the operations may
     have grown: the stream lives on."""
     stubs, machine = cluster.stubs(), cluster[0].runtime.proposer.machine

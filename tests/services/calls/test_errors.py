@@ -20,7 +20,7 @@ from sidecar.services.calls.rejection import MESSAGE_BYTES_MAX, number_of
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_every_refusal_has_exactly_one_row() -> None:
+def test_every_rejection_reason_has_one_row() -> None:
     assert set(errors.REASONS) == set(Reason)
     assert set(errors.FAILURES) == set(Failure)
     assert set(errors.PROBLEMS) == set(errors.Problem)
@@ -28,14 +28,14 @@ def test_every_refusal_has_exactly_one_row() -> None:
     assert len(names) == len(set(names)) == len(Reason) + len(Failure) + len(errors.Problem)
 
 
-def test_the_status_tells_definite_from_indefinite() -> None:
+def test_status_code_distinguishes_definite_from_indefinite() -> None:
     indefinite = {grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.INTERNAL}
     for name, row in errors.table():
         assert (row.code in indefinite) is not row.definite, name
         assert row.meaning.endswith("."), name
 
 
-def test_the_status_alone_tells_whether_to_try_again() -> None:
+def test_status_code_alone_indicates_retryability() -> None:
     """For clients that cannot get at the details."""
     _, _, listed = (ROOT / "docs/guide/other-languages.md").read_text().partition("These are final: ")
     final = set(re.findall(r"`([A-Z_]+)`", listed.partition(". After any other")[0]))
@@ -45,12 +45,12 @@ def test_the_status_alone_tells_whether_to_try_again() -> None:
         assert (row.code.name in final) is not later or name in {"SWITCHED_OFF", *of_operators}, name
 
 
-def test_the_documentation_is_the_table() -> None:
+def test_error_reference_matches_error_table() -> None:
     assert (ROOT / "docs/reference/errors.md").read_text() == render_errors(), "run 'make reference'"
 
 
 @given(st.sampled_from(Failure), st.booleans())
-def test_a_failure_that_may_have_happened_says_so(failure: Failure, definite: bool) -> None:
+def test_possibly_applied_failure_is_indefinite(failure: Failure, definite: bool) -> None:
     if failure is Failure.OUTCOME_UNKNOWN:
         definite = False
     error = errors.error_from_failure(Failed(failure=failure, definite=definite, message="m", retry_delay_ms=7))
@@ -61,7 +61,7 @@ def test_a_failure_that_may_have_happened_says_so(failure: Failure, definite: bo
         assert error.facts["cause"] == failure.name
 
 
-def test_what_the_cluster_cannot_do_yet_is_refused_for_good() -> None:
+def test_not_enabled_feature_is_rejected_permanently() -> None:
     """A client of a newer version must not take it for a passing fault."""
     message = "n2 runs 0.1.0"
     error = errors.error_from_outcome(Failed(failure=Failure.NOT_ENABLED, definite=True, message=message))
@@ -79,7 +79,7 @@ def test_what_the_cluster_cannot_do_yet_is_refused_for_good() -> None:
     st.lists(st.tuples(st.text("abc_", min_size=1, max_size=9), st.text(max_size=600)), max_size=40),
     st.integers(0, 10_000_000),
 )
-def test_a_refusal_fits_into_the_trailing_metadata(
+def test_rejection_fits_in_trailing_metadata(
     reason: Reason, message: str, facts: list[tuple[str, str]], retry_delay_ms: int
 ) -> None:
     refusal = Rejected(reason=reason, message=message, facts=tuple(facts), retry_delay_ms=retry_delay_ms)

@@ -30,7 +30,7 @@ CHANGES: tuple[Any, ...] = (
 
 
 @given(st.text(max_size=300))
-def test_an_accepted_name_is_harmless(name: str) -> None:
+def test_accepted_name_is_printable_and_bounded(name: str) -> None:
     try:
         check.lease_name(name)
     except ApiError as error:
@@ -52,7 +52,7 @@ def test_an_accepted_key_is_bounded(key: str) -> None:
 
 
 @given(st.text(max_size=80))
-def test_tenants(tenant: str) -> None:
+def test_invalid_or_unknown_tenant_is_rejected(tenant: str) -> None:
     with pytest.raises(ApiError) as caught:
         check.tenant(tenant, ())
     assert caught.value.reason in ("TENANT_INVALID", "TENANT_NOT_FOUND")
@@ -61,7 +61,7 @@ def test_tenants(tenant: str) -> None:
 
 
 @given(st.text(), st.text(min_size=1), st.text(max_size=3_000))
-def test_page_tokens_survive_the_trip_and_nothing_else_does(prefix: str, after: str, noise: str) -> None:
+def test_page_token_round_trips_only_in_its_scope(prefix: str, after: str, noise: str) -> None:
     scope = ("leases", "default", prefix)
     token = pages.encode_page_token(scope, after)
     if len(token) <= pages.TOKEN_BYTES_MAX:
@@ -74,7 +74,7 @@ def test_page_tokens_survive_the_trip_and_nothing_else_does(prefix: str, after: 
 
 
 @given(st.data())
-def test_no_bytes_get_past_the_checks_by_an_unexpected_way(data: st.DataObject) -> None:
+def test_arbitrary_request_bytes_are_proposed_or_rejected(data: st.DataObject) -> None:
     """Whatever parses is proposed or refused, never anything else."""
     message = data.draw(st.sampled_from(CHANGES))()
     with contextlib.suppress(DecodeError):  # refused before it comes here

@@ -41,7 +41,7 @@ async def claim(stubs: Stubs, session: str, name: str, **spec: Any) -> dict[str,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["released", "session expired", "lock delay"])
-async def test_trying_again_later_helps_also_with_the_same_request_id(shared: Cluster, way: str) -> None:
+async def test_later_retry_with_same_request_id_can_succeed(shared: Cluster, way: str) -> None:
     stubs = shared.stubs()
     name = f"later {way}"
     one, two = await open_session(stubs, ttl_ms=60_000 if way == "released" else 4_000), await open_session(stubs)
@@ -63,7 +63,7 @@ async def test_trying_again_later_helps_also_with_the_same_request_id(shared: Cl
     await eventually(granted, timeout_s=30)
 
 
-async def test_a_begin_does_not_wait_for_its_own_caller(shared: Cluster) -> None:
+async def test_begin_does_not_wait_for_its_own_session(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     assert (await begin(stubs, one, "mine", request_id="lost")).outcome == dedup_pb2.BEGIN_OUTCOME_NEW
@@ -77,7 +77,7 @@ async def test_a_begin_does_not_wait_for_its_own_caller(shared: Cluster) -> None
     assert (after.outcome, after.record.result) == (dedup_pb2.BEGIN_OUTCOME_COMPLETED, b"r")
 
 
-async def test_asking_again_with_the_same_id_finds_that_another_attempt_is_over(shared: Cluster) -> None:
+async def test_repeated_begin_sees_that_other_attempt_ended(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     await begin(stubs, one, "polled")
@@ -89,7 +89,7 @@ async def test_asking_again_with_the_same_id_finds_that_another_attempt_is_over(
         assert (mine.outcome, mine.record.attempt) == (dedup_pb2.BEGIN_OUTCOME_NEW, 2)
 
 
-async def test_what_was_done_is_told_again_under_a_new_request_id(shared: Cluster) -> None:
+async def test_completed_call_can_be_repeated_with_new_request_id(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = [await open_session(stubs, ttl_ms=60_000) for _ in range(2)]
     of: dict[str, Any] = {"tenant": "default", "session_id": one}
@@ -109,7 +109,7 @@ async def test_what_was_done_is_told_again_under_a_new_request_id(shared: Cluste
     assert (await refused(lease.ReleaseLease(stranger, timeout=DEADLINE_S))).reason == "TOKEN_STALE"
 
 
-async def test_completing_a_run_again_is_no_loss(shared: Cluster) -> None:
+async def test_completing_run_twice_succeeds(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs, ttl_ms=60_000)
     run = await claim(stubs, session, "completed-twice")
@@ -124,7 +124,7 @@ async def test_completing_a_run_again_is_no_loss(shared: Cluster) -> None:
     assert (row.state, row.result, row.attempt) == (SUCCEEDED, b"r", 1)
 
 
-async def test_failing_a_run_again_tells_of_the_same_next_attempt(shared: Cluster) -> None:
+async def test_failing_run_twice_reports_same_retry(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs, ttl_ms=60_000)
     run = await claim(stubs, session, "failed-twice", retry={"initial_ms": 60_000, "jitter_percent": 0})
@@ -136,7 +136,7 @@ async def test_failing_a_run_again_tells_of_the_same_next_attempt(shared: Cluste
     assert over.reason == "RUN_NOT_FOUND", "it has failed"
 
 
-async def test_acknowledging_an_interrupt_again(shared: Cluster) -> None:
+async def test_acknowledging_interrupt_twice_succeeds(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs, ttl_ms=60_000)
     run = await claim(stubs, session, "stopped-twice", interrupt_grace_ms=60_000)

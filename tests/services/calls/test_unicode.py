@@ -19,7 +19,7 @@ APART = unicodedata.normalize("NFD", "café")
 ONE = unicodedata.normalize("NFC", "café")
 
 
-async def test_a_lease_is_the_same_in_both_forms_by_unary_calls_and_on_a_stream(shared: Cluster) -> None:
+async def test_lease_name_is_normalized_in_unary_and_stream_calls(shared: Cluster) -> None:
     stubs = shared.stubs()
     first, second = await open_session(stubs), await open_session(stubs)
     await acquire(stubs, first, ONE)
@@ -29,7 +29,7 @@ async def test_a_lease_is_the_same_in_both_forms_by_unary_calls_and_on_a_stream(
         assert result.error.detail.reason == "LEASE_HELD"
 
 
-async def test_keys_and_jobs_are_the_same_in_both_forms(shared: Cluster) -> None:
+async def test_keys_and_job_names_are_normalized(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs)
     outcomes = []
@@ -43,7 +43,7 @@ async def test_keys_and_jobs_are_the_same_in_both_forms(shared: Cluster) -> None
         assert machine(shared).worker(one.session).jobs == (ONE,)
 
 
-async def test_what_is_stored_in_another_form_is_found_by_both(shared: Cluster) -> None:
+async def test_unnormalized_stored_name_is_found_in_both_forms(shared: Cluster) -> None:
     """As release 0.1.0 has stored it."""
     stubs, proposer = shared.stubs(), shared[0].runtime.proposer
     schedule = specification.Schedule(kind=specification.ScheduleKind.MANUAL)

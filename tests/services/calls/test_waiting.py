@@ -145,7 +145,7 @@ def _insists_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("first", [None, DOUBT])
-async def test_a_call_that_was_given_up_is_answered_when_nothing_is_left_of_it(first: Any) -> None:
+async def test_cancelled_call_is_answered_only_after_cleanup(first: Any) -> None:
     log = Log()
     session = log.session()
     log.outcomes = [first, SHED, SHED, DOUBT, DOUBT]
@@ -157,7 +157,7 @@ async def test_a_call_that_was_given_up_is_answered_when_nothing_is_left_of_it(f
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)], ids=["old copy first", "new copy first"])
-async def test_an_operation_that_was_given_up_is_granted_once_at_most(order: tuple[int, int]) -> None:
+async def test_cancelled_operation_is_granted_at_most_once(order: tuple[int, int]) -> None:
     """Its stream broke, and the agent repeats it on a new one: two copies are under way, in any order."""
     log = Log()
     session = log.session()
@@ -177,7 +177,7 @@ async def test_an_operation_that_was_given_up_is_granted_once_at_most(order: tup
     assert not log.holders()
 
 
-async def test_an_operation_that_was_undone_is_not_granted_to_a_late_copy() -> None:
+async def test_undone_operation_is_not_granted_to_late_copy() -> None:
     log = Log()
     session = log.session()
     calls = Calls(log)
@@ -189,7 +189,7 @@ async def test_an_operation_that_was_undone_is_not_granted_to_a_late_copy() -> N
     assert len(log.granted()) == 1 and not log.holders()
 
 
-async def test_what_was_taken_back_in_doubt_is_not_granted_again_to_be_undone() -> None:
+async def test_indefinite_acquire_is_undone_without_second_grant() -> None:
     """The answer was in doubt, and the agent has given up since: it sends the operation again only to have it undone,
     and the cancel of the first try is under way."""
     log = Log()
@@ -208,7 +208,7 @@ async def test_what_was_taken_back_in_doubt_is_not_granted_again_to_be_undone() 
     assert len(log.granted()) == 1 and not log.holders()
 
 
-async def test_a_unary_call_that_was_given_up_can_be_made_again() -> None:
+async def test_cancelled_unary_call_can_be_repeated() -> None:
     log = Log()
     session = log.session()
     calls = Calls(log)
@@ -220,7 +220,7 @@ async def test_a_unary_call_that_was_given_up_can_be_made_again() -> None:
     assert log.holders() == [session]
 
 
-async def test_a_call_that_is_given_up_does_not_take_back_what_another_was_told() -> None:
+async def test_cancel_does_not_undo_grant_reported_to_another_call() -> None:
     """Both are of one session. The cancel of the first is under way when the second hears that it holds the lease."""
     log = Log()
     session = log.session()
@@ -237,7 +237,7 @@ async def test_a_call_that_is_given_up_does_not_take_back_what_another_was_told(
     assert log.holders() == [session]
 
 
-async def test_a_begin_that_is_given_up_before_it_could_wait_is_answered_as_one_that_waited() -> None:
+async def test_begin_cancelled_before_queueing_reports_cancellation() -> None:
     log = Log()
     one, two = log.session("a"), log.session("b")
     calls = Calls(log)
@@ -248,7 +248,7 @@ async def test_a_begin_that_is_given_up_before_it_could_wait_is_answered_as_one_
 
 
 @pytest.mark.parametrize("how", ["before", "after", "in doubt", "in doubt, and never applied"])
-async def test_an_attempt_that_nobody_can_ask_for_again_is_ended(how: str) -> None:
+async def test_lost_begin_without_request_id_frees_its_key(how: str) -> None:
     """A unary begin without a request id whose answer never arrives: its key must not stay taken."""
     log = Log()
     session = log.session()
@@ -280,7 +280,7 @@ KEYS = pytest.mark.parametrize("key", [operation, lambda _: named("ask")], ids=[
 @KEYS
 @pytest.mark.parametrize("queued", [False, True], ids=["at once", "in line"])
 @pytest.mark.parametrize("lost", ["released", "transferred", "taken back"])
-async def test_a_repeat_is_not_told_that_it_holds_what_was_lost(key: Any, queued: bool, lost: str) -> None:
+async def test_repeat_does_not_return_lost_grant(key: Any, queued: bool, lost: str) -> None:
     log = Log()
     one, two = log.session("a"), log.session("b")
     calls = Calls(log)
@@ -307,7 +307,7 @@ async def test_a_repeat_is_not_told_that_it_holds_what_was_lost(key: Any, queued
 
 
 @KEYS
-async def test_a_repeat_is_told_that_it_holds_what_it_still_holds(key: Any) -> None:
+async def test_repeat_returns_grant_that_is_still_held(key: Any) -> None:
     log = Log()
     session = log.session()
     calls = Calls(log)
@@ -315,7 +315,7 @@ async def test_a_repeat_is_told_that_it_holds_what_it_still_holds(key: Any) -> N
     assert first.token == second.token
 
 
-async def test_a_grant_that_a_kill_has_made_stale_is_not_repeated() -> None:
+async def test_repeat_does_not_return_killed_grant() -> None:
     log = Log()
     session = log.session()
     calls = Calls(log)
@@ -324,7 +324,7 @@ async def test_a_grant_that_a_kill_has_made_stale_is_not_repeated() -> None:
     assert await answer_of(calls.acquire(session, operation(session))[1]) == "LEASE_HELD"
 
 
-async def test_a_refusal_is_not_repeated_when_what_was_in_the_way_has_gone() -> None:
+async def test_rejected_acquire_succeeds_on_repeat_once_lease_is_free() -> None:
     """ "Try again in a second" must help also with the same request id. And whoever was granted it then, is told so."""
     log = Log()
     one, two = log.session("a"), log.session("b")
@@ -339,7 +339,7 @@ async def test_a_refusal_is_not_repeated_when_what_was_in_the_way_has_gone() -> 
 
 @KEYS
 @pytest.mark.parametrize("ended", ["failed", "completed", "by another"])
-async def test_a_repeated_begin_is_not_sent_to_work_on_what_is_over(key: Any, ended: str) -> None:
+async def test_repeated_begin_returns_completed_result(key: Any, ended: str) -> None:
     log = Log()
     one, two = log.session("a"), log.session("b")
     calls = Calls(log)

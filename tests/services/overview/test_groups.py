@@ -25,7 +25,7 @@ def test_ids_and_numbers_do_not_distinguish_errors(one: str, other: str) -> None
     assert error_signature(one) == error_signature(other) != error_signature(f"another: {other}")
 
 
-async def test_one_cause_is_one_group(cluster: Cluster) -> None:
+async def test_jobs_with_same_cause_form_one_group(cluster: Cluster) -> None:
     named = {f"mail-{name}": f"no template for mail-{name}" for name in ("ann", "bob")}
     # The name "disk" is also an ordinary word of the error.
     same = {"disk": "the disk is full", "mail-eve": "the disk is full"}

@@ -15,7 +15,7 @@ from tests.services.work import apply, assigned, definition, machine, set_switch
 from tests.support.waiting import eventually
 
 
-async def test_each_reason_why_a_job_cannot_run_is_reported(cluster: Cluster) -> None:
+async def test_each_cause_of_blocked_job_is_reported(cluster: Cluster) -> None:
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs(local=True)
     await set_budget(stubs, when_spent="WHEN_SPENT_SKIP")
@@ -56,7 +56,7 @@ async def test_each_reason_why_a_job_cannot_run_is_reported(cluster: Cluster) ->
     assert now.groups[4].example.otherwise.startswith("it is held for review in")
 
 
-async def test_only_recent_triggers_with_payloads_need_attention_after_a_success(
+async def test_succeeding_job_needs_attention_only_for_failed_payloads(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await fail_triggers_then_succeed(cluster, "plain", [None])

@@ -46,7 +46,7 @@ async def make_history(cluster: Cluster, one: Agent) -> None:
 
 
 @pytest.mark.slow
-async def test_every_figure_is_that_of_the_api(cluster: Cluster) -> None:
+async def test_overview_figures_match_api_results(cluster: Cluster) -> None:
     stubs = cluster.stubs(local=True)
     for start in range(0, JOBS, STEP):
         tenant = "default" if start < JOBS // 2 else "other"

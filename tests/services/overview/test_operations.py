@@ -40,7 +40,7 @@ def conditions(found: overview_pb2.GetOverviewResponse) -> dict[str, str]:
     return {f"{job.tenant}/{job.name}": word(job.condition).removeprefix("JOB_CONDITION_") for job in found.jobs}
 
 
-async def test_each_condition_and_who_needs_somebody_first(cluster: Cluster) -> None:
+async def test_jobs_needing_attention_are_listed_by_severity(cluster: Cluster) -> None:
     stubs = cluster.stubs(local=True)
     once: dict[str, Any] = {"on_holder_loss": job_pb2.HOLDER_LOSS_POLICY_HOLD_FOR_PERSON}
     await apply(
@@ -91,7 +91,7 @@ async def test_each_condition_and_who_needs_somebody_first(cluster: Cluster) -> 
     assert [job.name for job in (await overview(cluster, tenant="other")).jobs] == ["off"]
 
 
-async def test_a_job_is_late_when_it_has_not_succeeded_by_when_it_was_expected(cluster: Cluster) -> None:
+async def test_job_is_late_after_its_expected_success_time(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
     stubs = cluster.stubs(local=True)
     often: dict[str, Any] = {"schedule": {"interval": {"every_ms": 1_000}}, "expected_within_ms": 1}
@@ -119,7 +119,7 @@ async def met_after(stubs: Stubs, since_ms: int) -> bool:
     return (await get_job(stubs, "report")).expected_wall_ms > since_ms
 
 
-async def test_a_job_that_was_told_to_come_back_later_needs_nobody(cluster: Cluster) -> None:
+async def test_deferred_job_needs_no_attention(cluster: Cluster) -> None:
     stubs = cluster.stubs()
     await apply(stubs, definition("asks"), actor="ann")
     async with worker(stubs, ["asks"], info={"agent": "research"}) as one:
@@ -136,7 +136,7 @@ async def test_a_job_that_was_told_to_come_back_later_needs_nobody(cluster: Clus
         assert job.postponed_until_wall_ms >= now.wall_ms + 590_000
 
 
-async def test_pages_searches_and_what_is_refused(cluster: Cluster) -> None:
+async def test_overview_pages_searches_and_rejects_bad_input(cluster: Cluster) -> None:
     stubs = cluster.stubs()
     await apply(stubs, *(definition(f"j{number}", owner=f"team-{number % 2}") for number in range(5)), actor="ann")
 
@@ -159,7 +159,7 @@ async def test_pages_searches_and_what_is_refused(cluster: Cluster) -> None:
         assert answer.code in (Code.INVALID_ARGUMENT, Code.NOT_FOUND), wrong
 
 
-async def test_each_node_answers_for_all(trio: Cluster) -> None:
+async def test_each_node_reports_status_of_all_nodes(trio: Cluster) -> None:
     asked, gone = trio.leader, trio.follower
 
     async def all_heard() -> bool:
@@ -184,7 +184,7 @@ async def test_each_node_answers_for_all(trio: Cluster) -> None:
     await eventually(noted)
 
 
-async def test_who_was_there_before_and_for_what_most_wait(cluster: Cluster) -> None:
+async def test_overview_shows_contended_leases_and_lost_agents(cluster: Cluster) -> None:
     stubs = cluster.stubs(local=True)
     holder, *others = [await open_session(stubs, info={"agent": f"a{number}", "host": "h"}) for number in range(3)]
     await acquire(stubs, holder, "ledger")
@@ -212,7 +212,7 @@ async def test_who_was_there_before_and_for_what_most_wait(cluster: Cluster) -> 
     await eventually(told)
 
 
-def test_missed_due_times_in_a_row_are_counted_where_they_were_due() -> None:
+def test_missed_range_is_spread_over_its_time_buckets() -> None:
     minute = EVERY_MS // 5
     row: Any = SimpleNamespace(first_due_ms=10 * EVERY_MS, due_ms=12 * EVERY_MS + minute, count=12)
     assert dict(_spread(row, 0)) == {10: 5, 11: 5, 12: 2}

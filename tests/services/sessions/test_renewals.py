@@ -40,7 +40,7 @@ async def transfer(stubs: Stubs, name: str, token: int, to: str) -> int:
     return (await stubs.lease.TransferLease(request, timeout=DEADLINE_S)).token
 
 
-async def test_a_renewal_without_news(shared: Cluster) -> None:
+async def test_renewal_without_changes_reports_only_ttl(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs)
     grant = await acquire(stubs, session, "calm")
@@ -50,7 +50,7 @@ async def test_a_renewal_without_news(shared: Cluster) -> None:
 
 
 @pytest.mark.asyncio(loop_scope="function")  # the loop of the fixture
-async def test_a_changed_allowance(cluster: Cluster) -> None:
+async def test_renewal_reports_changed_allowance(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
     stubs = cluster.stubs()
     session = await open_session(stubs, ttl_ms=60_000)
@@ -62,7 +62,7 @@ async def test_a_changed_allowance(cluster: Cluster) -> None:
     assert changed.share.HasField("tokens") and changed.share.tokens == 0
 
 
-async def test_a_run_that_must_stop(shared: Cluster) -> None:
+async def test_renewal_reports_interrupted_run(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs, ttl_ms=60_000)
     run = await claim(stubs, session, "to-stop", interrupt_grace_ms=60_000)
@@ -81,7 +81,7 @@ async def test_a_run_that_must_stop(shared: Cluster) -> None:
     assert not after.interrupted_runs and not after.lost_runs, "its holder has said so itself"
 
 
-async def test_a_run_that_did_not_stop_in_time_is_lost(shared: Cluster) -> None:
+async def test_renewal_reports_run_lost_after_grace_period(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs, ttl_ms=60_000)
     run = await claim(stubs, session, "too-late", interrupt_grace_ms=1_000)
@@ -98,7 +98,7 @@ async def test_a_run_that_did_not_stop_in_time_is_lost(shared: Cluster) -> None:
     assert not told[0].interrupted_runs
 
 
-async def test_lost_leases(shared: Cluster) -> None:
+async def test_renewal_reports_lost_leases(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     handed, taken = await acquire(stubs, one, "handed"), await acquire(stubs, one, "taken")
@@ -115,7 +115,7 @@ async def test_lost_leases(shared: Cluster) -> None:
     assert not (await renew(stubs, two)).granted_leases
 
 
-async def test_a_lease_under_a_kill_is_lost(shared: Cluster) -> None:
+async def test_renewal_reports_killed_lease_as_lost(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs, "other")
     grant = await acquire(stubs, session, "killed", tenant="other")
@@ -130,7 +130,7 @@ async def test_a_lease_under_a_kill_is_lost(shared: Cluster) -> None:
     assert lost.token == grant.token, "the end of a kill does not give back what it took"
 
 
-async def test_news_is_old_after_three_ttls(shared: Cluster) -> None:
+async def test_renewal_forgets_losses_after_three_ttls(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs, ttl_ms=500)
     grant = await acquire(stubs, session, "old-news")
@@ -143,7 +143,7 @@ async def test_news_is_old_after_three_ttls(shared: Cluster) -> None:
     await eventually(forgotten)
 
 
-async def test_a_node_that_has_started_again_tells_what_it_knows() -> None:
+async def test_restarted_node_still_reports_lost_lease() -> None:
     """The loss is in the history that all nodes keep."""
     with tempfile.TemporaryDirectory() as folder:
         async with running_cluster(Path(folder)) as cluster:
@@ -158,7 +158,7 @@ async def test_a_node_that_has_started_again_tells_what_it_knows() -> None:
             assert ([lost.name for lost in again.lost_leases], again.told_all) == (["before"], True)
 
 
-async def test_a_node_without_the_history_says_that_something_may_be_missing() -> None:
+async def test_node_without_history_flags_incomplete_renewal() -> None:
     machine = Machine(commands.Limits(events_max=1))
 
     def apply_at(now_ms: int, command: commands.Command) -> Any:

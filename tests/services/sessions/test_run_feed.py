@@ -97,7 +97,7 @@ class Feeding:
         return found
 
 
-def test_a_changed_allowance_is_queued_once_and_repeated_after_missed_events() -> None:
+def test_changed_allowance_is_pushed_once_and_again_after_gap() -> None:
     one = Feeding(1)
     one.feed.list_attached_runs()
     one.add(1, change=AllowanceChange(version=2))
@@ -112,7 +112,7 @@ def test_a_changed_allowance_is_queued_once_and_repeated_after_missed_events() -
     assert one.told() == [("share_changed", "r1")]
 
 
-def test_news_of_a_run_wait_for_room_and_keep_their_order() -> None:
+def test_run_pushes_wait_for_capacity_and_keep_order() -> None:
     one = Feeding(1, 2, 3)
     one.room = False
     one.event(Kind.RUN_ASSIGNED, 1)
@@ -130,7 +130,7 @@ def test_news_of_a_run_wait_for_room_and_keep_their_order() -> None:
     assert one.told() == [("run_assigned", "r1"), ("run_assigned", "r3"), ("run_interrupted", "r1")]
 
 
-def test_an_end_is_news_only_when_the_holder_did_not_bring_it_about() -> None:
+def test_run_end_is_pushed_only_if_holder_did_not_cause_it() -> None:
     one = Feeding(1, 2)
     one.feed.list_attached_runs()
     for cause, reason in (("succeeded", ""), ("failed", "x"), ("interrupted", "killed"), ("timeout", "timeout")):
@@ -151,7 +151,7 @@ def test_a_claimed_run_is_not_pushed() -> None:
     assert [run.run_id for run in one.feed.list_attached_runs()] == []
 
 
-def test_a_run_that_is_delivered_at_most_once_is_marked_before_it_is_sent() -> None:
+def test_at_most_once_run_is_marked_before_sending() -> None:
     one = Feeding()
     one.add(1, undelivered=True)
     one.event(Kind.RUN_ASSIGNED, 1)
@@ -166,7 +166,7 @@ def test_a_run_that_is_delivered_at_most_once_is_marked_before_it_is_sent() -> N
     assert one.told() == [("run_assigned", "r1"), ("run_interrupted", "r1")]
 
 
-def test_an_interrupt_of_a_claimed_run_is_told_after_the_attach() -> None:
+def test_interrupt_of_claimed_run_is_pushed_after_attach() -> None:
     """It may have come while there was no stream."""
     one = Feeding()
     one.add(1, claimed=True)
@@ -176,7 +176,7 @@ def test_an_interrupt_of_a_claimed_run_is_told_after_the_attach() -> None:
     assert one.told() == [("run_interrupted", "r2")]
 
 
-def test_after_a_gap_what_is_known_is_compared_with_what_is() -> None:
+def test_runs_are_reconciled_after_event_gap() -> None:
     one = Feeding(1, 2)
     assert [run.run_id for run in one.feed.list_attached_runs()] == ["r1", "r2"]
     del one.state.table["r1"]
@@ -189,7 +189,7 @@ def test_after_a_gap_what_is_known_is_compared_with_what_is() -> None:
     assert one.told() == [("run_interrupted", "r2")]
 
 
-def test_an_attach_names_what_it_does_not_show(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_attach_lists_remaining_runs_by_id(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_feed, "ATTACHED_BYTES_MAX", 100)
     one = Feeding(1, 2, 3)
     one.state.payload = b"x" * 90
@@ -203,7 +203,7 @@ def test_an_attach_names_what_it_does_not_show(monkeypatch: pytest.MonkeyPatch) 
     assert one.told() == [("run_assigned", "r2"), ("run_assigned", "r3")]
 
 
-def test_too_much_news_is_known() -> None:
+def test_feed_overflow_is_flagged() -> None:
     one = Feeding(1)
     one.room = False
     for _ in range(run_feed.WAITING_MAX):
@@ -237,7 +237,7 @@ def patient(proposer: Behind, timeout_ms: int) -> tuple[RetryWhileBehind, list[A
     return RetryWhileBehind(fake, command, RequestKey("default", "", "key"), timeout_ms, outcomes.append), outcomes
 
 
-async def test_a_job_that_is_behind_is_asked_again() -> None:
+async def test_change_is_retried_while_schedule_lags() -> None:
     proposer = Behind(3)
     _, outcomes = patient(proposer, 60_000)
     await eventually(lambda: outcomes)
@@ -248,7 +248,7 @@ async def test_a_job_that_is_behind_is_asked_again() -> None:
     assert left == sorted(left, reverse=True)
 
 
-async def test_nobody_asks_again_beyond_the_deadline_or_when_it_is_given_up() -> None:
+async def test_retries_stop_at_deadline_or_cancellation() -> None:
     _, outcomes = patient(Behind(10**9), 20)
     await eventually(lambda: outcomes)
     assert outcomes[0].reason is Reason.JOB_BEHIND

@@ -49,9 +49,7 @@ async def in_line(cluster: Cluster, name: str, count: int = 1) -> None:
 # ---- attach -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_session_that_holds_much_is_resumed_within_a_message(
-    shared: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_attach_truncates_long_list_of_held_leases(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream_module, "HELD_BYTES_MAX", 1_000)
     monkeypatch.setattr(stream_module, "HELD_LONG_MAX", 3)
     async with agent(shared.stubs(), ttl_ms=30_000) as one:
@@ -61,7 +59,7 @@ async def test_a_session_that_holds_much_is_resumed_within_a_message(
             assert (len(again.attached.held), again.attached.held_complete) == (3, False)
 
 
-async def test_open_work_close(shared: Cluster) -> None:
+async def test_stream_opens_runs_operations_and_closes(shared: Cluster) -> None:
     async with agent(shared.stubs(), info={"agent": "a"}, ttl_ms=30_000) as one:
         attached = one.attached
         assert (attached.resumed, attached.node_id, attached.session.connected) == (False, "n1", True)
@@ -90,7 +88,7 @@ async def test_open_work_close(shared: Cluster) -> None:
     assert session_row(shared, one.session) is None
 
 
-async def test_many_operations_in_one_message_are_answered_in_few(shared: Cluster) -> None:
+async def test_responses_to_batched_operations_are_batched(shared: Cluster) -> None:
     async with agent(shared.stubs()) as one:
         count = 500
         await one.send(
@@ -115,7 +113,7 @@ async def test_many_operations_in_one_message_are_answered_in_few(shared: Cluste
         ({"tenant": "default", "session_id": "gone"}, Code.NOT_FOUND, "SESSION_NOT_FOUND"),
     ],
 )
-async def test_attach_refused(shared: Cluster, attach: dict[str, Any], code: Any, reason: str) -> None:
+async def test_invalid_attach_is_rejected(shared: Cluster, attach: dict[str, Any], code: Any, reason: str) -> None:
     one = Agent(shared.stubs())
     await one.send(attach=session_pb2.Attach(**attach))
     one.listen()
@@ -124,7 +122,7 @@ async def test_attach_refused(shared: Cluster, attach: dict[str, Any], code: Any
     assert (ended.code, ended.reason) == (code, reason)
 
 
-async def test_a_session_of_another_tenant(shared: Cluster) -> None:
+async def test_attach_to_other_tenant_session_is_rejected(shared: Cluster) -> None:
     foreign = await open_session(shared.stubs(), "other")
     with pytest.raises(AttachRefused) as caught:
         await Agent(shared.stubs()).attach(foreign)
@@ -141,7 +139,7 @@ async def test_a_session_of_another_tenant(shared: Cluster) -> None:
         ([{"attach": {"tenant": "default", "open": {}}}, {"acknowledged_id": -1}], "VALUE_OUT_OF_RANGE"),
     ],
 )
-async def test_broken_rules_end_the_stream(shared: Cluster, messages: list[dict[str, Any]], reason: str) -> None:
+async def test_protocol_violation_ends_stream(shared: Cluster, messages: list[dict[str, Any]], reason: str) -> None:
     one = Agent(shared.stubs())
     one.listen()
     for message in messages:
@@ -185,7 +183,9 @@ async def test_a_message_that_is_not_utf8_ends_the_stream(shared: Cluster) -> No
         ),
     ],
 )
-async def test_a_refused_operation(shared: Cluster, operation: dict[str, Any], code: Any, reason: str) -> None:
+async def test_rejected_operation_leaves_stream_usable(
+    shared: Cluster, operation: dict[str, Any], code: Any, reason: str
+) -> None:
     async with agent(shared.stubs()) as one:
         await one.send(operations=[session_pb2.Operation(id=1, **{"timeout_ms": 1_000, **operation})])
         error = (await one.result(1)).error
@@ -217,7 +217,7 @@ async def test_a_repeated_operation_has_the_first_outcome(shared: Cluster) -> No
         assert forgotten.error.detail.reason == "REQUEST_FORGOTTEN"
 
 
-async def test_a_refused_operation_may_be_sent_again(shared: Cluster) -> None:
+async def test_rejected_operation_may_be_resent(shared: Cluster) -> None:
     """ "Try again in half a second" holds for the same id, too: after that time, and on the stream that said so."""
     stubs = shared.stubs()
     holder, wanted = await open_session(stubs), Acquire(name="again/op")
@@ -234,7 +234,7 @@ async def test_a_refused_operation_may_be_sent_again(shared: Cluster) -> None:
         assert await granted() == (await get_lease(stubs, "again/op")).holders[0].token
 
 
-async def test_too_many_operations(shared: Cluster) -> None:
+async def test_too_many_open_operations_are_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     holder = await open_session(stubs)
     await acquire(stubs, holder, "full/stream")
@@ -253,7 +253,7 @@ async def test_too_many_operations(shared: Cluster) -> None:
             assert error.detail.retry_delay_ms > 0
 
 
-async def test_waiting_and_giving_up(shared: Cluster) -> None:
+async def test_queued_acquire_can_be_cancelled_or_granted(shared: Cluster) -> None:
     stubs = shared.stubs()
     holder = await open_session(stubs)
     token = (await acquire(stubs, holder, "wait/stream")).token
@@ -274,7 +274,7 @@ async def test_waiting_and_giving_up(shared: Cluster) -> None:
         assert not machine(shared).lease("default", "wait/stream").waiters
 
 
-async def test_an_acquire_that_is_given_up_at_once_holds_nothing(shared: Cluster) -> None:
+async def test_immediately_cancelled_acquire_holds_nothing(shared: Cluster) -> None:
     async with agent(shared.stubs()) as one:
         operation = session_pb2.Operation(id=1, timeout_ms=5_000, acquire_lease=Acquire(name="give/up"))
         await one.send(operations=[operation], cancelled_ids=[1])
@@ -289,7 +289,7 @@ async def test_an_acquire_that_is_given_up_at_once_holds_nothing(shared: Cluster
         assert not one.pushes
 
 
-async def test_random_cancellations_leave_nothing(shared: Cluster) -> None:
+async def test_random_cancellations_leave_no_holder_or_waiter(shared: Cluster) -> None:
     """A thousand acquires, most of them given up at some moment: in the end nobody holds and nobody waits."""
     seed = random.randrange(2**32)
     print(f"seed {seed}")
@@ -317,7 +317,7 @@ async def test_random_cancellations_leave_nothing(shared: Cluster) -> None:
         await eventually(lambda: not machine(shared).leases("default", "storm/", "", 9))
 
 
-async def test_a_place_in_line_survives_the_stream(shared: Cluster) -> None:
+async def test_queue_position_survives_reconnect(shared: Cluster) -> None:
     stubs = shared.stubs()
     holder = await open_session(stubs)
     token = (await acquire(stubs, holder, "place/kept")).token
@@ -335,7 +335,7 @@ async def test_a_place_in_line_survives_the_stream(shared: Cluster) -> None:
         assert 1 not in rival.results
 
 
-async def test_waiting_for_a_record(shared: Cluster) -> None:
+async def test_begin_waits_for_record_and_can_be_cancelled(shared: Cluster) -> None:
     stubs = shared.stubs()
     async with agent(stubs) as one, agent(stubs) as two:
         begin = dedup_pb2.BeginRecordRequest(key="stream/outcome", wait_ms=50_000)
@@ -392,7 +392,7 @@ async def test_an_attach_names_the_last_operation(shared: Cluster) -> None:
         assert third.attached.last_operation_id == 8
 
 
-async def test_a_hung_agent_is_told_and_cut_off(shared: Cluster) -> None:
+async def test_hung_agent_loses_session_and_stream(shared: Cluster) -> None:
     """Connected, but it sends nothing: its ttl ends the session, and the stream with it."""
     async with agent(shared.stubs(), ttl_ms=500) as one:
         await one.acquire(1, "hung")
@@ -425,7 +425,7 @@ async def test_losses_and_grants_are_pushed(shared: Cluster) -> None:
         assert (lost.token, lost.cause, lost.current_token) == (moved.token, "operator", 0)
 
 
-async def test_what_an_agent_gives_back_itself_is_no_news(shared: Cluster) -> None:
+async def test_own_release_is_not_pushed_as_loss(shared: Cluster) -> None:
     stubs = shared.stubs()
     async with agent(stubs) as one, agent(stubs) as two:
         first = (await one.acquire(1, "own/1")).token
@@ -443,7 +443,7 @@ async def test_what_an_agent_gives_back_itself_is_no_news(shared: Cluster) -> No
         assert len(one.pushes) == 1
 
 
-async def test_a_session_that_is_closed_by_somebody_else(shared: Cluster) -> None:
+async def test_externally_closed_session_ends_stream(shared: Cluster) -> None:
     stubs = shared.stubs()
     async with agent(stubs) as one:
         request = session_pb2.CloseSessionRequest(tenant="default", session_id=one.session)
@@ -471,7 +471,7 @@ async def test_a_second_stream_takes_over(shared: Cluster) -> None:
             assert session_row(shared, one.session).connection
 
 
-async def test_a_late_attach_is_refused(shared: Cluster) -> None:
+async def test_late_attach_is_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
     async with agent(stubs) as one:
         two = Agent(shared.stubs())
@@ -488,7 +488,7 @@ async def test_a_late_attach_is_refused(shared: Cluster) -> None:
         await two.hang_up()
 
 
-async def test_a_broken_stream_cuts_the_deadline(shared: Cluster) -> None:
+async def test_broken_stream_shortens_session_deadline(shared: Cluster) -> None:
     stubs = shared.stubs(local=True)
     async with agent(stubs, ttl_ms=60_000, disconnect_grace_ms=300) as one:
         await one.acquire(1, "broken")
@@ -497,7 +497,7 @@ async def test_a_broken_stream_cuts_the_deadline(shared: Cluster) -> None:
     assert (await acquire(stubs, next_holder, "broken", wait_ms=4_000)).token
 
 
-async def test_a_half_closed_stream_is_one_that_the_agent_has_left(shared: Cluster) -> None:
+async def test_half_closed_stream_counts_as_disconnect(shared: Cluster) -> None:
     async with agent(shared.stubs(local=True), ttl_ms=60_000, disconnect_grace_ms=0) as one:
         assert one.attached.disconnect_rule == session_pb2.DISCONNECT_RULE_GRACE
         await one.call.done_writing()
@@ -533,7 +533,7 @@ async def test_a_session_keeps_its_ttl_without_proof_of_a_direct_connection(
     [(True, False, True, True), (False, True, True, False), (True, True, False, True)],
     ids=["socket then tcp", "tcp then socket", "abandoned attach"],
 )
-async def test_the_rule_of_the_latest_stream_applies_once_the_agent_has_used_it(
+async def test_disconnect_rule_of_latest_used_stream_applies(
     shared: Cluster, first_local: bool, then_local: bool, used: bool, kept: bool
 ) -> None:
     async with agent(shared.stubs(local=first_local), ttl_ms=600_000, disconnect_grace_ms=0) as one:
@@ -545,7 +545,7 @@ async def test_the_rule_of_the_latest_stream_applies_once_the_agent_has_used_it(
 
 
 @pytest.mark.parametrize(("local", "silence_max_s"), [(True, 0.0), (False, 7.0)], ids=["silent before", "tcp"])
-async def test_an_agent_that_may_not_know_of_the_break_keeps_its_ttl(
+async def test_agent_unaware_of_disconnect_keeps_its_ttl(
     shared: Cluster, monkeypatch: pytest.MonkeyPatch, local: bool, silence_max_s: float
 ) -> None:
     monkeypatch.setattr(stream_module, "SILENCE_MAX_S", silence_max_s)
@@ -557,7 +557,7 @@ async def test_an_agent_that_may_not_know_of_the_break_keeps_its_ttl(
     assert row.deadline_ms > shared[0].runtime.proposer.cluster_now_ms() + 10_000, "a grace of 0 would have ended it"
 
 
-async def test_a_session_opened_twice_by_one_request(shared: Cluster) -> None:
+async def test_repeated_open_request_returns_same_session(shared: Cluster) -> None:
     stubs = shared.stubs()
     async with agent(stubs, request_id="the-same", disconnect_grace_ms=9_000) as one:
         pass
@@ -567,7 +567,7 @@ async def test_a_session_opened_twice_by_one_request(shared: Cluster) -> None:
         assert await two.acquire(1, "twice/opened")
 
 
-async def test_the_ttl_counts_from_the_request_that_was_answered(shared: Cluster) -> None:
+async def test_ttl_counts_from_answered_request(shared: Cluster) -> None:
     """A client that was not answered asks again, and counts from then: whatever opened the session, this renewed it."""
     stubs = shared.stubs()
     async with agent(stubs, request_id="renews", ttl_ms=60_000) as one:
@@ -579,7 +579,7 @@ async def test_the_ttl_counts_from_the_request_that_was_answered(shared: Cluster
             assert two.attached.session.deadline_ms >= asked_ms + 60_000
 
 
-async def test_a_slow_reader_is_cut_off(shared: Cluster) -> None:
+async def test_slow_reader_is_disconnected(shared: Cluster) -> None:
     stubs = shared.stubs()
     one = Agent(stubs)
     await one.send(attach=session_pb2.Attach(tenant="default", open=session_pb2.OpenSessionRequest()))
@@ -607,7 +607,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-async def test_draining(folder: Path) -> None:
+async def test_drain_notifies_streams_and_rejects_new_sessions(folder: Path) -> None:
     async with running_cluster(folder) as cluster:
         stubs = cluster.stubs()
         async with agent(stubs, disconnect_grace_ms=9_000) as one:
@@ -647,7 +647,7 @@ async def _trio(folder: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def test_jeopardy_and_back_again(folder: Path) -> None:
+async def test_quorum_loss_pushes_jeopardy_and_keeps_token(folder: Path) -> None:
     """Without a quorum the holder is told; when renewals are confirmed again it is told, too. The token stays."""
     async for cluster in _trio(folder):
         keeper = cluster.follower
@@ -669,7 +669,7 @@ async def test_jeopardy_and_back_again(folder: Path) -> None:
             assert (await one.acquire(2, "jeopardy")).token == token
 
 
-async def test_the_agent_moves_to_another_node(folder: Path) -> None:
+async def test_session_moves_to_another_node(folder: Path) -> None:
     async for cluster in _trio(folder):
         first, second = cluster.leader, cluster.follower
         async with agent(cluster.stubs(first), disconnect_grace_ms=9_000) as one:
@@ -684,7 +684,7 @@ async def test_the_agent_moves_to_another_node(folder: Path) -> None:
                 assert not (await get_lease(cluster.stubs(first), "move")).holders
 
 
-async def test_a_leader_is_lost_while_an_operation_runs(folder: Path) -> None:
+async def test_operation_can_be_repeated_after_leader_loss(folder: Path) -> None:
     async for cluster in _trio(folder):
         leader, follower = cluster.leader, cluster.follower
         async with agent(cluster.stubs(follower)) as one:

@@ -153,7 +153,7 @@ CASES: list[tuple[dict[str, Any], str, str, str]] = [
     ("fields", "path", "reason", "said"),
     [pytest.param(*case, id=f"{case[1]}-{number}") for number, case in enumerate(CASES)],
 )
-def test_a_bad_field_is_refused_by_its_path(fields: dict[str, Any], path: str, reason: str, said: str) -> None:
+def test_invalid_field_is_rejected_with_its_path(fields: dict[str, Any], path: str, reason: str, said: str) -> None:
     definitions = [{"tenant": "default", "name": "good", "spec": BASE}]
     definitions.append({"tenant": "default", "name": "bad", "spec": {**BASE, **fields}})
     request = job_pb2.ApplyJobsRequest(jobs=definitions)  # type: ignore[arg-type]
@@ -181,7 +181,7 @@ def test_a_bad_field_is_refused_by_its_path(fields: dict[str, Any], path: str, r
         ("a\x7fb", False),
     ],
 )
-def test_names_of_jobs(name: str, good: bool) -> None:
+def test_job_names_are_validated(name: str, good: bool) -> None:
     request = job_pb2.ApplyJobsRequest(jobs=[{"tenant": "default", "name": name, "spec": BASE}])  # type: ignore[list-item]
     if good:
         (definition,) = asked(request).jobs
@@ -192,7 +192,7 @@ def test_names_of_jobs(name: str, good: bool) -> None:
         assert (error.reason, error.facts["field"]) == ("NAME_INVALID", "jobs[0].name")
 
 
-def test_an_apply_as_a_whole() -> None:
+def test_apply_request_is_translated_and_validated() -> None:
     def applied(*jobs: dict[str, Any], **fields: Any) -> commands.ApplyJobs:
         request = job_pb2.ApplyJobsRequest(jobs=[{"spec": BASE, **job} for job in jobs], **fields)  # type: ignore[misc]
         command: commands.ApplyJobs = asked(request)
@@ -220,7 +220,7 @@ def test_an_apply_as_a_whole() -> None:
     assert (error.facts["field"], error.reason, error.facts["limit_bytes"]) == ("jobs", LARGE, "900000")
 
 
-def test_what_is_not_said_has_a_default() -> None:
+def test_omitted_fields_get_defaults() -> None:
     assert spec() == s.JobSpec(
         owner="team",
         runbook_url="https://runbooks.test/job",
@@ -248,7 +248,7 @@ FULL: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("fields", FULL)
-def test_a_described_specification_is_the_same_when_it_is_applied(fields: dict[str, Any]) -> None:
+def test_specification_round_trips_through_api_message(fields: dict[str, Any]) -> None:
     first = spec(**fields)
     assert bounds.specification_problem(first) is None
     shown = job_specs.spec_message(first)
@@ -256,14 +256,14 @@ def test_a_described_specification_is_the_same_when_it_is_applied(fields: dict[s
     assert job_specs.spec_message(job_specs.spec_of(shown, "spec")) == shown
 
 
-def test_it_is_described_in_words() -> None:
+def test_schedule_is_described_in_words() -> None:
     text = job_specs.text_of(spec(schedule={"cron": "30 2 * * *", "zone": "Europe/Berlin"}, jitter_ms=90_000))
     for said in ("30 2 * * *", "Europe/Berlin", "vixie", "spread over 1 min 30 s", "not older than 1 h", "skipped"):
         assert said in text
     assert "interrupts" in job_specs.text_of(spec(overlap_policy=job_pb2.OVERLAP_POLICY_CANCEL_RUNNING))
 
 
-def test_warnings() -> None:
+def test_risky_specification_gets_warnings() -> None:
     def warned(flag_since_ms: int = 0, **fields: Any) -> str:
         return "; ".join(job_specs.warnings_of(spec(**fields), NOW_MS, flag_since_ms))
 
@@ -302,7 +302,7 @@ def test_warnings() -> None:
         ({"expires_after_ms": 31 * DAY_MS + 1}, "expires_after_ms", RANGE),
     ],
 )
-def test_the_scope_of_a_switch_is_never_guessed(fields: dict[str, Any], path: str, reason: str) -> None:
+def test_switch_scope_must_be_explicit(fields: dict[str, Any], path: str, reason: str) -> None:
     """Nothing that is empty or unknown means "all", or "none"."""
     base = {"scope": 1, "mode": 3, "actor": "me", "reason": "why"}
     request = switch_pb2.SetSwitchRequest(**{**base, **fields})
@@ -310,7 +310,7 @@ def test_the_scope_of_a_switch_is_never_guessed(fields: dict[str, Any], path: st
     assert (error.facts["field"], error.reason) == (path, reason)
 
 
-def test_patterns_of_a_worker() -> None:
+def test_worker_job_patterns_are_validated() -> None:
     assert check.job_patterns(["a", "b*", "*", "a"]) == ("a", "b*", "*")
     for bad in ("", "a**", "a/b", "a/*", " a", "\n*", "x" * 129):
         error = refusal(lambda bad=bad: check.job_patterns(["good", bad]))
@@ -320,7 +320,7 @@ def test_patterns_of_a_worker() -> None:
 
 
 @given(st.binary(max_size=300))
-def test_no_bytes_get_past_the_checks_by_an_unexpected_way(data: bytes) -> None:
+def test_arbitrary_spec_bytes_are_translated_or_rejected(data: bytes) -> None:
     """Whatever parses is translated or refused, never anything else; and what is translated, the core takes."""
     definition = job_pb2.JobSpec()
     with contextlib.suppress(Exception):  # does not parse: refused before it comes here
@@ -331,7 +331,7 @@ def test_no_bytes_get_past_the_checks_by_an_unexpected_way(data: bytes) -> None:
 
 
 @pytest.mark.process
-def test_specifications_are_checked_without_the_parts_of_a_server() -> None:
+def test_spec_check_imports_no_server_modules() -> None:
     """The command line does it for every file of jobs."""
     program = "import sys, sidecar.services.translate.job_specs; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()

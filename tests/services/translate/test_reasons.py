@@ -41,7 +41,7 @@ def test_every_reason_of_the_golden_scenarios_is_declared() -> None:
         ("of a newer version", (None, "of a newer version"), "other"),
     ],
 )
-def test_a_reason_is_taken_apart(reason: str, parts: tuple, label: str) -> None:
+def test_reason_is_parsed_into_parts(reason: str, parts: tuple, label: str) -> None:
     assert parse(reason) == ParsedReason(*parts)
     assert metric_label(reason) == label
     assert parse(reason).unacknowledged is reason.endswith("no acknowledgement")

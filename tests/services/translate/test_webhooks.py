@@ -109,7 +109,7 @@ async def test_a_recovery_does_not_overtake_a_failure_that_got_a_429() -> None:
         assert [json.loads(body)["type"] for *_, body in server.requests] == ["job.failed"] * 2 + ["job.recovered"]
 
 
-async def test_a_fragment_selects_the_format_and_is_checked() -> None:
+async def test_url_fragment_selects_format_and_is_validated() -> None:
     async with hooked() as (stubs, server, address):
         url = f"{address}/tenure#routing_key=short&format=pagerduty"
         wrong = await refused(apply(stubs, definition("invoice", on_failure=url)))
@@ -131,7 +131,7 @@ async def test_a_fragment_selects_the_format_and_is_checked() -> None:
         assert len(pager.pages) == 1 and not pager.open
 
 
-async def test_a_redirect_is_not_followed_and_what_is_not_allowed_is_not_sent() -> None:
+async def test_redirect_is_not_followed_and_disallowed_url_gets_nothing() -> None:
     async with hooked() as (stubs, server, address):
         server.answers = ["HTTP/1.1 302 Found"]
         beyond, moved = (
@@ -154,7 +154,7 @@ async def test_a_redirect_is_not_followed_and_what_is_not_allowed_is_not_sent() 
         assert {first for first, _, _ in server.requests} == {"POST /tenure HTTP/1.1"}
 
 
-async def test_without_a_key_only_the_generic_format_gets_a_warning(tmp_path: Path) -> None:
+async def test_missing_key_warns_only_for_generic_format(tmp_path: Path) -> None:
     url = "http://127.0.0.1:1"
     async with running_cluster(tmp_path, hooks_allowed=(url,)) as cluster:
         await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
@@ -163,7 +163,7 @@ async def test_without_a_key_only_the_generic_format_gets_a_warning(tmp_path: Pa
         assert warning.startswith("on_missed") and "hooks_key is not set" in warning
 
 
-async def test_a_tenant_has_hooks_for_all_its_jobs() -> None:
+async def test_tenant_webhooks_apply_to_all_its_jobs() -> None:
     async with hooked("") as (stubs, server, address):
         wrong = tenant_pb2.SetTenantHooksRequest(
             tenant="default", hooks={"on_failure": "ftp://x"}, request_id="a", **BY
@@ -202,12 +202,12 @@ async def test_a_tenant_has_hooks_for_all_its_jobs() -> None:
         ("https://hooks.example.org/tenure\r\nX: y", False),
     ],
 )
-def test_an_entry_allows_its_host_and_what_is_below_its_path(target: str, covered: bool) -> None:
+def test_allowlist_entry_covers_host_and_subpaths(target: str, covered: bool) -> None:
     assert (check_allowed(target, ["https://hooks.example.org/tenure"]) == "") is covered
     assert check_allowed(target, [])
 
 
-def test_what_is_no_address() -> None:
+def test_invalid_webhook_url_is_rejected() -> None:
     assert not check_url("https://[::1]:8080/a")
     for text in ("ftp://h", "https://", "https://h:port/", "https://h:99999/", "https://user:word@h/", "https://h/a b"):
         assert check_url(text), text

@@ -52,7 +52,7 @@ SITUATIONS = {
 
 
 @pytest.mark.parametrize("profile", list(SITUATIONS))
-def test_real_clients_meet_each_fault_of_their_profile_and_continue(profile: str) -> None:
+def test_real_clients_survive_each_fault_of_their_profile(profile: str) -> None:
     wanted = SITUATIONS[profile]
     for seed in range(20):  # any change of the core changes what a seed comes to
         outcome = simulate(profile, seed)

@@ -55,7 +55,7 @@ JOBS = {"jobs": 6, "jobs-clock": 6, "jobs-wrong-clock": 4, "jobs-kill": 16}
 
 
 @pytest.mark.sim
-def test_a_campaign_comes_to_where_bugs_of_jobs_live() -> None:
+def test_job_campaign_reaches_risky_situations() -> None:
     reached: dict[str, int] = {}
     for profile, seeds in JOBS.items():
         for seed in range(seeds):
@@ -118,7 +118,7 @@ def test_a_campaign_comes_to_where_bugs_of_jobs_live() -> None:
 @pytest.mark.sim
 @pytest.mark.parametrize("policy", list(DstPolicy))
 @pytest.mark.parametrize("zone", ["UTC", "America/New_York", "Europe/Berlin", "Australia/Lord_Howe"])
-def test_two_ways_to_compute_due_times_agree_around_clock_changes(zone: str, policy: DstPolicy) -> None:
+def test_due_time_calculations_agree_around_clock_changes(zone: str, policy: DstPolicy) -> None:
     for change_s in (1_710_054_000, 1_730_613_600, 1_711_846_800, 1_729_990_800, 1_712_415_600, 1_728_142_200):
         for cron in ("*/7 * * * *", "30 2 * * *", "30 1,2 * * *", "*/7 2 * * *", "0 */2 * * *"):
             schedule = Schedule(kind=ScheduleKind.CRON, cron=cron, zone=zone, dst=policy)
@@ -514,13 +514,13 @@ def _an_effect_after_the_success(h: History) -> None:
         (_an_effect_after_the_success, "effect-twice"),
     ],
 )
-def test_a_bad_history_is_called_by_its_name(history: Callable[[History], None], kind: str) -> None:
+def test_bad_history_reports_expected_violation(history: Callable[[History], None], kind: str) -> None:
     h = History()
     history(h)
     assert h.found == [kind]
 
 
-def test_a_good_history_is_not_called_anything() -> None:
+def test_good_history_has_no_violations() -> None:
     h = History()
     h.job()
     h.worker()
@@ -536,7 +536,7 @@ def test_a_good_history_is_not_called_anything() -> None:
     assert h.found == []
 
 
-def test_a_store_refuses_a_token_that_is_older_than_one_it_has_seen() -> None:
+def test_store_rejects_stale_fencing_token() -> None:
     h = History()
     h.running()
     h.happens(Tick(), h.run_ends(1, reason="timeout: no acknowledgement"))
@@ -572,7 +572,7 @@ def create_under_a_wrong_clock(world: World) -> None:
 
 
 @pytest.mark.sim
-def test_a_leader_that_stays_with_a_wrong_clock_stamps_the_time_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_with_skewed_clock_stamps_time_of_its_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Scheduler, "_transfer_to_median", lambda self, offsets: None)
     found = {each.kind for each in simulate(QUIET_JOBS, 1, script=create_under_a_wrong_clock).violations}
     assert "silenced" not in found
@@ -582,7 +582,7 @@ def test_a_leader_that_stays_with_a_wrong_clock_stamps_the_time_of_the_others(mo
 
 
 @pytest.mark.sim
-def test_who_is_cut_off_from_a_kill_stops_by_its_own_clock() -> None:
+def test_partitioned_agent_stops_killed_work_by_own_clock() -> None:
     reached: dict[str, int] = {}
     for seed in range(11):
         outcome = simulate("jobs-cut-off", seed)

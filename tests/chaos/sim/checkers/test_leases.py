@@ -173,13 +173,13 @@ def _told_of_what_is_lost(checker: HistoryChecker) -> None:
         (_other_events_elsewhere, "digest"),
     ],
 )
-def test_a_bad_history_is_called_by_its_name(history: Callable[[HistoryChecker], None], kind: str) -> None:
+def test_bad_history_reports_expected_violation(history: Callable[[HistoryChecker], None], kind: str) -> None:
     checker = new_checker()
     history(checker)
     assert list(checker.checkers.violations) == [kind]
 
 
-def test_a_good_history_is_not_called_anything() -> None:
+def test_good_history_has_no_violations() -> None:
     checker = new_checker()
     checker.believe("job", Belief("a1", 1, 11 * SECOND))
     checker.believe("job", Belief("a1", 1, 12 * SECOND))
@@ -201,7 +201,7 @@ def test_a_good_history_is_not_called_anything() -> None:
 
 
 @pytest.mark.sim
-def test_a_new_disk_and_a_clock_that_stepped_back_confuse_nobody() -> None:
+def test_lost_disk_profile_has_no_violations() -> None:
     for seed in (4, 5, 6):
         outcome = simulate("lost-disks", seed)
         assert not outcome.violations, outcome.violations

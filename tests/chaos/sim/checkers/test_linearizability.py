@@ -8,7 +8,7 @@ from chaos.sim.mutants import apply_mutant
 from chaos.sim.simulation import Part, simulate
 
 
-def test_answers_fit_into_one_order_whatever_goes_wrong() -> None:
+def test_history_is_linearizable_under_faults() -> None:
     outcome = simulate("stubborn", 2)
     assert not outcome.violations
     assert outcome.reached["answers put into one order"] == 1
@@ -16,7 +16,7 @@ def test_answers_fit_into_one_order_whatever_goes_wrong() -> None:
 
 @pytest.mark.sim
 @pytest.mark.parametrize("name", ["let-two-hold-one-lease", "evict-records-in-progress", "renew-for-too-short"])
-def test_it_finds_by_itself_what_checkers_of_the_log_find(name: str) -> None:
+def test_linearizability_checker_detects_mutants_alone(name: str) -> None:
     part = Part(until=frozenset({"no-order"}))
     with apply_mutant(name):
         found = (each.kind for seed in range(8) for each in simulate("core", seed, part=part).violations)

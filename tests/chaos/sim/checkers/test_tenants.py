@@ -20,7 +20,7 @@ def set_quota(sessions: int, name: str) -> Request:
 @pytest.mark.parametrize(
     ("first", "last", "violations"), [("one", "one", []), ("one", "three", ["share"]), ("", "", ["share"])]
 )
-def test_only_a_new_request_lowers_a_quota_again(first: str, last: str, violations: list[str]) -> None:
+def test_duplicate_request_does_not_lower_quota_again(first: str, last: str, violations: list[str]) -> None:
     checkers = World(0, Shape()).checkers
     checker = TenantChecker(checkers)
     for request in (set_quota(0, first), set_quota(5, "two"), set_quota(0, last)):

@@ -150,7 +150,7 @@ async def test_a_static_rule_rejects_agents_and_admits_operators(agents, operato
 
 @in_module_loop
 @pytest.mark.parametrize("scope", [("a", "paused"), ("a", ""), ("", "")])
-async def test_only_who_may_end_a_pause_overrides_it(agents, operator, scope):
+async def test_overriding_pause_requires_right_to_clear_it(agents, operator, scope):
     await apply(operator, "a", "paused")
     await call(agents[0], "TriggerJob", name="paused", despite_pause=True)  # without a pause, nothing is overridden
     pause = await switch(operator, PAUSE, *scope)
@@ -225,7 +225,7 @@ async def test_a_rejected_apply_is_audited_and_logged_in_its_own_tenant(agents, 
     assert not (await call(of_b, "ListChanges", tenant="", object="secret")).changes
 
 
-def test_the_audit_does_not_name_the_job_of_another_tenants_run():
+def test_audit_hides_job_name_of_other_tenant():
     world = World()
     world.trigger()
     objects = [object_of(world.machine, c.InterruptRun(tenant=each, run=world.row.run, **WHO)) for each in "tu"]

@@ -25,7 +25,7 @@ def test_every_text_that_a_viewer_can_receive_is_classified() -> None:
     assert not set(CLASSIFIED) - fields, "no viewer can receive these fields"
 
 
-def test_session_streams_have_no_sentences_with_marks() -> None:
+def test_session_streams_contain_no_redaction_marks() -> None:
     assert Visibility.SENTENCE not in map(visibility_of, text_fields(session_pb2.ConnectResponse.DESCRIPTOR))
 
 

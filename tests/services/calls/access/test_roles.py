@@ -55,7 +55,7 @@ def let_in(method: MethodDescriptor, role: Role, tenant: str = "", *, named: str
 
 
 @pytest.mark.parametrize("method", OURS)
-def test_the_role_is_asked_for(method: MethodDescriptor, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_operation_requires_its_role(method: MethodDescriptor, monkeypatch: pytest.MonkeyPatch) -> None:
     needed = roles.NEEDED[roles.name_of(method)]
     let_in(method, needed)
     if needed is Role.NOBODY:
@@ -69,7 +69,7 @@ def test_the_role_is_asked_for(method: MethodDescriptor, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("method", OURS)
-def test_a_role_in_one_tenant_counts_there_only(method: MethodDescriptor) -> None:
+def test_tenant_role_applies_only_to_its_tenant(method: MethodDescriptor) -> None:
     """Whatever names a tenant is refused for another one, and whatever concerns the cluster is refused at all."""
     if roles.NEEDED[roles.name_of(method)] is Role.ADMIN:
         with pytest.raises(ApiError, match="concerns all tenants"):
@@ -82,7 +82,7 @@ def test_a_role_in_one_tenant_counts_there_only(method: MethodDescriptor) -> Non
         assert caught.value.reason == "NOT_ALLOWED"
 
 
-def test_the_fleet_needs_a_role_in_all_tenants() -> None:
+def test_fleet_operations_need_role_in_all_tenants() -> None:
     """Its switches can be seen by everybody."""
     methods: dict[str, Any] = {
         method.name: method

@@ -41,7 +41,7 @@ def rows(world):
         ({FLEET: OPERATOR}, (ADMIN, False), (OPERATOR, True)),
     ],
 )
-def test_a_trigger_overrides_only_pauses_that_its_caller_may_end(pauses, rejected, accepted):
+def test_trigger_overrides_only_pauses_its_caller_may_clear(pauses, rejected, accepted):
     world = World()
     switches = [pause(world, scope, by).switch for scope, by in pauses.items()]
     assert override(world, *rejected).reason is Reason.SWITCH_PROTECTED
@@ -51,7 +51,7 @@ def test_a_trigger_overrides_only_pauses_that_its_caller_may_end(pauses, rejecte
     assert rows(world)[0].detail == f"overrode pause {', '.join(switches)}"
 
 
-def test_only_an_operator_of_the_fleet_overrides_the_pause_after_a_restore():
+def test_only_fleet_operator_overrides_pause_after_restore():
     world = World()
     world.restore()
     assert override(world, AGENT, True).reason is override(world, OPERATOR).reason is Reason.SWITCH_PROTECTED
@@ -83,14 +83,14 @@ def test_an_approval_does_not_cover_an_agents_retry(by, state):
     assert (world.row.state, world.row.question is not None) == (state, by is AGENT)
 
 
-def test_an_agent_cannot_retry_what_an_approver_rejected():
+def test_agent_cannot_retry_rejected_occurrence():
     world = World(approval=Approval(required=Required.ALWAYS))
     world.trigger()
     world.do(c.DecideApproval(tenant="t", approval=world.row.question.approval, decision=Decision.REJECT, **WHO))
     assert world.retry(AGENT).reason is Reason.OCCURRENCE_PROTECTED
 
 
-def test_a_record_that_an_operator_resolved_stays_so():
+def test_agent_cannot_change_record_resolved_by_operator():
     world = World()
     world.trigger()
     world.begin("mail")
@@ -137,7 +137,7 @@ def delete(world, name):
     assert isinstance(result, JobDeleted)
 
 
-def test_the_largest_apply_evicts_nothing():
+def test_largest_apply_evicts_no_audit_entries():
     world = World()
     apply(world, "first")
     delete(world, "j")
@@ -146,7 +146,7 @@ def test_the_largest_apply_evicts_nothing():
     assert rows(world)[1:] == before
 
 
-def test_a_flood_evicts_only_its_own_kind_and_not_the_deletion_of_an_established_job(monkeypatch):
+def test_audit_flood_evicts_only_its_own_kind(monkeypatch):
     monkeypatch.setattr(audit, "AGENT_PARTITION_MAX", 3)
     monkeypatch.setattr(audit, "DEFINITIONS_PARTITION_MAX", 3)
     world = World()

@@ -7,7 +7,7 @@ from sidecar.core.kernel.results import Done
 from tests.support.proposing import ProposingCluster
 
 
-def test_a_share_of_no_requests_can_be_taken_back_and_holds_back_nothing_of_the_cluster():
+def test_zero_request_quota_is_reversible_and_spares_cluster():
     cluster = ProposingCluster(1)
     host = cluster.proposing[cluster.leader().name]
 

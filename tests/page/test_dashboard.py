@@ -92,7 +92,7 @@ async def test_jobs_that_need_attention_are_listed_and_markup_is_escaped(
 
 
 @pytest.mark.parametrize("width", [375, 768, 1_440])
-async def test_it_fits_the_screen(browser: Browser, server: DashboardServer, width: int) -> None:
+async def test_dashboard_fits_screen_width(browser: Browser, server: DashboardServer, width: int) -> None:
     page = await open_dashboard(browser, server, TOKEN, width)
     await expect(page.get_by_role("heading", level=1)).to_be_visible()
     assert await page.evaluate("document.documentElement.scrollWidth") <= width
@@ -101,7 +101,9 @@ async def test_it_fits_the_screen(browser: Browser, server: DashboardServer, wid
     assert await page.evaluate("document.documentElement.scrollWidth") <= width
 
 
-async def test_without_a_token_it_can_be_read_only(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
+async def test_dashboard_is_read_only_without_token(
+    browser: Browser, server: DashboardServer, cluster: Cluster
+) -> None:
     job, pause = switch_pb2.SWITCH_SCOPE_JOB, switch_pb2.SWITCH_MODE_PAUSE
     await set_switch(cluster.stubs(), job, pause, tenant="default", job="well")
     page = await open_dashboard(browser, server)
@@ -111,7 +113,7 @@ async def test_without_a_token_it_can_be_read_only(browser: Browser, server: Das
     assert await page.locator("header button:visible, .need button").count() == 0
 
 
-async def test_stop_and_resume_with_a_reason_and_an_undo(
+async def test_job_can_be_stopped_resumed_and_undone(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
     page = await open_dashboard(browser, server, TOKEN)
@@ -127,7 +129,7 @@ async def test_stop_and_resume_with_a_reason_and_an_undo(
     assert not (await get_job(cluster.stubs(), "broken")).switch_id
 
 
-async def test_roll_back_by_keyboard_alone(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
+async def test_rollback_works_by_keyboard_alone(browser: Browser, server: DashboardServer, cluster: Cluster) -> None:
     page = await open_dashboard(browser, server, TOKEN)
     await expect(page.locator("li.need").first).to_be_visible()
     await page.keyboard.press("j")
@@ -141,7 +143,7 @@ async def test_roll_back_by_keyboard_alone(browser: Browser, server: DashboardSe
     assert (await get_job(cluster.stubs(), "broken")).spec.description == "old"
 
 
-async def test_it_reports_when_updates_stop(browser: Browser, server: DashboardServer) -> None:
+async def test_dashboard_reports_when_updates_stop(browser: Browser, server: DashboardServer) -> None:
     page = await open_dashboard(browser, server)
     await expect(page.locator("#live")).to_have_text("Live")
     await server.stop()
@@ -216,7 +218,7 @@ async def test_doubts_are_settled_and_the_occurrence_continues(
         ("New path…", "would be repeated", b"", True),
     ],
 )
-async def test_a_changed_path_is_settled_either_way(
+async def test_changed_path_can_be_resolved_either_way(
     browser: Browser,
     server: DashboardServer,
     cluster: Cluster,
@@ -248,7 +250,7 @@ async def test_a_changed_path_is_settled_either_way(
     await expect(page.locator(".due summary")).to_have_text("1 effect not done")
 
 
-async def test_an_at_most_once_occurrence_continues_after_a_warning(
+async def test_at_most_once_retry_warns_before_continuing(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
     await held_for_doubts(cluster, "ann", delivery="DELIVERY_AT_MOST_ONCE")
@@ -299,9 +301,7 @@ async def test_a_backfill_is_started_and_undone(browser: Browser, server: Dashbo
     assert not (await get_job(stubs, "nobody", "other")).pending
 
 
-async def test_the_link_of_an_alert_leads_to_its_section_of_the_runbook(
-    browser: Browser, server: DashboardServer
-) -> None:
+async def test_alert_links_to_its_runbook_section(browser: Browser, server: DashboardServer) -> None:
     page = await open_dashboard(browser, server)
     await page.locator("li.need").get_by_role("link", name="What to do").click()
     await expect(page.locator("h3:focus")).to_have_text("TenureJobFailed")
@@ -313,7 +313,7 @@ async def test_the_link_of_an_alert_leads_to_its_section_of_the_runbook(
     await expect(page.locator("h2:focus")).to_have_text("Clocks")
 
 
-async def test_a_spent_budget_is_raised_and_a_held_limit_is_open_dashboard(browser, server, cluster):
+async def test_budget_is_raised_and_limit_backoff_is_cleared(browser, server, cluster):
     stubs = cluster.stubs(local=True)
     await set_budget(stubs, amount=10_000_000, unit="USD_MICROS")
     await apply(stubs, definition("dear", budget="lab", estimated_cost_micros=12_000_000))
@@ -339,7 +339,7 @@ async def test_a_spent_budget_is_raised_and_a_held_limit_is_open_dashboard(brows
     assert cluster[0].runtime.proposer.machine.shared_limit("default", "model") is None
 
 
-async def test_one_due_time_is_rejected_on_the_page_and_one_approved_by_its_link(browser, server, cluster):
+async def test_approvals_are_decided_on_dashboard_and_by_link(browser, server, cluster):
     stubs = cluster.stubs(local=True)
     for name in ("refund", "send"):
         await apply(stubs, definition(name, approval={}, description=HOSTILE))

@@ -6,10 +6,10 @@ from scripts.docs.tables import REFERENCE, render_settings
 from sidecar.config.settings import SETTINGS
 
 
-def test_the_page_has_every_setting() -> None:
+def test_settings_reference_is_up_to_date() -> None:
     assert (REFERENCE / "settings.md").read_text() == render_settings(), "run 'make reference'"
 
 
-def test_each_setting_says_something_of_its_own() -> None:
+def test_each_setting_has_a_unique_description() -> None:
     said = [info.description for info in SETTINGS.values()]
     assert all(said) and len(set(said)) == len(said)

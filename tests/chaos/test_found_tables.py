@@ -43,15 +43,15 @@ def test_every_scenario_is_in_the_table_once() -> None:
 
 
 @pytest.mark.parametrize(("number", "places"), list(rows()))
-def test_what_the_table_names_exists(number: str, places: str) -> None:
+def test_tests_named_in_table_exist(number: str, places: str) -> None:
     found = re.findall(r"`([^`]+)`", places)
     assert found, f"{number} is shown nowhere"
     for place in found:
         assert exists(place), f"{number}: there is no {place}"
 
 
-def test_a_name_that_does_not_exist_is_found_out() -> None:
+def test_nonexistent_test_name_is_detected() -> None:
     assert exists("tests/core/testdata/leases.txt::a late release must not free the successor's lease")
     assert not exists("tests/core/testdata/leases.txt::a late release")
-    assert not exists("tests/chaos/test_found_page.py::test_nothing")
+    assert not exists("tests/chaos/test_found_tables.py::test_nothing")
     assert not exists("tests/chaos/scenario_of_nobody.yaml")

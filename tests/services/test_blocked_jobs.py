@@ -22,7 +22,7 @@ async def spend(agent, number, dollars):
     await agent.do(number + 1, **end)
 
 
-async def test_a_budget_and_its_job_report_each_change_once():
+async def test_budget_and_job_notify_each_state_change_once():
     async with hooked() as (stubs, server, address):
         url, zone = f"{address}/tenure", zone_far_from_midnight()
         await set_budget(stubs, amount=10 * DOLLAR, notify=url, zone=zone)
@@ -53,7 +53,7 @@ async def test_a_budget_and_its_job_report_each_change_once():
         assert held["job"] == "report" and held["reason"].startswith("budget: b has $2 left of $10")
 
 
-async def test_explain_and_status_name_the_budget_of_an_undelivered_notification():
+async def test_undelivered_notification_names_its_budget():
     async with hooked() as (stubs, _, address):
         await set_budget(stubs, amount=10 * DOLLAR, notify=f"{address}/not-allowed", zone=zone_far_from_midnight())
         await apply(stubs, definition("report", budget="b", estimated_cost_micros=DOLLAR), definition("other"))

@@ -8,7 +8,7 @@ from bench.neighbours import BESIDE, IDLE, MEASURES, Measurement
 
 
 @pytest.mark.process
-async def test_beside_a_tenant_at_every_quota_jobs_start_and_events_and_notifications_arrive() -> None:
+async def test_tenant_at_full_quota_does_not_starve_its_neighbour() -> None:
     measurement = Measurement()
     await measurement.run(seconds=1, nodes=1)
     for case in (IDLE, BESIDE):

@@ -65,7 +65,7 @@ class Telling:
         return dict(self.cluster.lead().machine.notifications)
 
 
-def test_a_new_leader_tells_what_the_one_before_it_has_not() -> None:
+def test_new_leader_resends_undelivered_notification() -> None:
     telling = Telling()
     telling.apply("j", on_missed="https://h")
     telling.answers["https://h"] = None
@@ -104,7 +104,7 @@ def test_a_leader_sends_nothing_while_it_replays_its_log(monkeypatch) -> None:
     assert replayed and not resent
 
 
-def test_what_does_not_arrive_is_tried_again_and_a_target_that_hangs_holds_up_no_other() -> None:
+def test_failed_delivery_is_retried_and_hung_target_is_isolated() -> None:
     telling = Telling()
     telling.answers |= {"https://hangs": None, "https://broken": "the answer was 503"}
     for name, target in (("a", "https://hangs"), ("b", "https://broken"), ("c", "https://works")):
@@ -117,7 +117,7 @@ def test_what_does_not_arrive_is_tried_again_and_a_target_that_hangs_holds_up_no
     assert [row.tries for row in telling.sent if row.job == "b"] == [0, 1]
 
 
-def test_a_job_is_triggered_once_with_the_event_and_a_missing_one_is_a_trouble() -> None:
+def test_notification_triggers_job_once_and_reports_missing_job() -> None:
     telling = Telling()
     telling.apply("j", on_missed="page-somebody")
     telling.miss("j")
@@ -132,7 +132,7 @@ def test_a_job_is_triggered_once_with_the_event_and_a_missing_one_is_a_trouble()
 
 
 @pytest.mark.parametrize("first_attempt_rejected", [False, True])
-def test_a_job_is_triggered_once_although_the_previous_leader_sent_other_facts(first_attempt_rejected: bool) -> None:
+def test_leader_change_does_not_trigger_notified_job_twice(first_attempt_rejected: bool) -> None:
     telling = Telling()
     telling.apply("j", approval=Approval(notify="pager"))
     if not first_attempt_rejected:
@@ -147,7 +147,7 @@ def test_a_job_is_triggered_once_although_the_previous_leader_sent_other_facts(f
     assert len(leader.machine.occurrences("default", "pager", None, 10)) == 1
 
 
-def test_a_job_that_has_not_succeeded_when_it_was_expected_is_told_of_once() -> None:
+def test_late_job_is_notified_once() -> None:
     telling = Telling()
     often = Schedule(kind=ScheduleKind.INTERVAL, interval_ms=60_000)
     telling.apply("j", often, expected_within_ms=1_000, on_missed="https://h")
@@ -159,7 +159,7 @@ def test_a_job_that_has_not_succeeded_when_it_was_expected_is_told_of_once() -> 
     assert [(row.job, row.what) for row in telling.sent] == [("j", "late"), ("k", "missed")]
 
 
-def test_a_tenant_whose_receivers_all_hang_holds_up_no_other_tenant_even_at_the_same_url() -> None:
+def test_hung_receivers_of_one_tenant_do_not_block_others() -> None:
     telling = Telling()
     for number in range(IN_FLIGHT_MAX + 2):
         telling.answers[f"https://h/{number}"] = None

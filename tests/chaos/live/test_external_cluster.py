@@ -26,7 +26,7 @@ class Report(msgspec.Struct):
 
 
 @pytest.mark.process
-async def test_a_cluster_that_loses_a_node_by_another_hand(tmp_path: Path) -> None:
+async def test_externally_killed_node_is_recorded_as_fault(tmp_path: Path) -> None:
     (tmp_path / "mine.yaml").write_text(SCENARIO)
     writer = Writer(tmp_path / "history")
     async with Cluster(tmp_path / "state", writer) as cluster:
@@ -55,7 +55,7 @@ async def test_a_cluster_that_loses_a_node_by_another_hand(tmp_path: Path) -> No
     assert history.effects, "their agents did nothing"
 
 
-def test_what_is_a_fault_and_what_an_election() -> None:
+def test_observer_distinguishes_faults_from_elections() -> None:
     def looks(node: str, *spells: tuple[int, bool, str]) -> list[Sample]:
         """From second to second: whether it answers, and as what ("": it does not serve)."""
         return [
