@@ -13,7 +13,7 @@ from tenure.durations import milliseconds
 from tenure.jobs import JobOptions, job_spec
 from tenure.v1 import job_pb2
 
-from sidecar.cli.terminal.failures import USAGE, Failure, explain
+from sidecar.cli.terminal.failures import USAGE, CliError, explain
 from sidecar.files import job_files, job_yaml, times, yaml_nodes
 from sidecar.files.errors import FileError
 from sidecar.files.job_fields import Problem
@@ -24,7 +24,7 @@ MINIMAL = "owner: a, runbook_url: 'https://example.org/r'"
 Write = Callable[[str], Path]
 
 
-def failure_of(error: Exception) -> Failure:
+def failure_of(error: Exception) -> CliError:
     """What the command line makes of it."""
     failure = explain(error)
     assert failure is not None
