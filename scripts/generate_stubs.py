@@ -38,7 +38,7 @@ SERVICES = (
 
 def job_ranges() -> dict[str, tuple[int, int]]:
     """Return the range of each job option, by the path of its field within the API's JobSpec."""
-    parts = {"": s.JobSpec, "retry.": s.Retry, "canary.": s.Canary, "approval.": s.Approval}
+    parts = {"": s.JobSpec, "retry.": s.Retry, "canary.": s.Canary, "approval.": s.ApprovalPolicy}
     found = {at + name: bound for at, kind in parts.items() for name, bound in s.bounds_of(kind).items()}
     found["schedule.exclude"] = s.bounds_of(s.Schedule)["exclude"]
     return {path: (bound.low, bound.high) for path, bound in found.items()}

@@ -372,9 +372,12 @@ def test_current_rules_of_the_core_name_no_older_release() -> None:
             assert not found, f"{name}: '{found[0]}' belongs in core/legacy"
 
 
-def test_legacy_explains_what_each_level_lacks() -> None:
-    for name, level in Feature.__members__.items():
-        assert name in (ROOT / f"sidecar/core/legacy/level_{level - 1}.py").read_text(), name
+def test_legacy_explains_the_old_rule_of_each_condition() -> None:
+    condition = re.compile(r"(?:has\(|[<>]=? )Feature\.(\w+)")
+    names = {name for _, path in modules() if "sidecar" in path.parts for name in condition.findall(path.read_text())}
+    assert names
+    for name in names:
+        assert name in (ROOT / f"sidecar/core/legacy/level_{Feature[name] - 1}.py").read_text(), name
 
 
 def private_members(tree: ast.AST) -> set[str]:

@@ -172,7 +172,7 @@ def check_due_times(history: History) -> Iterator[Finding]:
     kills = list(_kills(history.operations))
     known = {(each.job, each.due_ms): each for each in history.due_times}
     recorded = {
-        due: effects.Recorded(each.outcomes, each.result, each.complete, each.noted, _kill_status(each, kills))
+        due: effects.RecordedOutcomes(each.outcomes, each.result, each.complete, each.noted, _kill_status(each, kills))
         for due, each in known.items()
     }
     for due, wrong in checker.find_violations(recorded):

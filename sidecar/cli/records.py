@@ -27,7 +27,7 @@ class State(StrEnum):
     RETRYABLE = "retryable"
 
 
-class As(StrEnum):
+class ResolveAs(StrEnum):
     COMPLETED = "completed"
     FAILED = "failed"
     RETRY = "retry"
@@ -112,11 +112,11 @@ async def resolve(
     target: Target,
     key: Key,
     as_: Annotated[
-        As,
+        ResolveAs,
         Option(
             "--as",
             metavar="OUTCOME",
-            parser=OneOf(As),
+            parser=OneOf(ResolveAs),
             help="The outcome: completed, failed, retry (it may run again), forget (frees the key) or new-path (like "
             "retry, and a changed handler need no longer reach its earlier effects).",
         ),
@@ -130,7 +130,7 @@ async def resolve(
     error: Annotated[str, Option("--error", help="The error, for --as failed.")] = "",
 ) -> None:
     """Settle a record that is in doubt. If an occurrence was held because of this record, it continues."""
-    new_path, as_ = as_ is As.NEW_PATH, As.RETRY if as_ is As.NEW_PATH else as_
+    new_path, as_ = as_ is ResolveAs.NEW_PATH, ResolveAs.RETRY if as_ is ResolveAs.NEW_PATH else as_
     request = dedup_pb2.ResolveRecordRequest(
         tenant=target.tenant, key=key, attempt=attempt, result=result.encode(), error=error, actor=actor,
         reason=reason, resolution=dedup_pb2.Resolution.Value(f"RESOLUTION_{as_.name}"),
@@ -140,7 +140,7 @@ async def resolve(
         forgotten = None
         # Read the record before it is forgotten. The response to a forget does not name the record's occurrence, which
         # is needed below.
-        if as_ is As.FORGET:
+        if as_ is ResolveAs.FORGET:
             lookup = dedup_pb2.GetRecordRequest(tenant=target.tenant, key=key)
             forgotten = (await calls.send(target, lookup, channel)).record
         response: dedup_pb2.ResolveRecordResponse = await calls.send(target, request, channel)
@@ -150,9 +150,9 @@ async def resolve(
             del found[0].progress.entries[:]
         target.print(calls.as_dict(response) | ({"occurrence": calls.as_dict(found[0])} if found else {}))
         return
-    output.line(f"forgot {key}" if as_ is As.FORGET else f"{key} is {display.enum(response.record, 'state')}")
+    output.line(f"forgot {key}" if as_ is ResolveAs.FORGET else f"{key} is {display.enum(response.record, 'state')}")
     record = response.record
-    if as_ is As.COMPLETED and record.placement.stands_for and not result:
+    if as_ is ResolveAs.COMPLETED and record.placement.stands_for and not result:
         output.line(f"It is skipped, and returns the result that {record.placement.stands_for} has now.")
     elif new_path and record.cleared:
         output.line("It may start, and the handler need no longer reach the effects of its earlier attempts.")

@@ -36,7 +36,7 @@ from collections.abc import Callable, Iterable
 
 from sidecar.consensus.messages import Admit, Body, Hello, VotingStatus
 from sidecar.consensus.ports import Clock, LogStore, Origin
-from sidecar.consensus.restored import RestoredStart
+from sidecar.consensus.restored import PeerStartStates
 
 logger = logging.getLogger("tenure.consensus")
 
@@ -69,7 +69,7 @@ class Bootstrap:
         # This node may have cast a vote before it lost its store. After this time, the election has timed out, so the
         # candidate no longer counts that vote.
         self._forgotten_after_s = clock.monotonic_s() + EMPTY_WAIT_ELECTIONS * election_max_s
-        self.restored = RestoredStart(store, self._peers)
+        self.restored = PeerStartStates(store, self._peers)
         self._unasked: set[str] = set()  # connected peers that have not reported their starting state yet
         # Peers that reported the same starting state as this node's, each with its term and the time of the report.
         self._same_start: dict[str, tuple[int, float]] = {}

@@ -21,7 +21,7 @@ from collections.abc import Callable
 import msgspec
 
 from sidecar.consensus.handover import Handover
-from sidecar.consensus.messages import MEMBERS_MAX, Action, Change, ChangeReply, Roster, Verdict, VotingStatus
+from sidecar.consensus.messages import MEMBERS_MAX, Action, Change, ChangeOutcome, ChangeReply, Roster, VotingStatus
 from sidecar.consensus.ports import Clock
 from sidecar.consensus.raft import Outgoing, Raft
 
@@ -29,7 +29,7 @@ logger = logging.getLogger("tenure.consensus")
 
 RESPONSE_TIMEOUT_S = 3.0  # longest wait for the voters' responses; shorter than the CLI's default timeout
 
-Decided = Callable[[Verdict, str], None]  # receives the verdict and a human-readable reason
+Decided = Callable[[ChangeOutcome, str], None]  # receives the verdict and a human-readable reason
 
 
 def is_done(roster: Roster, change: Change) -> bool:
@@ -111,7 +111,7 @@ class Changes:
             raft.outbox.append(Outgoing(leader, raft.term(), 0, change))
 
     def on_request(self, peer: str, change: Change) -> None:
-        def respond(verdict: Verdict, reason: str) -> None:
+        def respond(verdict: ChangeOutcome, reason: str) -> None:
             self._raft.outbox.append(Outgoing(peer, self._raft.term(), 0, ChangeReply(change, verdict, reason)))
             self._wake()
 
@@ -125,11 +125,11 @@ class Changes:
     def _begin(self, change: Change, done: Decided) -> None:
         raft = self._raft
         if not self._leads():
-            self._complete(lambda: done(Verdict.LATER, "the cluster is changing its leader"))
+            self._complete(lambda: done(ChangeOutcome.LATER, "the cluster is changing its leader"))
         elif self._pending is not None or not self._is_based_on_latest(change):
-            self._complete(lambda: done(Verdict.LATER, "another membership change is in progress"))
+            self._complete(lambda: done(ChangeOutcome.LATER, "another membership change is in progress"))
         elif reason := find_objection(raft.roster, change):
-            self._complete(lambda: done(Verdict.REFUSED, reason))
+            self._complete(lambda: done(ChangeOutcome.REFUSED, reason))
         else:
             deadline_s = self._clock.monotonic_s() + min(raft.settings.election_max_s, RESPONSE_TIMEOUT_S)
             self._pending = _Pending(change, done, raft.want_round(), raft.commit_index(), deadline_s)
@@ -150,7 +150,7 @@ class Changes:
             return
         # This also catches a new term: no leader commits an entry in the turn in which it is elected.
         if not self._leads():
-            self._end(pending, Verdict.LATER, "the cluster is changing its leader")
+            self._end(pending, ChangeOutcome.LATER, "the cluster is changing its leader")
             return
         roster = apply_change(raft.roster, pending.change, raft.last_index() + 1)
         if (obstacle := self._check_quorum(pending, roster)) is not None:
@@ -160,14 +160,16 @@ class Changes:
             successor = next(node for node in roster.voters if self._is_caught_up(pending, node))
             self._handover.start(successor, lambda _: None)
             self._end(
-                pending, Verdict.LATER, f"{raft.settings.node_id} is the leader and has not transferred leadership yet"
+                pending,
+                ChangeOutcome.LATER,
+                f"{raft.settings.node_id} is the leader and has not transferred leadership yet",
             )
         else:
             logger.info("membership change: %s %s", pending.change.action.name.lower(), pending.change.node)
             raft.append_roster(roster)
-            self._end(pending, Verdict.APPENDED, "")
+            self._end(pending, ChangeOutcome.APPENDED, "")
 
-    def _check_quorum(self, pending: _Pending, roster: Roster) -> tuple[Verdict, str] | None:
+    def _check_quorum(self, pending: _Pending, roster: Roster) -> tuple[ChangeOutcome, str] | None:
         """Check that a majority of the voters in ``roster`` has responded and is up to date (rule 4).
 
         Return None if so. Otherwise return a verdict and a reason.
@@ -176,11 +178,11 @@ class Changes:
         missing = [voter for voter in roster.voters if not self._is_caught_up(pending, voter)]
         if pending.change.action is Action.PROMOTE and node in missing:
             if node in self._raft.connected_peers:
-                return Verdict.LATER, f"{node} is catching up: {self._describe_lag(pending, node)}"
-            return Verdict.LATER, f"the leader cannot reach {node} at {roster.addresses[node]}. Is it running?"
+                return ChangeOutcome.LATER, f"{node} is catching up: {self._describe_lag(pending, node)}"
+            return ChangeOutcome.LATER, f"the leader cannot reach {node} at {roster.addresses[node]}. Is it running?"
         if 2 * len(missing) < len(roster.voters):
             return None
-        return Verdict.REFUSED, (
+        return ChangeOutcome.REFUSED, (
             f"this change would leave the cluster without a quorum. The voters would be {', '.join(roster.voters)}, "
             f"and these are unreachable or behind: {', '.join(missing)}. Bring them back, or remove them first"
         )
@@ -200,7 +202,7 @@ class Changes:
         responded = progress.standing is VotingStatus.VOTER and progress.echoed_round >= pending.round
         return responded and progress.match >= pending.commit_index
 
-    def _end(self, pending: _Pending, verdict: Verdict, reason: str) -> None:
+    def _end(self, pending: _Pending, verdict: ChangeOutcome, reason: str) -> None:
         self._pending = None
         self._complete(lambda: pending.done(verdict, reason))
         self._wake()

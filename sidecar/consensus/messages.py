@@ -217,7 +217,7 @@ class Action(IntEnum):
 
 
 @unique
-class Verdict(IntEnum):
+class ChangeOutcome(IntEnum):
     APPENDED = 1  # the change is in the leader's log, but not committed yet
     LATER = 2  # nothing changed, and a retry may succeed soon
     REFUSED = 3
@@ -234,7 +234,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
 class ChangeReply(msgspec.Struct, frozen=True, array_like=True, tag=22):
     change: Change
-    verdict: Verdict
+    verdict: ChangeOutcome
     reason: str
 
 

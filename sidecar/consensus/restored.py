@@ -36,7 +36,7 @@ class Lineage(Enum):
     FOREIGN = auto()  # the leader started from another state, or has not reported its starting state yet
 
 
-class RestoredStart:
+class PeerStartStates:
     """Tracks the starting states that peers have reported to a restored node."""
 
     def __init__(self, store: LogStore, peers: Iterable[str]) -> None:

@@ -4,8 +4,9 @@ Rules of this package
   * ``apply(stamp, request)`` maps the state and a request to a result and events. It uses no clock, I/O, randomness or
     logging. Every node applies the same requests in the same order and gets the same state, bit for bit. No decision
     depends on ``hash()``, set order, floats or a node's own configuration.
-  * User input never raises an exception. A rejection is a result (``Rejected``) and changes nothing but the time.
-    A broken invariant is an assertion, which stops the node before the damage can spread.
+  * User input never raises an exception. A rejection is a result (``Rejected``) and applies no part of the command.
+    Only time advances, and finished rows may have been evicted to free capacity. A broken invariant is an assertion,
+    which stops the node before the damage can spread.
   * Rows are frozen, and are replaced rather than modified. ``capture`` therefore copies only references, and another
     thread can encode the copy while the machine continues.
   * The state consists only of the tables and values that the parts declare. ``restore`` rebuilds the indexes and the

@@ -22,6 +22,7 @@ from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.extensions.access.audit import Audit
 from sidecar.core.extensions.access.tokens import Tokens
 from sidecar.core.extensions.approvals.approvals import Approvals
+from sidecar.core.extensions.approvals.changes import JobChanges
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.extensions.budgets.corrections import Corrections
 from sidecar.core.extensions.budgets.coverage import Coverage
@@ -79,7 +80,7 @@ PARTS: tuple[PartFactory, ...] = (
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
     # notifications, approvals and access
-    Notifier, BlockedJobs, BudgetAlerts, Approvals, Gates, Tokens, Audit,
+    Notifier, BlockedJobs, BudgetAlerts, JobChanges, Approvals, Gates, Tokens, Audit,
     Files,
 )  # fmt: skip
 

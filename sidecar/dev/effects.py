@@ -117,7 +117,7 @@ class EffectHistory:
         return f"{agent} did part {effect.part} two times in one attempt" if again else ""
 
 
-class Recorded(NamedTuple):
+class RecordedOutcomes(NamedTuple):
     """The outcomes that the cluster recorded for one due time, and the facts that the checker needs to verify them."""
 
     outcomes: Sequence[str]  # One entry per occurrence, such as "succeeded" or "missed: deadline".
@@ -144,7 +144,7 @@ class Violation:
     effect: Effect | None = None  # The effect that proves the violation.
 
 
-def find_violations(recorded: Recorded | None, history: EffectHistory | None) -> Iterator[Violation]:
+def find_violations(recorded: RecordedOutcomes | None, history: EffectHistory | None) -> Iterator[Violation]:
     """Yield the violations for one due time.
 
     ``recorded`` is None if the cluster has no record of the due time yet. ``history`` is None if no agent has recorded
@@ -166,7 +166,7 @@ def find_violations(recorded: Recorded | None, history: EffectHistory | None) ->
         yield from _compare(recorded, outcomes_text, history)
 
 
-def _compare(recorded: Recorded, outcomes_text: str, history: EffectHistory | None) -> Iterator[Violation]:
+def _compare(recorded: RecordedOutcomes, outcomes_text: str, history: EffectHistory | None) -> Iterator[Violation]:
     """Compare an occurrence's final outcome with its effects."""
     outcome = recorded.state
     done = history.done if history is not None else set()
@@ -296,7 +296,7 @@ class EffectChecker:
             if history.wrong:
                 self._wrong["twice"].add(due)
 
-    def find_violations(self, recorded: Mapping[Due, Recorded]) -> Iterator[tuple[Due, Violation]]:
+    def find_violations(self, recorded: Mapping[Due, RecordedOutcomes]) -> Iterator[tuple[Due, Violation]]:
         """Yield all violations at the end of a test. ``recorded`` must contain every due time."""
         scheduled = {job for job, _ in recorded}
         for due in dict.fromkeys((*recorded, *self._histories)):
@@ -307,10 +307,10 @@ class EffectChecker:
                 agent = history.newest.agent or "an agent"
                 yield due, Violation("not-due", "twice", f"{agent} worked on it, and it was not due", history.newest)
 
-    def _mark_noted(self, recorded: Recorded | None, due: Due) -> Recorded | None:
+    def _mark_noted(self, recorded: RecordedOutcomes | None, due: Due) -> RecordedOutcomes | None:
         return recorded._replace(noted=True) if recorded is not None and due[0] in self._jobs else recorded
 
-    def tally(self, recorded: Mapping[Due, Recorded]) -> Tally:
+    def tally(self, recorded: Mapping[Due, RecordedOutcomes]) -> Tally:
         """Return the running totals while agents are still working.
 
         ``recorded`` holds the most recently finished occurrences. Fetch ``recorded`` before reading the effects.

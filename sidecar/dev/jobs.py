@@ -13,7 +13,7 @@ import grpc.aio
 from tenure.v1 import job_pb2, job_pb2_grpc, lease_pb2, switch_pb2, switch_pb2_grpc
 
 from sidecar.dev.cluster import ACTOR
-from sidecar.dev.effects import Due, Recorded
+from sidecar.dev.effects import Due, RecordedOutcomes
 from sidecar.dev.errors import DevError
 from sidecar.files import job_files
 
@@ -44,11 +44,11 @@ class JobsSnapshot:
         runs = [run for name, each in self.jobs.items() if job in ("", name) for run in each.runs]
         return max(runs, key=lambda run: run.token, default=None)
 
-    def over(self) -> dict[Due, Recorded]:
+    def over(self) -> dict[Due, RecordedOutcomes]:
         """Return the outcomes of recent scheduled occurrences, except those that still have an active run."""
         at_work = {(run.job, run.due_wall_ms) for job in self.jobs.values() for run in job.runs}
         return {
-            (name, each.due_wall_ms): Recorded(
+            (name, each.due_wall_ms): RecordedOutcomes(
                 (outcome_of(each),), killed="perhaps" if may_have_been_killed(each) else "no"
             )
             for name, job in self.jobs.items()

@@ -22,7 +22,7 @@ from typing import NamedTuple, Protocol
 
 from sidecar.consensus.ports import Clock
 from sidecar.consensus.versions import VoterVersion
-from sidecar.core.commands import IdentifyCluster, NameCluster, SetLevel
+from sidecar.core.commands import SetClusterIdentity, SetClusterName, SetLevel
 from sidecar.core.kernel.levels import RELEASES, Feature
 from sidecar.proposer import Failed, Outcome, Proposer
 
@@ -104,7 +104,7 @@ class Levels:
             return
         if self._machine.level >= Feature.UNIQUE_KEYS and not self._machine.is_named and self._cluster:
             self._proposer.submit(
-                NameCluster(cluster=self._cluster), lambda outcome: None, timeout_ms=PROPOSE_TIMEOUT_MS
+                SetClusterName(cluster=self._cluster), lambda outcome: None, timeout_ms=PROPOSE_TIMEOUT_MS
             )
         self._identify()
         voters = self._node.status()
@@ -120,8 +120,8 @@ class Levels:
             self._raise(voters.common_level, "all nodes have run a release that understands it for long enough")
 
     def _identify(self) -> None:
-        if self._machine.level >= IdentifyCluster.LEVEL and not self._machine.cluster_identity and self._identity:
-            command = IdentifyCluster(identity=self._identity)
+        if self._machine.level >= SetClusterIdentity.LEVEL and not self._machine.cluster_identity and self._identity:
+            command = SetClusterIdentity(identity=self._identity)
             self._proposer.submit(command, lambda outcome: None, timeout_ms=PROPOSE_TIMEOUT_MS)
 
     def _raise(self, level: int, reason: str) -> None:

@@ -48,7 +48,7 @@ class PeerReport(NamedTuple):
         return round((self.wall_ms - self.vitals.uptime_ms) / 1000) * 1000 if self.vitals.uptime_ms else 0
 
 
-class Note(NamedTuple):
+class ClusterEvent(NamedTuple):
     """A cluster event, such as a leader change, as this node observed it."""
 
     wall_ms: int
@@ -75,7 +75,7 @@ class VitalsDuty:
         node.on_broadcast = self._receive
         # The latest report from each peer.
         self.reports: dict[str, PeerReport] = {}
-        self.notes: deque[Note] = deque(maxlen=NOTES_MAX)
+        self.notes: deque[ClusterEvent] = deque(maxlen=NOTES_MAX)
         self.own: Callable[[], Vitals] = Vitals
         self._leader = ""
         self._connected: dict[str, bool] = {}
@@ -108,7 +108,7 @@ class VitalsDuty:
             self._connected[peer] = connected
 
     def _note(self, text: str) -> None:
-        self.notes.append(Note(self._clock.wall_ms(), text))
+        self.notes.append(ClusterEvent(self._clock.wall_ms(), text))
 
 
 def memory_bytes() -> tuple[int, int]:

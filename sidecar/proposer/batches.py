@@ -120,7 +120,7 @@ def _try_decode_item(raw: msgspec.Raw) -> Item | None:
 # ---- deduplication --------------------------------------------------------------------------------------------------
 
 
-class NodeWindow(msgspec.Struct, frozen=True, array_like=True):
+class AppliedSequenceWindow(msgspec.Struct, frozen=True, array_like=True):
     """The applied sequence numbers of one node's current incarnation (one run of its process), as stored in a snapshot.
 
     Every sequence number up to ``floor`` counts as applied. Bit i of ``above`` (little endian) is set if sequence
@@ -212,7 +212,7 @@ class AppliedWindow:
         applied = self._by_origin[origin] = _Applied(incarnation)
         return applied
 
-    def dump(self) -> list[NodeWindow]:
+    def dump(self) -> list[AppliedSequenceWindow]:
         """Return each node's window, in insertion order.
 
         That order decides which node is evicted first, so it is part of the replicated state.
@@ -221,11 +221,11 @@ class AppliedWindow:
         for node, origin in self._origins.items():
             a = self._by_origin[origin]
             above = a.above.to_bytes((a.above.bit_length() + 7) // 8, "little")
-            windows.append(NodeWindow(node, a.incarnation, a.floor, above))
+            windows.append(AppliedSequenceWindow(node, a.incarnation, a.floor, above))
         return windows
 
     @classmethod
-    def load(cls, windows: Sequence[NodeWindow]) -> AppliedWindow:
+    def load(cls, windows: Sequence[AppliedSequenceWindow]) -> AppliedWindow:
         loaded = cls()
         for w in windows:
             origin = format_origin(w.node, w.incarnation)

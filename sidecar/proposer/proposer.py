@@ -55,10 +55,10 @@ from sidecar.core.machine import Captured as MachineCaptured
 from sidecar.core.machine import Machine
 from sidecar.proposer.batches import (
     BATCH_OVERHEAD_BYTES,
+    AppliedSequenceWindow,
     AppliedWindow,
     Item,
     MalformedBatch,
-    NodeWindow,
     decode_batch,
     decode_forwarded,
     decode_stamp,
@@ -147,7 +147,7 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=_TAG):
     """A decoded snapshot: the state machine and the window of applied items. ``Captured.encode`` writes this format."""
 
     machine: memoryview  # a view into the payload, because a copy would double the memory use
-    window: list[NodeWindow]
+    window: list[AppliedSequenceWindow]
 
 
 def decode_snapshot(payload: bytes | memoryview) -> _Snapshot:
@@ -161,7 +161,7 @@ def decode_snapshot(payload: bytes | memoryview) -> _Snapshot:
 class Captured:
     """An immutable view of the replicated state. ``encode`` and ``digest`` may run on another thread."""
 
-    def __init__(self, machine: MachineCaptured, window: list[NodeWindow]) -> None:
+    def __init__(self, machine: MachineCaptured, window: list[AppliedSequenceWindow]) -> None:
         self._machine = machine
         self._window = window
 

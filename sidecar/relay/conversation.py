@@ -54,7 +54,7 @@ class _PendingOperation:
         return getattr(self.operation, self.body, None)
 
 
-class Conversation:
+class StreamState:
     """Tracks the messages of one stream, without doing I/O. Callers pass times in seconds on a monotonic clock."""
 
     def __init__(self) -> None:

@@ -6,7 +6,7 @@ from typing import Any, NoReturn, TypeAlias
 
 import grpc
 
-from sidecar.services.calls.rejection import DETAILS_KEY, ApiError, Row
+from sidecar.services.calls.rejection import DETAILS_KEY, ApiError, ErrorRow
 
 Code = grpc.StatusCode
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
@@ -16,11 +16,11 @@ Rejection: TypeAlias = ApiError | grpc.aio.AioRpcError
 # Copied from services/calls/errors.py, because importing that module loads the state machine. A test keeps the two
 # tables in sync.
 ROWS = {
-    "NO_LEADER": Row(Code.UNAVAILABLE, True, 500, ""),
-    "DRAINING": Row(Code.UNAVAILABLE, True, 1_000, ""),
-    "OUTCOME_UNKNOWN": Row(Code.DEADLINE_EXCEEDED, False, 0, ""),
-    "MALFORMED_MESSAGE": Row(Code.INVALID_ARGUMENT, True, 0, ""),
-    "STREAM_PROTOCOL": Row(Code.INVALID_ARGUMENT, True, 0, ""),
+    "NO_LEADER": ErrorRow(Code.UNAVAILABLE, True, 500, ""),
+    "DRAINING": ErrorRow(Code.UNAVAILABLE, True, 1_000, ""),
+    "OUTCOME_UNKNOWN": ErrorRow(Code.DEADLINE_EXCEEDED, False, 0, ""),
+    "MALFORMED_MESSAGE": ErrorRow(Code.INVALID_ARGUMENT, True, 0, ""),
+    "STREAM_PROTOCOL": ErrorRow(Code.INVALID_ARGUMENT, True, 0, ""),
 }
 
 

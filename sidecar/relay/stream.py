@@ -28,7 +28,7 @@ from google.protobuf.message import DecodeError
 from tenure.v1 import session_pb2
 from tenure.v1.session_pb2 import ConnectRequest, ConnectResponse, Push
 
-from sidecar.relay.conversation import Conversation
+from sidecar.relay.conversation import StreamState
 from sidecar.relay.rejections import Code, Context, details_of, rejection
 from sidecar.relay.voters import Voter, Voters
 from sidecar.services.calls import disconnects
@@ -81,7 +81,7 @@ class RelayedStream:
             # Give the request an id, so that a retry at another voter cannot open a second session.
             first.attach.open.request_id = uuid.uuid4().hex
         self.session, self._stopping = "", stopping
-        self.conversation = Conversation()
+        self.conversation = StreamState()
         self._now = asyncio.get_running_loop().time
         self._last_request_s = self._now()
         # In both queues, None marks the end of the stream. Each request is paired with its arrival time.

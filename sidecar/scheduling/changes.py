@@ -34,7 +34,7 @@ CORRECTION_MS = 3 * 3_600_000
 SEARCH_MAX_MS = 100 * 366 * DAY_MS
 
 
-class Pattern(Protocol):
+class LocalTimePattern(Protocol):
     """A set of local times, in milliseconds."""
 
     def next(self, from_ms: int) -> int | None: ...
@@ -58,7 +58,7 @@ class Rule(Enum):
     SHIFT = 4  # like FIRST, but times in a gap are delayed by the length of the gap
 
 
-class Piece(msgspec.Struct, frozen=True):
+class OffsetRange(msgspec.Struct, frozen=True):
     """A range of UTC time, start_ms <= t < end_ms, in which local times map to UTC with the same offsets."""
 
     start_ms: int
@@ -67,7 +67,7 @@ class Piece(msgspec.Struct, frozen=True):
     # A range (from, until) of skipped local times. Any match in this range is due at start_ms.
     gap: tuple[int, int] | None = None
 
-    def first(self, pattern: Pattern, from_ms: int, until_ms: int) -> int | None:
+    def first(self, pattern: LocalTimePattern, from_ms: int, until_ms: int) -> int | None:
         """Return the piece's first due time with from_ms <= t < until_ms."""
         if from_ms <= self.start_ms < until_ms and self._gap_is_due(pattern):
             return self.start_ms
@@ -75,7 +75,7 @@ class Piece(msgspec.Struct, frozen=True):
         times = [found - o for o in self.offsets if (found := pattern.next(start + o)) is not None and found - o < end]
         return min(times, default=None)
 
-    def last(self, pattern: Pattern, from_ms: int, until_ms: int) -> int | None:
+    def last(self, pattern: LocalTimePattern, from_ms: int, until_ms: int) -> int | None:
         """Return the piece's last due time with from_ms <= t < until_ms."""
         start, end = max(self.start_ms, from_ms), min(self.end_ms, until_ms)
         times = [
@@ -85,7 +85,7 @@ class Piece(msgspec.Struct, frozen=True):
             return self.start_ms
         return max(times, default=None)
 
-    def count(self, pattern: Pattern, from_ms: int, until_ms: int) -> int:
+    def count(self, pattern: LocalTimePattern, from_ms: int, until_ms: int) -> int:
         """Count the piece's due times with from_ms <= t < until_ms."""
         start, end = max(self.start_ms, from_ms), min(self.end_ms, until_ms)
         if len(self.offsets) > 1:
@@ -95,14 +95,14 @@ class Piece(msgspec.Struct, frozen=True):
             total += not any(pattern.matches(self.start_ms + o) for o in self.offsets)
         return total
 
-    def _walk(self, pattern: Pattern, start: int, end: int) -> Iterator[int]:
+    def _walk(self, pattern: LocalTimePattern, start: int, end: int) -> Iterator[int]:
         # Visit the due times one by one. This is cheap, because a piece with two offsets is short: it lasts only as
         # long as the gap before it, which is less than CORRECTION_MS.
         while (found := self.first(pattern, start, end)) is not None:
             yield found
             start = found + 1
 
-    def _gap_is_due(self, pattern: Pattern) -> bool:
+    def _gap_is_due(self, pattern: LocalTimePattern) -> bool:
         if self.gap is None:
             return False
         found = pattern.next(self.gap[0])
@@ -116,7 +116,7 @@ class ZonedPattern:
     than SEARCH_MAX_MS.
     """
 
-    def __init__(self, pattern: Pattern, zone: Zone, rule: Rule) -> None:
+    def __init__(self, pattern: LocalTimePattern, zone: Zone, rule: Rule) -> None:
         self.pattern, self.zone, self.rule = pattern, zone, rule
 
     def first(self, from_ms: int, until_ms: int) -> int | None:
@@ -155,7 +155,7 @@ class ZonedPattern:
             at = piece.end_ms
         return total
 
-    def _piece(self, at_ms: int) -> Piece:
+    def _piece(self, at_ms: int) -> OffsetRange:
         block = _pieces(self.zone, self.rule, at_ms // BLOCK_MS)
         return next(piece for piece in block if at_ms < piece.end_ms)
 
@@ -189,34 +189,34 @@ def _format_clock(local_ms: int) -> str:
 
 
 @lru_cache(maxsize=8192)
-def _pieces(zone: Zone, rule: Rule, block: int) -> tuple[Piece, ...]:
+def _pieces(zone: Zone, rule: Rule, block: int) -> tuple[OffsetRange, ...]:
     """Return the pieces that together cover one block of time."""
     start, end = block * BLOCK_MS, (block + 1) * BLOCK_MS
     # Start a day early, because the effect of an earlier change may extend into this block.
     changes = zone.changes(start - DAY_MS, end)
-    pieces = [Piece(start - DAY_MS, changes[0].at_ms if changes else end, (zone.offset_ms(start - DAY_MS),))]
+    pieces = [OffsetRange(start - DAY_MS, changes[0].at_ms if changes else end, (zone.offset_ms(start - DAY_MS),))]
     for index, change in enumerate(changes):
         pieces += _pieces_after(change, changes[index + 1].at_ms if index + 1 < len(changes) else end, rule)
     return tuple(_clip_start(piece, start) for piece in pieces if piece.end_ms > max(start, piece.start_ms))
 
 
-def _pieces_after(change: Change, end: int, rule: Rule) -> Iterator[Piece]:
+def _pieces_after(change: Change, end: int, rule: Rule) -> Iterator[OffsetRange]:
     """Yield the pieces from a clock change until ``end``, which is the next change or the end of the block."""
     at, size, dst = change.at_ms, change.new_ms - change.old_ms, abs(change.new_ms - change.old_ms) < CORRECTION_MS
     new = (change.new_ms,)
     if size > 0 and dst and rule is Rule.GAP_END:
-        yield Piece(at, end, new, (at + change.old_ms, at + change.new_ms))
+        yield OffsetRange(at, end, new, (at + change.old_ms, at + change.new_ms))
     elif size > 0 and dst and rule is Rule.SHIFT:
         middle = min(at + size, end)
-        yield Piece(at, middle, (change.new_ms, change.old_ms))
-        yield Piece(middle, end, new)
+        yield OffsetRange(at, middle, (change.new_ms, change.old_ms))
+        yield OffsetRange(middle, end, new)
     elif size < 0 and (rule in (Rule.FIRST, Rule.SHIFT) or (dst and rule is Rule.GAP_END)):
         middle = min(at - size, end)
-        yield Piece(at, middle, ())
-        yield Piece(middle, end, new)
+        yield OffsetRange(at, middle, ())
+        yield OffsetRange(middle, end, new)
     else:
-        yield Piece(at, end, new)
+        yield OffsetRange(at, end, new)
 
 
-def _clip_start(piece: Piece, start: int) -> Piece:
-    return piece if piece.start_ms >= start else Piece(start, piece.end_ms, piece.offsets)
+def _clip_start(piece: OffsetRange, start: int) -> OffsetRange:
+    return piece if piece.start_ms >= start else OffsetRange(start, piece.end_ms, piece.offsets)

@@ -126,7 +126,7 @@ class Sidecar:
             raise StartError(Status.LISTEN, str(error)) from error
         self._start_sampler()
         for shortage in shortages_here(self.settings.limits, self.settings.data_dir):
-            log.warning("the limits are too high for this machine", why=shortage)
+            log.warning("the configured state limits exceed this machine's resources", why=shortage)
         if self.settings.backup_dir is not None:
             self._run_in_background(ScheduledBackups(self.runtime, self.settings.backup_dir).run())
         if self.settings.exit_after_clients_ms:
@@ -306,7 +306,7 @@ class Sidecar:
             if idle_exit.due(self._clock.monotonic_s(), idle=idle, awaited=awaited, useless=useless):
                 break
         if unserved:
-            log.warning("stopped waiting for nodes that never had an agent", nodes=unserved)
+            log.warning("exiting although no agent ever connected to these nodes", nodes=unserved)
         log.info("stopping: the last agent has left", after_ms=self.settings.exit_after_clients_ms)
         self._ending.set()
 

@@ -43,7 +43,7 @@ from sidecar.services.calls.errors import (
     session_gone,
 )
 from sidecar.services.calls.handlers import Writer
-from sidecar.services.calls.notices import Notices
+from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.calls.waiting import Running, WaitingCall, is_from_ended_switch, propose_until_decided
@@ -252,7 +252,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
     def __init__(
         self,
         proposer: AsyncProposer,
-        notices: Notices,
+        notices: EventDispatcher,
         command: AcquireLease,
         key: RequestKey,
         timeout_ms: int,

@@ -19,9 +19,9 @@ from sidecar.proposer import AsyncProposer, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, error_from_outcome, problem
-from sidecar.services.calls.notices import Notices
+from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.resource import Resource
-from sidecar.services.calls.waiting import RETRY_TIMEOUT_MS, Once, Running, derive_key
+from sidecar.services.calls.waiting import RETRY_TIMEOUT_MS, FirstResponse, Running, derive_key
 
 # A call stops waiting for a limit this long before its deadline. The caller then receives the reason for the wait
 # instead of a bare timeout.
@@ -148,12 +148,12 @@ class TakeCall:
     def __init__(
         self,
         proposer: AsyncProposer,
-        notices: Notices,
+        notices: EventDispatcher,
         command: commands.TakeFromLimit,
         timeout_ms: int,
         answer: Answer,
     ) -> None:
-        self._proposer, self._notices, self._command, self._answer = proposer, notices, command, Once(answer)
+        self._proposer, self._notices, self._command, self._answer = proposer, notices, command, FirstResponse(answer)
         self._loop = asyncio.get_running_loop()
         self._deadline_s = self._loop.time() + timeout_ms / 1000
         self._wait_until_s = self._loop.time() + min(command.wait_max_ms, timeout_ms - ANSWER_MS) / 1000

@@ -10,7 +10,7 @@ from tenure.v1 import cluster_pb2
 
 from sidecar.config.values import ADDRESS_ALLOWED, ID_ALLOWED, is_id, split_address
 from sidecar.consensus.changes import find_objection, is_done
-from sidecar.consensus.messages import Action, Change, Roster, Verdict
+from sidecar.consensus.messages import Action, Change, ChangeOutcome, Roster
 from sidecar.core import commands
 from sidecar.core.kernel.levels import Feature
 from sidecar.proposer import Failed, Failure
@@ -90,18 +90,20 @@ class Members(Resource):
         node, in_doubt = self._runtime.node, False
         while node.roster().index == change.roster_index:
             verdict, reason = await self._ask(change)
-            in_doubt |= verdict in (None, Verdict.APPENDED)
+            in_doubt |= verdict in (None, ChangeOutcome.APPENDED)
             if not in_doubt:
-                raise problem(Problem.MEMBERS_BUSY if verdict is Verdict.LATER else Problem.MEMBERS_NOT_CHANGED, reason)
+                raise problem(
+                    Problem.MEMBERS_BUSY if verdict is ChangeOutcome.LATER else Problem.MEMBERS_NOT_CHANGED, reason
+                )
             await asyncio.sleep(RETRY_PAUSE_S)
         if not is_done(node.roster(), change):
             raise outcome_unknown("another membership change was made at the same time", "OTHER_CHANGE")
 
-    async def _ask(self, change: Change) -> tuple[Verdict | None, str]:
+    async def _ask(self, change: Change) -> tuple[ChangeOutcome | None, str]:
         """Send the change to the leader and return its verdict and reason. The verdict is None on timeout."""
-        decided: asyncio.Future[tuple[Verdict, str]] = asyncio.get_running_loop().create_future()
+        decided: asyncio.Future[tuple[ChangeOutcome, str]] = asyncio.get_running_loop().create_future()
 
-        def on_verdict(verdict: Verdict, reason: str) -> None:
+        def on_verdict(verdict: ChangeOutcome, reason: str) -> None:
             if not decided.done():
                 decided.set_result((verdict, reason))
 

@@ -18,7 +18,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, undoable
 from sidecar.services.calls.errors import Problem, error_from_outcome, problem, rejection, session_gone
-from sidecar.services.calls.notices import Notices
+from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.pages import Page, walk
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.calls.waiting import (
@@ -235,7 +235,7 @@ class BeginCall(WaitingCall[BeginRecord]):
     def __init__(
         self,
         proposer: AsyncProposer,
-        notices: Notices,
+        notices: EventDispatcher,
         command: BeginRecord,
         key: RequestKey,
         wait_ms: int,

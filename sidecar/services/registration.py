@@ -41,7 +41,7 @@ from sidecar.services.calls.access.catch_up import CatchUp
 from sidecar.services.calls.availability import check_available
 from sidecar.services.calls.caller import Admission, Caller, Operation
 from sidecar.services.calls.handlers import Handlers
-from sidecar.services.calls.notices import Notices
+from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.unicode import NameNormalizer
 from sidecar.services.calls.wire import SERVER_OPTIONS as SERVER_OPTIONS
@@ -61,11 +61,11 @@ from sidecar.services.sessions.operations import Sessions
 from sidecar.services.sessions.stream import Streams
 from sidecar.services.switches import Switches
 from sidecar.services.tenants import Tenants
-from sidecar.services.watch import Watching
+from sidecar.services.watch import Watches
 from sidecar.services.webhooks import TestMessages
 
 RESOURCES = (
-    Sessions, Leases, Records, Jobs, Occurrences, Runs, Switches, Watching, Cluster, Levels, Tenants, Overviews,
+    Sessions, Leases, Records, Jobs, Occurrences, Runs, Switches, Watches, Cluster, Levels, Tenants, Overviews,
     AccessControl, Audit, Limits, Budgets, Approvals, Members, Steps, TestMessages,
 )  # fmt: skip
 API = (
@@ -79,7 +79,7 @@ class Api:
 
     def __init__(self, runtime: Runtime) -> None:
         machine = runtime.proposer.machine
-        self.notices, reads = Notices(runtime.proposer), Reads(runtime)
+        self.notices, reads = EventDispatcher(runtime.proposer), Reads(runtime)
         self.admission = Admission(
             runtime.settings.tenants,
             NameNormalizer(machine),

@@ -31,7 +31,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, build_or_error, undoable
 from sidecar.services.calls.errors import ApiError, Problem, error_from_outcome, problem, rejection
-from sidecar.services.calls.notices import Notices
+from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_outcome, revision_response
 from sidecar.services.calls.waiting import Running, WaitingCall, propose_until_decided, recall_outcome
@@ -255,7 +255,7 @@ class ClaimCall(WaitingCall[ClaimRun]):
     def __init__(
         self,
         proposer: AsyncProposer,
-        notices: Notices,
+        notices: EventDispatcher,
         command: ClaimRun,
         key: RequestKey,
         wait_ms: int,

@@ -25,7 +25,7 @@ from sidecar.watch import (
 _KIND_NAMES = {int(number): name for name, number in watch_pb2.EventKind.items() if number}
 
 
-class Watching(Resource):
+class Watches(Resource):
     @allows_empty_tenant
     async def watch(self, request: watch_pb2.WatchRequest, caller: Caller, writer: Writer) -> None:
         wanted = WatchFilter(

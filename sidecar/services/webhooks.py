@@ -13,8 +13,7 @@ from tenure.v1 import tenant_pb2
 from sidecar.core import commands
 from sidecar.core.extensions.notifications.receivers import check_options
 from sidecar.core.extensions.notifications.webhooks import is_job
-from sidecar.core.jobs.approval_policies import notify_of
-from sidecar.core.jobs.specification import WebhookTargets
+from sidecar.core.jobs.specification import WebhookTargets, notify_of
 from sidecar.core.kernel import field_bounds
 from sidecar.duties.formats import Sender, render_test
 from sidecar.duties.webhooks import Attempt, Webhooks

@@ -21,7 +21,7 @@ from sidecar.cli.app import app, run
 from sidecar.cli.terminal import completion_scripts, output
 from sidecar.cli.terminal.commands import Group
 from sidecar.cli.terminal.failures import explain
-from sidecar.cli.terminal.options import Form, duration
+from sidecar.cli.terminal.options import OutputFormat, duration
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 
@@ -173,7 +173,7 @@ def test_lines_are_wrapped_on_a_terminal_but_not_in_a_pipe(capsys, monkeypatch):
 
 
 def test_empty_table_prints_a_message(capsys: Out) -> None:
-    Target(output=Form.WIDE).print_table(("run",), [], empty="nothing runs now")
+    Target(output=OutputFormat.WIDE).print_table(("run",), [], empty="nothing runs now")
     assert capsys.readouterr().out == "nothing runs now\n"
 
 

@@ -9,11 +9,11 @@ from sidecar.consensus.messages import (
     Admit,
     Append,
     Change,
+    ChangeOutcome,
     LogEntry,
     MalformedFrame,
     PreVote,
     Roster,
-    Verdict,
     VotingStatus,
     decode,
     encode,
@@ -34,7 +34,7 @@ def ask(cluster, action, node, host=None, roster_index=None):
 
 def learner(cluster, name):
     """A new host that knows n1 only, once it could be promoted."""
-    assert ask(cluster, Action.ADD, name)[0] is Verdict.APPENDED
+    assert ask(cluster, Action.ADD, name)[0] is ChangeOutcome.APPENDED
     cluster.names.append(name)
     host = cluster.hosts[name] = Host(cluster, name)
     cluster.restart(name, peers=("n1",), bootstrap=False)
@@ -74,9 +74,9 @@ def test_learner_replicates_but_does_not_count_for_quorum():
 def test_unreachable_learner_is_not_promoted():
     cluster = Cluster()
     learner(cluster, "n4").paused = True
-    assert ask(cluster, Action.PROMOTE, "n4")[0] is Verdict.LATER
+    assert ask(cluster, Action.PROMOTE, "n4")[0] is ChangeOutcome.LATER
     cluster["n4"].paused = False
-    assert ask(cluster, Action.PROMOTE, "n4", cluster.followers()[0])[0] is Verdict.APPENDED
+    assert ask(cluster, Action.PROMOTE, "n4", cluster.followers()[0])[0] is ChangeOutcome.APPENDED
     assert cluster["n4"].node.status().ready
 
 
@@ -85,16 +85,16 @@ def test_removal_that_would_lose_majority_is_rejected():
     well, frozen = cluster.followers()
     frozen.paused = True  # it is still connected, and has answered a moment ago
     verdict, reason = ask(cluster, Action.REMOVE, well.name)
-    assert verdict is Verdict.REFUSED and f"unreachable or behind: {frozen.name}." in reason
-    assert ask(cluster, Action.REMOVE, frozen.name)[0] is Verdict.APPENDED
+    assert verdict is ChangeOutcome.REFUSED and f"unreachable or behind: {frozen.name}." in reason
+    assert ask(cluster, Action.REMOVE, frozen.name)[0] is ChangeOutcome.APPENDED
 
 
 def test_a_change_waits_until_the_one_before_is_committed():
     cluster = Cluster(5)
     one, other, *_ = cluster.followers()
     cluster.drop = carries_entries
-    assert ask(cluster, Action.REMOVE, one.name)[0] is Verdict.APPENDED
-    assert ask(cluster, Action.REMOVE, other.name) == (Verdict.LATER, "another membership change is in progress")
+    assert ask(cluster, Action.REMOVE, one.name)[0] is ChangeOutcome.APPENDED
+    assert ask(cluster, Action.REMOVE, other.name) == (ChangeOutcome.LATER, "another membership change is in progress")
 
 
 def test_a_new_leader_changes_nothing_before_it_has_committed_in_its_term():
@@ -103,7 +103,7 @@ def test_a_new_leader_changes_nothing_before_it_has_committed_in_its_term():
     cluster.drop = carries_entries
     cluster.crash(old.name)
     cluster.run_until(cluster.leaders)
-    assert ask(cluster, Action.REMOVE, old.name, cluster.leaders()[0])[0] is Verdict.LATER
+    assert ask(cluster, Action.REMOVE, old.name, cluster.leaders()[0])[0] is ChangeOutcome.LATER
 
 
 def test_second_concurrent_membership_change_waits():
@@ -114,7 +114,7 @@ def test_second_concurrent_membership_change_waits():
             Change(0, Action.ADD, node, f"{node}:1"), lambda how, _, n=node: said.update({n: how})
         )
     cluster.run(500)
-    assert said == {"n4": Verdict.APPENDED, "n5": Verdict.LATER}
+    assert said == {"n4": ChangeOutcome.APPENDED, "n5": ChangeOutcome.LATER}
 
 
 def test_lagging_learner_is_not_promoted():
@@ -127,14 +127,14 @@ def test_lagging_learner_is_not_promoted():
     cluster.run(5)
     leader.raft.progress["n4"].echoed_round = leader.raft.round
     cluster.run_until(lambda: said)
-    assert said[0][0] is Verdict.LATER and "catching up" in said[0][1]
+    assert said[0][0] is ChangeOutcome.LATER and "catching up" in said[0][1]
 
 
 @pytest.mark.parametrize("lack", ["must wait", "has not responded"])
 def test_a_learner_with_all_entries_is_not_reported_as_lacking_some(lack):
     cluster = Cluster()
     if lack == "must wait":
-        assert ask(cluster, Action.ADD, "n4")[0] is Verdict.APPENDED
+        assert ask(cluster, Action.ADD, "n4")[0] is ChangeOutcome.APPENDED
         cluster.names.append("n4")
         cluster.hosts["n4"] = Host(cluster, "n4")
         cluster.drop = lambda source, target, envelope: isinstance(envelope.body, Admit)
@@ -147,7 +147,7 @@ def test_a_learner_with_all_entries_is_not_reported_as_lacking_some(lack):
         cluster.run_until(lambda: raft.progress["n4"].standing is VotingStatus.VOTER)
         cluster.drop = lambda source, target, envelope: source == "n4"
     verdict, reason = ask(cluster, Action.PROMOTE, "n4")
-    assert verdict is Verdict.LATER and "it has all entries" in reason and lack in reason
+    assert verdict is ChangeOutcome.LATER and "it has all entries" in reason and lack in reason
 
 
 def test_voter_with_lost_disk_does_not_count_for_new_majority():
@@ -155,7 +155,7 @@ def test_voter_with_lost_disk_does_not_count_for_new_majority():
     well, empty = cluster.followers()
     cluster.lose_disk(empty.name)
     cluster.restart(empty.name)
-    assert ask(cluster, Action.REMOVE, well.name)[0] is Verdict.REFUSED
+    assert ask(cluster, Action.REMOVE, well.name)[0] is ChangeOutcome.REFUSED
 
 
 def test_leadership_transfer_drops_pending_change():
@@ -165,7 +165,7 @@ def test_leadership_transfer_drops_pending_change():
     leader.node.change_members(Change(0, Action.ADD, "n4", "n4:1"), lambda verdict, _: said.append(verdict))
     leader.node.transfer_leadership(successor.name, lambda _: None)
     cluster.run(500)
-    assert said == [Verdict.LATER] and leader.raft.roster.index == 0
+    assert said == [ChangeOutcome.LATER] and leader.raft.roster.index == 0
 
 
 def test_change_inconsistent_with_roster_is_rejected():
@@ -174,15 +174,15 @@ def test_change_inconsistent_with_roster_is_rejected():
     assert "already a member" in ask(cluster, Action.ADD, "n1")[1]
     assert "only voter" in ask(cluster, Action.REMOVE, "n1")[1]
     verdicts = [ask(cluster, Action.ADD, f"m{number}")[0] for number in range(MEMBERS_MAX)]
-    assert verdicts == [Verdict.APPENDED] * (MEMBERS_MAX - 1) + [Verdict.REFUSED]
-    assert ask(cluster, Action.MOVE, "n1")[0] is ask(cluster, Action.REMOVE, "m0")[0] is Verdict.APPENDED
+    assert verdicts == [ChangeOutcome.APPENDED] * (MEMBERS_MAX - 1) + [ChangeOutcome.REFUSED]
+    assert ask(cluster, Action.MOVE, "n1")[0] is ask(cluster, Action.REMOVE, "m0")[0] is ChangeOutcome.APPENDED
 
 
 def test_stale_membership_request_changes_nothing():
     cluster = Cluster()
     ask(cluster, Action.ADD, "n4")
     ask(cluster, Action.REMOVE, "n4")
-    assert ask(cluster, Action.ADD, "n4", roster_index=0)[0] is Verdict.LATER
+    assert ask(cluster, Action.ADD, "n4", roster_index=0)[0] is ChangeOutcome.LATER
 
 
 def test_truncated_roster_is_reverted():
@@ -216,8 +216,8 @@ def test_node_that_missed_changes_can_elect_unknown_leader():
 def test_leader_transfers_leadership_before_its_removal():
     cluster = Cluster()
     old = cluster.leader()
-    assert ask(cluster, Action.REMOVE, old.name)[0] is Verdict.LATER
-    assert ask(cluster, Action.REMOVE, old.name)[0] is Verdict.APPENDED
+    assert ask(cluster, Action.REMOVE, old.name)[0] is ChangeOutcome.LATER
+    assert ask(cluster, Action.REMOVE, old.name)[0] is ChangeOutcome.APPENDED
     term = cluster.leader().raft.term()
     cluster.run(5_000)
     assert cluster.leader().raft.term() == term and not old.node.status().ready
@@ -255,7 +255,7 @@ def test_a_roster_that_is_truncated_does_not_return_from_a_snapshot():
     cluster.propose(b"committed")
     old = cluster.leader()
     cluster.drop = carries_entries
-    assert ask(cluster, Action.ADD, "n4")[0] is Verdict.APPENDED
+    assert ask(cluster, Action.ADD, "n4")[0] is ChangeOutcome.APPENDED
     snapshot(cluster, old)
     cluster.crash(old.name)
     cluster.drop = lambda source, target, envelope: False
@@ -270,7 +270,7 @@ def test_empty_node_is_admitted_only_after_roster_commits():
     leader, (emptied, other, *_) = cluster.leader(), cluster.followers()
     cluster.propose(b"committed")
     cluster.drop = lambda source, target, envelope: target != emptied.name and carries_entries(source, target, envelope)
-    assert ask(cluster, Action.MOVE, other.name)[0] is Verdict.APPENDED
+    assert ask(cluster, Action.MOVE, other.name)[0] is ChangeOutcome.APPENDED
     cluster.lose_disk(emptied.name)
     cluster.restart(emptied.name)
     cluster.run_until(lambda: leader.raft.progress[emptied.name].standing is VotingStatus.ASKING)

@@ -9,12 +9,12 @@ from sidecar.consensus.messages import (
     Action,
     Append,
     Appended,
+    ChangeOutcome,
     Envelope,
     Hello,
     PreVote,
     PreVoteRequest,
     SnapshotChunk,
-    Verdict,
     Vote,
     VoteRequest,
 )
@@ -252,7 +252,7 @@ def test_restored_initial_nodes_rejoin_added_members() -> None:
     cluster = moved_on()
     for name in ("n4", "n5", "n6", "n7"):
         learner(cluster, name)
-        assert ask(cluster, Action.PROMOTE, name)[0] is Verdict.APPENDED
+        assert ask(cluster, Action.PROMOTE, name)[0] is ChangeOutcome.APPENDED
     for name in ("n1", "n2", "n3"):
         cluster.crash(name)
     cluster.leader()

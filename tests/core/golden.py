@@ -231,7 +231,7 @@ class Scenario:
         return c.RecordDelivery(number=number, tries=tries, trouble=line.text("trouble"))
 
     def read_name(self, line: Line, tenant: str) -> c.Command:
-        return c.NameCluster(cluster=line.words[0])
+        return c.SetClusterName(cluster=line.words[0])
 
     def read_away(self, line: Line, tenant: str) -> c.Command:
         return c.SetUnreachableNodes(nodes=tuple(line.words))
@@ -719,8 +719,8 @@ def changed(old: spec.JobSpec, options: dict[str, str]) -> spec.JobSpec:
             fields_[name] = text.encode()
         elif name == "approval":
             required, within_ms, otherwise = text.upper().split(":")
-            fields_[name] = spec.Approval(
-                required=spec.Required[required], within_ms=int(within_ms), otherwise=spec.Decision[otherwise]
+            fields_[name] = spec.ApprovalPolicy(
+                required=spec.ApprovalCondition[required], within_ms=int(within_ms), otherwise=spec.Decision[otherwise]
             )
         elif name == "limits":
             fields_[name] = tuple(text.split(","))

@@ -349,7 +349,7 @@ class World:
         if self.one_in(2):
             return self.define()
         if self.one_in(10):
-            return c.NameCluster(cluster=self.pick(("one", "two")))
+            return c.SetClusterName(cluster=self.pick(("one", "two")))
         return c.SetUnreachableNodes(nodes=self.pick(((), (), ("n",), ("m", "n"))))
 
     def define(self) -> c.Command:

@@ -20,7 +20,7 @@ class World:
         self.machine, self.now_ms = Machine(), 1_000
         self.upgrade(level)
         self.do(c.SetLimits(limits=limits or c.Limits()))
-        self.do(c.NameCluster(cluster="test"))
+        self.do(c.SetClusterName(cluster="test"))
         self.define(**spec)
         self.session = self.join(plain_keys=level >= 3, follows_paths=level >= 4)
 

@@ -6,7 +6,15 @@ from sidecar.core import commands as c
 from sidecar.core.extensions.access import audit
 from sidecar.core.jobs.limits import shared_limits
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
-from sidecar.core.jobs.specification import Approval, Decision, JobSpec, Required, Retry, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import (
+    ApprovalCondition,
+    ApprovalPolicy,
+    Decision,
+    JobSpec,
+    Retry,
+    Schedule,
+    ScheduleKind,
+)
 from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.results import Done, JobDeleted, OccurrenceCreated, Reason, SwitchIsSet
 from tests.core.job_world import DAY_MS, WHO, World
@@ -75,7 +83,7 @@ def test_a_later_pause_stops_a_trigger_that_has_not_started(scope):
 
 @pytest.mark.parametrize(("by", "state"), [(AGENT, State.PENDING), (OPERATOR, State.RUNNING)])
 def test_an_approval_does_not_cover_an_agents_retry(by, state):
-    world = World(approval=Approval(required=Required.ALWAYS), retry=Retry(attempts_max=1))
+    world = World(approval=ApprovalPolicy(required=ApprovalCondition.ALWAYS), retry=Retry(attempts_max=1))
     world.trigger()
     world.do(c.DecideApproval(tenant="t", approval=world.row.question.approval, decision=Decision.APPROVE, **WHO))
     world.fail()
@@ -84,7 +92,7 @@ def test_an_approval_does_not_cover_an_agents_retry(by, state):
 
 
 def test_agent_cannot_retry_rejected_occurrence():
-    world = World(approval=Approval(required=Required.ALWAYS))
+    world = World(approval=ApprovalPolicy(required=ApprovalCondition.ALWAYS))
     world.trigger()
     world.do(c.DecideApproval(tenant="t", approval=world.row.question.approval, decision=Decision.REJECT, **WHO))
     assert world.retry(AGENT).reason is Reason.OCCURRENCE_PROTECTED

@@ -114,7 +114,7 @@ def test_command_and_result_tags_are_stable() -> None:
         "AcquireLease": 20, "CancelWait": 21, "ReleaseLease": 22, "TransferLease": 23,
         "BeginRecord": 30, "CompleteRecord": 31, "FailRecord": 32, "ResolveRecord": 33,
         "ApplyJobs": 40, "DeleteJob": 41, "RollbackJob": 42, "SettleDue": 43, "SetTzdata": 44, "TriggerJob": 45,
-        "BackfillJob": 46, "DefineJob": 47, "NameCluster": 48, "IdentifyCluster": 4,
+        "BackfillJob": 46, "DefineJob": 47, "SetClusterName": 48, "SetClusterIdentity": 4,
         "ServeJobs": 50, "ClaimRun": 51, "CheckpointRun": 52, "CompleteRun": 53, "FailRun": 54,
         "AcknowledgeInterrupt": 55, "InterruptRun": 56, "ResolveOccurrence": 57,
         "RetryOccurrence": 49, "DeliverRun": 58, "SaveStep": 59,

@@ -14,6 +14,7 @@ from sidecar.core import machine
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.extensions.approvals.approvals import Approvals
+from sidecar.core.extensions.approvals.changes import JobChanges
 from sidecar.core.extensions.gates import Gates
 from sidecar.core.extensions.notifications.webhooks import Notifier
 from sidecar.core.jobs.holds import Holds
@@ -43,7 +44,7 @@ def test_wiring_that_lacks_a_callback_cannot_be_constructed(name: str) -> None:
         incomplete(Context(), PARTS)
 
 
-@pytest.mark.parametrize("missing", [Approvals, Gates, Holds, Notifier, LimitQueues, Occurrences, Runs])
+@pytest.mark.parametrize("missing", [Approvals, Gates, JobChanges, Holds, Notifier, LimitQueues, Occurrences, Runs])
 def test_a_machine_that_lacks_a_called_part_cannot_be_constructed(
     missing: type, monkeypatch: pytest.MonkeyPatch
 ) -> None:

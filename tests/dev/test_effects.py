@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from examples.ledger import Ledger, Writer
-from sidecar.dev.effects import Effect, EffectChecker, EffectHistory, Effects, Recorded, Tally, find_violations
+from sidecar.dev.effects import Effect, EffectChecker, EffectHistory, Effects, RecordedOutcomes, Tally, find_violations
 from sidecar.dev.errors import DevError
 
 DUE_MS = 1_766_030_400_000
@@ -38,7 +38,7 @@ def found(effects: Sequence[str], outcome: str | None = "succeeded", **told: Any
     outcomes = tuple(outcome.split(" + ")) if outcome else ()
     return [
         f"{wrong.count} {wrong.kind}"
-        for wrong in find_violations(Recorded(outcomes, **{"noted": True, **told}), account)
+        for wrong in find_violations(RecordedOutcomes(outcomes, **{"noted": True, **told}), account)
     ]
 
 
@@ -101,7 +101,7 @@ def test_each_kind_of_violation_is_found(
 def test_effect_for_time_not_due_is_reported() -> None:
     books = EffectChecker()
     books.take([effect("a 1 0")])
-    told = {("report", DUE_MS + 1_000): Recorded(("missed: deadline",))}
+    told = {("report", DUE_MS + 1_000): RecordedOutcomes(("missed: deadline",))}
     assert [(due, wrong.kind) for due, wrong in books.find_violations(told)] == [(DUE, "not-due")]
 
 
@@ -109,16 +109,16 @@ def test_effect_for_time_not_due_is_reported() -> None:
 
 
 def test_tally_is_unknown_without_effects() -> None:
-    assert EffectChecker().tally({DUE: Recorded(("succeeded",))}) == Tally(None, None, None, None)
+    assert EffectChecker().tally({DUE: RecordedOutcomes(("succeeded",))}) == Tally(None, None, None, None)
 
 
 def test_running_or_repaired_work_is_not_partial() -> None:
     books = EffectChecker()
     books.take([effect("a 1 0")])
     assert books.tally({}) == Tally(0, 0, 0, 0)
-    assert books.tally({DUE: Recorded(("failed: timeout",))}) == Tally(0, 0, 0, 1)
+    assert books.tally({DUE: RecordedOutcomes(("failed: timeout",))}) == Tally(0, 0, 0, 1)
     books.take([effect("b 2 1")])
-    assert books.tally({DUE: Recorded(("succeeded",))}) == Tally(1, 0, 0, 0)
+    assert books.tally({DUE: RecordedOutcomes(("succeeded",))}) == Tally(1, 0, 0, 0)
     books.take([effect("a 1 1")])
     assert books.tally({}) == Tally(1, 1, 0, 0)
 
@@ -191,12 +191,14 @@ def test_example_ledger_is_read_as_effects(tmp_path: Path, form: str) -> None:
     books = EffectChecker()
     books.take([begun, *effects.read_new()])
     outcomes = {
-        DUE: Recorded(("succeeded",), '{"digest": "d1", "words": 11}'),
-        (DUE[0], DUE_MS + 1_000): Recorded(("skipped",)),
+        DUE: RecordedOutcomes(("succeeded",), '{"digest": "d1", "words": 11}'),
+        (DUE[0], DUE_MS + 1_000): RecordedOutcomes(("skipped",)),
     }
     assert list(books.find_violations(outcomes)) == []
     assert books.tally(outcomes) == Tally(1, 0, 0, 0)
     (wrong,) = (
-        wrong for _, wrong in books.find_violations({DUE: Recorded(("succeeded",), "{}")}) if wrong.kind != "not-due"
+        wrong
+        for _, wrong in books.find_violations({DUE: RecordedOutcomes(("succeeded",), "{}")})
+        if wrong.kind != "not-due"
     )
     assert wrong.kind == "other-result"

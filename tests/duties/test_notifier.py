@@ -11,7 +11,7 @@ import pytest
 from sidecar.core.commands import ApplyJobs, JobDefinition, SetLevel, TriggerJob
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.webhooks import BY_HOOK
-from sidecar.core.jobs.specification import Approval, JobSpec, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Schedule, ScheduleKind
 from sidecar.core.machine import Machine
 from sidecar.duties.formats.generic import encode_payload, message_id
 from sidecar.duties.notifier import IN_FLIGHT_MAX, Notifier
@@ -134,7 +134,7 @@ def test_notification_triggers_job_once_and_reports_missing_job() -> None:
 @pytest.mark.parametrize("first_attempt_rejected", [False, True])
 def test_leader_change_does_not_trigger_notified_job_twice(first_attempt_rejected: bool) -> None:
     telling = Telling()
-    telling.apply("j", approval=Approval(notify="pager"))
+    telling.apply("j", approval=ApprovalPolicy(notify="pager"))
     if not first_attempt_rejected:
         telling.apply("pager")
     telling.miss("j")

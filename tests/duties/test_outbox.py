@@ -8,7 +8,7 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.coordination.tenants import NOTIFICATIONS_KIND
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
-from sidecar.core.jobs.specification import Approval
+from sidecar.core.jobs.specification import ApprovalPolicy
 from sidecar.core.kernel.costs import Unit
 from sidecar.duties.http_client import Response
 from sidecar.duties.outbox import Outbox
@@ -273,8 +273,8 @@ def test_a_budget_pages_at_80_and_100_percent_and_both_alerts_resolve():
 
 
 def test_approval_requests_are_separate_and_pager_gets_no_link():
-    world = Notifying(approval=Approval(notify=PAGER))
-    for name in ("j", *jobs(world, 2, approval=Approval(notify=CHAT))):
+    world = Notifying(approval=ApprovalPolicy(notify=PAGER))
+    for name in ("j", *jobs(world, 2, approval=ApprovalPolicy(notify=CHAT))):
         world.do(c.TrustApprovalTarget(tenant="t", name=name, notify=PAGER if name == "j" else CHAT, **WHO))
         world.do(c.TriggerJob(tenant="t", name=name, **WHO))
     world.run(2)

@@ -43,9 +43,9 @@ from sidecar.proposer import ClusterTime, Failure, MalformedBatch, Proposer, Pro
 from sidecar.proposer.batches import (
     WINDOW_NODES_MAX,
     WINDOW_SEQUENCES,
+    AppliedSequenceWindow,
     AppliedWindow,
     Item,
-    NodeWindow,
     decode_batch,
     encode_batch,
     encode_forwarded,
@@ -842,7 +842,7 @@ def test_dedup_window_accepts_each_item_once(items: list[tuple[str, int]]) -> No
         assert window.take(origin, sequence) is new
         model.add((origin, sequence))
         window = AppliedWindow.load(
-            msgspec.msgpack.decode(msgspec.msgpack.encode(window.dump()), type=list[NodeWindow])
+            msgspec.msgpack.decode(msgspec.msgpack.encode(window.dump()), type=list[AppliedSequenceWindow])
         )
         assert window.holds(origin, sequence) or int(life) < newest[node]
 

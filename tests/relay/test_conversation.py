@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 from tenure.v1.session_pb2 import ConnectRequest, ConnectResponse
 
-from sidecar.relay.conversation import UNDO_TIMEOUT_MS, Conversation
+from sidecar.relay.conversation import UNDO_TIMEOUT_MS, StreamState
 from sidecar.services.calls import errors
 
 LEASE, RUN = {"name": "a", "token": 1}, {"run_id": "r", "job": "j"}
 
 
 def talking(*bodies, **attached):
-    conversation = Conversation()
+    conversation = StreamState()
     conversation.record_attach(ConnectResponse(attached=attached), 0, failed_over=False)
     operations = [{"id": number, "timeout_ms": 5_000, **body} for number, body in enumerate(bodies, 1)]
     conversation.record_request(ConnectRequest(operations=operations), 0, 1)

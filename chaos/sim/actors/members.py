@@ -10,7 +10,7 @@ from chaos.sim.lost_disks import erase
 from chaos.sim.nodes.process import NodeProcess
 from chaos.sim.profiles import MILLISECOND
 from chaos.sim.world.world import Host, World
-from sidecar.consensus.messages import Action, Change, Roster, Verdict
+from sidecar.consensus.messages import Action, Change, ChangeOutcome, Roster
 
 _GAP_US = (5 * MILLISECOND, 250 * MILLISECOND)
 _WIPE_PER_THOUSAND = 20
@@ -48,7 +48,7 @@ class MemberOperator:
             self._wipe(subject, process.committed_roster())
         elif (change := self._choose_change(roster, subject.name)) is not None:
 
-            def on_decided(verdict: Verdict, reason: str) -> None:
+            def on_decided(verdict: ChangeOutcome, reason: str) -> None:
                 what = f"{change.action.name.lower()}: {verdict.name.lower()}"
                 world.note(via_host.name, f"{change.node}, {what} {reason}")
                 world.reach(f"member, {what}")

@@ -49,7 +49,8 @@ from sidecar.core.coordination.records import RecordState
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.extensions.budgets.windows import DAY_MS, HOUR_MS
 from sidecar.core.jobs.specification import (
-    Approval,
+    ApprovalCondition,
+    ApprovalPolicy,
     Canary,
     Decision,
     Delivery,
@@ -59,7 +60,6 @@ from sidecar.core.jobs.specification import (
     Misfire,
     Mode,
     Overlap,
-    Required,
     Retry,
     Schedule,
     ScheduleKind,
@@ -149,8 +149,8 @@ class SpecMaker:
 
     def _with_budget(self, spec: JobSpec) -> JobSpec:
         world = self._world
-        required, otherwise = self._one_of(Required), self._one_of(Decision)
-        approval = Approval(required=required, within_ms=world.between(1_000, 4_000), otherwise=otherwise)
+        required, otherwise = self._one_of(ApprovalCondition), self._one_of(Decision)
+        approval = ApprovalPolicy(required=required, within_ms=world.between(1_000, 4_000), otherwise=otherwise)
         return replace(
             spec,
             budget=TEAM if world.chance(850) else "",

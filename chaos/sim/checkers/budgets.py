@@ -15,7 +15,7 @@ from chaos.sim.checkers.repeats import Repeats
 from chaos.sim.world.invariants import Checkers
 from sidecar.core import commands as c
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Window
-from sidecar.core.jobs.specification import Decision, Delivery, JobSpec, Required
+from sidecar.core.jobs.specification import ApprovalCondition, Decision, Delivery, JobSpec
 from sidecar.core.kernel import results
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.events import Event, Kind
@@ -325,7 +325,7 @@ class BudgetChecker:
     def _on_job_applied(self, event: Event, spec: JobSpec) -> None:
         key = (event.tenant, event.subject)
         job = self._jobs[key] = JobCosts(spec, created=event.revision) if event.cause == "created" else self._jobs[key]
-        guarded = job.spec.approval is not None and job.spec.approval.required is not Required.OVER_BUDGET
+        guarded = job.spec.approval is not None and job.spec.approval.required is not ApprovalCondition.OVER_BUDGET
         job.spec, job.unapproved = spec, event.cause == "changed" and (job.unapproved or guarded)
         self._due = {name: due for name, due in self._due.items() if name[:2] != key}
 
@@ -353,9 +353,9 @@ class BudgetChecker:
 
     def _on_run_started(self, host: str, event: Event, *, claimed: bool) -> None:
         job, due = self._jobs[event.tenant, event.subject], self._approval_state(event)
-        always = job.spec.approval is not None and job.spec.approval.required is Required.ALWAYS
+        always = job.spec.approval is not None and job.spec.approval.required is ApprovalCondition.ALWAYS
         payload = self._payloads.get((event.tenant, event.subject, event.due_ms, event.sequence), job.spec.payload)
-        after_change = job.spec.approval is not None and job.spec.approval.required is Required.AFTER_CHANGE
+        after_change = job.spec.approval is not None and job.spec.approval.required is ApprovalCondition.AFTER_CHANGE
         own_payload = self._level >= 3 and after_change and payload != job.spec.payload
         if job.unapproved or ((always or own_payload) and not due.approved):
             self._violation("unapproved", host, f"{event.run} of {event.subject} starts without an approval")

@@ -856,7 +856,7 @@ class Effects:
         account = effects.EffectHistory()
         for effect in (effect for each in written_for for effect in self._written.get(each, ())):
             account.take(effect)
-        for problem in effects.find_violations(effects.Recorded(("succeeded",), noted=True), account):
+        for problem in effects.find_violations(effects.RecordedOutcomes(("succeeded",), noted=True), account):
             # Repeated work is allowed here. If an agent's report of success never reaches the cluster, the next attempt
             # does the work again.
             if problem.count != "twice":

@@ -17,7 +17,7 @@ from sidecar.core.kernel.results import LeaseGranted, Reason, Rejected, Result
 from sidecar.core.machine import Machine
 from sidecar.proposer import Done, Failed, Failure, Outcome, Proposer
 from sidecar.services.calls.errors import ApiError
-from sidecar.services.calls.notices import Notices
+from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.waiting import propose_until_decided
 from sidecar.services.leases import AcquireCall
 from sidecar.services.sessions import stream
@@ -41,7 +41,7 @@ class Services:
     def __init__(self, process: Process) -> None:
         self._process = process
         self.machine = process.machine
-        self._notices = Notices(cast(Any, self))
+        self._notices = EventDispatcher(cast(Any, self))
         self._calls: dict[str, list[AcquireCall]] = {}  # acquire calls by the connection that they arrived on
 
     # ---- interface for agents

@@ -42,6 +42,7 @@ RENAMED = {
     "NoteAct": "AuditOperation", "HookTried": "RecordDelivery", "MessageTried": "RecordMessage",
     "TellLate": "ReportLate", "SetHooks": "SetWebhooks", "Refused": "Rejected", "MakeToken": "CreateToken",
     "SetNodesAway": "SetUnreachableNodes", "Told": "Notification", "Shares": "Quotas", "Share": "Allowance",
+    "NameCluster": "SetClusterName", "IdentifyCluster": "SetClusterIdentity",
     "Scope": "DefaultTargets", "Change": "AuditEntry", "Step": "TimelineEntry", "Question": "ApprovalRequest",
 }  # fmt: skip
 

@@ -8,7 +8,7 @@ from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import CliError
-from sidecar.cli.terminal.options import AllTenants, Form, Limit
+from sidecar.cli.terminal.options import AllTenants, Limit, OutputFormat
 from sidecar.cli.terminal.stubs import cluster_pb2, session_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
@@ -169,7 +169,7 @@ def print_event(target: Target, event: Event) -> None:
     if target.json:
         known = {"revision": event.revision, "kind": kind, "tenant": event.tenant, "subject": event.subject}
         when = {"cluster_ms": event.cluster_ms, "wall_ms": event.wall_ms, "time": times.rfc3339(event.wall_ms)}
-        if target.output is Form.YAML:
+        if target.output is OutputFormat.YAML:
             print("---")
         target.print(known | facts | {"identity": event.identity} | when)
         # Flush after each event. Otherwise the reader of a pipe would get events only when the buffer fills.

@@ -28,7 +28,7 @@ from sidecar.cli.terminal.job_helpers import (
     format_utc,
     format_zoned_time,
 )
-from sidecar.cli.terminal.options import Actor, AllTenants, Form, Limit, OneOf, Reason, ToRevision
+from sidecar.cli.terminal.options import Actor, AllTenants, Limit, OneOf, OutputFormat, Reason, ToRevision
 from sidecar.cli.terminal.stubs import Channel, job_pb2, limit_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
@@ -54,9 +54,11 @@ async def apply(
     file: Files,
     actor: Actor,
     output: Annotated[
-        Form,
-        Option("-o", "--output", metavar="FORM", parser=OneOf(Form), help="json, yaml; or markdown, for a review."),
-    ] = Form.TEXT,
+        OutputFormat,
+        Option(
+            "-o", "--output", metavar="FORM", parser=OneOf(OutputFormat), help="json, yaml; or markdown, for a review."
+        ),
+    ] = OutputFormat.TEXT,
     reason: Reason = "",
     dry_run: DryRun = False,
 ) -> None:
@@ -95,7 +97,7 @@ async def apply(
         hide_secrets(done.jobs)
         extra = {"budgets": [calls.as_dict(each.without_secrets().after) for each in changes]} if budgets else {}
         target.print({key: value for key, value in calls.as_dict(done).items() if key != "growth"} | extra)
-    elif output is Form.MARKDOWN:
+    elif output is OutputFormat.MARKDOWN:
         from sidecar.cli.jobs.markdown import markdown
 
         print(markdown(done.jobs, changes, dry_run=dry_run))
@@ -272,7 +274,7 @@ async def show(target: Target, job: JobName) -> None:
     tenant, name = job_helpers.split_name(target, job)
     async with target.channel() as channel:
         found = await job_helpers.get_job(target, channel, tenant, name)
-    if target.output is Form.YAML:  # the format that 'apply' accepts
+    if target.output is OutputFormat.YAML:  # the format that 'apply' accepts
         from sidecar.files import job_yaml
 
         print(job_yaml.file_of([job_pb2.JobDefinition(tenant=tenant, name=name, spec=found.spec)]), end="")

@@ -14,7 +14,7 @@ from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.job_helpers import JobName, format_cap, format_cost, format_outcome, format_zoned_time, label
-from sidecar.cli.terminal.options import Form
+from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.stubs import Channel, approval_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs import reasons
@@ -64,7 +64,7 @@ async def explain(
         if not time or lacks_definer(response.job):
             held = job_pb2.ListOccurrencesRequest(tenant=tenant, job=name, held_only=True, page_size=OTHER_HELD_MAX)
             listed = await calls.send(target, held, channel)
-        complete, has_held = target.output is Form.WIDE, bool(listed.occurrences)
+        complete, has_held = target.output is OutputFormat.WIDE, bool(listed.occurrences)
         output.lines(
             explanation_lines(
                 response, f"{tenant}/{name}", due_ms, flags, complete=complete, has_held=has_held, approvals=approvals

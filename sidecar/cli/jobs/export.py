@@ -12,7 +12,7 @@ from sidecar.cli.terminal import calls, job_helpers
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import CliError
-from sidecar.cli.terminal.options import AllTenants, Form
+from sidecar.cli.terminal.options import AllTenants, OutputFormat
 from sidecar.cli.terminal.stubs import job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
@@ -57,7 +57,7 @@ async def export(
     named = {(tenant, name) for job in jobs for name in job.spec.limits for tenant in (job.tenant, "")}
     bounded = {key: limit for key, limit in shared.items() if limit.bounds.ListFields() or limit.trusted_tenants}
     needed = [limit for key, limit in bounded.items() if key in named]
-    if target.json and target.output is not Form.YAML:
+    if target.json and target.output is not OutputFormat.YAML:
         target.print([calls.as_dict(job) for job in jobs])
         notes += left_out.describe("budgets, which only the YAML form has", [*map(left_out.name_of, covering)])
         notes += left_out.describe("limits, which only the YAML form has", [*map(left_out.name_of, needed)])

@@ -45,7 +45,7 @@ class State(StrEnum):
     UNKNOWN = "unknown"
 
 
-class As(StrEnum):
+class ResolveAs(StrEnum):
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     RETRY = "retry"
@@ -356,11 +356,11 @@ async def resolve(
     job: JobName,
     time: Annotated[str, Argument("TIME", help="The occurrence's due time.")],
     as_: Annotated[
-        As,
+        ResolveAs,
         Option(
             "--as",
             metavar="OUTCOME",
-            parser=OneOf(As),
+            parser=OneOf(ResolveAs),
             help="The outcome: succeeded, failed, or retry (it may run again).",
         ),
     ],
@@ -389,7 +389,7 @@ async def resolve(
         due_ms = job_helpers.parse_time(time, zone, "TIME")
         if sequence is None:
             sequence = await find_held_sequence(target, channel, tenant, name, due_ms)
-    if as_ is As.RETRY and review.is_at_most_once(definition):
+    if as_ is ResolveAs.RETRY and review.is_at_most_once(definition):
         retry_advice.confirm_repeat(target, ask=not yes)
     request = job_pb2.ResolveOccurrenceRequest(
         tenant=tenant, job=name, due_wall_ms=due_ms, sequence=sequence, attempt=attempt,

@@ -14,7 +14,7 @@ from sidecar.cli.jobs import retry_advice, review
 from sidecar.cli.terminal import calls, failures, output, prompts
 from sidecar.cli.terminal.batches import CONCURRENCY, NOT_SENT
 from sidecar.cli.terminal.failures import DONE, REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError
-from sidecar.cli.terminal.options import Form
+from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
@@ -160,7 +160,7 @@ def _preview_lines(target: Target, items: Sequence[Item]) -> list[str]:
     causes = [(re.sub(r"\d+", "", _cause(each).replace(each.job, "")), _cause(each)) for each in occurrences]
     example = dict(reversed(causes))
     varied = {key for key, cause in causes if cause != example[key]}
-    groups = Counter(key for key, _ in causes).most_common(None if target.output is Form.WIDE else GROUPS_MAX)
+    groups = Counter(key for key, _ in causes).most_common(None if target.output is OutputFormat.WIDE else GROUPS_MAX)
     lines += [f"{count:>7}  {example[key]}{EXAMPLE_NOTE if key in varied else ''}" for key, count in groups]
     if others := len(items) - sum(count for _, count in groups):
         lines.append(f"{others:>7}  with other causes")
@@ -175,7 +175,7 @@ def _cause(occurrence: job_pb2.Occurrence) -> str:
 
 
 def _example_lines(target: Target, occurrences: Sequence[job_pb2.Occurrence]) -> list[str]:
-    shown = occurrences if target.output is Form.WIDE else occurrences[:EXAMPLES_MAX]
+    shown = occurrences if target.output is OutputFormat.WIDE else occurrences[:EXAMPLES_MAX]
     lines = [f"  {display.quote(each.job)}  {times.rfc3339(each.due_wall_ms)}" for each in shown]
     more = len(occurrences) - len(shown)
     return [*lines, f"  and {more} more (-o wide lists all)"] if more else lines

@@ -36,7 +36,7 @@ from typing import Any
 
 from sidecar.cli.programs.child import GuardedChild
 from sidecar.cli.programs.cost_file import CostFile
-from sidecar.cli.terminal.outlet import Outlet
+from sidecar.cli.terminal.outlet import NonBlockingOutput
 from sidecar.files import times
 
 RESULT_BYTES_MAX = CHECKPOINT_BYTES_MAX = 900_000
@@ -140,7 +140,7 @@ class StderrForwarder:
     If nothing reads the worker's standard error, the program blocks but the worker does not.
     """
 
-    def __init__(self, source: int, onward: Outlet) -> None:
+    def __init__(self, source: int, onward: NonBlockingOutput) -> None:
         self.kept = bytearray()
         self._source, self._onward = source, onward
         self._loop = asyncio.get_running_loop()
@@ -192,7 +192,7 @@ class RunProcess:
         arguments: list[str],
         details: RunDetails,
         safe_until: Callable[[], float],
-        onward: Outlet,
+        onward: NonBlockingOutput,
         *,
         keep_background: bool = False,
     ) -> None:

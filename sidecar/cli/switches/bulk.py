@@ -12,7 +12,7 @@ from sidecar.cli.terminal import calls, job_groups
 from sidecar.cli.terminal.batches import Batch, Item
 from sidecar.cli.terminal.failures import NEXT_STEPS, CliError
 from sidecar.cli.terminal.job_groups import Filters
-from sidecar.cli.terminal.options import Form
+from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, switch_pb2
 from sidecar.cli.terminal.target import Target
@@ -133,7 +133,7 @@ async def resume(
     causes = Counter(
         f"{reports.format_state(each.mode)} by {reports.format_actor(each)}: {each.reason}" for each in switches
     )
-    shown = causes.most_common(None if target.output is Form.WIDE else REASONS_MAX)
+    shown = causes.most_common(None if target.output is OutputFormat.WIDE else REASONS_MAX)
     others = len(switches) - sum(count for _, count in shown)
     batch.preview(*(f"  {count} {cause}" for cause, count in [*shown, ("with other reasons", others)] if count))
     batch.confirm(yes=yes)

@@ -21,7 +21,7 @@ ACK_CHECKS_MAX = 50
 
 
 @dataclass
-class Effect:
+class KillProgress:
     """The latest state of some kill switches, and the runs that did not acknowledge them."""
 
     switches: list[switch_pb2.Switch]
@@ -44,12 +44,12 @@ class Effect:
 
 async def observe(
     target: Target, channel: Channel, switches: Sequence[switch_pb2.Switch], wait_s: float | None
-) -> Effect:
+) -> KillProgress:
     """Wait at most ``wait_s`` for the interrupted runs to end, and fetch the latest state of the switches.
 
     If ``wait_s`` is None, do not wait.
     """
-    effect = Effect(list(switches), wait_s is not None, [])
+    effect = KillProgress(list(switches), wait_s is not None, [])
     if wait_s is None or not any(each.runs_at_set for each in switches):
         return effect
     interrupted = await fetch_interrupted_runs(target, channel, switches)

@@ -10,7 +10,7 @@ from typing import Any
 from sidecar.cli.terminal import calls, failures, output, prompts
 from sidecar.cli.terminal.dry_runs import DryRuns
 from sidecar.cli.terminal.failures import REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError
-from sidecar.cli.terminal.options import Form
+from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, tenant_pb2
 from sidecar.cli.terminal.target import Target
@@ -148,7 +148,7 @@ class Batch:
         return [heading, *self._name_lines(items), *([f"  {failure.todo}"] if failure.todo else [])]
 
     def _name_lines(self, items: Sequence[Item]) -> list[str]:
-        shown = items if self.target.output is Form.WIDE else items[:NAMES_MAX]
+        shown = items if self.target.output is OutputFormat.WIDE else items[:NAMES_MAX]
         lines = [f"  {display.quote(item.job)}" for item in shown]
         more = len(items) - len(shown)
         return [*lines, f"  and {more} more (-o wide lists all)"] if more else lines

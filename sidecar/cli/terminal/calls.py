@@ -14,7 +14,7 @@ import click
 
 from sidecar.cli.terminal import advice, failures, output, stale
 from sidecar.cli.terminal.failures import UsageError
-from sidecar.cli.terminal.options import Form
+from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.suggestions import add_suggestions
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
@@ -40,9 +40,11 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
     @functools.wraps(function)
     def command(**given: Any) -> None:
         options = {name: given[name] if name in own else given.pop(name) for name in SHARED_OPTIONS}
-        if options["output"] is Form.MARKDOWN and "output" not in own:
+        if options["output"] is OutputFormat.MARKDOWN and "output" not in own:
             raise UsageError("only 'tenure job apply' prints Markdown")
-        target = Target(**options | {"json": options["json"] or options["output"] in (Form.JSON, Form.YAML)})
+        target = Target(
+            **options | {"json": options["json"] or options["output"] in (OutputFormat.JSON, OutputFormat.YAML)}
+        )
         target.warn_of_unknown_variables()
         work: Any = function
         try:

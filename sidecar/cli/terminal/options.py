@@ -20,7 +20,7 @@ DEFAULT_TIMEOUT_S = 5.0
 DURATION_MAX_S = 36_500 * 86_400.0
 
 
-class Form(StrEnum):
+class OutputFormat(StrEnum):
     """The output format. The default is text, with tables fitted to the width of the terminal."""
 
     TEXT = "text"
@@ -75,9 +75,9 @@ def local_sidecar() -> str:
 
 Json = Annotated[bool, Option("--json", help="Print JSON, also for errors.")]
 Output = Annotated[
-    Form,
+    OutputFormat,
     Option(
-        "-o", "--output", metavar="FORM", parser=OneOf(Form),
+        "-o", "--output", metavar="FORM", parser=OneOf(OutputFormat),
         help="json, yaml, or wide (all columns, even in a narrow terminal).",
     ),
 ]  # fmt: skip

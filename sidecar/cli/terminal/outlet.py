@@ -18,12 +18,12 @@ import threading
 from collections import deque
 
 BYTES_MAX = 262_144
-# At this buffer size, writers that can wait should pause (see ``Outlet.full``).
+# At this buffer size, writers that can wait should pause (see ``full``).
 FULL_BYTES = 65_536
 EXIT_DRAIN_S = 1.0
 
 
-class Outlet(io.RawIOBase):
+class NonBlockingOutput(io.RawIOBase):
     """A stream that buffers writes and copies them to a file descriptor, in order, from a background thread."""
 
     def __init__(self, descriptor: int) -> None:
@@ -91,13 +91,13 @@ def write_all(descriptor: int, data: bytes) -> None:
 
 
 @functools.cache
-def standard_error() -> Outlet:
-    return Outlet(2)
+def standard_error() -> NonBlockingOutput:
+    return NonBlockingOutput(2)
 
 
 @functools.cache
-def standard_output() -> Outlet:
-    return Outlet(1)
+def standard_output() -> NonBlockingOutput:
+    return NonBlockingOutput(1)
 
 
 def replace_standard_error() -> None:
@@ -109,6 +109,6 @@ def replace_standard_output() -> None:
     sys.stdout = _wrap_as_text(standard_output(), sys.stdout.encoding)
 
 
-def _wrap_as_text(outlet: Outlet, encoding: str) -> io.TextIOWrapper:
+def _wrap_as_text(outlet: NonBlockingOutput, encoding: str) -> io.TextIOWrapper:
     atexit.register(outlet.drain, EXIT_DRAIN_S)
     return io.TextIOWrapper(outlet, encoding, "backslashreplace", write_through=True)

@@ -19,9 +19,9 @@ from sidecar.cli.terminal.options import (
     DEFAULT_TENANT,
     DEFAULT_TIMEOUT_S,
     Address,
-    Form,
     Json,
     Output,
+    OutputFormat,
     Tenant,
     Timeout,
     local_sidecar,
@@ -68,7 +68,7 @@ class Target:
 
     # True for any machine-readable output, including -o yaml.
     json: Json = False
-    output: Output = Form.TEXT
+    output: Output = OutputFormat.TEXT
     address: Address = DEFAULT_ADDRESS
     tenant: Tenant = DEFAULT_TENANT
     timeout: Timeout = DEFAULT_TIMEOUT_S
@@ -102,14 +102,14 @@ class Target:
 
     def print(self, value: Any) -> None:
         """Print ``value`` as JSON, or as YAML with -o yaml."""
-        (output.print_yaml if self.output is Form.YAML else output.print_json)(value)
+        (output.print_yaml if self.output is OutputFormat.YAML else output.print_json)(value)
 
     def table(self, headings: Sequence[str], extra: Sequence[str]) -> Table:
-        return Table(headings, extra=extra, wide=self.output is Form.WIDE)
+        return Table(headings, extra=extra, wide=self.output is OutputFormat.WIDE)
 
     def print_table(self, headings: Sequence[str], rows: Iterable[Sequence[object]], **how: Any) -> None:
         """Print a table, with all columns if -o wide was given. See ``output.print_table``."""
-        output.print_table(headings, rows, wide=self.output is Form.WIDE, **how)
+        output.print_table(headings, rows, wide=self.output is OutputFormat.WIDE, **how)
 
     @asynccontextmanager
     async def channel(self, *, ready: bool = True) -> AsyncIterator[grpc.aio.Channel]:

@@ -247,7 +247,7 @@ class BackfillJob(Command, frozen=True, tag=46):
         return None
 
 
-class NameCluster(Command, frozen=True, tag=48):
+class SetClusterName(Command, frozen=True, tag=48):
     """Give the cluster a name, which makes the idempotency keys of occurrences unique across tenants and clusters.
 
     The leader proposes this once.
@@ -261,7 +261,7 @@ class NameCluster(Command, frozen=True, tag=48):
     cluster: Name
 
 
-class IdentifyCluster(Command, frozen=True, tag=4):
+class SetClusterIdentity(Command, frozen=True, tag=4):
     """Give the cluster its identity, unless it has one. See restored.py."""
 
     LEVEL = Feature.SAFE_RESTORE

@@ -1,6 +1,7 @@
-"""The interfaces through which extensions attach to jobs. The hooks of ``Part`` are the only other way.
+"""The interfaces through which extensions attach to jobs.
 
-Jobs ask ``StartChecks`` before they start work, and report to every ``JobListener`` what has happened.
+Jobs ask ``StartChecks`` before they start work, and report to every ``JobListener`` what has happened. Changes of a
+job pass through ``ChangeReview`` (jobs.py). The hooks of ``Part`` are the only other way to attach.
 """
 
 from __future__ import annotations

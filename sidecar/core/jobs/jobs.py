@@ -1,6 +1,7 @@
 """Jobs: their specifications and revisions, and the order in which the leader settles their due times.
 
 The leader *settles* a due time once that time has come: it creates an occurrence, or records the time as missed.
+A job's *revision* counts the versions of its specification. It is unrelated to the revision of events (context.py).
 
 Rules
   * Due times are UTC wall time. All durations are measured in cluster time. The core does not compute due times: the
@@ -22,18 +23,11 @@ Rules
   * A job can be expected to succeed within some time after each due time. The success of that occurrence, or of a later
     one, meets the expectation. An occurrence that a switch stopped is not expected to succeed.
   * Deleting a job cancels its waiting occurrences and interrupts its runs. Its history stays until it expires.
-  * If changes of a job need an approval, only an operator can delete it, and a job with an unapproved change is never
-    deleted automatically. Otherwise an agent could bypass the approval by creating the job again.
-  * While a change awaits approval, the last approved revision and the first change after it are kept, so that further
-    changes cannot hide them. A rollback to a revision that still awaits approval does not approve it.
-  * ``approval.notify`` is trusted if an operator has introduced the target, or has confirmed it (approvals.py). An
-    operator's edit or rollback that merely carries an agent's target along does not make it trusted. The trusted
-    target outlasts an agent's change of it, unless a person approves that change.
 """
 
 from __future__ import annotations
 
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Annotated, Protocol
@@ -44,12 +38,11 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import SetSwitch
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import protection
-from sidecar.core.jobs.approval_policies import notify_of, within_ms_of
 from sidecar.core.jobs.commands import ApplyJobs, DeleteJob, JobDefinition, RollbackJob, Settlement, SetTzdata
-from sidecar.core.jobs.specification import Approval, JobSpec, Mode, Required, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Mode, Schedule, ScheduleKind, notify_of
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.identity import Author, Role
+from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, round_robin
 from sidecar.core.kernel.part import Handlers, Part
@@ -112,7 +105,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     # from it, so they are never reported as late.
     met_ms: Annotated[int, Since(Feature.WEBHOOKS)] = 0
     # While a change to the job awaits approval, the approval policy that the job had before the change. Otherwise None.
-    unapproved: Annotated[Approval | None, Since(Feature.APPROVALS)] = None
+    unapproved: Annotated[ApprovalPolicy | None, Since(Feature.APPROVALS)] = None
     # While a change awaits approval, the revision before the first such change. 0 if it was made before AUTHORS.
     approved_revision: Annotated[int, Since(Feature.STRICT_APPROVALS)] = 0
     # The ``approval.notify`` target that an operator has chosen. No other target of the job gets approval links.
@@ -193,6 +186,26 @@ class JobCallbacks(Protocol):
         """
 
 
+class ChangeReview(ABC):
+    """The interface through which an extension reviews changes of jobs. See interfaces.py for the others."""
+
+    @abstractmethod
+    def is_reviewed(self, job: Job) -> bool:
+        """Return whether the job's changes need a review. Only an operator can delete such a job."""
+
+    @abstractmethod
+    def before_change(self, job: Job) -> Job:
+        """Return the row from which the job's next revision is made."""
+
+    @abstractmethod
+    def before_rollback(self, job: Job, to_revision: int) -> Job:
+        """Like ``before_change``, for a rollback."""
+
+    @abstractmethod
+    def after_change(self, job: Job, before: Job | None, *, from_code: bool) -> Job:
+        """Store and return the row of a new revision. ``before`` is None for a new job."""
+
+
 class Jobs(Part):
     """The table of jobs and their revisions, with an index of their next due times."""
 
@@ -229,6 +242,10 @@ class Jobs(Part):
         for (tenant, name), row in self.table.items():
             if row.next_due_ms:
                 self._due_of.setdefault(tenant, Sorted()).add((row.next_due_ms, name))
+
+    @property
+    def _review(self) -> ChangeReview:
+        return self._context.part(ChangeReview)  # type: ignore[type-abstract]
 
     def handlers(self) -> Handlers:
         return {ApplyJobs: self.apply, RollbackJob: self.rollback, SetTzdata: self.set_tzdata}
@@ -344,49 +361,10 @@ class Jobs(Part):
         else:
             if command.reason != BY_CODE:
                 self._callbacks.on_edited(job, spec)
-            marked = _mark_unapproved(job)
-            if marked.unapproved is not None and job.unapproved is None and self._context.has(Feature.AUTHORS):
-                marked = replace(marked, approved_revision=job.revision)
-            updated, change = self._change(marked, spec, command.actor), JobChange.CHANGED
-        updated = self._track_policy(updated, job, from_code=command.reason == BY_CODE)
+            updated, change = self._change(self._review.before_change(job), spec, command.actor), JobChange.CHANGED
+        updated = self._review.after_change(updated, job, from_code=command.reason == BY_CODE)
         self._keep_revision(updated, command.actor, command.reason, cause=change.name.lower(), identity=identity)
         return AppliedJob(tenant, name, change, updated.revision)
-
-    def _track_policy(self, job: Job, before: Job | None, *, from_code: bool = False) -> Job:
-        """Record which parts of a new revision's approval policy an operator has chosen, and store the job."""
-        if not self._context.has(Feature.AUTHORS):
-            return job
-        by, notify = self._context.by, notify_of(job.spec)
-        by_operator = by is not None and by.role >= Role.OPERATOR and not from_code
-        trusted, floor_ms = job.trusted_notify, job.within_floor_ms
-        if by_operator and (before is None or notify != notify_of(before.spec)):
-            earlier = [
-                each for each in self.revisions.get((job.tenant, job.name), ()) if notify_of(each.spec) == notify
-            ]
-            if not notify or not earlier or earlier[-1].notify_trusted:
-                trusted = notify
-        if before is not None and within_ms_of(job.spec) != within_ms_of(before.spec):
-            floor_ms = 0 if by_operator else floor_ms or within_ms_of(before.spec)
-        job = replace(job, trusted_notify=trusted, within_floor_ms=floor_ms)
-        self.put(job)
-        return job
-
-    def trust_notify(self, job: Job) -> None:
-        """Record that an operator has confirmed the job's current ``approval.notify``."""
-        key = (job.tenant, job.name)
-        *earlier, current = self.revisions[key]
-        self.revisions[key] = (*earlier, replace(current, notify_trusted=True))
-        self.put(replace(job, trusted_notify=notify_of(job.spec)))
-
-    def mark_approved(self, job: Job) -> Job:
-        """Record that the job's current revision is approved. That does not make a new ``approval.notify`` trusted."""
-        trusted = job.trusted_notify
-        # A timeout never approves a change that replaces the target, so a person has agreed to that.
-        if job.unapproved is not None and job.unapproved.notify == trusted != notify_of(job.spec):
-            trusted = ""
-        job = replace(job, unapproved=None, approved_revision=0, trusted_notify=trusted)
-        self.put(job)
-        return job
 
     def _create(self, definition: JobDefinition, actor: str) -> Job:
         wall_ms = self._context.stamp.wall_ms
@@ -465,11 +443,8 @@ class Jobs(Part):
         if refusal is not None:
             return refusal
         self._callbacks.on_edited(job, target.spec)
-        # Only an operator can roll back, so a rollback needs no further approval. But after two unapproved changes,
-        # the previous revision is unapproved too, and the operator may not know that.
-        awaits_approval = 0 < job.approved_revision < target.revision
-        marked = job if awaits_approval else replace(job, unapproved=None, approved_revision=0)
-        updated = self._track_policy(self._change(marked, target.spec, command.actor), job)
+        marked = self._review.before_rollback(job, target.revision)
+        updated = self._review.after_change(self._change(marked, target.spec, command.actor), job, from_code=False)
         revision = self._keep_revision(
             updated, command.actor, command.reason, cause="rolled_back", rolled_back_to=target.revision
         )
@@ -484,7 +459,7 @@ class Jobs(Part):
         job = self.table.get((command.tenant, command.name))
         if job is None:
             return job_not_found(command.name)
-        if protection.is_agent(by) and _mark_unapproved(job).unapproved is not None:
+        if protection.is_agent(by) and self._review.is_reviewed(job):
             message = f"changes of job {job.name} need an approval, so only an operator can delete it"
             return reject(Reason.APPROVAL_PROTECTED, message, job=job.name)
         return protection.check_action(job.name, job.spec, "delete it", by) or job
@@ -727,12 +702,6 @@ def _start_expecting(job: Job, now: bool) -> Job:
     ``now`` is True if the deadline is being added. Otherwise the job is returned unchanged.
     """
     return replace(job, met_ms=max(job.met_ms, job.settled_ms)) if now else job
-
-
-def _mark_unapproved(job: Job) -> Job:
-    """Mark a job that is about to change as unapproved, if its approval policy covers changes."""
-    policy = job.unapproved or job.spec.approval
-    return job if policy is None or policy.required is Required.OVER_BUDGET else replace(job, unapproved=policy)
 
 
 def _is_flagged(spec: JobSpec) -> bool:

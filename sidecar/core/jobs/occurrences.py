@@ -5,8 +5,9 @@ The rows are defined in occurrence_rows.py and stored in occurrence_table.py. ho
 Rules
   * A scheduled occurrence is identified by its due time. A trigger or a backfill is also identified by the revision
     that created it. An occurrence that exists is never created again.
-  * The states are PENDING -> RUNNING -> (RETRYING -> RUNNING)* -> one outcome. Only the outcome UNKNOWN can change
-    later (holds.py). Every due time becomes one occurrence, or is counted in one range of missed due times.
+  * The states are PENDING -> RUNNING -> (RETRYING -> RUNNING)* -> one outcome. Only a resolution (holds.py) or a
+    retry by command (retries.py) changes an outcome.
+  * Every due time becomes one occurrence, or is counted in one range of missed due times.
   * An occurrence is ready at its due time plus a deterministic jitter, or immediately if that time has passed.
   * An occurrence that does not start within the job's starting deadline is missed. The deadline counts from the due
     time in cluster time. It is checked again in wall time when the run starts, because cluster time stops while the
@@ -31,7 +32,8 @@ Accepted work
   * A recurring occurrence is followed by another one, so a switch, a budget or a deadline may skip it. A trigger, a
     backfill, a one-shot job and a retried occurrence exist only once. They are called accepted work.
   * Accepted work stays queued through a pause, a drain, an exhausted budget and a lack of workers. A newer occurrence
-    does not cancel it while it waits. Only a kill, a delete or the rejection of an approval ends it without a run.
+    does not cancel it while it waits. Once it is queued, only a kill, a delete, a rejected approval, shadow mode or
+    the outcome of its idempotency record ends it without a run.
   * Accepted work gets the longest possible starting deadline, which restarts when a pause or a drain ends. Accepted
     work that would be missed is held for review instead.
   * The occurrence of a one-shot job stays accepted work if the job's schedule changes. It is created even if the table
@@ -51,7 +53,7 @@ from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import RecordState
 from sidecar.core.coordination.switches import WORDS, Switch, Switches, switched_off
 from sidecar.core.jobs import deferrals, protection, reasons
-from sidecar.core.jobs.commands import BackfillJob, NameCluster, SettleDue, TriggerJob
+from sidecar.core.jobs.commands import BackfillJob, SetClusterName, SettleDue, TriggerJob
 from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.jobs import Job, job_not_found, revision_mismatch
 from sidecar.core.jobs.occurrence_rows import (
@@ -139,7 +141,7 @@ class Occurrences(OccurrenceTable):
             SettleDue: self.settle,
             TriggerJob: self.trigger,
             BackfillJob: self.backfill,
-            NameCluster: self.name_cluster,
+            SetClusterName: self.name_cluster,
         }
 
     def collect_state(self) -> Saved:
@@ -168,7 +170,7 @@ class Occurrences(OccurrenceTable):
                     self._create(job, due.due_ms, 0, origin, was_off=_switch_at(ended, job, due.due_ms))
         return Done(revision=self._context.revision)
 
-    def name_cluster(self, command: NameCluster) -> Done:
+    def name_cluster(self, command: SetClusterName) -> Done:
         if not self.identity.cluster:
             since_ms = max([self._context.stamp.wall_ms, *(row.due_ms for row in self.table.values())])
             self.identity = ClusterName(command.cluster, since_ms if self._jobs.table or self.table else 0)

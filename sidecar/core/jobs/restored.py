@@ -2,7 +2,7 @@
 
 Rules
   * The identity is a random value that distinguishes clusters with the same ``cluster_id``. The first
-    ``IdentifyCluster`` sets it, and later ones change nothing. A restore removes it, so the new cluster gets its own.
+    ``SetClusterIdentity`` sets it, and later ones change nothing. After a restore, the new cluster gets its own.
   * Restoring a backup marks the state as restored. Applying the first log entry to such a state starts the new cluster,
     before the entry's own command runs. All nodes apply that entry, so they all get the same state.
   * Three counters jump to the current time in microseconds: the fencing token, the revision and the kill epoch. No
@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import msgspec
 
-from sidecar.core.jobs.commands import IdentifyCluster
+from sidecar.core.jobs.commands import SetClusterIdentity
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
@@ -60,12 +60,12 @@ class Restoration(Part):
         self.cluster_identity = context.stored.value(CLUSTER_IDENTITY)
 
     def handlers(self) -> Handlers:
-        return {IdentifyCluster: self.identify}
+        return {SetClusterIdentity: self.identify}
 
     def collect_state(self) -> Saved:
         return {MARK: self.mark, RESTORED_AT: (self.wall_ms, self.cluster_ms), CLUSTER_IDENTITY: self.cluster_identity}
 
-    def identify(self, command: IdentifyCluster) -> Done:
+    def identify(self, command: SetClusterIdentity) -> Done:
         self.cluster_identity = self.cluster_identity or command.identity
         return Done(revision=self._context.revision)
 

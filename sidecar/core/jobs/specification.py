@@ -175,16 +175,16 @@ class Decision(IntEnum):
 
 
 @unique
-class Required(IntEnum):
+class ApprovalCondition(IntEnum):
     ALWAYS = 1
     AFTER_CHANGE = 2
     OVER_BUDGET = 3
 
 
-class Approval(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class ApprovalPolicy(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The policy for when an occurrence needs approval before it runs (see approvals.py)."""
 
-    required: Required = Required.ALWAYS
+    required: ApprovalCondition = ApprovalCondition.ALWAYS
     within_ms: Deadline = DAY_MS
     otherwise: Decision = Decision.REJECT
     notify: Target = ""
@@ -244,7 +244,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     on_recovery: Annotated[Target, Since(Feature.WEBHOOKS)] = ""
     budget: Annotated[Name, Since(Feature.BUDGETS)] = ""
     estimated_tokens: Annotated[Amount, Since(Feature.BUDGETS)] = 0
-    approval: Annotated[Approval | None, Since(Feature.APPROVALS)] = None
+    approval: Annotated[ApprovalPolicy | None, Since(Feature.APPROVALS)] = None
     # The job's runs reserve nothing, and start under an exhausted budget (estimates.py).
     free: Annotated[bool, Since(Feature.COST_LEDGER)] = False
     # The most that one occurrence may cost, or 0 for no cap (run_caps.py).
@@ -267,3 +267,7 @@ def bounds_of(kind: type) -> dict[str, Bound]:
     """Return the ``Bound`` of each field that has one."""
     hints = get_type_hints(kind, include_extras=True).items()
     return {name: each for name, hint in hints for each in getattr(hint, "__metadata__", ()) if isinstance(each, Bound)}
+
+
+def notify_of(spec: JobSpec) -> str:
+    return spec.approval.notify if spec.approval else ""

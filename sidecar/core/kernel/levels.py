@@ -31,7 +31,7 @@ LEVEL = max(RELEASES)
 class Feature(IntEnum):
     """The features of each level. The value of a name is the level that introduced it.
 
-    legacy/level_N.py explains each name that level N lacks, and gives the rule that applies without it.
+    legacy/level_N.py gives the rules that apply at level N, in place of the features that it lacks.
     """
 
     # Release 0.2.0

@@ -22,7 +22,7 @@ import grpc
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer.outcomes import Failed, Failure, Outcome
 from sidecar.services.calls.rejection import ApiError as ApiError
-from sidecar.services.calls.rejection import Row
+from sidecar.services.calls.rejection import ErrorRow
 from sidecar.services.calls.rejection import shorten as shorten
 
 Code = grpc.StatusCode
@@ -64,12 +64,12 @@ class Problem(Enum):
     INTERNAL = "INTERNAL"
 
 
-def _row(code: grpc.StatusCode, meaning: str, *, retry_ms: int = 0, definite: bool = True) -> Row:
-    return Row(code, definite, retry_ms, meaning)
+def _row(code: grpc.StatusCode, meaning: str, *, retry_ms: int = 0, definite: bool = True) -> ErrorRow:
+    return ErrorRow(code, definite, retry_ms, meaning)
 
 
 # fmt: off
-PROBLEMS: Mapping[Problem, Row] = {
+PROBLEMS: Mapping[Problem, ErrorRow] = {
     Problem.MALFORMED_MESSAGE: _row(Code.INVALID_ARGUMENT, "The request cannot be parsed as the method's message type, or a string field is not valid UTF-8. Fix the encoder."),
     Problem.UNKNOWN_FIELD: _row(Code.INVALID_ARGUMENT, "The client is newer than this sidecar and sent a field that the sidecar does not know. Nothing was done. The facts give the field's path and number, and the sidecar's version. Upgrade the sidecar, or leave the field out."),
     Problem.DEADLINE_REQUIRED: _row(Code.INVALID_ARGUMENT, "The call has no deadline, or a stream operation has no `timeout_ms`. Set one, or run the sidecar with `require_deadline` off."),
@@ -102,7 +102,7 @@ PROBLEMS: Mapping[Problem, Row] = {
     Problem.INTERNAL: _row(Code.INTERNAL, "A bug in the sidecar; see its log for details. The request may have been applied.", definite=False),
 }
 
-REASONS: Mapping[Reason, Row] = {
+REASONS: Mapping[Reason, ErrorRow] = {
     Reason.EXPIRED_REQUEST: _row(Code.UNAVAILABLE, "The caller's deadline passed before the cluster processed the request, so it was not applied.", retry_ms=100),
     Reason.REQUEST_ID_REUSED: _row(Code.INVALID_ARGUMENT, "This request id was already used for a different request. Every distinct request needs its own id."),
     Reason.REQUEST_FORGOTTEN: _row(Code.FAILED_PRECONDITION, "The client has acknowledged this operation id, so its outcome was discarded. Operation ids must increase."),
@@ -169,7 +169,7 @@ REASONS: Mapping[Reason, Row] = {
 }
 
 # These rows apply to definite failures. An indefinite failure always uses the OUTCOME_UNKNOWN row.
-FAILURES: Mapping[Failure, Row] = {
+FAILURES: Mapping[Failure, ErrorRow] = {
     Failure.NO_LEADER: _row(Code.UNAVAILABLE, "No leader is known, or it cannot be reached. Elections take about a second.", retry_ms=500),
     Failure.OVERLOADED: _row(Code.RESOURCE_EXHAUSTED, "The sidecar has too many requests in flight. Try again after the retry delay.", retry_ms=100),
     Failure.DEADLINE: _row(Code.UNAVAILABLE, "The deadline passed before the request was sent to the cluster.", retry_ms=100),
@@ -243,7 +243,7 @@ def session_gone(session: str) -> ApiError:
     return rejection(Reason.SESSION_NOT_FOUND, message, session_id=session)
 
 
-def table() -> Iterator[tuple[str, Row]]:
+def table() -> Iterator[tuple[str, ErrorRow]]:
     """Yield every reason code that a caller can see, with its row."""
     for what, row in PROBLEMS.items():
         yield what.value, row

@@ -77,7 +77,7 @@ class Registry(Generic[K]):
         return len(self._by_key)
 
 
-class Notices:
+class EventDispatcher:
     def __init__(self, proposer: AsyncProposer) -> None:
         self.waiters: Registry[str] = Registry()  # by waiter name, the unique name of a waiting call
         self.records: Registry[NameKey] = Registry()

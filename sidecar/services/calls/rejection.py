@@ -23,7 +23,7 @@ FACTS_MAX = 10
 MESSAGE_BYTES_MAX = 512
 
 
-class Row(NamedTuple):
+class ErrorRow(NamedTuple):
     """One row of the error table. ``retry_delay_ms`` is the default for errors that specify no delay."""
 
     code: grpc.StatusCode
@@ -36,7 +36,7 @@ class ApiError(Exception):
     """An error for the caller, sent as the status of a call or as the result of a stream operation."""
 
     def __init__(
-        self, reason: str, row: Row, message: str, facts: Mapping[str, str] | None = None, retry_delay_ms: int = 0
+        self, reason: str, row: ErrorRow, message: str, facts: Mapping[str, str] | None = None, retry_delay_ms: int = 0
     ) -> None:
         super().__init__(message)
         self.reason = reason

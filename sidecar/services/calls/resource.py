@@ -22,7 +22,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import object_of, with_audit_log, write_audit_line
 from sidecar.services.calls.caller import Answer, Caller, build_or_error
 from sidecar.services.calls.errors import ApiError, error_from_outcome
-from sidecar.services.calls.notices import Notices
+from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.calls.reads import Reads
 from sidecar.services.calls.repeats import find_original_result
 from sidecar.services.calls.waiting import propose_change
@@ -42,7 +42,7 @@ class Resource:
     stream can start a thousand of them at once.
     """
 
-    def __init__(self, runtime: Runtime, notices: Notices, reads: Reads) -> None:
+    def __init__(self, runtime: Runtime, notices: EventDispatcher, reads: Reads) -> None:
         self._runtime = runtime
         self._proposer = runtime.proposer
         self._machine = runtime.proposer.machine

@@ -63,7 +63,7 @@ class Running(Protocol):
         """Forget the operation without undoing it, because no response can be delivered any more."""
 
 
-class Once:
+class FirstResponse:
     """Forwards the first response and ignores later responses."""
 
     __slots__ = ("_answer", "answered")
@@ -84,7 +84,7 @@ class WaitingCall(ABC, Generic[C]):
     def __init__(
         self, proposer: AsyncProposer, command: C, key: RequestKey, wait_ms: int, timeout_ms: int, answer: Answer
     ) -> None:
-        self._proposer, self._command, self._answer = proposer, command, Once(answer)
+        self._proposer, self._command, self._answer = proposer, command, FirstResponse(answer)
         self._first_key = self._key = key
         self._loop = asyncio.get_running_loop()
         now_s = self._loop.time()

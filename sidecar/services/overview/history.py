@@ -103,7 +103,7 @@ def _spread(row: Occurrence, first: int) -> Iterator[tuple[int, int]]:
         left = before
 
 
-class Lost(NamedTuple):
+class LostAgent(NamedTuple):
     wall_ms: int
     tenant: str
     agent: str
@@ -118,7 +118,7 @@ class AgentHistory:
     def __init__(self, runtime: Runtime) -> None:
         self._clock, self._machine = runtime.clock, runtime.proposer.machine
         self._tenants = runtime.settings.tenants
-        self._lost: dict[str, deque[Lost]] = {}
+        self._lost: dict[str, deque[LostAgent]] = {}
         self._reset()
         runtime.proposer.subscribe(self._on_events, self._reset, _SESSION_EVENTS)
 
@@ -152,7 +152,7 @@ class AgentHistory:
                 if event.kind is Kind.SESSION_EXPIRED:
                     silent = event.subject not in self._detached
                     lost = self._lost.setdefault(event.tenant, deque(maxlen=LOST_MAX))
-                    lost.append(Lost(event.wall_ms, event.tenant, agent, host, node, silent))
+                    lost.append(LostAgent(event.wall_ms, event.tenant, agent, host, node, silent))
                 self._detached.discard(event.subject)
 
     def _was_shortened(self, event: Event) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 from tenure.v1 import overview_pb2
 
-from sidecar.duties.vitals import Note, PeerReport, Vitals
+from sidecar.duties.vitals import ClusterEvent, PeerReport, Vitals
 from sidecar.runtime import Runtime
 
 NOTES_MAX, LIMITS_MAX = 12, 3
@@ -55,7 +55,9 @@ class Nodes:
     def notes(self) -> list[overview_pb2.ClusterNote]:
         vitals = self._runtime.vitals
         started = (
-            Note(heard.started_wall_ms, f"{node} started" + " with an empty data directory" * heard.vitals.began_empty)
+            ClusterEvent(
+                heard.started_wall_ms, f"{node} started" + " with an empty data directory" * heard.vitals.began_empty
+            )
             for node, heard in self._collect_vitals().items()
         )
         rows = sorted((*vitals.notes, *started), reverse=True)[:NOTES_MAX]

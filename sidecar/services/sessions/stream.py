@@ -52,7 +52,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Admission, Answer, Caller, Operation, Peer
 from sidecar.services.calls.errors import ApiError, Problem, error_from_outcome, problem, rejection, session_gone
 from sidecar.services.calls.handlers import Context, require_parsed
-from sidecar.services.calls.notices import FLEET, Notices
+from sidecar.services.calls.notices import FLEET, EventDispatcher
 from sidecar.services.calls.unknown_fields import find_unknown_field, reject_unknown_fields
 from sidecar.services.calls.waiting import Running, propose_until_decided
 from sidecar.services.calls.wire import ATTACH_WAIT_S, SILENCE_MAX_S
@@ -80,7 +80,7 @@ class Streams:
     """State that all agent streams of a sidecar share."""
 
     def __init__(
-        self, runtime: Runtime, notices: Notices, admission: Admission, operations: Iterable[Operation]
+        self, runtime: Runtime, notices: EventDispatcher, admission: Admission, operations: Iterable[Operation]
     ) -> None:
         """Index the operations that a stream can carry. Other entries of ``operations`` are ignored."""
         self.runtime, self.notices, self.admission, self.views = runtime, notices, admission, Views(runtime)

@@ -99,22 +99,22 @@ def offsets_of(name: str, wall_ms: int) -> windows.Offsets:
     return ((0, zone.offset_ms(from_ms)), *((each.at_ms, zone.offset_ms(each.at_ms)) for each in changes))
 
 
-def approval_of(message: job_pb2.ApprovalPolicy, at: str) -> s.Approval:
-    default = s.Approval()
+def approval_of(message: job_pb2.ApprovalPolicy, at: str) -> s.ApprovalPolicy:
+    default = s.ApprovalPolicy()
     within_ms = message.within_ms if message.HasField("within_ms") else default.within_ms
-    policy = s.Approval(
-        required=s.Required(check_enum(message, "required", at, default.required)),
+    policy = s.ApprovalPolicy(
+        required=s.ApprovalCondition(check_enum(message, "required", at, default.required)),
         within_ms=check.number(within_ms, f"{at}.within_ms", s.STARTING_DEADLINE_MIN_MS, s.STARTING_DEADLINE_MAX_MS),
         otherwise=s.Decision(check_enum(message, "otherwise", at, default.otherwise)),
         notify=webhooks.target(message.notify, f"{at}.notify"),
     )
-    if policy.required is s.Required.OVER_BUDGET and policy.otherwise is s.Decision.APPROVE:
+    if policy.required is s.ApprovalCondition.OVER_BUDGET and policy.otherwise is s.Decision.APPROVE:
         allowed = "reject, because a run can exceed a budget only with explicit approval"
         raise check.invalid(Problem.FIELD_INVALID, f"{at}.otherwise", "approve", allowed)
     return policy
 
 
-def approval_message(policy: s.Approval) -> job_pb2.ApprovalPolicy:
+def approval_message(policy: s.ApprovalPolicy) -> job_pb2.ApprovalPolicy:
     return job_pb2.ApprovalPolicy(
         required=job_pb2.ApprovalRequired.ValueType(policy.required),
         within_ms=policy.within_ms,

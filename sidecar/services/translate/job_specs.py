@@ -375,7 +375,7 @@ def _format_value(name: str, value: object) -> str:
     """Format a field's value for logs: on one line, and without control characters or secrets."""
     if name in s.WebhookTargets._fields and isinstance(value, str):
         value = hide_url(value)
-    if isinstance(value, s.Approval):
+    if isinstance(value, s.ApprovalPolicy):
         value = replace(value, notify=hide_url(value.notify))
     if isinstance(value, IntEnum):
         return value.name.lower()

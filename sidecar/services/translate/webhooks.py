@@ -10,9 +10,8 @@ from sidecar.core.commands import JobDefinition
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.receivers import Receiver, check_options, has_unknown_options, receiver_of
 from sidecar.core.extensions.notifications.webhooks import is_job
-from sidecar.core.jobs.approval_policies import notify_of
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.specification import URL_BYTES_MAX, JobSpec
+from sidecar.core.jobs.specification import URL_BYTES_MAX, JobSpec, notify_of
 from sidecar.core.machine import Machine
 from sidecar.duties import webhook_urls
 from sidecar.duties.webhooks import NEEDS_KEY

@@ -18,7 +18,7 @@ import tenure
 
 from sidecar.cli.programs.run_process import Outcome, RunDetails, RunProcess
 from sidecar.cli.programs.worker import failure
-from sidecar.cli.terminal.outlet import FULL_BYTES, Outlet, standard_error
+from sidecar.cli.terminal.outlet import FULL_BYTES, NonBlockingOutput, standard_error
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.process
@@ -34,7 +34,7 @@ def safe() -> float:
     return tenure.now() + 60
 
 
-def process(script: str, details: RunDetails = DETAILS, onward: Outlet | None = None) -> RunProcess:
+def process(script: str, details: RunDetails = DETAILS, onward: NonBlockingOutput | None = None) -> RunProcess:
     return RunProcess("/bin/sh", ["-c", script], details, safe, onward or standard_error())
 
 
@@ -183,16 +183,16 @@ async def test_unkillable_process_is_named_in_error() -> None:
 
 
 @pytest.fixture
-def unread() -> Iterator[tuple[int, Outlet]]:
+def unread() -> Iterator[tuple[int, NonBlockingOutput]]:
     """An outlet that nobody reads, and the other end of it."""
     there, here = os.pipe()
     try:
-        yield there, Outlet(here)
+        yield there, NonBlockingOutput(here)
     finally:
         os.close(there)
 
 
-async def test_unread_output_blocks_only_the_command(unread: tuple[int, Outlet], tmp_path: Path) -> None:
+async def test_unread_output_blocks_only_the_command(unread: tuple[int, NonBlockingOutput], tmp_path: Path) -> None:
     """As with Ctrl-S: nothing is lost, little is kept in memory, and the event loop goes on."""
     there, onward = unread
     written = tmp_path / "written"
@@ -217,7 +217,7 @@ def read_until(descriptor: int, end: bytes) -> bytes:
     return heard
 
 
-async def test_exit_is_detected_while_output_is_blocked(unread: tuple[int, Outlet]) -> None:
+async def test_exit_is_detected_while_output_is_blocked(unread: tuple[int, NonBlockingOutput]) -> None:
     _, onward = unread
     onward.write(bytes(2 * FULL_BYTES))
     async with process("echo the cause >&2; exit 3", onward=onward) as run:

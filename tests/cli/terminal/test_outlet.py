@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 
-from sidecar.cli.terminal.outlet import BYTES_MAX, Outlet
+from sidecar.cli.terminal.outlet import BYTES_MAX, NonBlockingOutput
 
 LINE = b"x" * 1_000 + b"\n"
 
 
 def test_unread_output_is_bounded_and_keeps_newest() -> None:
     there, here = os.pipe()
-    outlet = Outlet(here)
+    outlet = NonBlockingOutput(here)
     written = 0
     while written < 10 * BYTES_MAX:
         written += outlet.write(LINE)
@@ -30,7 +30,7 @@ def test_unread_output_is_bounded_and_keeps_newest() -> None:
 
 def test_closed_reader_is_not_an_error() -> None:
     there, here = os.pipe()
-    outlet = Outlet(here)
+    outlet = NonBlockingOutput(here)
     os.close(there)
     outlet.write(LINE)
     assert outlet.drain(10)
@@ -40,7 +40,7 @@ def test_nonblocking_descriptor_receives_all_output() -> None:
     """Somebody else has made it non-blocking, as node does with its terminal."""
     there, here = os.pipe()
     os.set_blocking(here, False)
-    outlet = Outlet(here)
+    outlet = NonBlockingOutput(here)
     for _ in range(200):
         outlet.write(LINE)
     heard = b""

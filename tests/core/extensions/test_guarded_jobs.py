@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sidecar.core import commands as c
-from sidecar.core.jobs.specification import Approval, Decision, Required, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy, Decision, Schedule, ScheduleKind
 from sidecar.core.kernel import results
 from tests.core.derived import check_derived
 from tests.core.extensions.test_access import AGENT, OPERATOR, SPEC, Life
@@ -13,10 +13,10 @@ from tests.core.extensions.test_access import AGENT, OPERATOR, SPEC, Life
 DELETE = c.DeleteJob(tenant="t", name="j", actor="bot", reason="to begin again")
 
 
-@pytest.mark.parametrize("required", [Required.AFTER_CHANGE, Required.ALWAYS])
+@pytest.mark.parametrize("required", [ApprovalCondition.AFTER_CHANGE, ApprovalCondition.ALWAYS])
 def test_only_an_operator_deletes_a_job_that_needs_approvals(required):
     life = Life()
-    for approval in (Approval(required=required), None):  # removing the policy first does not help
+    for approval in (ApprovalPolicy(required=required), None):  # removing the policy first does not help
         life.apply("j", by=AGENT, approval=approval)
         assert life.do(DELETE, AGENT).reason is results.Reason.APPROVAL_PROTECTED
     assert isinstance(life.do(DELETE, OPERATOR), results.JobDeleted)
@@ -24,11 +24,11 @@ def test_only_an_operator_deletes_a_job_that_needs_approvals(required):
 
 def test_agent_may_delete_job_with_budget_only_approval():
     life = Life()
-    life.apply("j", by=AGENT, approval=Approval(required=Required.OVER_BUDGET))
+    life.apply("j", by=AGENT, approval=ApprovalPolicy(required=ApprovalCondition.OVER_BUDGET))
     assert isinstance(life.do(DELETE, AGENT), results.JobDeleted)
 
 
-@pytest.mark.parametrize("approval", [None, Approval(required=Required.AFTER_CHANGE)])
+@pytest.mark.parametrize("approval", [None, ApprovalPolicy(required=ApprovalCondition.AFTER_CHANGE)])
 def test_unapproved_change_cannot_enable_automatic_job_removal(approval):
     life = Life()
     life.do(c.SetLimits(limits=c.Limits(jobs_max=1)))
@@ -40,7 +40,10 @@ def test_unapproved_change_cannot_enable_automatic_job_removal(approval):
 
 
 def test_pre_upgrade_job_has_no_trusted_target_or_approval():
-    life, policy = Life(level=2), Approval(required=Required.AFTER_CHANGE, notify="http://127.0.0.1/hook")
+    life, policy = (
+        Life(level=2),
+        ApprovalPolicy(required=ApprovalCondition.AFTER_CHANGE, notify="http://127.0.0.1/hook"),
+    )
     life.apply("j", by=OPERATOR, approval=policy)
     life.apply("j", by=AGENT, approval=policy, payload=b"first change")
     life.do(c.SetLevel(level=3, release="3", actor="a"))
@@ -60,7 +63,11 @@ def test_pre_upgrade_job_has_no_trusted_target_or_approval():
 def test_reapplying_stale_export_does_not_trust_agent_webhook():
     life = Life()
     for by, path in ((AGENT, "first"), (AGENT, "second"), (OPERATOR, "first")):
-        life.apply("j", by=by, approval=Approval(required=Required.OVER_BUDGET, notify=f"http://127.0.0.1/{path}"))
+        life.apply(
+            "j",
+            by=by,
+            approval=ApprovalPolicy(required=ApprovalCondition.OVER_BUDGET, notify=f"http://127.0.0.1/{path}"),
+        )
     assert not life.machine.job("t", "j").trusted_notify
 
 
@@ -68,19 +75,21 @@ def test_approved_revision_survives_revision_limit():
     life = Life()
     life.do(c.SetLimits(limits=c.Limits(job_revisions_max=1)))
     for number in range(5):
-        life.apply("j", by=AGENT, approval=Approval(), description=str(number))
+        life.apply("j", by=AGENT, approval=ApprovalPolicy(), description=str(number))
     life.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="now"), AGENT)
     facts = life.machine.approval_facts(life.machine.approvals({"t"})[0])
     assert (facts.changes, facts.revisions_omitted) == ((("description", "0", "4"),), 2)
     check_derived(life.machine)
 
 
-@pytest.mark.parametrize(("required", "kept"), [(Required.OVER_BUDGET, True), (Required.AFTER_CHANGE, False)])
+@pytest.mark.parametrize(
+    ("required", "kept"), [(ApprovalCondition.OVER_BUDGET, True), (ApprovalCondition.AFTER_CHANGE, False)]
+)
 def test_operator_webhook_is_untrusted_only_once_replaced(required, kept):
     life, ours = Life(), "http://127.0.0.1/ours"
-    life.apply("j", by=OPERATOR, approval=Approval(required=required, notify=ours))
+    life.apply("j", by=OPERATOR, approval=ApprovalPolicy(required=required, notify=ours))
     for description in ("first", "second"):
-        life.apply("j", by=AGENT, approval=Approval(notify="http://127.0.0.1/theirs"), description=description)
+        life.apply("j", by=AGENT, approval=ApprovalPolicy(notify="http://127.0.0.1/theirs"), description=description)
     life.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="now"), AGENT)
     (row,) = life.machine.approvals({"t"})
     approve = {"approval": row.question.approval, "decision": Decision.APPROVE}

@@ -6,7 +6,15 @@ from msgspec.structs import replace
 from sidecar.core import commands as c
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
-from sidecar.core.jobs.specification import Approval, Decision, Overlap, Required, Retry, Schedule, ScheduleKind
+from sidecar.core.jobs.specification import (
+    ApprovalCondition,
+    ApprovalPolicy,
+    Decision,
+    Overlap,
+    Retry,
+    Schedule,
+    ScheduleKind,
+)
 from sidecar.core.kernel import results
 from sidecar.core.kernel.costs import Unit
 from tests.core.job_world import DAY_MS, EPOCH_MS, WHO, World
@@ -273,7 +281,9 @@ def test_budget_raise_during_pause_does_not_start_work(kind):
 
 @pytest.mark.parametrize("by_default", [False, True])
 def test_an_approval_during_a_pause_takes_effect_after_the_pause(kind, by_default):
-    world = queue(kind, approval=Approval(required=Required.ALWAYS, within_ms=60_000, otherwise=Decision.APPROVE))
+    world = queue(
+        kind, approval=ApprovalPolicy(required=ApprovalCondition.ALWAYS, within_ms=60_000, otherwise=Decision.APPROVE)
+    )
     switch = world.switch(c.SwitchMode.PAUSE)
     if not by_default:
         decide(world, Decision.APPROVE)
@@ -286,7 +296,9 @@ def test_an_approval_during_a_pause_takes_effect_after_the_pause(kind, by_defaul
 
 
 def test_resume_neither_approves_nor_extends_approval_request(kind):
-    world = queue(kind, approval=Approval(required=Required.ALWAYS, within_ms=60_000, otherwise=Decision.REJECT))
+    world = queue(
+        kind, approval=ApprovalPolicy(required=ApprovalCondition.ALWAYS, within_ms=60_000, otherwise=Decision.REJECT)
+    )
     world.join()
     world.clear(world.switch(c.SwitchMode.PAUSE))
     assert world.row.question is not None

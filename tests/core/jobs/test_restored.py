@@ -57,7 +57,7 @@ def test_cluster_identity_changes_only_on_restore() -> None:
     machine = Machine()
 
     def identify(identity: str) -> str:
-        machine.apply(machine.stamp, c.Request(command=c.IdentifyCluster(identity=identity)))
+        machine.apply(machine.stamp, c.Request(command=c.SetClusterIdentity(identity=identity)))
         return restored(machine).cluster_identity
 
     machine.apply(machine.stamp, c.Request(command=c.SetLevel(level=3, release="0.3.0", actor="ann")))

@@ -19,7 +19,7 @@ from sidecar.core.machine import Machine
 from sidecar.proposer import Failed, Failure, Outcome
 from sidecar.services.calls import waiting
 from sidecar.services.calls.errors import ApiError
-from sidecar.services.calls.notices import Notices
+from sidecar.services.calls.notices import EventDispatcher
 from sidecar.services.leases import AcquireCall
 from sidecar.services.records import BeginCall
 from tests.support.waiting import eventually
@@ -98,7 +98,7 @@ class Calls:
 
     def __init__(self, log: Any) -> None:
         self.log = log
-        self.notices = Notices(self.log)
+        self.notices = EventDispatcher(self.log)
         self._number = 0
 
     def acquire(

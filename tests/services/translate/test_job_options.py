@@ -27,7 +27,7 @@ from sidecar.services.translate.job_specs import CORE_NAMES, spec_message, spec_
 REQUIRED = {"owner": "team", "runbook_url": "https://runbooks.test/job", "schedule": "@daily"}
 LATER = datetime(2040, 1, 1, tzinfo=UTC)
 CANARY = {"percent": 5, "label": "track", "value": "new"}
-STRUCTS = {"": s.JobSpec, "retry": s.Retry, "canary": s.Canary, "approval": s.Approval}
+STRUCTS = {"": s.JobSpec, "retry": s.Retry, "canary": s.Canary, "approval": s.ApprovalPolicy}
 KEYWORDS = {"canary": CanaryOptions, "approval": ApprovalOptions}
 
 # The options that set a field, if its type and range are not enough to find a valid value.

@@ -13,10 +13,10 @@ Rules
   * An approval to exceed a budget covers one attempt, one budget and the requested amount. Its default decision is
     always to reject. Accepted work (such as a trigger or a backfill) is then held for review, because an exhausted
     budget must not drop it.
-  * A timeout never approves a change that weakens the policy (approval_policies.py).
+  * A timeout never approves a change that weakens the policy (policies.py).
   * With ``after_change``, a payload that differs from the job's needs an approval too, unless an operator triggered it.
   * Only a target that an operator has chosen gets approval links and payloads: the budget's ``notify``, or else the
-    job's trusted ``approval.notify`` (jobs.py). Any other target is notified without them.
+    job's trusted ``approval.notify`` (changes.py). Any other target is notified without them.
   * The trusted target is notified even if an agent has since replaced or removed it.
   * The state stores only the hash of each approval link.
 """
@@ -25,16 +25,17 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from sidecar.core.extensions.approvals.changes import JobChanges
 from sidecar.core.extensions.approvals.commands import AddApprovalLink, DecideApproval, TrustApprovalTarget
+from sidecar.core.extensions.approvals.policies import DEFAULT_POLICY, policy_for_change
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.extensions.notifications.webhooks import Notifier
 from sidecar.core.jobs import reasons
-from sidecar.core.jobs.approval_policies import DEFAULT_POLICY, notify_of, policy_for_change
 from sidecar.core.jobs.jobs import Job, Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Why
-from sidecar.core.jobs.specification import Approval, Decision, Mode, Required
+from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy, Decision, Mode, notify_of
 from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Wait
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
@@ -50,6 +51,7 @@ class Approvals(Part):
         super().__init__(context)
         self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
         self._budgets, self._notifier = context.part(Budgets), context.part(Notifier)
+        self._changes = context.part(JobChanges)
 
     def handlers(self) -> Handlers:
         return {DecideApproval: self.decide, AddApprovalLink: self.add_link, TrustApprovalTarget: self.trust_target}
@@ -84,7 +86,7 @@ class Approvals(Part):
                 policy = replace(policy, notify=job.trusted_notify or policy.notify)
             self._ask(row, job, policy, Wait(), ApprovalCause.CHANGE, text)
             return True
-        if policy.required is Required.ALWAYS:
+        if policy.required is ApprovalCondition.ALWAYS:
             self._ask(row, job, policy, Wait(), ApprovalCause.RUN, "each due time of this job needs an approval")
             return True
         if self._has_unapproved_payload(row, job):
@@ -99,7 +101,7 @@ class Approvals(Part):
         if (
             not self._context.has(Feature.STRICT_APPROVALS)
             or policy is None
-            or policy.required is not Required.AFTER_CHANGE
+            or policy.required is not ApprovalCondition.AFTER_CHANGE
         ):
             return False
         return row.payload not in (None, job.spec.payload) and not row.by_operator
@@ -109,7 +111,9 @@ class Approvals(Part):
         policy = replace(policy, within_ms=max(policy.within_ms, job.within_floor_ms))
         self._ask(row, job, policy, wait, ApprovalCause.BUDGET, text)
 
-    def _ask(self, row: Occurrence, job: Job, policy: Approval, wait: Wait, cause: ApprovalCause, text: str) -> None:
+    def _ask(
+        self, row: Occurrence, job: Job, policy: ApprovalPolicy, wait: Wait, cause: ApprovalCause, text: str
+    ) -> None:
         context = self._context
         name = f"a{context.revision + 1}"
         self._occurrences.emit(Kind.APPROVAL_ASKED, row, cause=cause.name.lower(), reason=name)
@@ -140,7 +144,7 @@ class Approvals(Part):
         if notify_of(job.spec) != command.notify:
             message = f"that address is not the approval.notify of job {job.name}"
             return reject(Reason.APPROVAL_TARGET_MISMATCH, message, job=job.name)
-        self._jobs.trust_notify(job)
+        self._changes.trust_notify(job)
         return Done(revision=self._context.revision)
 
     def add_link(self, command: AddApprovalLink) -> Done | Rejected:
@@ -184,8 +188,8 @@ class Approvals(Part):
             row = replace(row, may_exceed=(*row.may_exceed, wait.budget), needed=wait.need)
         self._occurrences.resume(replace(row, approved_revision=job.revision))
         if question.cause is ApprovalCause.CHANGE:
-            job = self._jobs.mark_approved(job)
-            if job.spec.approval is None or job.spec.approval.required is not Required.ALWAYS:
+            job = self._changes.mark_approved(job)
+            if job.spec.approval is None or job.spec.approval.required is not ApprovalCondition.ALWAYS:
                 for other in self._occurrences.unfinished((job.tenant, job.name)):
                     if other.question is not None:
                         resumed = self._occurrences.resume(other)

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from sidecar.core.extensions.approvals.policies import weakenings
 from sidecar.core.extensions.budgets.windows import format_utc
-from sidecar.core.jobs.approval_policies import notify_of, weakenings
 from sidecar.core.jobs.jobs import Job, JobRevision
 from sidecar.core.jobs.occurrence_rows import Occurrence, Origin
-from sidecar.core.jobs.specification import JobSpec, ScheduleKind
+from sidecar.core.jobs.specification import JobSpec, ScheduleKind, notify_of
 from sidecar.core.kernel.costs import Cost
 
 # The keys that job files use, where they are not simply the field's name without "_ms".

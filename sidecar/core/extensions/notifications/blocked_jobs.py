@@ -22,7 +22,6 @@ from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.extensions.notifications.webhooks import Notifier
 from sidecar.core.jobs import reasons
-from sidecar.core.jobs.approval_policies import notify_of
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
@@ -31,6 +30,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause
 from sidecar.core.jobs.runs.assignment import needed_limits
 from sidecar.core.jobs.runs.starts import RunStarts
+from sidecar.core.jobs.specification import notify_of
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import RELEASES, Feature

@@ -11,8 +11,8 @@ Rules
     holder decides whether the occurrence is held.
   * If the holder's session ends, the holder is lost. The occurrence is retried if the job allows that and attempts
     remain. Otherwise the outcome is unknown, and the occurrence is held if the job's policy asks for that.
-  * An attempt that timed out is not retried if the job's next occurrence is due and cannot run beside it. So a run that
-    hangs does not also make the job skip its next occurrence.
+  * An attempt that timed out is not retried if the job's next occurrence is due and the overlap policy is SKIP. So a
+    run that hangs does not also make the job skip its next occurrence.
   * An attempt whose worker was stopped or lost does not count against ``attempts_max``. Such attempts are called
     disturbed, and have their own limit (``DISTURBED_MAX``).
   * An attempt is also disturbed if it timed out and its holder reports that it never started the work.

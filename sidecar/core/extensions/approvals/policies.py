@@ -4,21 +4,17 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.jobs.specification import Approval, Decision, JobSpec, Required
+from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy, Decision, JobSpec
 
 # The policy that applies to a budget's approval request if the job has none.
-DEFAULT_POLICY = Approval(required=Required.OVER_BUDGET)
-
-
-def notify_of(spec: JobSpec) -> str:
-    return spec.approval.notify if spec.approval else ""
+DEFAULT_POLICY = ApprovalPolicy(required=ApprovalCondition.OVER_BUDGET)
 
 
 def within_ms_of(spec: JobSpec) -> int:
     return (spec.approval or DEFAULT_POLICY).within_ms
 
 
-def weakenings(before: Approval, after: Approval | None) -> list[str]:
+def weakenings(before: ApprovalPolicy, after: ApprovalPolicy | None) -> list[str]:
     """Describe each way in which ``after`` gives approvers less control. The texts contain no user input."""
     if after is None:
         return ["This change removes the approval. Later runs and changes will need none."]
@@ -34,7 +30,7 @@ def weakenings(before: Approval, after: Approval | None) -> list[str]:
     return [f"This change weakens the approval: {each}." for each in found]
 
 
-def policy_for_change(before: Approval, after: Approval | None) -> Approval:
+def policy_for_change(before: ApprovalPolicy, after: ApprovalPolicy | None) -> ApprovalPolicy:
     """Return the policy that judges a change, which is the stricter of the two in each respect.
 
     A timeout never approves a weaker policy. Nor does a lax old policy let a run slip past a strict new one.
