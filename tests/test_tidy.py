@@ -365,7 +365,7 @@ def test_feature_levels_are_used_by_name() -> None:
             assert not LEVEL_NUMBER.search(path.read_text()), f"{path.relative_to(ROOT)}: name the feature"
 
 
-def test_current_rules_of_the_core_name_no_older_release() -> None:
+def test_core_mentions_older_releases_only_in_legacy_package() -> None:
     for name, path in modules():
         if fits(name, "sidecar.core") and not fits(name, "sidecar.core.legacy") and path.name != "levels.py":
             found = re.search(r"[Ll]evels? [1-9]|\b0\.[1-9]\.0\b|_legacy|[\"']job/", path.read_text())
@@ -376,8 +376,34 @@ def test_legacy_explains_the_old_rule_of_each_condition() -> None:
     condition = re.compile(r"(?:has\(|[<>]=? )Feature\.(\w+)")
     names = {name for _, path in modules() if "sidecar" in path.parts for name in condition.findall(path.read_text())}
     assert names
-    for name in names:
+    for name in names - {"NAME"}:  # the placeholder in docstrings
         assert name in (ROOT / f"sidecar/core/legacy/level_{Feature[name] - 1}.py").read_text(), name
+
+
+TEXTS = {"reason", "cause", "interrupt_cause", "message", "error", "explanation", "schedule_text", "why_no_retry"}
+# The parsers of text that older releases have stored or sent.
+PARSERS = ("sidecar.core.legacy", "sidecar.text.sentences", "sidecar.text.redacted")
+# These read the errors of a user's program, a webhook's receiver and OpenSSL.
+FOREIGN_TEXT = ("sidecar.cli.programs.worker", "sidecar.cli.webhooks", "sidecar.tls.contexts")
+
+
+def takes_text_apart(node: ast.AST) -> bool:
+    if isinstance(node, ast.Attribute) and re.fullmatch("(starts|ends)with|r?partition|r?split", node.attr):
+        text = ast.unparse(node.value)
+    elif isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.In | ast.NotIn):
+        text = ast.unparse(node.comparators[0]) if isinstance(node.left, ast.Constant) else ""
+    else:
+        return False
+    return text == "str(error)" or text.rpartition(".")[2] in TEXTS
+
+
+def test_only_the_parsers_take_reasons_and_messages_apart() -> None:
+    for example in ('row.reason.startswith("resolved")', '"in the gap" in message'):
+        assert any(map(takes_text_apart, ast.walk(ast.parse(example))))
+    for name, path in modules():
+        if fits(name, "sidecar") and not any(fits(name, each) for each in (*PARSERS, *FOREIGN_TEXT)):
+            found = [ast.unparse(node) for node in ast.walk(ast.parse(path.read_text())) if takes_text_apart(node)]
+            assert not found, f"{name}: decide by a type of core/jobs/reasons.py, a reason code or a fact"
 
 
 def private_members(tree: ast.AST) -> set[str]:

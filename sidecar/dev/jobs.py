@@ -12,6 +12,7 @@ import grpc
 import grpc.aio
 from tenure.v1 import job_pb2, job_pb2_grpc, lease_pb2, switch_pb2, switch_pb2_grpc
 
+from sidecar.core.jobs import reasons
 from sidecar.dev.cluster import ACTOR
 from sidecar.dev.effects import Due, RecordedOutcomes
 from sidecar.dev.errors import DevError
@@ -133,7 +134,8 @@ def outcome_of(occurrence: job_pb2.Occurrence) -> str:
 
 def may_have_been_killed(occurrence: job_pb2.Occurrence) -> bool:
     """Return whether any part of the occurrence's reason names a kill."""
-    return "killed" in occurrence.reason
+    parsed = reasons.parse(reasons.split_not_done(occurrence.reason)[0].rstrip("; "))
+    return reasons.Why.KILLED in (parsed.why, reasons.parse(parsed.detail).why)
 
 
 async def _command(call: Awaitable[T]) -> T:

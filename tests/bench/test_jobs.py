@@ -37,7 +37,7 @@ def test_percentile_uses_nearest_rank() -> None:
     assert percentile([float(n) for n in range(1, 1_001)], 0.99) == 990
 
 
-def test_worker_notes_are_read_without_partial_lines(tmp_path, monkeypatch) -> None:
+def test_partial_line_in_worker_log_is_ignored(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv(work.FOLDER, str(tmp_path))
     for worker, job in (("w1", "a"), ("w2", "a"), ("w2", "b")):
         monkeypatch.setenv(work.WORKER, worker)

@@ -46,7 +46,7 @@ def test_outage_ends_at_first_write_started_after_fault() -> None:
     assert outage.longest_write_gap(1.0, [begun_before, (1.1, 1.5), (1.4, 1.6)]) == pytest.approx(0.5)
 
 
-def test_outage_is_measured_when_old_leader_fails_late() -> None:
+def test_outage_is_longest_write_gap_even_if_early_writes_succeed() -> None:
     assert outage.longest_write_gap(1.0, [(1.0, 1.1), (1.1, 1.2), (1.15, 1.9), (1.3, 1.95)]) == pytest.approx(0.7)
 
 

@@ -65,7 +65,7 @@ def test_table_shows_medians_spreads_and_ratios() -> None:
     assert len(list(format_plain(table(results.figures)))) == len(list(format_markdown(table(results.figures)))) - 1
 
 
-def test_targets_are_checked_only_against_measurements() -> None:
+def test_performance_target_gets_no_verdict_until_measured() -> None:
     results = Results(machine=MACHINE)
     assert {(aim.found, aim.verdict) for aim in targets.check_targets(results)} == {("not measured", "")}
     results.add("locks", APART, "etcd", {"done_per_s": 1_000}, 64)
@@ -164,7 +164,7 @@ async def test_clients_connect_to_leader_by_default() -> None:
 
 
 @pytest.mark.process
-async def test_second_checkout_is_measured_with_cpu_per_process():
+async def test_other_checkout_can_be_benchmarked_and_reports_cpu_time():
     old = releases.get("0.1.0")
     context = Context(QUICK, (), Results(machine=MACHINE), [old.folder])
     async with context.clusters(members=1) as (cluster,), grpc.aio.insecure_channel(cluster.addresses["n1"]) as channel:

@@ -30,7 +30,7 @@ def written(path: Path) -> Path:
     return path
 
 
-def test_later_line_wins_and_truncated_tail_is_ignored(tmp_path: Path) -> None:
+def test_history_keeps_latest_record_and_ignores_truncated_last_line(tmp_path: Path) -> None:
     path = written(tmp_path / "history.jsonl")
     path.write_bytes(path.read_bytes() + b'{"type":"sam')
     history = join(read_lines(path))
@@ -65,7 +65,7 @@ def test_a_verdict_with_a_finding_is_not_clean() -> None:
     assert Verdict().clean
 
 
-def test_line_completed_during_read_is_not_corruption(monkeypatch, tmp_path):
+def test_line_still_being_written_is_not_treated_as_corruption(monkeypatch, tmp_path):
     line = b'{"type": "belief", "client": "a", "from_us": 1, "until_us": 2, "subject": "lease/x", "token": 8}\n'
     monkeypatch.setattr("chaos.history._open", lambda _: nullcontext([line, line[:30], line[30:]]))
     assert [each.token for each in read_lines(tmp_path)] == [8]

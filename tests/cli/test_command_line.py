@@ -54,7 +54,7 @@ def test_dev_group_help_describes_its_own_options(capsys: Out) -> None:
     assert "--no-agents only the sidecars start" in " ".join(capsys.readouterr().out.split())
 
 
-def test_page_is_an_unlisted_alias_of_dashboard(capsys: Out) -> None:
+def test_page_command_is_hidden_alias_of_dashboard_command(capsys: Out) -> None:
     assert run(["--help"]) == 0
     listed = [line.split()[0] for line in capsys.readouterr().out.splitlines() if line.strip()]
     assert "dashboard" in listed and "page" not in listed

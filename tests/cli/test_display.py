@@ -52,7 +52,7 @@ def test_consecutive_missed_occurrences_share_one_backfill() -> None:
     assert "tenure job backfill acme/bill 2026-03-29T05:00:00Z 2026-03-29T07:00:00.001Z --reason" in lines
 
 
-def test_switch_advice_comes_first() -> None:
+def test_first_suggested_command_shows_the_active_switch() -> None:
     response = told(state=job_pb2.OCCURRENCE_STATE_SKIPPED, reason="paused k7")
     response.job.switch_id = "k7"
     lines = story(response).splitlines()
@@ -91,7 +91,7 @@ def test_steps_show_their_date_only_when_it_changes():
 
 
 @pytest.mark.parametrize(("attempt", "advised"), [(0, True), (1, False)])
-def test_free_option_is_not_advised_after_budget_stop(attempt, advised):
+def test_declaring_job_free_is_not_suggested_after_budget_stops_run(attempt, advised):
     response = told(state=job_pb2.OCCURRENCE_STATE_PENDING, attempt=attempt)
     response.occurrences[0].steps.add(wall_ms=DUE, what="over_budget")
     assert ("`free`" in story(response)) == advised
@@ -180,7 +180,7 @@ def test_a_finished_upgrade_names_who_finished_it(capsys: pytest.CaptureFixture[
     assert status.format_releases(done) == "0.2.0 on the only node"
 
 
-def test_a_jobs_flags_warnings_and_totals_are_shown(capsys: pytest.CaptureFixture[str]) -> None:
+def test_job_details_show_flags_warnings_and_totals(capsys: pytest.CaptureFixture[str]) -> None:
     job = job_pb2.Job(
         tenant="acme", name="bill", revision=4, spec=SPEC, schedule_text="manual", flag_age_ms=40 * 86_400_000,
         succeeded_total=7, missed_total=1, warnings=["it has been in shadow mode for 40 days"], switch_id="k3",

@@ -58,7 +58,7 @@ def tenure(world: World, tmp_path: Path, capsys: Any, monkeypatch: pytest.Monkey
     assert "s3cret" not in "".join(node.lines())
 
 
-def test_a_test_message_reports_each_outcome(tenure: Tenure, world: World, tmp_path: Path) -> None:
+def test_webhook_test_command_reports_each_delivery_outcome(tenure: Tenure, world: World, tmp_path: Path) -> None:
     good, bad, mute = world.good_url, world.bad_url, world.mute_url
     assert tenure(f"webhook test {good}/in/s3cret") == (0, f"{good}: accepted\n")
     ((_, headers, body),) = world.good.requests

@@ -58,7 +58,7 @@ async def test_app_shutdown_stops_serving_and_closes_session(server: Double) -> 
         await eventually(lambda: server.served[-1] == ("s2", ("digest",), 1))
 
 
-async def test_connect_rejection_raises_in_work_but_lifespan_retries(
+async def test_rejected_connection_raises_in_work_but_is_retried_in_lifespan(
     server: Double, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = tenure.Agent("shop", server.address)

@@ -111,7 +111,7 @@ def test_threads_together_stay_within_allowance():
     assert ended.json() == ended.spent.tokens == 994
 
 
-async def test_needed_cost_excludes_completed_steps():
+async def test_cost_needed_for_next_attempt_excludes_completed_steps():
     async def handler(run):
         run.spend(usd=0.5)
         await run.step("draft", lambda: run.spend(usd=2))
@@ -143,7 +143,7 @@ def test_unpriced_tokens_exhaust_a_usd_budget():
 
 
 @pytest.mark.parametrize(("delay", "state"), [(90, "not_now"), (0, "retrying")])
-def test_reached_limit_defers_run_if_waiting_helps(delay, state):
+def test_limit_reached_error_defers_run_only_if_waiting_helps(delay, state):
     def handler(run):
         with run.reserve(usd=1):
             raise tenure.LimitReached("no room", reason="LIMIT_REACHED", retry_delay=delay)
@@ -197,7 +197,7 @@ async def test_a_late_reply_does_not_restore_a_withdrawn_allowance(connection):
     account.close(job_pb2.CompleteRunRequest())
 
 
-async def test_a_unit_that_is_never_reported_keeps_its_estimate_after_a_change(connection):
+async def test_unreported_cost_unit_keeps_estimate_after_allowance_changes(connection):
     account, report = Account(connection, connection.session, job_pb2.Run()), job_pb2.CompleteRunRequest()
     account.charge(None, 10)
     account.apply_share(job_pb2.Share(usd_micros=0, version=1, reserved={"usd_micros": 30}))

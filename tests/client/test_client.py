@@ -39,7 +39,7 @@ def test_unknown_option_is_rejected() -> None:
         tenure.connect(**options)
 
 
-def test_unentered_connect_error_explains_correct_usage() -> None:
+def test_using_connect_without_async_with_explains_correct_usage() -> None:
     connecting: Any = tenure.connect("unix:/run/x.sock")
     with pytest.raises(AttributeError, match=r"async with tenure\.connect\(\) as client"):
         connecting.lease("a")

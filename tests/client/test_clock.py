@@ -19,7 +19,7 @@ def test_safety_margin_is_one_percent_with_minimum() -> None:
     assert margin(500) == margin(100) == 0.005
 
 
-def test_safe_until_counts_from_last_confirmed_renewal_send() -> None:
+def test_validity_starts_when_last_confirmed_renewal_was_sent() -> None:
     state = validity()
     assert state.safe_until == float("-inf")
     state.renewed(100.0, 15_000)

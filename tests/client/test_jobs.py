@@ -59,7 +59,7 @@ def test_invalid_options_are_rejected_immediately(options: dict[str, Any], error
         spec(**options)
 
 
-async def test_concurrently_created_job_gets_no_spelling_suggestion(
+async def test_spelling_suggestion_is_omitted_when_job_name_exists(
     server: Double, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def named(*_: object) -> list[str]:

@@ -233,7 +233,7 @@ async def test_lease_metadata_updates_and_revocation_is_reported(sidecar: Proces
         assert not await lease.release()
 
 
-async def test_lease_expiring_just_before_renewal_ack_is_released(address, monkeypatch):
+async def test_lease_is_released_if_it_expires_before_renewal_is_confirmed(address, monkeypatch):
     async with tenure.connect(address, ttl_ms=4_000) as client:
         lease, seen = await client.acquire("late"), threading.Event()
         on_ack = lease._session._on_ack

@@ -29,6 +29,6 @@ def test_run_validity_expires_by_local_clock(connection, clock, remaining_ms, va
     assert not run.valid
 
 
-def test_session_end_keeps_switch_state_fresh(connection):
+def test_switch_state_stays_known_right_after_session_ends(connection):
     connection.session.end("session_ended")
     assert connection.switches.state(None) is tenure.SwitchState.ACTIVE

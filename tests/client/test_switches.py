@@ -211,7 +211,7 @@ async def test_guard_survives_outage_while_session_is_valid(server: Double) -> N
         server.acknowledge = True
 
 
-async def test_guard_outlives_session_until_state_is_stale(server: Double) -> None:
+async def test_guard_survives_session_loss_until_switch_state_is_stale(server: Double) -> None:
     clock = Clock()
     async with connected(server, clock, switch_staleness=5.0) as client:
         async with client.guard():
@@ -328,7 +328,7 @@ async def test_guard_block_error_is_kept_with_a_note(server: Double) -> None:
 
 
 @pytest.mark.parametrize("killed", ["outer", "inner", "both"])
-async def test_kill_raises_at_the_matching_nested_guard(server: Double, killed: str) -> None:
+async def test_nested_guards_raise_switched_off_at_guard_of_killed_job(server: Double, killed: str) -> None:
     async with connected(server) as client:
         seen: list[str] = []
         try:
@@ -431,7 +431,7 @@ def killed(name: str, token: int) -> session_pb2.Push:
     return session_pb2.Push(lease_lost=session_pb2.LeaseLost(name=name, token=token, cause="killed"))
 
 
-async def test_killed_lease_frees_its_slot_after_block_exits(server: Double) -> None:
+async def test_killed_lease_is_released_only_after_block_exits(server: Double) -> None:
     async with connected(server) as client:
         begun, cleaned = asyncio.Event(), asyncio.Event()
 

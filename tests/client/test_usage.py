@@ -212,12 +212,12 @@ def test_price_list_resolves_common_model_names(answered, requested, provider, m
     assert read_usage(response, None, model=requested, provider=provider) == (micros, 1000)
 
 
-def test_other_formats_are_left_to_the_library():
+def test_usage_format_of_other_providers_is_parsed_by_price_library():
     response = {"usage": {"billed_units": message(1000, 100)}}
     assert read_usage(response, PRICE, provider="cohere") == (4500, 1100)
 
 
-def test_an_explicit_price_overrides_tiers_but_not_fees_or_advisors():
+def test_explicit_price_overrides_tiers_but_extra_fees_still_apply():
     assert read_usage({"model": "gpt-4o", "service_tier": "priority", "usage": chat(1000, 100)}, PRICE)[0] == 4500
     searched = message(1000, 100, server_tool_use={"web_search_requests": 1}, iterations=[ADVISOR])
     assert read_usage(searched, PRICE, model=SONNET) == (4500 + 10_000 + 7500, 2200)
@@ -332,7 +332,7 @@ def test_no_request_costs_more_than_its_maximum(fresh, read, short, long, made, 
 
 
 @given(COUNTS, COUNTS, COUNTS, COUNTS, COUNTS, strategies.integers(0, 10**6))
-def test_counted_tokens_are_at_least_reported_total(given, made, read, written, reasoning, total):
+def test_token_count_is_never_below_total_reported_by_provider(given, made, read, written, reasoning, total):
     usage = chat(given, made, total_tokens=total, completion_tokens_details={"reasoning_tokens": reasoning})
     usage["prompt_tokens_details"] = {"cached_tokens": read, "cache_write_tokens": written}
     flat = tenure.Price(input=1, output=1, cache_write=1)

@@ -51,13 +51,13 @@ FORMS: dict[str, Callable[[Any], str]] = {
 
 
 @pytest.mark.parametrize("vector", VECTORS["values"], ids=lambda vector: vector["name"])
-def test_a_value_has_the_same_forms_in_every_client(vector: dict[str, Any]) -> None:
+def test_value_encodings_match_shared_vectors(vector: dict[str, Any]) -> None:
     expected = {form: text for form, text in vector.items() if form not in ("name", "value")}
     assert {form: FORMS[form](vector["value"]) for form in expected} == expected
 
 
 @pytest.mark.parametrize("vector", VECTORS["calls"], ids=lambda vector: vector["effect"])
-def test_decorated_calls_have_the_shared_keys(vector: dict[str, Any]) -> None:
+def test_step_and_effect_keys_match_shared_vectors(vector: dict[str, Any]) -> None:
     calls: list[Any] = []
     expected: list[str] = []
 

@@ -91,7 +91,7 @@ async def ask(method: Any, request: Any, *, careless: bool = False) -> Any:
 
 
 @pytest.mark.parametrize("careless", [False, True])
-async def test_unary_only_client_is_checked(careless: bool) -> None:
+async def test_conformance_check_supports_client_without_streams(careless: bool) -> None:
     async with conformance() as tested:
         await apply(tested.direct, definition("tested", interrupt_grace_ms=60_000))
         stubs = Stubs(tested.address)

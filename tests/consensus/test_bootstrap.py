@@ -49,7 +49,7 @@ def test_one_nonempty_peer_log_prevents_bootstrap(bootstrapper: Bootstrap, clock
     assert not bootstrapper.is_voter()
 
 
-def test_bootstrap_waits_until_forgotten_votes_have_expired(bootstrapper: Bootstrap, clock: ManualClock) -> None:
+def test_bootstrap_waits_until_votes_on_lost_disk_have_expired(bootstrapper: Bootstrap, clock: ManualClock) -> None:
     """Somebody has stood for election: perhaps with the vote of the store that was lost here."""
     for peer in ("n2", "n3"):
         bootstrapper.on_hello(peer, 3, Hello(1, False))
@@ -62,7 +62,7 @@ def test_bootstrap_waits_until_forgotten_votes_have_expired(bootstrapper: Bootst
     assert bootstrapper.poll()
 
 
-def test_admission_requires_log_as_of_confirmed_round() -> None:
+def test_node_is_admitted_only_after_catching_up_to_confirmed_index() -> None:
     admission = Admission(confirm_round=7)
     assert admission.message(confirmed_round=6, last_index=10, match=10) is None
     assert admission.message(confirmed_round=7, last_index=12, match=11) is None

@@ -162,7 +162,7 @@ def test_leftover_bootstrap_flag_is_harmless_after_disk_loss() -> None:
     assert lost.application.applied == [b"x"]
 
 
-def test_admission_waits_out_earlier_elections() -> None:
+def test_node_with_lost_disk_waits_two_election_timeouts_to_vote() -> None:
     """A vote given before the disk was lost may still make a leader; so nothing counts before that time is over."""
     cluster = Cluster(3)
     cluster.leader()
@@ -209,7 +209,7 @@ def test_a_disk_lost_twice_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("standing", [VotingStatus.EMPTY, VotingStatus.ASKING])
-def test_node_emptied_again_before_admission_catches_up(standing: VotingStatus) -> None:
+def test_node_catches_up_after_repeated_disk_loss_before_admission(standing: VotingStatus) -> None:
     cluster = Cluster(3, heartbeat_ms=50, election_min_ms=200, election_max_ms=300)
     leader, lost = cluster.leader(), cluster.followers()[0]
     cluster.propose(b"x")
@@ -231,7 +231,7 @@ def test_node_emptied_again_before_admission_catches_up(standing: VotingStatus) 
     cluster.run_until(lambda: voter(lost))
 
 
-def test_admission_for_another_log_is_ignored() -> None:
+def test_admission_with_wrong_index_term_or_sender_is_ignored() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     lost = cluster.followers()[0]
@@ -290,7 +290,7 @@ def test_losing_two_of_three_disks_halts_cluster() -> None:
     assert leader.application.applied == [b"x"]
 
 
-def test_hellos_stop_after_bootstrap() -> None:
+def test_hello_messages_stop_after_bootstrap() -> None:
     cluster = Cluster(3)
     cluster.leader()
     cluster.run(1_000)

@@ -316,7 +316,7 @@ def chunk_of(cluster: Cluster, index: int, term: int, payload: list[bytes]) -> S
 
 
 @pytest.mark.parametrize("offset", [-5, -1, 1])
-def test_only_requested_state_replaces_newer_state(offset: int) -> None:
+def test_repair_snapshot_with_wrong_index_is_ignored(offset: int) -> None:
     cluster, follower, index, term = wants_a_state()
     cluster.propose(b"one more")
     before = list(follower.application.applied)
@@ -326,7 +326,7 @@ def test_only_requested_state_replaces_newer_state(offset: int) -> None:
     assert follower.application.applied == before and follower.application.restored == 0
 
 
-def test_the_state_of_another_term_replaces_nothing() -> None:
+def test_repair_snapshot_with_wrong_term_is_ignored() -> None:
     cluster, follower, index, term = wants_a_state()
     before = list(follower.application.applied)
     assert term == follower.raft.term() > 0
@@ -409,7 +409,7 @@ def test_diverged_leader_sends_no_snapshot() -> None:
     assert not any(item.startswith(b"damaged") for host in cluster.running() for item in host.application.applied)
 
 
-def test_leader_damaged_after_comparison_sends_earlier_state() -> None:
+def test_repair_uses_state_captured_before_leader_was_corrupted() -> None:
     cluster, follower, _, _ = wants_a_state()
     leader = cluster.leader()
     damage(leader, 5)
@@ -666,7 +666,7 @@ def test_a_repaired_node_requests_nothing_while_it_computes_its_new_digest() -> 
     assert not cluster.sent(StateRequest)
 
 
-def test_a_node_skips_a_comparison_that_its_peers_have_long_passed() -> None:
+def test_lagging_node_skips_outdated_digest_comparison() -> None:
     cluster = filled()
     follower, other = cluster.followers()
     for ahead in range(digests.COMPARISONS_MAX):

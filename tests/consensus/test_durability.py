@@ -59,7 +59,7 @@ def test_a_commit_of_the_log_is_synced_before_it_returns(tmp_path: Path, monkeyp
     assert len(levels) >= 2 and set(levels) == {FULL}
 
 
-def test_new_log_is_durably_named_before_use(tmp_path: Path, asked: list[tuple[str, str]]) -> None:
+def test_new_log_file_and_its_directory_are_synced_before_use(tmp_path: Path, asked: list[tuple[str, str]]) -> None:
     SqliteLogStore(tmp_path / "data", IDENTITY).close()
     assert asked[0] == ("sync", tmp_path.name)  # the folder itself was made
     named = asked.index(("rename", "log.sqlite3"))
@@ -152,14 +152,14 @@ def test_each_change_marks_store_dirty_and_persists(store, tmp_path, change):
         assert content(after) == content(store)
 
 
-def test_page_cache_leftovers_are_rewritten_at_startup(store, tmp_path):
+def test_startup_rewrites_wal_entries_left_by_killed_process(store, tmp_path):
     database = killed(tmp_path) / "log.sqlite3"
     assert b"acknowledged" not in database.read_bytes()
     with closing(SqliteLogStore(database.parent, IDENTITY)):
         assert b"acknowledged" in database.read_bytes()
 
 
-def test_the_watermark_is_never_ahead_of_the_database(store, tmp_path):
+def test_watermark_file_is_updated_only_after_database_commit(store, tmp_path):
     watermark, seen = tmp_path / "data" / "log.watermark", {}
     before = watermark.read_bytes()
     store._connection.set_trace_callback(lambda sql: seen.update({sql: watermark.read_bytes()}))
@@ -174,7 +174,7 @@ def test_sync_flushes_the_drive_cache(store, pragma):
 
 
 @pytest.mark.parametrize("lost_too", ["log.watermark", "log.sqlite3-wal"])
-def test_any_trace_of_lost_database_prevents_empty_start(store, tmp_path, lost_too):
+def test_store_with_missing_database_but_other_files_fails_to_open(store, tmp_path, lost_too):
     folder = killed(tmp_path)
     for name in ("log.sqlite3", lost_too):
         (folder / name).unlink()

@@ -50,14 +50,14 @@ def meet(one, peer, dialed=False, **changes):
     return connection
 
 
-async def test_hello_names_last_accepted_connection(one):
+async def test_hello_message_identifies_last_accepted_connection(one):
     lost = meet(one, SENIOR)
     hear(lost, handshake._Welcome())
     lost.connection_lost(None)
     assert said(meet(one, SENIOR, dialed=True))[0].seen == lost.nonce
 
 
-async def test_first_of_two_duplicate_processes_to_welcome_wins(one):
+async def test_first_duplicate_node_to_complete_handshake_is_kept(one):
     first, second = meet(one, SENIOR, store=b"first"), meet(one, SENIOR, store=b"second")
     hear(first, handshake._Welcome())
     hear(second, handshake._Welcome())
@@ -94,7 +94,7 @@ async def test_rejected_node_keeps_running_if_it_may_be_added(one, no_member):
     assert one.on_displaced.called != no_member
 
 
-async def test_dials_try_the_addresses_of_the_roster_and_the_settings_in_turn(one, monkeypatch):
+async def test_dials_alternate_between_roster_and_configured_addresses(one, monkeypatch):
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", looked_up := AsyncMock(return_value=[]))
     one.set_contacts(Contacts({JUNIOR: ""}, FOUNDERS, 5), {JUNIOR: ("roster.invalid", 1)})
     link = one.links[JUNIOR]

@@ -85,7 +85,7 @@ def test_emptied_nodes_do_not_bootstrap_once_a_member_connects():
     assert not any(host.node.status().voter for host in cluster.running())
 
 
-def test_process_pause_does_not_count_as_listen_time():
+def test_process_pause_does_not_shorten_wait_before_bootstrap():
     cluster = Cluster(1, bootstrap=True, listen_ms=LISTEN_MS)
     cluster.run(100)
     cluster.run(10 * LISTEN_MS, step_ms=10 * LISTEN_MS)
@@ -114,13 +114,13 @@ def test_second_cluster_from_partition_is_rejected_and_reported(old, new):
     assert not member.other_clusters.warnings() and not node.status().ready
 
 
-def test_a_node_knows_the_identity_before_it_has_replayed_its_log():
+def test_node_knows_cluster_identity_before_replaying_its_log():
     cluster = grow(b"identity a")
     cluster.crash("n2")
     assert cluster["n2"].boot(peers=("n1",)).introduction().identity == "identity a"
 
 
-def test_early_peer_is_dropped_once_identities_differ():
+def test_peer_of_another_cluster_is_rejected_once_identity_is_known():
     cluster = Cluster(bootstrap=True)
     announced = []
     cluster["n1"].node.on_contacts = announced.append
@@ -146,7 +146,7 @@ def test_two_nodes_agree_on_whether_their_clusters_differ(one, other, different)
     assert are_different_clusters(one, other) == are_different_clusters(other, one) == different
 
 
-def test_waiting_restored_node_does_not_halt_single_node():
+def test_single_node_stays_leader_when_restored_peer_connects():
     cluster = Cluster(boot=False)
     n1 = cluster["n1"].boot(**FOUNDER)
     cluster.run_until(cluster.leaders)

@@ -110,7 +110,7 @@ def test_new_store_has_higher_incarnation_than_lost_one(tmp_path: Path) -> None:
     new.close()
 
 
-def test_store_keeps_data_to_detect_outdated_copies(tmp_path: Path) -> None:
+def test_incarnations_of_node_and_its_peers_survive_restart(tmp_path: Path) -> None:
     empty = SqliteLogStore(tmp_path, IDENTITY)
     assert empty.continues == 0 and not empty.met
     empty.set_amnesiac_term(0)
@@ -127,7 +127,7 @@ def test_store_keeps_data_to_detect_outdated_copies(tmp_path: Path) -> None:
     voter.close()
 
 
-def test_common_level_is_saved_with_next_change(tmp_path: Path) -> None:
+def test_common_feature_level_is_saved_with_next_write(tmp_path: Path) -> None:
     store = SqliteLogStore(tmp_path, IDENTITY)
     assert store.common == (0, 0)
     store.set_common(2, 1_700_000_000_000)
@@ -683,7 +683,7 @@ def test_leftover_wal_reveals_missing_database(tmp_path: Path) -> None:
     refuses(tmp_path, "the file is missing, but log.sqlite3-wal is there")
 
 
-def test_a_state_of_an_older_format_than_its_header_is_noticed(tmp_path: Path) -> None:
+def test_format_mismatch_between_state_and_header_is_detected(tmp_path: Path) -> None:
     SqliteLogStore(tmp_path, IDENTITY).close()
     connection = sqlite3.connect(tmp_path / "log.sqlite3", isolation_level=None)
     state = msgspec.msgpack.decode(connection.execute("SELECT body FROM state").fetchone()[0])

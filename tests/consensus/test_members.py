@@ -131,7 +131,7 @@ def test_lagging_learner_is_not_promoted():
 
 
 @pytest.mark.parametrize("lack", ["must wait", "has not responded"])
-def test_a_learner_with_all_entries_is_not_reported_as_lacking_some(lack):
+def test_delayed_promotion_of_caught_up_learner_reports_real_cause(lack):
     cluster = Cluster()
     if lack == "must wait":
         assert ask(cluster, Action.ADD, "n4")[0] is ChangeOutcome.APPENDED
@@ -168,7 +168,7 @@ def test_leadership_transfer_drops_pending_change():
     assert said == [ChangeOutcome.LATER] and leader.raft.roster.index == 0
 
 
-def test_change_inconsistent_with_roster_is_rejected():
+def test_impossible_membership_change_is_rejected_with_reason():
     cluster = Cluster(1)
     assert "not a member" in ask(cluster, Action.PROMOTE, "n2")[1]
     assert "already a member" in ask(cluster, Action.ADD, "n1")[1]
@@ -185,7 +185,7 @@ def test_stale_membership_request_changes_nothing():
     assert ask(cluster, Action.ADD, "n4", roster_index=0)[0] is ChangeOutcome.LATER
 
 
-def test_truncated_roster_is_reverted():
+def test_membership_reverts_when_its_entry_is_truncated():
     cluster = Cluster()
     old, removed = cluster.leader(), cluster.followers()[0]
     cluster.drop = carries_entries
@@ -235,7 +235,7 @@ def test_sole_voter_persists_term_before_contacting_learner():
     assert cluster.log
 
 
-def test_snapshot_includes_roster_only_after_membership_change():
+def test_snapshot_includes_membership_only_after_it_has_changed():
     cluster = Cluster(1, compact_entries=2)
     cluster.propose(b"one")
     first = cluster.leader()
@@ -250,7 +250,7 @@ def test_snapshot_includes_roster_only_after_membership_change():
     assert first.raft.roster.voters == ("n1", "n2")
 
 
-def test_a_roster_that_is_truncated_does_not_return_from_a_snapshot():
+def test_truncated_membership_change_is_not_restored_from_snapshot():
     cluster = Cluster()
     cluster.propose(b"committed")
     old = cluster.leader()
@@ -265,7 +265,7 @@ def test_a_roster_that_is_truncated_does_not_return_from_a_snapshot():
     assert sorted(old.raft.roster.addresses) == ["n1", "n2", "n3"]
 
 
-def test_empty_node_is_admitted_only_after_roster_commits():
+def test_empty_node_is_admitted_only_after_membership_change_commits():
     cluster = Cluster(5)
     leader, (emptied, other, *_) = cluster.leader(), cluster.followers()
     cluster.propose(b"committed")
@@ -321,6 +321,6 @@ def test_snapshot_placeholder_entry_is_never_replicated():
         encode_roster(Roster(3, {"n1": ""}, ("n1",), ())),
     ],
 )
-def test_a_malformed_roster_never_reaches_the_log(command):
+def test_malformed_membership_entry_is_rejected_on_decode(command):
     with pytest.raises(MalformedFrame, match="roster"):
         decode(encode(1, 1, 0, Append(1, 0, 1, (LogEntry(1, command),))), 1_000)

@@ -907,7 +907,7 @@ def test_inbox_drops_and_counts_frames_beyond_its_size() -> None:
     assert dropped == [0, 0, 1, 2]
 
 
-def test_follower_protects_leader_for_minimum_election_timeout() -> None:
+def test_follower_ignores_vote_requests_for_minimum_election_timeout() -> None:
     cluster = Cluster()
     follower, other = cluster.followers()
     cluster.drop = lambda *_: True
@@ -940,13 +940,13 @@ def test_resumed_follower_sends_one_read_request_at_a_time() -> None:
     assert len(cluster.sent(ReadRequest, follower.name)) == 1
 
 
-def test_a_captured_state_has_the_terms_of_its_entry_and_of_the_one_before() -> None:
+def test_captured_state_records_index_term_and_previous_term() -> None:
     leader = Cluster().leader()
     captured = leader.node.capture_state()
     assert (captured.index, captured.term, captured.previous_term) == (2, leader.raft.term(), 0)
 
 
-def test_unresponsive_quorum_is_not_blamed_on_unmeasured_disk() -> None:
+def test_lost_quorum_is_not_blamed_on_disk_without_write_timings() -> None:
     cluster = Cluster()
     leader = cluster.leader()
     assert leader.raft.writes.usual_s is None

@@ -60,7 +60,7 @@ def test_new_entry_ends_idle_mode_on_both_sides():
     assert leader.node.next_turn_s() <= cluster.clock.now_s + 0.101
 
 
-def test_leaderless_node_gives_no_keepalive_slack():
+def test_keepalive_interval_is_not_extended_without_leader():
     cluster = Cluster(3)
     assert cluster["n1"].node.slack_s("n2") == 0
 

@@ -5,7 +5,7 @@ import msgspec
 from sidecar.consensus.ports import Introduction, Role
 
 
-def test_the_introduction_of_a_new_node_is_valid():
+def test_default_introduction_message_round_trips():
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(Introduction()), type=Introduction) == Introduction()
 
 

@@ -92,14 +92,14 @@ def test_the_usual_write_time_is_the_median_of_the_last_five():
     assert (writes.usual_s, writes.slowest_s) == (0.3, 9.0)
 
 
-def test_rejection_never_rewinds_to_first_entry():
+def test_rejected_append_never_lowers_next_index_below_two():
     progress = probed()
     progress.match = 0
     progress.on_rejected(2, 0, 0, current_round=2)
     assert progress.next_index == 2
 
 
-def test_a_new_connection_has_the_whole_window():
+def test_reconnect_resets_bytes_in_flight():
     progress = probed()
     progress.on_sent(2, 1, BYTES_MAX)
     progress.on_connected(0.0)

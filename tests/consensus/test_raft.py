@@ -442,7 +442,7 @@ def test_hung_leader_is_replaced_before_election_timeout() -> None:
         assert any(host.raft.leads() for host in followers), f"seed {seed}"
 
 
-def test_a_silence_that_only_one_follower_notices_changes_nothing() -> None:
+def test_leader_stays_when_only_one_follower_stops_hearing_it() -> None:
     for seed in range(10):
         cluster = Cluster(3, seed=seed)
         leader = cluster.leader()
@@ -778,7 +778,7 @@ def test_old_snapshot_is_acknowledged_but_not_installed() -> None:
     assert host.raft.applied_index() == 10
 
 
-def test_own_late_snapshot_does_not_replace_newer_one() -> None:
+def test_slow_local_snapshot_does_not_replace_newer_received_one() -> None:
     cluster, host = lone()
     give(host, "n2", Append(1, 0, 4, entries(1, 1, 1)), term=1)
     assert host.node is not None
@@ -932,7 +932,7 @@ def test_a_leader_sends_nothing_to_a_disconnected_follower():
     assert {call.args[0] for call in leader.send.call_args_list} == {present.name}
 
 
-def test_a_response_counts_as_contact_although_later_rounds_have_been_sent():
+def test_response_to_earlier_round_still_counts_as_quorum_contact():
     cluster = Cluster()
     leader, follower = cluster.leader(), cluster.followers()[0]
     cluster.drop = lambda *_: True
@@ -953,7 +953,7 @@ def test_a_sole_voter_elects_itself_once():
 
 
 @pytest.mark.parametrize(("message", "asks_soon"), [(StaleTerm(), True), (Vote(), False)], ids=["stale term", "other"])
-def test_only_stale_term_response_triggers_early_campaign(message, asks_soon):
+def test_only_response_rejecting_stale_term_triggers_early_election(message, asks_soon):
     cluster, host = lone()
     give(host, "n2", message, term=5)
     cluster.run(150)

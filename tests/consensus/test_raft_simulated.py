@@ -200,7 +200,7 @@ def test_acknowledgement_does_not_resend_entries(monkeypatch: pytest.MonkeyPatch
     assert sent.entries < 2.2 * acks
 
 
-def test_no_flood_while_snapshot_is_unavailable() -> None:
+def test_message_count_stays_bounded_while_follower_awaits_snapshot() -> None:
     """A follower far behind needs a snapshot while the leader is busy with one."""
 
     def script(world: World) -> None:

@@ -85,7 +85,7 @@ def test_restored_nodes_wait_for_all_peers_even_after_a_restart() -> None:
     assert_recovers(cluster, SAVED)
 
 
-def test_node_restored_again_does_not_elect_stale_node() -> None:
+def test_node_restored_from_old_backup_does_not_vote_for_stale_peer() -> None:
     cluster = moved_on()
     leader, (lost, behind) = cluster.leader(), cluster.followers()
     cluster.crash(behind.name)
@@ -128,7 +128,7 @@ def test_restored_nodes_outvote_survivor_only_if_all_are_restored() -> None:
     assert_recovers(cluster, SAVED)
 
 
-def test_peer_in_later_term_confirms_after_forgotten_vote_expires() -> None:
+def test_restored_node_waits_two_timeouts_if_peers_are_in_later_term() -> None:
     cluster = empty_cluster()
     host = restore(cluster, "n1")
     assert host.raft.restored.checksum()
@@ -226,7 +226,7 @@ def test_a_restored_node_does_not_follow_a_cluster_that_was_never_restored() -> 
 
 
 @pytest.mark.parametrize("index", [9, 17, 40])
-def test_leader_without_backup_checksum_replaces_restored_state(index: int) -> None:
+def test_leader_lacking_backup_checksum_overwrites_restored_follower(index: int) -> None:
     cluster = moved_on()
     cluster.leader().store.set_origin(None)
     cluster.drop = lambda source, target, envelope: isinstance(envelope.body, SnapshotChunk)
@@ -264,7 +264,7 @@ def test_restored_initial_nodes_rejoin_added_members() -> None:
 
 
 @pytest.mark.parametrize(("last_index", "differs"), [(16, True), (17, True), (18, False)])
-def test_peer_without_backup_checksum_needs_longer_log(last_index: int, differs: bool) -> None:
+def test_peer_lacking_backup_checksum_is_accepted_only_with_longer_log(last_index: int, differs: bool) -> None:
     cluster = empty_cluster()
     host = restore(cluster, "n1", index=17)
     host.inject("n2", Hello(last_index, False), term=3)

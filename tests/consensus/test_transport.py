@@ -609,7 +609,7 @@ def test_simultaneous_dials_yield_one_stable_connection(
     run(scenario())
 
 
-def test_crossed_dial_is_dropped_but_redial_replaces_connection(run: Run) -> None:
+def test_simultaneous_dial_is_dropped_but_redial_replaces_connection(run: Run) -> None:
     async def scenario() -> None:
         async with transport() as (one, node):
             first = await Raw.dial(one)
@@ -649,7 +649,7 @@ def test_lost_welcome_does_not_lock_peer_out(run: Run) -> None:
     run(scenario())
 
 
-def test_junior_peer_connects_only_after_welcome(run: Run) -> None:
+def test_higher_id_node_uses_connection_only_after_welcome_message(run: Run) -> None:
     """As a junior (n3), a connection is in use only when the senior said so; a second welcome is an error."""
 
     async def scenario() -> None:
@@ -707,7 +707,7 @@ def test_peer_silence_is_reported_once(run: Run) -> None:
         (float("inf"), 1.1, 0, False), (float("inf"), 1.12, 1, False),
     ],
 )  # fmt: skip
-async def test_slack_delays_keepalives_and_silence_detection(slack_s, silent_s, signs, doubted) -> None:
+async def test_idle_mode_delays_keepalives_and_silence_detection(slack_s, silent_s, signs, doubted) -> None:
     async with transport() as (one, node):
         raw = await Raw.dial(one)
         await raw.join()
@@ -722,7 +722,7 @@ async def test_slack_delays_keepalives_and_silence_detection(slack_s, silent_s, 
         await raw.close()
 
 
-async def test_heartbeat_replaces_timer_that_just_fired() -> None:
+async def test_late_heartbeat_reschedules_peer_check_timer() -> None:
     """Otherwise one late heartbeat would leave the process waking up twenty times a second, forever."""
     async with transport(peers=["n2"]) as (one, node):
         raw = await Raw.dial(one)
@@ -884,7 +884,7 @@ def test_incompatible_releases_reject_each_other_by_name(run: Run, caplog: pytes
     assert all("0.9.0" in words and "0.1.0" in words and "upgrade n2" in words for words in said), said
 
 
-def test_an_introduction_fits_into_what_the_first_release_accepts(run: Run) -> None:
+def test_largest_hello_message_fits_size_limit_of_first_release(run: Run) -> None:
     """The longest names, the largest cluster, and numbers of any size."""
 
     async def scenario() -> None:
@@ -1286,7 +1286,7 @@ async def test_only_a_connection_that_lasted_resets_the_backoff(stable_s: float,
         await raw.close()
 
 
-async def test_a_warning_counts_the_repeats_that_were_withheld(
+async def test_warning_reports_number_of_suppressed_repeats(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with transport(peers=()) as (one, _):

@@ -165,7 +165,7 @@ def test_rolling_protocol_upgrade_isolates_no_node() -> None:
     ("one", "other", "agreed"),
     [((1, 1), (1, 1), 1), ((1, 2), (1, 1), 1), ((1, 2), (1, 3), 2), ((2, 3), (1, 2), 2), ((2, 3), (1, 1), None)],
 )
-def test_a_pair_uses_the_highest_version_that_both_speak(
+def test_two_nodes_agree_on_highest_common_protocol_version(
     one: tuple[int, int], other: tuple[int, int], agreed: int | None
 ) -> None:
     assert agreed_protocol(one, other) == agreed_protocol(other, one) == agreed

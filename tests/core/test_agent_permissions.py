@@ -82,7 +82,7 @@ def test_a_later_pause_stops_a_trigger_that_has_not_started(scope):
 
 
 @pytest.mark.parametrize(("by", "state"), [(AGENT, State.PENDING), (OPERATOR, State.RUNNING)])
-def test_an_approval_does_not_cover_an_agents_retry(by, state):
+def test_retry_by_agent_needs_new_approval(by, state):
     world = World(approval=ApprovalPolicy(required=ApprovalCondition.ALWAYS), retry=Retry(attempts_max=1))
     world.trigger()
     world.do(c.DecideApproval(tenant="t", approval=world.row.question.approval, decision=Decision.APPROVE, **WHO))
@@ -154,7 +154,7 @@ def test_largest_apply_evicts_no_audit_entries():
     assert rows(world)[1:] == before
 
 
-def test_audit_flood_evicts_only_its_own_kind(monkeypatch):
+def test_audit_flood_evicts_only_entries_of_same_kind(monkeypatch):
     monkeypatch.setattr(audit, "AGENT_PARTITION_MAX", 3)
     monkeypatch.setattr(audit, "DEFINITIONS_PARTITION_MAX", 3)
     world = World()

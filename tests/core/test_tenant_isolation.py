@@ -79,7 +79,7 @@ def test_a_full_request_cache_has_a_reserve_for_small_tenants(level: int, on_str
 
 
 @pytest.mark.parametrize("level", [2, 3])
-def test_ended_switch_flood_evicts_only_own_tenant(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
+def test_flood_of_ended_switches_evicts_only_own_tenants_history(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
     monkeypatch.setattr("sidecar.core.coordination.switches.ENDED_MAX", 3)
     cluster = Cluster(level)
     for tenant in "aabbbbbb":  # Each switch ends the tenant's previous one.

@@ -31,13 +31,13 @@ CALLBACKS = sorted(name for protocol in Wiring.__bases__ for name in vars(protoc
 
 
 @pytest.mark.parametrize("kind", [Sessions, Switches, SharedLimits, Jobs, Occurrences])
-def test_a_part_cannot_be_constructed_without_its_callbacks(kind: Any) -> None:
+def test_component_cannot_be_constructed_without_its_callbacks(kind: Any) -> None:
     with pytest.raises(TypeError, match="callbacks"):
         kind(Context())
 
 
 @pytest.mark.parametrize("name", CALLBACKS)
-def test_wiring_that_lacks_a_callback_cannot_be_constructed(name: str) -> None:
+def test_wiring_class_missing_a_callback_cannot_be_constructed(name: str) -> None:
     methods = {key: value for key, value in vars(Wiring).items() if inspect.isfunction(value) and key != name}
     incomplete = type("Incomplete", Wiring.__bases__, methods)
     with pytest.raises(TypeError, match=name):
@@ -45,7 +45,7 @@ def test_wiring_that_lacks_a_callback_cannot_be_constructed(name: str) -> None:
 
 
 @pytest.mark.parametrize("missing", [Approvals, Gates, JobChanges, Holds, Notifier, LimitQueues, Occurrences, Runs])
-def test_a_machine_that_lacks_a_called_part_cannot_be_constructed(
+def test_machine_missing_required_component_cannot_be_constructed(
     missing: type, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     parts = Wiring(Context(), PARTS).parts

@@ -96,7 +96,7 @@ async def test_failed_effect_writes_nothing(connected, lease, judge):
     )
 
 
-async def test_enter_works_only_inside_callers_transaction(url, lease, judge):
+async def test_postgres_enter_requires_an_open_transaction(url, lease, judge):
     async with psycopg_(url) as (connection, execute):
         with pytest.raises(tenure.InvalidArgument, match="begin one first"):
             await postgres.enter(connection, lease)
@@ -244,7 +244,7 @@ async def test_a_released_lease_writes_nothing(url, lease):
 
 
 @pytest.mark.parametrize("connect", [Session, sqlalchemy.Engine.connect])
-async def test_blocking_sqlalchemy_needs_real_transactions(url, lease, judge, connect):
+async def test_sync_sqlalchemy_connection_is_rejected_in_autocommit_mode(url, lease, judge, connect):
     engine = sqlalchemy.create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=sqlalchemy.NullPool)
     loose = engine.execution_options(isolation_level="AUTOCOMMIT")
     with connect(loose) as connection, pytest.raises(tenure.InvalidArgument, match="other than AUTOCOMMIT"):

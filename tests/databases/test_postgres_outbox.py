@@ -37,7 +37,7 @@ def test_a_transaction_with_100_000_lanes_blocks_only_those_lanes(database, admi
 
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("constraints", ["deferred", "immediate"])
-async def test_blocked_sender_is_ordered_after_earlier_messages(database, admin, level, constraints):
+async def test_message_of_waiting_transaction_is_ordered_after_earlier_ones(database, admin, level, constraints):
     lane = "".join(f"{n**7:x}" for n in range(2_000))  # too long for an index
     async with psycopg_(database) as (_, one), psycopg_(database) as (_, two):
         for execute in (one, two):

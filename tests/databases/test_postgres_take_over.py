@@ -83,7 +83,7 @@ async def test_every_driver_detects_direct_and_pooled_connections(database, admi
 
 
 @pytest.mark.parametrize("schema", ["0.2.0", "current", "0.2.0 over current"])
-async def test_the_next_client_of_a_pooled_process_is_not_disconnected(database, admin, lease, schema):
+async def test_takeover_does_not_disconnect_next_user_of_pooled_connection(database, admin, lease, schema):
     """The schema of 0.2.0 shows that this test produces the race."""
     if schema == "0.2.0":
         admin.execute("drop schema tenure cascade")
@@ -108,7 +108,7 @@ async def test_the_next_client_of_a_pooled_process_is_not_disconnected(database,
     assert admin.execute("table effect").fetchall() == ([] if schema == "0.2.0" else [("bystander",)])
 
 
-async def test_a_pooled_holder_that_dies_in_a_statement_frees_the_fence(database, admin, lease):
+async def test_takeover_succeeds_after_pooled_holder_dies_during_statement(database, admin, lease):
     with servers.pgbouncer(database) as url:
         async with psycopg_(url) as (old, execute), psycopg_(url) as (new, _):
             await execute("begin")

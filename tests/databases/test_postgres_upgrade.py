@@ -97,7 +97,7 @@ async def test_lane_keeps_order_during_schema_upgrade(database, admin, released_
     assert admin.execute("select body from tenure.outbox order by id").fetchall() == [(1,), (2,)]
 
 
-async def test_old_client_is_disconnected_once_role_is_declared_direct(database, admin, lease):
+async def test_takeover_disconnects_old_client_if_role_is_marked_direct(database, admin, lease):
     admin.execute(f"alter role tenure in database {admin.info.dbname} set tenure.direct = on")
     async with psycopg_(database) as (_, old), psycopg_(database) as (new, _):
         await old("begin; select tenure.enter('default/lease/report', 0, 60000, null, '')")

@@ -53,7 +53,7 @@ async def test_repeated_call_returns_first_replies(redis_url, lease, protocol):
 
 @both
 @pytest.mark.parametrize("wrong", [("LPUSH", "n", 1), ("NONSENSE", "n"), ("SET", "n")])
-def test_repeat_resumes_at_failed_command(server, lease, wrong):
+def test_retried_call_resumes_at_the_redis_command_that_failed(server, lease, wrong):
     with pytest.raises(redis.ResponseError, match="command 2 failed, after 1 had taken effect"):
         once_sync(server, lease, ("INCR", "n"), wrong, ("INCR", "last"), key="k")
     assert once_sync(server, lease, ("INCR", "n"), ("INCR", "m"), ("INCR", "last"), key="k") == [1, 1, 1]

@@ -141,7 +141,7 @@ def test_invalid_lock_arguments_are_rejected(server, client):
 
 @pytest.mark.parametrize("redis_url", ["redis", "valkey"], indirect=True)
 @pytest.mark.parametrize("pattern", ["", "report*"])
-def test_watcher_detects_uncontended_old_replica(redis_url, client, name, pattern, monkeypatch):
+def test_watcher_detects_old_redis_lock_use_without_contention(redis_url, client, name, pattern, monkeypatch):
     monkeypatch.setattr(change_over, "ROUND_S", 0.002)
     with redis.Redis.from_url(redis_url, protocol=2) as server, closing(change_over.watch(server)) as rounds:
         server.config_set("notify-keyspace-events", "K$")

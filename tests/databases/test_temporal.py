@@ -198,7 +198,7 @@ async def test_manual_retry_replaces_only_unsuccessful_workflow(client, address,
     assert (results == executions) == (state in ("running", "succeeded"))
 
 
-async def test_a_workflow_key_needs_a_name_and_a_workflow():
+async def test_workflow_key_rejects_empty_name_or_missing_workflow():
     environment = ActivityEnvironment()
     with pytest.raises(tenure.InvalidArgument, match="needs a name"):
         environment.run(temporal.workflow_key, "")

@@ -108,7 +108,7 @@ def test_effect_for_time_not_due_is_reported() -> None:
 # ---- while work goes on ----------------------------------------------------------------------------------------------
 
 
-def test_tally_is_unknown_without_effects() -> None:
+def test_counts_are_unknown_when_no_effects_were_recorded() -> None:
     assert EffectChecker().tally({DUE: RecordedOutcomes(("succeeded",))}) == Tally(None, None, None, None)
 
 
@@ -123,7 +123,7 @@ def test_running_or_repaired_work_is_not_partial() -> None:
     assert books.tally({}) == Tally(1, 1, 0, 0)
 
 
-def test_ledger_may_repeat_counts_but_not_postings(tmp_path: Path) -> None:
+def test_repeated_ledger_posting_is_a_duplicate_but_repeated_count_is_not(tmp_path: Path) -> None:
     ledger, key = Ledger(tmp_path / "ledger.db"), f"job/report/{DUE_MS}"
     effects, books = Effects(tmp_path / "ledger.db"), EffectChecker()
     first, second, third = (Writer(f"agent-{token}", key, token, token) for token in (1, 2, 3))

@@ -224,7 +224,7 @@ async def test_dialer_is_unaware_of_silently_dropped_connection(town: Town) -> N
     assert again.ended == ""
 
 
-async def test_already_closed_connection_still_aborts_its_peer() -> None:
+async def test_resetting_closed_connection_still_aborts_both_ends() -> None:
     class Closed(asyncio.Transport):
         """As uvloop has it: without a socket."""
 

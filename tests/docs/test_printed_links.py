@@ -53,7 +53,7 @@ def test_links_to_the_dashboards_runbook_resolve() -> None:
     assert sections - anchors(ROOT / "docs/operate" / name) == set()
 
 
-def test_pointer_pages_exist_only_for_released_links() -> None:
+def test_redirect_pages_exist_only_for_links_printed_by_past_releases() -> None:
     pointers = {f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md")} - {"docs/README.md"}
     released = {link.partition("#")[0] for version in RELEASES for link in find(PAGE_LINK, version)}
     assert pointers - released == set()

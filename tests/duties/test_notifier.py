@@ -172,7 +172,7 @@ def test_hung_receivers_of_one_tenant_do_not_block_others() -> None:
     assert [row.tenant for row in telling.sent] == ["noisy"] * IN_FLIGHT_MAX + ["default"]
 
 
-def test_each_late_check_covers_every_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_batch_of_lateness_checks_includes_all_tenants(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sidecar.duties.notifier.LATE_CHECK_BATCH", 4)
     checked: list[tuple[str, str]] = []
     monkeypatch.setattr(Notifier, "_check_late", lambda _, *key: checked.append(key))

@@ -151,7 +151,7 @@ def test_mass_failure_and_recovery_produce_few_chat_messages():
     assert set(re.findall(r"t/(j\d+)", " ".join(chat(world)))) == set(names)
 
 
-def test_mass_failure_opens_four_pages_and_resolves_them():
+def test_failure_of_200_jobs_opens_only_four_alerts_and_resolves_them():
     world = Notifying()
     names = jobs(world, 200, on_failure=PAGER)
     for _ in range(2):
@@ -169,7 +169,7 @@ def test_mass_failure_opens_four_pages_and_resolves_them():
     assert not world.machine.notifications and not world.machine.open_alerts
 
 
-def test_failure_long_after_outage_pages_separately():
+def test_failure_long_after_mass_outage_opens_its_own_alert():
     world = Notifying(on_failure=PAGER)
     end_all(world, jobs(world, 5, on_failure=PAGER), "no")
     world.run(601, 1_000)
@@ -259,7 +259,7 @@ def test_an_alert_from_before_the_upgrade_is_resolved_by_on_recovery():
     assert len(pager(world).pages) == 1 and not pager(world).open
 
 
-def test_a_budget_pages_at_80_and_100_percent_and_both_alerts_resolve():
+def test_budget_alerts_open_at_80_and_100_percent_and_both_resolve():
     world = Notifying(on_failure=URL, estimated_tokens=1)
     spec = BudgetSpec(caps=(Cap(Unit.TOKENS, Window.MONTH, 5),), all_jobs=True, notify=PAGER)
     world.do(c.SetBudget(tenant="t", name="llm", spec=spec, actor="ann"))

@@ -220,7 +220,7 @@ def apply_many(cluster: SchedulingCluster, tenant: str, count: int) -> None:
     cluster.await_call(cluster.lead().submit(ApplyJobs(jobs=definitions, actor="a person"), timeout_ms=10_000))
 
 
-def test_a_thousand_jobs_at_once_are_settled_in_slices(cluster: SchedulingCluster) -> None:
+def test_thousand_jobs_due_at_once_are_scheduled_in_batches(cluster: SchedulingCluster) -> None:
     apply_many(cluster, "default", 1_000)
     leading, first_ms = cluster.leading(), cluster.next_minute()
     cluster.until_wall(first_ms - 500)
@@ -330,7 +330,9 @@ def test_job_created_under_skewed_leader_starts_at_true_time(
     assert abs(wrong.job("report").settled_ms - cluster.clock.wall_ms()) < 1_000
 
 
-def test_rejected_settlement_blocks_no_other_job(cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_scheduling_plan_of_one_job_does_not_block_others(
+    cluster: SchedulingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     planned = misfires.plan
 
     def poisoned(compiled: Any, spec: JobSpec, settled_ms: int, now_ms: int, limit: int) -> misfires.Plan:

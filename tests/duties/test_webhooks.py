@@ -161,7 +161,7 @@ def test_a_receiver_that_never_answers_times_out(monkeypatch: pytest.MonkeyPatch
         assert attempt(f"http://127.0.0.1:{silent.getsockname()[1]}").error.startswith("no answer within")
 
 
-def test_early_response_counts_before_request_is_read(serve: Serve) -> None:
+def test_response_sent_before_request_body_is_read_is_still_used(serve: Serve) -> None:
     finished = threading.Event()
     port = serve(lambda connection: (connection.sendall(answer_of("401 x")), finished.wait(WAIT_S)))
     result = attempt(f"http://127.0.0.1:{port}", body=bytes(16_000_000))

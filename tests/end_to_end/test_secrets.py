@@ -219,7 +219,7 @@ def world() -> Iterator[World]:
         yield World(stack)
 
 
-def test_markers_cover_every_writable_text_field(world: World) -> None:
+def test_secret_markers_are_planted_in_every_writable_text_field(world: World) -> None:
     writes = (METHODS[name] for name, role in ROLES.items() if role in (Role.AGENT, Role.OPERATOR) or name in BY_LINK)
     # The operations of a session stream are the requests of unary methods.
     fields = {field for method in writes if not method.client_streaming for field in text_fields(method.input_type)}

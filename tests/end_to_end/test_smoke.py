@@ -50,7 +50,7 @@ def test_example_agents_survive_kills_and_partition(name: str, tmp_path: Path) -
     ("wanted_ms", "sent_ms", "tokens", "said"),
     [(200, 1_000, 50, ""), (99, 150, 50, ""), (200, 900, 50, "began 100 ms before"), (200, 1_000, 51, "counted 51")],
 )
-def test_the_check_finds_an_early_call_and_an_exceeded_budget(wanted_ms, sent_ms, tokens, said):
+def test_checker_detects_call_during_backoff_and_exceeded_budget(wanted_ms, sent_ms, tokens, said):
     calls = [
         {"event": "reported", "at_ms": 100, "until_ms": 1_000},
         {"event": "sent", "job": "research", "wanted_ms": wanted_ms, "at_ms": sent_ms},

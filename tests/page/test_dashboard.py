@@ -250,7 +250,7 @@ async def test_changed_path_can_be_resolved_either_way(
     await expect(page.locator(".due summary")).to_have_text("1 effect not done")
 
 
-async def test_at_most_once_retry_warns_before_continuing(
+async def test_retrying_at_most_once_job_requires_confirmation(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
     await held_for_doubts(cluster, "ann", delivery="DELIVERY_AT_MOST_ONCE")

@@ -41,7 +41,7 @@ async def test_retry_is_offered_first_and_run_now_warns(
     assert (again.idempotency_key, again.retries) == (failed.idempotency_key, 1)
 
 
-async def test_a_group_is_one_row_and_is_retried_together(
+async def test_jobs_with_same_failure_share_one_row_and_retry_together(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
     errors = provider_errors(40)

@@ -183,7 +183,7 @@ def test_the_same_request_twice_gives_the_first_result(cluster: ProposingCluster
     assert first.session == again.session
 
 
-def test_recalled_request_returns_first_result_or_expires(cluster: ProposingCluster) -> None:
+def test_result_lookup_returns_cached_result_or_reports_expired_request(cluster: ProposingCluster) -> None:
     follower = cluster.follow()[0]
     session = cluster.open_session(follower)
     unknown = cluster.await_call(follower.submit(acquire(session), "ask", recall=True))
@@ -234,7 +234,7 @@ def test_partitioned_leader_fails_logged_command_indefinitely() -> None:
     assert (call.failed.failure, call.failed.definite) == (Failure.NO_LEADER, False)
 
 
-def test_patient_call_waits_for_possibly_applied_command() -> None:
+def test_call_with_patient_flag_waits_out_partition_for_its_result() -> None:
     """Told "not known" after two seconds, an agent would ask again, and others would have seen the grant undone."""
     cluster = ProposingCluster(3)
     leader = cluster.lead()
@@ -316,7 +316,7 @@ def test_timeout_is_definite_once_request_has_expired(cluster: ProposingCluster)
     assert (call.failed.failure, call.failed.definite) == (Failure.DEADLINE, True)
 
 
-def test_staged_result_is_delivered_despite_deadline() -> None:
+def test_result_of_applied_command_is_delivered_after_deadline() -> None:
     cluster = ProposingCluster(1)
     host = cluster.lead()
     call = host.submit(open_session(), "open", timeout_ms=100)
@@ -601,7 +601,7 @@ def test_wall_clock_steps_change_no_ttl(cluster: ProposingCluster, step_ms: int)
 # ---- snapshots ------------------------------------------------------------
 
 
-def test_entry_skipped_by_snapshot_still_answers_caller() -> None:
+def test_caller_is_answered_when_snapshot_skips_its_entry() -> None:
     cluster = ProposingCluster(3, compact_entries=20)
     leader, follower = cluster.lead(), cluster.follow()[0]
     session = cluster.open_session(follower, "open", ttl_ms=3_600_000)
@@ -723,7 +723,7 @@ def _request(frame: bytes, sequence: int) -> Request:
     raise AssertionError(f"no item {sequence}")
 
 
-def test_compacted_skipped_events_are_reported_as_gap() -> None:
+def test_snapshot_publishes_missed_events_or_reports_gap() -> None:
     source, machine, _, _ = proposer_alone(limits=None)
     for number in range(5):
         machine.apply(Stamp(number, number), Request(command=open_session(suffix=str(number))))
@@ -739,7 +739,7 @@ def test_compacted_skipped_events_are_reported_as_gap() -> None:
     assert len(seen) == 5 and gaps == [True]
 
 
-def test_comparison_entries_are_unaffected_by_restore() -> None:
+def test_digests_are_compared_at_same_indexes_after_snapshot_restore() -> None:
     (one, _, seen, _), (two, _, seen_again, _) = proposer_alone(compare_ms=1_000), proposer_alone(compare_ms=1_000)
     for index, stamp_ms in enumerate((10, 500, 999, 1_000, 1_001, 5_500, 5_600, 7_000), 2):
         batch = encode_batch(Stamp(stamp_ms, 0), [encode_item(Item("n2/1", index, Request(command=open_session())))])
@@ -805,7 +805,7 @@ def test_command_above_cluster_level_is_rejected_definitely(monkeypatch: pytest.
     assert not later.done and proposer.queued == 1
 
 
-def test_a_forwarded_item_that_cannot_be_read_is_dropped_alone() -> None:
+def test_unreadable_forwarded_item_is_dropped_and_others_are_kept() -> None:
     proposer, _, _, _ = proposer_alone()
     proposer.role_changed(Role.LEADER, 1, "n1")
     unknown = msgspec.msgpack.encode(["n2/1", 1, [[999], None, 0]])
@@ -876,7 +876,7 @@ def test_item_outside_window_is_resent_with_new_sequence() -> None:
     assert again is not None and [item.sequence for item in decode_batch(again).items] == [2]
 
 
-def test_outdated_incarnation_takes_next_number() -> None:
+def test_node_with_outdated_incarnation_resends_under_higher_number() -> None:
     """The disk was lost and the wall clock has stepped back, so this life has a lower number than the last."""
     proposer, _, _, _ = proposer_alone()
     proposer.role_changed(Role.LEADER, 1, "n1")
@@ -902,7 +902,7 @@ def _tick() -> Request:
 # ---- cluster time ------------------------------------------------------------
 
 
-def test_leader_never_stamps_before_applied_time() -> None:
+def test_new_entry_timestamp_is_never_before_last_applied_entry() -> None:
     """The last entry it received may come from a leader whose time was behind, and never be committed."""
     proposer, _, _, _ = proposer_alone()
     proposer.apply(2, encode_batch(Stamp(5_000, 1), [encode_item(Item("", 0, _tick()))]))
@@ -913,7 +913,7 @@ def test_leader_never_stamps_before_applied_time() -> None:
     assert entry is not None and decode_batch(entry).stamp.cluster_ms >= 5_000
 
 
-def test_time_continues_from_last_entry_not_highest_stamp() -> None:
+def test_cluster_time_follows_last_entry_not_highest_timestamp() -> None:
     """A leader that ran ahead was deposed, and its entry replaced: what follows counts from the entry before."""
     clock = ManualClock()
     time = ClusterTime(clock)

@@ -225,7 +225,7 @@ def test_a_failure_after_a_redirect_is_in_doubt(send: Send) -> None:
 
 
 @pytest.mark.parametrize("send", HTTP_CLIENTS)
-def test_a_refused_fallback_does_not_hide_a_timeout(send: Send) -> None:
+def test_timeout_stays_in_doubt_when_fallback_connection_is_refused(send: Send) -> None:
     def send_with_fallback() -> None:
         try:
             send(server.url, TIMEOUT)
@@ -294,7 +294,7 @@ def test_a_timeout_while_reading_the_body_is_in_doubt(send: Send) -> None:
 
 @pytest.mark.parametrize("raise_on_status", [True, False])
 @pytest.mark.parametrize(("first", "expected"), [("reset", "in_doubt"), ("500", "in_doubt"), ("429", "not_done")])
-def test_every_try_of_a_urllib3_retry_counts(first: str, expected: str, raise_on_status: bool) -> None:
+def test_outcome_considers_every_attempt_of_urllib3_retry(first: str, expected: str, raise_on_status: bool) -> None:
     retry = package("urllib3").Retry(
         2, allowed_methods=None, status_forcelist=[429, 500], raise_on_status=raise_on_status
     )
@@ -309,7 +309,7 @@ def test_retried_503_is_in_doubt_in_strict_mode() -> None:
     assert (outcome_of(error), outcome_of(error, strict=True)) == ("not_done", "in_doubt")
 
 
-def test_unconnected_urllib3_retry_is_classified_not_done() -> None:
+def test_urllib3_retries_that_never_connect_are_not_done() -> None:
     for unreachable, timeout in ((refusing, PATIENCE), (not_accepting, TIMEOUT)):
         with unreachable() as port:
             assert outcome(partial(with_requests, retries=1), f"http://127.0.0.1:{port}", timeout) == "not_done"

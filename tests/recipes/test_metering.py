@@ -260,7 +260,7 @@ def test_stream_without_usage_has_unconfirmed_cost(provider: Provider, rest: lis
     assert certain == NOTHING and covers_the_maximum(doubt)
 
 
-def test_a_running_total_above_the_reservation_counts(provider: Provider) -> None:
+def test_streamed_usage_above_reservation_is_charged_in_full(provider: Provider) -> None:
     provider.script = [stream({**CHUNKS[0], "usage": {"prompt_tokens": 9_000, "completion_tokens": 1_000}})]
     assert measure(ask_stream, provider.url) == (NOTHING, Cost(28_000, 10_000))
 
@@ -359,7 +359,7 @@ def test_a_proxy_from_the_environment_is_used_and_metered(provider: Provider, mo
         assert measure(ask, f"http://127.0.0.1:{port}") == (PAID, NOTHING)
 
 
-def test_a_continued_response_reserves_its_known_size(provider: Provider) -> None:
+def test_request_with_previous_response_id_reserves_known_token_count(provider: Provider) -> None:
     provider.script = [answer(RESPONSE)] * 2
 
     def handler(run: tenure.SyncRun) -> None:
@@ -420,7 +420,7 @@ def test_a_request_inside_a_reservation_is_rejected_and_not_counted(provider: Pr
     assert (ended.state, ended.spent, len(provider.bodies)) == ("succeeded", PAID, 1)
 
 
-async def test_a_reservation_of_another_task_stops_no_request(provider: Provider) -> None:
+async def test_open_reservation_in_another_task_does_not_block_request(provider: Provider) -> None:
     async def handler(run: tenure.Run) -> None:
         asking = asyncio.ensure_future(ask(sdk))
         async with run.reserve(usd=1) as search:
@@ -431,7 +431,9 @@ async def test_a_reservation_of_another_task_stops_no_request(provider: Provider
         assert (await testing.run(handler)).spent == (1_070, 15)
 
 
-def test_spending_a_metered_response_again_warns(provider: Provider, caplog: pytest.LogCaptureFixture) -> None:
+def test_calling_spend_on_metered_response_warns_of_double_counting(
+    provider: Provider, caplog: pytest.LogCaptureFixture
+) -> None:
     def handler(run: tenure.SyncRun) -> None:
         with sync_openai(provider.url) as sdk:
             response = ask(sdk)
@@ -483,7 +485,7 @@ def test_over_budget_defers_the_run_through_litellm(provider: Provider) -> None:
     ("wrapper", "chained", "state"),
     [(RuntimeError, True, "not_now"), (RuntimeError, False, "retrying"), (tenure.Permanent, True, "failed")],
 )
-def test_wrapped_budget_rejection_applies_unless_handler_overrides(
+def test_wrapped_over_budget_error_counts_unless_handler_overrides_it(
     provider: Provider, wrapper: type[Exception], chained: bool, state: str
 ) -> None:
     def handler(run: tenure.SyncRun) -> None:

@@ -21,7 +21,7 @@ def imported():
 
 @pytest.mark.parametrize("send", clients.HTTP_CLIENTS + SDKS)
 @pytest.mark.parametrize(("script", "usd"), SCRIPTS)
-def test_an_earlier_request_that_may_be_billed_keeps_the_reservation(send, script, usd):
+def test_reservation_is_charged_if_earlier_request_may_be_billed(send, script, usd):
     with serving(Http, *script) as server:
         assert cost_of_block(send, *[server.url] * len(script)) == usd
 

@@ -128,7 +128,7 @@ async def handler(title: str, source: str, monkeypatch: pytest.MonkeyPatch) -> A
         yield program.answer_mails
 
 
-async def test_the_model_sees_the_tool_and_refunds_once(handler: Any, server: Server) -> None:
+async def test_decorated_tool_keeps_its_schema_and_refunds_only_once(handler: Any, server: Server) -> None:
     ended = await testing.run(handler, payload="refund order 7")
     assert (ended.state, ended.result, server.refunds) == ("succeeded", b"done", [7]), ended
     assert tool_results(server.chats[-1]) == ["refunded", "refunded"]

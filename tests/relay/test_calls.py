@@ -17,7 +17,7 @@ from tests.support.waiting import eventually
 
 @pytest.mark.parametrize("end", ["closed", "broken"])
 @pytest.mark.parametrize("signal_comes", ["before", "after"])
-async def test_stopping_relay_keeps_socket_briefly_after_stream_ends(end, signal_comes, monkeypatch):
+async def test_stopping_relay_keeps_listening_briefly_after_last_stream_ends(end, signal_comes, monkeypatch):
     """The voter shortens the session, but an agent that found the socket gone would rely on the full TTL."""
     voter = SimpleNamespace(address="n1", left=asyncio.Future(), call=lambda *_: End(ATTACHED))
 

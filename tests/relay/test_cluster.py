@@ -41,13 +41,13 @@ def test_a_voter_is_used_unless_it_may_belong_to_another_cluster(known, found, o
     assert objection in result and bool(result) == bool(objection)
 
 
-def test_relay_without_history_may_use_empty_voter():
+def test_new_relay_may_use_voter_with_empty_log():
     cluster, empty = KnownCluster("c"), status(ready=False, voter=False, last_index=1, commit_index=1)
     cluster.learn(empty)
     assert not cluster.find_objection(empty) and not cluster.describe_history()
 
 
-def test_relay_sends_history_until_cluster_has_identity():
+def test_relay_reports_known_commit_index_until_cluster_has_identity():
     cluster = KnownCluster("c")
     cluster.learn(status(members=[{"node_id": "n1"}]))
     assert cluster.describe_history() == [(RELAYED_COMMIT_INDEX, "50")]

@@ -57,7 +57,7 @@ def test_pending_operations_are_replayed_with_remaining_time():
         ("get_record", True, "NO_LEADER", "NO_LEADER"),
     ],
 )
-def test_rejected_replay_leaves_first_attempt_indefinite(body, repeated, reason, told):
+def test_operation_stays_indefinite_when_its_replay_is_rejected(body, repeated, reason, told):
     conversation = talking({body: {}})
     if repeated:
         list(conversation.replay_pending(1))
@@ -119,7 +119,7 @@ def test_lease_names_are_unicode_normalized():
     ("body", "asked", "had"),
     [("transfer_lease", LEASE, {"held": [LEASE]}), ("complete_run", {"run_id": "r"}, {"runs": [RUN]})],
 )
-def test_loss_is_pushed_only_if_agent_release_fails(body, asked, had, fails):
+def test_loss_during_agents_own_release_is_pushed_only_if_release_fails(body, asked, had, fails):
     conversation = talking({body: asked}, **had)
     assert moved(conversation) == []
     outcome = {"error": error("TOKEN_STALE")} if fails else {body: {}}

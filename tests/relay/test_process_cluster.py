@@ -246,7 +246,7 @@ async def test_access_token_works_through_relay(one):
         ("default", "viewer", "default", Role.VIEWER),
     ],
 )
-async def test_relay_claims_can_only_reduce_access(shared, tenant, role, stated, given):
+async def test_tenant_claimed_by_relay_cannot_widen_its_access(shared, tenant, role, stated, given):
     authority, own = write_certificates(shared.folder.certificates, "c", {}, clients={role: (tenant, role)})
     files = (authority.certificate, own.key, own.certificate)
     credentials = grpc.ssl_channel_credentials(*map(Path.read_bytes, files))

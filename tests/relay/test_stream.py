@@ -56,7 +56,7 @@ def relayed(agent, calls, stopping=None, generation=7, **attach):
 
 
 @pytest.mark.parametrize("case", ["knows", "silent", "stopping", "not attached"])
-async def test_session_is_shortened_only_if_agent_knows_of_disconnect(case, monkeypatch):
+async def test_session_deadline_is_shortened_only_if_agent_saw_disconnect(case, monkeypatch):
     monkeypatch.setattr(stream, "SILENCE_MAX_S", -1 if case == "silent" else 600)
     agent, voter, stopping = End(), End() if case == "not attached" else End(ATTACHED), asyncio.Event()
     running = relayed(agent, [voter], stopping)
@@ -78,7 +78,7 @@ async def test_session_is_shortened_only_if_agent_knows_of_disconnect(case, monk
     ],
     ids=["not asked", "another socket", "abandoned attach", "resumed"],
 )
-async def test_relay_reports_and_follows_its_disconnect_rule(attach, used, rule, shortened, monkeypatch):
+async def test_relay_shortens_session_according_to_rule_it_announced(attach, used, rule, shortened, monkeypatch):
     monkeypatch.setattr(stream, "SILENCE_MAX_S", 600)
     agent, voter = End(), End(ATTACHED)
     running = relayed(agent, [voter], **attach)
@@ -92,7 +92,7 @@ async def test_relay_reports_and_follows_its_disconnect_rule(attach, used, rule,
 
 
 @pytest.mark.parametrize(("generation", "tries"), [(7, 3), (0, 2)])
-async def test_relay_reclaims_session_only_from_own_late_attach(generation, tries, monkeypatch):
+async def test_relay_reattaches_only_if_its_own_late_attach_took_the_session(generation, tries, monkeypatch):
     monkeypatch.setattr(stream, "RETRY_S", 0)
     calls = [End(Code.UNAVAILABLE), *(End(ATTACHED, Code.ABORTED) for _ in range(3))]
     with pytest.raises(grpc.aio.AioRpcError, match="ABORTED"):

@@ -47,7 +47,7 @@ def test_cache_block_boundary_does_not_change_due_times(minutes: int, rule: Rule
 
 
 @pytest.mark.parametrize("minutes", [-60, -45, -30, -1, 0])
-def test_gap_times_shift_across_cache_block_boundary(minutes: int) -> None:
+def test_times_in_dst_gap_shift_correctly_across_cache_blocks(minutes: int) -> None:
     at = EDGE + minutes * MINUTE
     local = at + HOUR + 30 * MINUTE  # in the middle of the gap
     clock = local // MINUTE % 1440

@@ -90,7 +90,7 @@ START = datetime(2026, 1, 1, tzinfo=UTC)
     first=st.integers(0, 300),
     length=st.integers(0, 100),
 )
-def test_first_last_and_count_agree_with_exclusions(
+def test_forward_backward_and_count_queries_agree_under_exclusions(
     windows: list[tuple[int, int]], every: int, first: int, length: int
 ) -> None:
     texts = [

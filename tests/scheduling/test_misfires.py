@@ -53,14 +53,14 @@ def test_skip_policy_runs_nothing_after_outage() -> None:
     assert (result.settled_ms, iso(result.next_due_ms)) == (ms(BACK), "2026-06-01T05:06")
 
 
-def test_latest_policy_runs_one_after_outage() -> None:
+def test_misfire_latest_runs_only_newest_occurrence_after_outage() -> None:
     result = planned(minutely(Misfire.LATEST, catch_up_window_ms=DAY), DOWN, BACK)
     assert created(result) == [("2026-06-01T05:05", True)]
     assert missed(result) == [("2026-06-01T03:11", "2026-06-01T05:04", 114, MISFIRE_LATEST)]
     assert iso(result.next_due_ms) == "2026-06-01T05:06"
 
 
-def test_all_policy_runs_newest_in_order_after_outage() -> None:
+def test_misfire_all_runs_up_to_catch_up_max_in_order_after_outage() -> None:
     result = planned(minutely(Misfire.ALL, catch_up_max=50, catch_up_window_ms=DAY), DOWN, BACK)
     times = [ms("2026-06-01T04:16") + MINUTE * i for i in range(50)]
     assert list(result.due) == [DueTime(at, True) for at in times]
@@ -109,7 +109,7 @@ def test_long_deadline_catches_up_with_original_due_time() -> None:
 
 
 @pytest.mark.parametrize("misfire", [Misfire.SKIP, Misfire.LATEST, Misfire.ALL])
-def test_deadline_below_threshold_applies_to_on_time_runs(misfire: Misfire) -> None:
+def test_starting_deadline_applies_even_below_misfire_threshold(misfire: Misfire) -> None:
     spec = job(every(1_000), misfire=misfire, catch_up_max=5, starting_deadline_ms=3_000)
     now = ms("2026-01-01")
     result = plan(compile_schedule(spec.schedule), spec, now - 8_000, now, LIMIT)
@@ -191,7 +191,7 @@ def test_finished_schedule_has_no_next_due_time() -> None:
     assert manual == Plan(ms("2026-01-01T12:00"), 0)
 
 
-def test_full_plan_resumes_from_its_last_due_time() -> None:
+def test_plan_cut_off_at_limit_resumes_from_its_last_due_time() -> None:
     spec = minutely(Misfire.ALL, catch_up_max=50, catch_up_window_ms=DAY)
     first = planned(spec, DOWN, BACK, limit=20)
     assert len(first.due) == 20 and [r.count for r in first.missed] == [65]
@@ -202,7 +202,7 @@ def test_full_plan_resumes_from_its_last_due_time() -> None:
     assert iso(second.due[-1].due_ms) == "2026-06-01T05:05"
 
 
-def test_catch_ups_fill_plan_before_on_time_occurrences() -> None:
+def test_catch_up_occurrences_are_planned_before_on_time_ones() -> None:
     spec = minutely(Misfire.ALL, catch_up_max=3, catch_up_window_ms=DAY)
     now = "2026-06-01T05:06:00"
     full = planned(spec, DOWN, now, limit=3)

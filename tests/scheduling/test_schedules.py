@@ -146,7 +146,7 @@ def test_table_covers_every_dst_policy() -> None:
             assert covered == set(ALL), (expression, zone, start)
 
 
-def test_yearly_minute_count_follows_elapsed_time() -> None:
+def test_due_times_per_year_match_each_dst_policy() -> None:
     year = (ms("2026-01-01") - 1, ms("2027-01-01") - 1)
     for policy, minutes in ((V, 525_600), (K, 525_600), (N, 525_600 - 60), (S, 525_600 - 60)):
         assert compiled("* * * * *", "Europe/Berlin", policy).count(*year) == minutes

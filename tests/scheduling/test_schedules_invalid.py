@@ -201,7 +201,7 @@ def test_accepted_expressions_are_valid_for_cronsim(expression: str) -> None:
 
 
 @pytest.mark.parametrize("expression", ["5-05/10 * * * *", "0 1,005-5/2 * * *", "0 0 * feb-2/3 *", "0 0 * * 1-MON/2"])
-def test_single_value_range_with_step_is_rejected_but_compiles(expression: str) -> None:
+def test_step_on_single_value_range_fails_validation_but_still_compiles(expression: str) -> None:
     (problem,) = problems(cron(expression))
     assert "a range of one value cannot have a step" in problem.explanation
     assert compile_schedule(cron(expression)).next_after(0) is not None

@@ -138,7 +138,9 @@ def test_interval_queries_are_consistent(interval: int, anchor: int, after: int,
 
 
 @given(st.integers(0, LATEST), st.integers(1, 90 * DAY), st.integers(-DAY, DAY), st.integers(1, 90 * DAY))
-def test_window_only_filters_due_times(start: int, length: int, shift: int, span: int) -> None:
+def test_start_and_end_times_filter_due_times_without_shifting_them(
+    start: int, length: int, shift: int, span: int
+) -> None:
     after, until = start + shift, start + shift + span
     expression, name = "17 */3 * * *", "America/Santiago"
     whole = compiled(expression, name).due(after, until, 1_000)

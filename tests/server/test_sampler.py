@@ -11,7 +11,7 @@ from sidecar.server import sampler
 @pytest.mark.parametrize(
     ("why", "probes"), [("rest", 121), ("waiting", 600), ("changes", 600), ("not ready", 600), ("late", 600)]
 )
-async def test_idle_node_probes_less_but_skips_no_check(monkeypatch, why, probes):
+async def test_idle_node_samples_loop_lag_less_often_but_runs_all_checks(monkeypatch, why, probes):
     now_s, runtime = 0.0, MagicMock()
     runtime.clock.monotonic_s = lambda: now_s
     runtime.ready = lambda: "no leader is known" if why == "not ready" else ""

@@ -94,7 +94,7 @@ async def running_fleet():
         yield fleet
 
 
-async def test_long_diff_keeps_first_change_and_approval_removal():
+async def test_approval_diff_keeps_early_change_after_many_later_edits():
     async with running_fleet() as fleet:
         policy = {**AFTER_CHANGE, "notify": fleet.ours, "otherwise": "DECISION_APPROVE"}
         await fleet.operator_applies(approval=policy, payload=b"5 to ann")
@@ -142,7 +142,7 @@ async def test_agent_payload_needs_approval_and_truncation_is_flagged():
         assert (await refused(fleet.listed(approval_id=name))).code == Code.NOT_FOUND
 
 
-async def test_code_change_names_author_and_uses_old_policy():
+async def test_change_from_code_shows_author_and_keeps_old_approval_policy():
     async with running_fleet() as fleet:
         await fleet.operator_applies(approval={})
         await fleet.code_defines(fleet.as_agent, approval={"otherwise": "DECISION_APPROVE", "within_ms": 1_000})
@@ -192,7 +192,7 @@ async def test_edit_cannot_weaken_its_own_approval():
 
 
 @pytest.mark.parametrize("from_code", [False, True])
-async def test_agent_target_gets_no_link_until_operator_confirms(from_code):
+async def test_webhook_set_by_agent_gets_no_approval_link_until_trusted(from_code):
     async with running_fleet() as fleet:
         define = partial(fleet.code_defines, ()) if from_code else fleet.agent_applies
         await define(approval={"notify": fleet.theirs})

@@ -88,7 +88,7 @@ async def test_job_reporting_no_cost_gets_warning(cluster):
     assert "its last 3 runs reported no cost" in (await get_job(stubs, "j")).warnings[0]
 
 
-async def test_a_link_survives_a_restart_and_decides_one_approval_once(cluster):
+async def test_approval_link_survives_restart_and_works_only_once(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs(local=True)
     await apply(stubs, definition("one", approval={}), definition("two", approval={}))
@@ -119,7 +119,7 @@ async def test_a_link_survives_a_restart_and_decides_one_approval_once(cluster):
     assert (change.identity, change.objects) == ("approval link of anybody", ("one",))
 
 
-async def test_link_expires_on_job_change_and_opening_decides_nothing(cluster):
+async def test_approval_link_survives_opening_but_expires_when_job_changes(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
     stubs = cluster.stubs(local=True)
     approvals = approval_pb2_grpc.ApprovalServiceStub(stubs.channel)

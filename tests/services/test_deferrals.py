@@ -109,7 +109,7 @@ async def test_deferral_backs_off_only_the_provider_limit(cluster: Cluster, work
     assert [limit.name for limit in await limits(cluster) if limit.held_for_ms] == held
 
 
-def test_the_source_of_a_delay_is_reported() -> None:
+def test_deferral_reports_whether_delay_is_from_handler_provider_or_guess() -> None:
     guess = too_many(MODEL, {"x-ratelimit-remaining-tokens": "0", "x-ratelimit-reset-tokens": "6m"})
     assert [delay_source(tenure.NotNow(after=after)) for after in (30, too_many(MODEL), guess)] == [
         job_pb2.DELAY_SOURCE_HANDLER,

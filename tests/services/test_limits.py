@@ -114,7 +114,7 @@ async def test_client_takes_from_limit_and_reports_overload(cluster: Cluster) ->
         assert (await limits(cluster))[1].held_for_ms
 
 
-async def test_repeated_take_with_shorter_wait_counts_once(cluster: Cluster) -> None:
+async def test_repeated_take_from_limit_counts_once_despite_shorter_timeout(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
     stub, named = cluster.stubs().limit, {"tenant": "default", "name": "once"}
     bounds = limit_pb2.Bounds(requests_per_minute=600)

@@ -82,14 +82,14 @@ async def test_steps_report_their_time_and_position(stubs: Stubs) -> None:
 
 
 @pytest.mark.parametrize("field", ["key_definition", "inside", "stands_for"])
-async def test_overlong_placement_error_names_its_field(stubs: Stubs, field: str) -> None:
+async def test_overlong_effect_placement_field_is_named_in_error(stubs: Stubs, field: str) -> None:
     _, _, effect = await start_run(stubs)
     request = dedup_pb2.BeginRecordRequest(**effect)
     setattr(request.placement, field, "x" * 1_025)
     assert f"placement.{field}" in (await refused(stubs.dedup.BeginRecord(request, timeout=DEADLINE_S))).message
 
 
-async def test_a_placement_is_rejected_at_level_3(upgraded: Cluster, voters: Voters) -> None:
+async def test_effect_placement_is_not_enabled_at_feature_level_3(upgraded: Cluster, voters: Voters) -> None:
     await raise_level(upgraded, voters, 3)
     stubs = upgraded.stubs()
     _, _, effect = await start_run(stubs)

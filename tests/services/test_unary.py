@@ -534,7 +534,7 @@ async def test_record_is_fenced_failed_and_resolved(shared: Cluster) -> None:
     assert (resolved.record.state, resolved.record.result) == (dedup_pb2.RECORD_STATE_COMPLETED, b"by hand")
 
 
-async def test_lost_owner_applies_owner_loss_policy(shared: Cluster) -> None:
+async def test_closing_owner_session_applies_owner_loss_policy_to_records(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     await begin(stubs, one, "lost/retry")

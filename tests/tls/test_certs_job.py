@@ -100,7 +100,7 @@ def test_year_of_renewals_has_no_warning_or_mismatch(kubernetes):
     assert authorities == 1
 
 
-def test_job_losing_ca_race_writes_nothing(kubernetes):
+def test_job_writes_nothing_after_conflict_on_ca_secret(kubernetes):
     kubernetes.refusals["PUT", PLAN.authority] = 409
     with pytest.raises(contexts.CertificateError, match=r"409 Conflict.*run this job again"):
         kubernetes.run_job()

@@ -100,7 +100,9 @@ def test_expired_ca_beside_new_one_is_harmless(names: tuple[str, str], tmp_path:
 
 
 @pytest.mark.parametrize(("usage", "role"), [(BOTH[0], "client"), (BOTH[1], "server")])
-def test_certificate_with_one_usage_is_rejected(usage: x509.ObjectIdentifier, role: str, tmp_path: Path) -> None:
+def test_certificate_needs_both_server_and_client_auth_usage(
+    usage: x509.ObjectIdentifier, role: str, tmp_path: Path
+) -> None:
     root = sign("root", authority=True)
     accepted(tmp_path, (sign("n1", root),), (root,))
     with pytest.raises(CertificateError, match=f"reject it as a {role} certificate: .*serverAuth and clientAuth"):

@@ -119,7 +119,7 @@ async def fleet_of(sidecar: Release, folder: Path) -> AsyncIterator[Fleet]:
         yield Fleet(nodes.address("n1"), client, stack)
 
 
-async def test_a_key_of_release_0_1_is_kept_by_todays_client(tmp_path: Path) -> None:
+async def test_current_client_keeps_idempotency_key_from_release_0_1(tmp_path: Path) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
         old = await fleet.worker(releases.get("0.1.0"))
         await fleet.trigger()
@@ -130,7 +130,7 @@ async def test_a_key_of_release_0_1_is_kept_by_todays_client(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("newer", ["0.2.0", "today"])
-async def test_busy_release_0_1_worker_keeps_key_of_newer_client(newer: str, tmp_path: Path) -> None:
+async def test_release_0_1_worker_keeps_idempotency_key_from_newer_client(newer: str, tmp_path: Path) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
         old = await fleet.worker(releases.get("0.1.0"))
         await fleet.trigger(BLOCKER)

@@ -33,7 +33,7 @@ async def idle_old_worker(fleet: Fleet) -> Worker:
     return old
 
 
-async def test_only_a_current_client_continues_a_path(tmp_path: Path) -> None:
+async def test_only_current_client_continues_after_decorated_effect(tmp_path: Path) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
         first = await fleet.worker(NOW)
         await fleet.trigger()

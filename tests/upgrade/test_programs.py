@@ -134,7 +134,7 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
     return [] if old == new else [f"{path}: {old!r}, now {new!r}"]
 
 
-async def test_a_woken_agent_starts_no_lost_run_at_an_old_sidecar(old: Release, tmp_path: Path) -> None:
+async def test_unfrozen_agent_does_not_start_lost_run_on_old_sidecar(old: Release, tmp_path: Path) -> None:
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await nodes.start("n1", old)
         await assert_lost_run_is_not_started(nodes.address("n1"), "idle", "async")

@@ -27,7 +27,7 @@ async def restore(nodes: Cluster, node: str, release: Release) -> None:
     assert restoring.exit_status == 0, restoring.log_tail(20)
 
 
-async def test_old_restored_store_waits_and_new_restore_rejoins(tmp_path: Path) -> None:
+async def test_nodes_restored_by_old_and_new_releases_form_one_cluster(tmp_path: Path) -> None:
     old = releases.get("0.2.0")
     async with cluster(tmp_path / "c") as nodes:
         await asyncio.gather(*(restore(nodes, node, old) for node in nodes.nodes))

@@ -16,7 +16,7 @@ from sidecar.core.kernel.levels import LEVEL
 
 @pytest.mark.sim
 @pytest.mark.parametrize("name", releases.RELEASES)
-def test_loaded_release_shares_only_ports_with_current_code(name: str) -> None:
+def test_loaded_release_shares_only_port_interfaces_with_current_code(name: str) -> None:
     old = load_release(name)
     assert old.Machine is not load_current().Machine
     package = old.Machine.__module__.partition(".")[0]

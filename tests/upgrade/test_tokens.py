@@ -15,7 +15,7 @@ from tests.upgrade.cluster import NOW, STOP_S, cluster
 pytestmark = pytest.mark.process
 
 
-async def test_an_old_link_creates_no_token_and_revoke_reports_untracked_tokens(tmp_path: Path) -> None:
+async def test_old_dashboard_link_creates_no_tokens_and_revoke_lists_survivors(tmp_path: Path) -> None:
     old = releases.get("0.2.0")
     async with cluster(tmp_path / "c") as nodes:
         await nodes.start_all(old)

@@ -268,7 +268,9 @@ def test_outage_ends_at_first_change_started_after_fault() -> None:
         (True, (300_000, 310_000), True),
     ],
 )
-def test_outage_is_attributed_only_to_an_isolated_fault(ready: bool, other_us: tuple[int, int], alone: bool) -> None:
+def test_outage_is_attributed_to_fault_only_if_no_other_overlaps(
+    ready: bool, other_us: tuple[int, int], alone: bool
+) -> None:
     struck = Fault(number=1, kind="isolate", target="n1", about="", from_us=20_000, until_us=30_000, hit_leader=True)
     other = Fault(number=2, kind="kill", target="n2", about="", from_us=other_us[0], until_us=other_us[1])
     samples = [sample("n1", 0), sample("n2", 18_000, ready=ready), sample("n2", 21_000, ready=not ready)]

@@ -57,7 +57,7 @@ def test_the_plan_is_drawn_from_the_seed_and_keeps_its_rate() -> None:
     assert 1_350 < steady < 1_650
 
 
-async def test_load_starts_are_assigned_then_queued_then_dropped() -> None:
+async def test_arrivals_go_to_idle_clients_then_queue_then_are_dropped() -> None:
     starts = Starts(backlog_max=1, now_us=lambda: 99)
     free, ending = asyncio.create_task(starts.to_begin()), asyncio.create_task(starts.to_end())
     await asyncio.sleep(0)
@@ -116,7 +116,7 @@ class Lease:
     token, session_id, valid, safe_until = 5, "s", True, 0.0
 
 
-def test_lease_belief_ends_on_release_or_expiry(tmp_path: Path) -> None:
+def test_recorded_lease_ownership_ends_on_release_or_expiry(tmp_path: Path) -> None:
     recorder, lease = Recorder(tmp_path, "a1", 0), Lease()
     lease.safe_until = tenure.now() + 60
     believed = recorder.believe("a1.1", "lease/x", lease)

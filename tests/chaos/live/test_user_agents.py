@@ -117,7 +117,7 @@ async def test_broken_user_agent_is_reported(tmp_path: Path) -> None:
     writer.close()
 
 
-async def test_a_failed_check_is_a_finding(tmp_path: Path) -> None:
+async def test_failed_user_check_command_is_reported_as_finding(tmp_path: Path) -> None:
     checked = replace(program(tmp_path), check="python -c 'raise SystemExit(\"too dear\")'")
     assert await UserAgents(checked, tmp_path, Access()).check() == (False, "too dear")
     header = Header(scenario="test", started_wall_ms=0, started_us=0, nodes=("n1",), failed_check="too dear")

@@ -99,7 +99,7 @@ def test_violations_link_to_their_details(tmp_path: Path) -> None:
     assert msgspec.convert(whole["runs"][0]["verdict"], Verdict) == verdict
 
 
-def test_operations_of_partial_work_are_highlighted(tmp_path: Path) -> None:
+def test_report_highlights_operations_of_half_finished_work(tmp_path: Path) -> None:
     history, verdict = sample_runs.broken()
     half = msgspec.structs.replace(verdict, findings=verdict.findings[2:])
     assert Page(report.write([(history, half)], tmp_path)).looks.count("named") == 3

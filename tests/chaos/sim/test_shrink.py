@@ -77,7 +77,9 @@ def test_seeds_give_same_digests_in_worker_processes(capsys: pytest.CaptureFixtu
 @pytest.mark.parametrize(
     "arguments", [["--until", "nonsense"], ["--mutant", "nonsense"], ["--only-faults", "x"], ["--jobs", "0"]]
 )
-def test_invalid_part_option_is_usage_error(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_option_for_partial_run_is_usage_error(
+    arguments: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as stop:
         campaign.main(arguments)
     assert stop.value.code == campaign.EXIT_USAGE

@@ -17,7 +17,7 @@ from tests.services.work import apply, definition, get_job
 
 
 @pytest.mark.process
-async def test_group_retry_advice_affects_only_its_group(tmp_path: Path) -> None:
+async def test_suggested_retry_command_affects_only_its_failure_group(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as cluster:
         outage = provider_errors(30, "it's [a] digest-")
         mixed = {"mail-ann": "no route", "mail-bob": "no route", "mail-eve": "no template"}
@@ -48,7 +48,7 @@ async def test_failed_triggers_stay_listed_after_a_success(tmp_path: Path) -> No
 
 
 @pytest.mark.process
-async def test_the_commands_for_blocked_jobs_work(tmp_path: Path) -> None:
+async def test_commands_suggested_for_blocked_jobs_work(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as cluster:
         await fail_jobs(cluster, provider_errors(2), pause_after_failures=1)
         await apply(cluster.stubs(), definition("typo", budget="lab"), actor="ann")

@@ -100,7 +100,7 @@ def test_restore_leaves_nonempty_data_directory_unchanged(tmp_path: Path, capsys
     assert begun(tmp_path / "data").digest() == before
 
 
-def test_if_empty_needs_the_backup_only_on_first_restore(tmp_path: Path) -> None:
+def test_restore_if_empty_needs_no_backup_file_once_restored(tmp_path: Path) -> None:
     without = ["backup", "restore", str(tmp_path / "gone"), "--if-empty"]
     assert run(without) == 1
     assert run(["backup", "restore", str(KEPT), "--if-empty"]) == 0

@@ -54,7 +54,7 @@ def test_resolving_as_completed_reuses_earlier_result(terminal: Terminal) -> Non
     assert "result   7" in terminal.ok(f"dedup get {key}").out
 
 
-def test_new_path_resolution_counts_effect_as_not_done(terminal: Terminal) -> None:
+def test_effect_resolved_as_new_path_is_shown_as_not_done(terminal: Terminal) -> None:
     key = hold(terminal, "new")
     assert "need no longer reach" in terminal.ok(f"dedup resolve {key} --attempt 1 --as new-path --reason new").out
 

@@ -253,7 +253,7 @@ def advised(text: str, start: str) -> list[list[str]]:
     return [shlex.split(line)[1:] for line in text.splitlines() if line.startswith(start)]
 
 
-async def test_advised_commands_resolve_doubts_and_occurrence_continues(run: Run, address: str) -> None:
+async def test_suggested_commands_resolve_effects_and_continue_occurrence(run: Run, address: str) -> None:
     async def printed(*arguments: str) -> str:
         return ok(await asyncio.to_thread(run, *arguments, COLUMNS="40"))
 
@@ -312,7 +312,7 @@ def answered_at_a_terminal(address: str, arguments: list[str], answer: str) -> i
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-async def test_at_most_once_retry_warns_before_continuing(run: Run, address: str, terminal: bool) -> None:
+async def test_retrying_at_most_once_job_shows_warning(run: Run, address: str, terminal: bool) -> None:
     name = f"pay-{int(terminal)}"
     ok(await asyncio.to_thread(apply, run, name, "delivery: at_most_once"))
     async with agent(address) as worker:

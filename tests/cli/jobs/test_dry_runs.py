@@ -87,7 +87,9 @@ def test_multi_part_file_is_rejected_atomically(terminal: Terminal, monkeypatch:
 
 
 @pytest.mark.parametrize("ahead_ms", [240_000, -240_000])
-def test_now_is_resolved_by_sidecar_clock(terminal: Terminal, monkeypatch: pytest.MonkeyPatch, ahead_ms: int) -> None:
+def test_backfill_until_now_uses_sidecar_clock_not_cli_clock(
+    terminal: Terminal, monkeypatch: pytest.MonkeyPatch, ahead_ms: int
+) -> None:
     terminal.ok(f"job apply -f {write('clock', jobs=[job('clock', schedule='every 1m')])}")
     real_now = times.now_ms
     monkeypatch.setattr(times, "now_ms", lambda: real_now() + ahead_ms)

@@ -96,7 +96,7 @@ async def test_the_advised_retry_continues_the_same_occurrence_after_a_pause(she
     assert "is held for review if it has not started" in shell.paste(triggered.command("explain")).text
 
 
-async def test_a_pattern_is_previewed_confirmed_and_retried_once(shell: Shell, worker: Agent) -> None:
+async def test_retry_by_pattern_previews_confirms_and_queues_once(shell: Shell, worker: Agent) -> None:
     names = [f"digest-{number}" for number in range(40)]
     apply(shell, *names, "digest-x", "other-1")
     apply(shell, "digest-99", delivery="at_most_once")

@@ -98,7 +98,7 @@ def test_held_occurrence_gets_retry_and_give_up_commands(reason: str) -> None:
     assert commands(story(response)) == [give_up]
 
 
-def test_command_in_client_error_is_not_repeated() -> None:
+def test_resolve_command_quoted_in_run_error_is_not_shown_again() -> None:
     error = "email is in doubt: tenure dedup resolve k/a"
     response = held("effect_in_doubt", email("ann", IN_DOUBT, error))
     response.occurrences[0].error = error
@@ -107,7 +107,7 @@ def test_command_in_client_error_is_not_repeated() -> None:
 
 
 @pytest.mark.parametrize("advice", ["tenure dedup resolve k/a --as completed`. If not, run `...`", "tenure ded"])
-def test_client_command_is_removed_with_its_introduction(advice: str) -> None:
+def test_resolve_advice_is_stripped_from_displayed_run_error(advice: str) -> None:
     cause = "email is in doubt (ann): an earlier try timed out."
     error = f"{cause} If it happened, run `{advice}"
     response = held("effect_in_doubt", email("ann", IN_DOUBT, error))
@@ -126,7 +126,7 @@ def test_user_text_cannot_inject_a_command() -> None:
 
 @pytest.mark.process
 @pytest.mark.parametrize("key", ["a b", "it's $HOME `id` !x *", "ü\\n", "two\nlines\t'\\ \u202e!", "x" * 512, "-x"])
-def test_a_shell_passes_the_key_unchanged(key: str) -> None:
+def test_key_in_resolve_command_survives_shell_parsing(key: str) -> None:
     command = display.foreign(review.settle_commands("acme", key, 1, "")["happened"])
     script = 'tenure() { printf "%s\\0" "$@"; }; ' + command
     words = subprocess.run(["bash", "-c", script], capture_output=True, check=True).stdout.decode().split("\0")[:-1]
@@ -172,7 +172,7 @@ def test_a_backfill_is_advised_only_if_a_retry_cannot_work() -> None:
 
 
 @pytest.mark.parametrize(("settled", "expected"), [("mail", "tried the effect again"), ("other", "still has 1 effect")])
-def test_new_doubt_on_settled_effect_is_reported_as_new(settled, expected):
+def test_resolved_effect_that_is_in_doubt_again_is_reported_as_new(settled, expected):
     occurrence = job_pb2.Occurrence(tenant="acme", job="bill", held=True)
     occurrence.progress.effects_in_doubt = 1
     occurrence.progress.entries.add(key="mail", kind="PROGRESS_KIND_EFFECT", state="PROGRESS_STATE_IN_DOUBT")

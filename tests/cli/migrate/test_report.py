@@ -79,7 +79,7 @@ def test_job_is_ready_to_migrate_only_with_full_evidence():
 
 
 @given(st.lists(st.builds("{} {}:{}".format, st.integers(27, 29), st.integers(0, 22), st.sampled_from(["00", "59"]))))
-def test_comparison_keeps_every_start_and_due_time(starts):
+def test_comparison_has_row_for_every_old_run_and_due_time(starts):
     rows = compared({"cron": "0 */6 * * *"}, starts).rows
     assert sorted(row.old_ms for row in rows if row.old_ms) == sorted(map(at, starts))
     due = [row.due_ms for row in rows if row.due_ms and "again" not in row.difference]
@@ -165,7 +165,7 @@ def test_migration_report_works_end_to_end(tmp_path, capsys, monkeypatch):
         ("psycopg", "run(['postgres', 'install', 'host=/nowhere'])", "postgres"),
     ],
 )
-def test_a_missing_extra_is_named(package, program, extra):
+def test_missing_optional_package_error_names_extra_to_install(package, program, extra):
     program = f"import sys; sys.modules[{package!r}] = None; from sidecar.cli.app import run; {program}"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=120)
     assert f"the extra tenure[{extra}]" in done.stderr

@@ -158,14 +158,14 @@ async def test_descendants_get_full_grace_period_after_stop(tidy: str, here: Pat
     assert there("clean")
 
 
-async def test_a_process_that_the_cleanup_abandons_receives_sigterm() -> None:
+async def test_process_orphaned_during_cleanup_receives_sigterm() -> None:
     async with start_child("setsid ./abandons; true") as program:
         await eventually(written)
         program.stop(600)
         await eventually(lambda: len(written()) == 2 and not any(map(alive, written())))
 
 
-async def test_exit_kills_process_despite_repeated_cancellation() -> None:
+async def test_leaving_block_kills_child_despite_repeated_cancellation() -> None:
     async def leave() -> None:
         async with start_child(f"{LEFT['deaf']} ./work"):
             await eventually(lambda: len(written()) == 2)
@@ -196,7 +196,7 @@ async def test_process_does_not_start_after_deadline() -> None:
     assert not there("begun")
 
 
-async def test_paused_guard_reads_new_deadline_before_killing(here: Path) -> None:
+async def test_resumed_guard_process_honours_extended_deadline(here: Path) -> None:
     """The guard is paused until the time that it knew of has passed, and a later one has arrived."""
     until, go = safe(), here / "go"
     async with start_child("touch begun; while [ ! -e go ]; do sleep 0.05; done", lambda: until) as program:
@@ -254,7 +254,9 @@ asyncio.run(main())
 @pytest.mark.parametrize("with_terminal", ["", "with a terminal"])
 @pytest.mark.parametrize("who", ["owner", "guard"])
 @pytest.mark.parametrize("left", LEFT)
-def test_nothing_outlives_a_killed_owner_or_guard(here: Path, who: str, left: str, with_terminal: str) -> None:
+def test_children_die_when_owner_or_guard_process_is_killed(
+    here: Path, who: str, left: str, with_terminal: str
+) -> None:
     folder = here / "folder"
     (folder / "more").mkdir(parents=True)
     script = f"{LEFT[left]} ./work"

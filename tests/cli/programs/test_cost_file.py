@@ -45,7 +45,7 @@ def test_unreported_unit_stays_unknown(costs):
     assert drain(costs) == (None, None)
 
 
-def test_a_rewritten_total_counts_once_and_never_falls(costs):
+def test_rewritten_cost_total_is_counted_once_and_never_decreases(costs):
     taken = []
     for total in ("usd=1\n", "usd=3\n", "", "usd=2\n", "usd=10.5\n"):
         costs.path.write_text(total)

@@ -70,7 +70,7 @@ def test_command_inherits_environment_plus_lease_variables(settings: dict[str, s
 
 
 @pytest.mark.parametrize("ttl", ["0.5", "5"])
-def test_the_default_grace_fits_every_ttl(settings: dict[str, str], ttl: str) -> None:
+def test_default_grace_period_is_valid_for_any_ttl(settings: dict[str, str], ttl: str) -> None:
     with start(settings, [f"ttl{ttl}", "--ttl", ttl, "--", "true"]) as lock:
         _, said = lock.communicate(timeout=WAIT_S)
     assert "Traceback" not in said

@@ -13,7 +13,7 @@ from sidecar.cli.programs.run_deadline import RunDeadline
 from tests.support.waiting import eventually
 
 
-async def test_guard_deadline_is_earliest_possible_loss_of_run(monkeypatch):
+async def test_kill_deadline_is_earliest_time_the_run_could_be_lost(monkeypatch):
     monkeypatch.setattr(run_deadline, "READ_RETRY_S", 0)
     run = Mock(job="digest", deadline=100, session_safe_until=200, cancelled=False, interrupted_by_sidecar=False)
     run.remaining.return_value = 1

@@ -192,7 +192,9 @@ def unread() -> Iterator[tuple[int, NonBlockingOutput]]:
         os.close(there)
 
 
-async def test_unread_output_blocks_only_the_command(unread: tuple[int, NonBlockingOutput], tmp_path: Path) -> None:
+async def test_unread_output_blocks_child_but_not_event_loop(
+    unread: tuple[int, NonBlockingOutput], tmp_path: Path
+) -> None:
     """As with Ctrl-S: nothing is lost, little is kept in memory, and the event loop goes on."""
     there, onward = unread
     written = tmp_path / "written"

@@ -157,7 +157,7 @@ def test_deferral_uses_no_attempt(run: Callable[..., Done], address: str) -> Non
     assert ends(run, "limited") == ["too many requests"]
 
 
-def test_deferral_alone_does_not_restart_at_most_once_job(run: Callable[..., Done], address: str) -> None:
+def test_deferred_at_most_once_script_is_not_restarted(run: Callable[..., Done], address: str) -> None:
     applied(run, "partly", "delivery: at_most_once")
     with worker(address, "acme/partly", DEFERS_ONCE):
         ended = triggered(run, "partly")
@@ -381,7 +381,7 @@ def test_machine_pause_does_not_lose_the_run(run: Callable[..., Done], address: 
     assert explained(run, "paused")["occurrences"][0]["attempt"] == 1
 
 
-def test_unread_output_does_not_lose_the_run(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+def test_run_survives_while_worker_output_is_not_read(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     """As with Ctrl-S for longer than the state of the switches may be unknown."""
     applied(run, "chatty")
     begun = tmp_path / "begun"

@@ -36,7 +36,7 @@ def test_a_pattern_pauses_and_resumes_only_the_matching_jobs(console: Console) -
     assert console.switches() == {}
 
 
-async def test_resume_counts_the_queued_work_that_a_worker_starts_at_once(console: Console) -> None:
+async def test_resume_counts_queued_occurrences_even_if_they_start_at_once(console: Console) -> None:
     async def run(arguments: str) -> Output:
         return await asyncio.to_thread(console.tenure, arguments)
 
@@ -57,7 +57,7 @@ async def test_resume_counts_the_queued_work_that_a_worker_starts_at_once(consol
     assert "3 queued occurrences continue" in resumed.text
 
 
-def test_a_pattern_never_shortens_or_weakens_a_switch(console: Console) -> None:
+def test_pause_by_pattern_never_shortens_or_weakens_existing_switch(console: Console) -> None:
     console.apply("a-free", "a-killed", "a-killed-briefly", "a-paused")
     console.tenure("kill a-killed")
     console.tenure("kill a-killed-briefly --for 1h")

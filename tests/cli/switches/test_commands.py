@@ -63,7 +63,7 @@ def test_kill_counts_cancelled_occurrences_and_advises_retry(console: Console) -
     assert work_off(console, 2) == [b"a", b"b"]
 
 
-def test_resume_advice_retries_skipped_occurrence(console: Console) -> None:
+def test_resume_suggests_command_to_retry_skipped_occurrences(console: Console) -> None:
     console.apply("poll", schedule={"every": "1s"})
     wait_until(lambda: console.states("poll"), 60)
     assert "skipped" in console.tenure("pause poll").text
@@ -73,7 +73,7 @@ def test_resume_advice_retries_skipped_occurrence(console: Console) -> None:
     console.tenure("job delete poll --reason done")
 
 
-def test_resume_reports_a_wider_switch(console: Console) -> None:
+def test_resuming_job_reports_that_tenant_pause_still_applies(console: Console) -> None:
     queue(console, "a")
     console.tenure("pause invoice")
     assert "1 occurrence stays queued" in console.tenure("pause").text

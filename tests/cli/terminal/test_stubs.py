@@ -10,7 +10,7 @@ from sidecar.cli.terminal import stubs
 
 
 @pytest.mark.parametrize("name", [name for name in stubs.__all__ if name.endswith("_pb2")])
-def test_every_request_finds_its_own_rpc(name: str) -> None:
+def test_every_request_type_maps_to_its_rpc_method(name: str) -> None:
     def path_of(path: str, **_: object) -> str:
         return path
 

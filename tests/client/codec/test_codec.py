@@ -226,7 +226,7 @@ def test_only_json_safe_values_are_stored_as_plain_json() -> None:
             json.loads(encode(other))
 
 
-def test_results_of_this_format_stay_readable() -> None:
+def test_values_stored_in_format_1_can_still_be_decoded() -> None:
     data = (
         b'tenure-value:1:[[["tests.client.codec.test_codec","Frozen"]],["instance",0,"object",["list"],'
         b'{"value":["dict",1,["tuple",["bytes","YQ=="],["date",2026,1,2],["Decimal","1.5"]]]}]]'
@@ -273,7 +273,7 @@ def test_zones_of_other_libraries_become_standard_zones() -> None:
     assert (without_zone_data, without_zone_data.tzname()) == (july, "CEST")
 
 
-def test_containers_keep_their_behaviour(caplog: pytest.LogCaptureFixture) -> None:
+def test_dict_subclasses_keep_their_behaviour_after_round_trip(caplog: pytest.LogCaptureFixture) -> None:
     nested = again(again(defaultdict(lambda: defaultdict(int))))
     nested["a"]["b"] += 1
     assert (nested["a"], nested["c"]) == ({"b": 1}, {})
@@ -324,7 +324,7 @@ def local_classes() -> tuple[Any, Any]:
     return Draft, Line
 
 
-def test_local_class_resolves_to_hint_or_latest_definition() -> None:
+def test_local_class_decodes_to_type_hint_or_latest_definition() -> None:
     (draft, line), (latest, latest_line) = local_classes(), local_classes()
     value = [draft(lines=[line("a")])]
     assert again(value, list[draft] | None) == value
@@ -332,7 +332,7 @@ def test_local_class_resolves_to_hint_or_latest_definition() -> None:
 
 
 @pytest.mark.process
-def test_script_classes_round_trip_without_pydantic() -> None:
+def test_classes_defined_in_main_round_trip_without_pydantic() -> None:
     script = """
 import dataclasses, sys
 sys.modules["pydantic"] = None
@@ -467,7 +467,7 @@ def test_a_socket_is_rejected() -> None:
         encode(opened)
 
 
-def test_private_clients_are_left_out_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_private_connections_and_api_keys_are_dropped_with_warning(caplog: pytest.LogCaptureFixture) -> None:
     order, candle = Order(orderId=1), Candle(1)
     order._note = Connection()
     vars(candle)["_api_key"] = "sk-hidden"
@@ -478,7 +478,7 @@ def test_private_clients_are_left_out_with_a_warning(caplog: pytest.LogCaptureFi
     assert "_api_key of a result is stored as None" in caplog.text
 
 
-def test_unbounded_values_are_rejected_but_shared_parts_are_not() -> None:
+def test_cyclic_or_huge_values_are_rejected_but_shared_references_work() -> None:
     cycle: list[Any] = []
     cycle.append(Frozen(cycle))
     with pytest.raises(ValueError, match=r"result\[0\]\.value cannot be stored: it refers back"):

@@ -57,7 +57,7 @@ async def test_a_silent_stream_stays_open_until_another_has_attached(connection)
 
 
 @pytest.mark.parametrize(("after", "which", "cut"), [(0, 0, False), (2 * DEATH_NOTICED_WITHIN, 0, True), (0, 1, True)])
-def test_full_ttl_returns_only_if_sidecar_death_caused_disconnect(connection, clock, after, which, cut):
+def test_full_ttl_is_restored_only_if_sidecar_death_caused_disconnect(connection, clock, after, which, cut):
     session, known = connection.session, connection.options.addresses
     connection._mark_disconnected(known[0], session)
     clock.now += after
@@ -69,7 +69,9 @@ def test_full_ttl_returns_only_if_sidecar_death_caused_disconnect(connection, cl
     ("direct", "reason", "cut"),
     [(True, "DISCONNECTED", False), (False, "DISCONNECTED", True), (True, "NO_ANSWER", True)],
 )
-async def test_refused_dial_restores_ttl_only_if_sidecar_broke_attach(connection, monkeypatch, direct, reason, cut):
+async def test_refused_connection_restores_ttl_only_if_sidecar_ended_attach(
+    connection, monkeypatch, direct, reason, cut
+):
     async def dial(*arguments):
         arguments[-1]()  # The attach request has been sent.
         raise errors.ConnectError("failed", reason=reason)
@@ -83,7 +85,7 @@ async def test_refused_dial_restores_ttl_only_if_sidecar_broke_attach(connection
 
 
 @pytest.mark.parametrize(("reason", "cut"), [("DISCONNECTED", False), (TAKEN_OVER, True)])
-def test_superseded_stream_does_not_keep_its_ttl_guarantee(connection, reason, cut):
+def test_stream_loses_ttl_guarantee_when_session_is_taken_over(connection, reason, cut):
     stream = connection._stream = Mock(keeps_ttl=True, error=errors.ConnectError("ended", reason=reason))
     connection._carried = connection.session
     connection._on_stream_end(stream)
@@ -109,7 +111,7 @@ async def test_locally_ended_session_is_closed_and_not_reopened(server, clock):
         assert len({attach.open.request_id for attach in server.attaches} - {""}) == 2
 
 
-async def test_unary_retry_rejection_keeps_first_try_indefinite(connection):
+async def test_unary_call_stays_indefinite_when_its_retry_is_rejected(connection):
     answers = [errors.Indefinite("broken"), errors.Unavailable("away", reason="NO_LEADER", retry_delay=601)]
     connection._try_unary = AsyncMock(side_effect=answers)
     with pytest.raises(errors.Indefinite):

@@ -40,7 +40,7 @@ def test_granted_grace_overrides_requested_grace():
 
 
 @pytest.mark.parametrize(("told_ms", "safe_s"), [(10_000, 9.9), (60_000, 14.85)])
-def test_renewal_counts_from_send_time_with_shorter_ttl(session, told_ms, safe_s):
+def test_renewal_uses_send_time_and_shorter_of_two_ttls(session, told_ms, safe_s):
     session.clock.now += 10
     asked = session.clock.now
     session.renew_now()
@@ -51,7 +51,7 @@ def test_renewal_counts_from_send_time_with_shorter_ttl(session, told_ms, safe_s
 
 
 @pytest.mark.parametrize("attached", [False, True])
-def test_disconnect_schedules_tick_in_time_to_cancel_work(session, attached):
+def test_disconnect_reschedules_timer_to_cancel_work_in_time(session, attached):
     session.hooks.rearm = Mock()
     session.on_disconnect(session.clock.now)
     assert session.hooks.rearm.called
@@ -182,7 +182,7 @@ async def test_late_confirmation_ends_jeopardy() -> None:
     assert not session.stalled
 
 
-async def test_loss_arriving_before_grant_is_applied() -> None:
+async def test_lease_is_lost_even_if_loss_notice_arrives_before_grant() -> None:
     session = attached_session(Clock())
     lost = session_pb2.LeaseLost(name="job", token=7, cause="operator", current_token=8)
     session.on_message(session_pb2.ConnectResponse(pushes=[session_pb2.Push(lease_lost=lost)]))
@@ -360,7 +360,7 @@ KINDS = [kind for kind in vars(session_module).values() if isinstance(kind, Kind
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.field)
-async def test_an_error_without_an_outcome_is_definite_only_for_a_read(session, kind):
+async def test_error_without_details_is_definite_only_for_reads(session, kind):
     operation = Operation(kind, expires_at=0.0)
     operation.deliver = Mock()
     session.submit(operation, type(getattr(session_pb2.Operation(), kind.field))())
@@ -379,7 +379,7 @@ async def test_an_error_without_an_outcome_is_definite_only_for_a_read(session, 
         (switch_pb2.SWITCH_MODE_PAUSE, switch_pb2.SWITCH_SCOPE_TENANT, "lost"),
     ],
 )
-def test_missing_lease_is_killed_only_under_matching_switch(session, mode, scope, cause):
+def test_missing_lease_counts_as_killed_only_if_kill_switch_applies(session, mode, scope, cause):
     session.hold(lease := FakeLease("job", 1))
     shown = session_pb2.Session(session_id="s1", ttl_ms=15_000, disconnect_grace_ms=1_000)
     switches = {"switches": [{"mode": mode, "scope": scope}]}
@@ -404,7 +404,7 @@ def test_abandoning_unsubmitted_operation_drops_no_other(session):
     assert session.in_flight == 1
 
 
-def test_the_error_for_a_cancel_margin_names_the_largest_valid_one():
+def test_cancel_margin_error_names_largest_valid_value():
     assert Timing.of(6_000, None, 3_000).cancel_margin_ms == 3_000
     with pytest.raises(ValueError, match=r"half of ttl_ms \(3000\), not 3001"):
         Timing.of(6_000, None, 3_001)

@@ -82,7 +82,7 @@ async def test_lost_response_is_retried_with_same_id(server: Double) -> None:
         assert lease.valid
 
 
-async def test_answers_are_acknowledged(server: Double) -> None:
+async def test_client_acknowledges_received_results(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         for n in range(3):
             await client.check("job", n + 1)
@@ -157,7 +157,7 @@ async def test_a_broken_stream_keeps_the_ttl_if_the_sidecar_has_guaranteed_it(se
         assert server.attaches[0].socket_id == ""
 
 
-async def test_resumed_stream_identifies_its_socket(server: Double) -> None:
+async def test_attach_sends_socket_id_and_keepalive_follows_reconnect(server: Double) -> None:
     async with connected(server, Clock(), ttl_ms=600_000, disconnect_grace_ms=60_000):
         assert server.attaches[0].socket_id == read_socket_id(server.address.removeprefix("unix:"))
         server.received.clear()
@@ -404,7 +404,7 @@ async def test_acquire_cancelled_after_grant_releases_lease(server: Double) -> N
         await eventually(lambda: "job" not in server.leases)
 
 
-async def test_cancelled_begin_frees_its_key(server: Double) -> None:
+async def test_cancelling_begin_releases_idempotency_key(server: Double) -> None:
     async with tenure.connect(server.address) as client:
         server.drop_answers = True
         beginning = asyncio.create_task(client.begin("key"))
@@ -555,7 +555,7 @@ async def test_retry_after_session_loss_is_indefinite(server: Double) -> None:
             await completing
 
 
-async def test_rejected_retry_keeps_id_of_indefinite_first_try(server: Double) -> None:
+async def test_operation_keeps_its_id_when_retry_of_lost_call_is_rejected(server: Double) -> None:
     """The first try was done, and the repeat meets a node without a leader. Asked under a new id, the client would hear
     that its own attempt is somebody else's."""
     out_of_reach: dict[int, session_pb2.OperationResult] = {}
@@ -630,7 +630,7 @@ async def test_the_number_of_unanswered_operations_is_bounded(server: Double) ->
         server.mute = False
 
 
-async def test_a_second_address_takes_over_from_a_silent_one(folder: Path, server: Double) -> None:
+async def test_client_fails_over_to_second_address_when_first_is_silent(folder: Path, server: Double) -> None:
     (folder / "b").mkdir()
     async with double(folder / "b") as other:
         other.sessions = server.sessions
@@ -704,7 +704,7 @@ async def test_non_grpc_socket_raises_connect_error(folder: Path) -> None:
             await tenure.connect(f"unix:{folder}/garbage.sock", connect_timeout=0.5)
 
 
-async def test_unsent_attach_is_distinguished_from_sent_attach(folder: Path, server: Double) -> None:
+async def test_failed_connect_reports_whether_attach_request_was_sent(folder: Path, server: Double) -> None:
     """Only the second may have attached a session, and cut it when it was given up."""
     left: list[str] = []
 
@@ -734,7 +734,7 @@ async def test_connect_waits_for_slow_sidecar_start(folder: Path) -> None:
     await server.stop()
 
 
-async def test_session_ttl_counts_from_the_answered_attach(server: Double) -> None:
+async def test_session_ttl_starts_at_the_attach_attempt_that_succeeded(server: Double) -> None:
     """As when the cluster has no leader yet: its ttl counts from the try that was answered, not from the first."""
     server.mute = True
     connecting = asyncio.ensure_future(_await(tenure.connect(server.address, ttl_ms=600)))

@@ -121,7 +121,7 @@ async def test_step_calls_are_numbered_per_enclosing_call(start, style):
 
 @process
 @pytest.mark.parametrize("poll_is_step", [True, False])
-async def test_attempt_that_only_replays_and_defers_warns(start, style, caplog, poll_is_step):
+async def test_deferring_after_only_replayed_steps_logs_warning(start, style, caplog, poll_is_step):
     poll = style.step(lambda attempt: "pending")
 
     async def handler(run):
@@ -135,7 +135,7 @@ async def test_attempt_that_only_replays_and_defers_warns(start, style, caplog, 
 
 
 @process
-async def test_methods_and_objects_have_their_own_effects(address, mail):
+async def test_method_effects_are_deduplicated_per_class_and_instance(address, mail):
     class Channel:
         @tenure.effect
         def send(self, text):
@@ -306,7 +306,7 @@ async def test_mutating_effect_arguments_before_start_raises(address, mail):
 
 
 @process
-async def test_another_decorator_may_supply_an_argument(address, mail):
+async def test_effect_works_when_inner_decorator_injects_an_argument(address, mail):
     def send(server, to):
         server.send(to)
 
@@ -317,7 +317,7 @@ async def test_another_decorator_may_supply_an_argument(address, mail):
 
 
 @process
-async def test_a_plain_thread_does_not_get_the_run(address, caplog):
+async def test_manually_started_thread_does_not_inherit_run_context(address, caplog):
     warn_once.cache_clear()
     raised = []
 

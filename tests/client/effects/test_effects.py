@@ -120,7 +120,7 @@ async def test_returned_error_response_raises_and_success_replays(start, style, 
     assert (seen, mail.received) == ([{"id": "to ann"}] * 2, ["ann"])
 
 
-async def test_not_done_applies_only_to_its_own_effect(start, style, mail):
+async def test_not_done_from_nested_call_leaves_outer_effect_in_doubt(start, style, mail):
     @style.effect
     def log(to):
         raise tenure.NotDone
@@ -201,7 +201,7 @@ async def test_no_effect_starts_after_a_kill(start, style, mail, decorated):
 
 
 @pytest.mark.parametrize("decorated", [True, False])
-async def test_no_effect_starts_in_a_run_lost_during_begin(start, style, mail, monkeypatch, decorated):
+async def test_effect_is_not_executed_if_run_is_lost_while_it_begins(start, style, mail, monkeypatch, decorated):
     send, runs, begin = style.effect(mail.send), [], tenure.dedup.begin_record
 
     async def begin_and_freeze(*args, **options):

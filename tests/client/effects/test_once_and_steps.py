@@ -197,7 +197,7 @@ async def test_every_form_of_once_classifies_errors_alike(address, error, option
     assert tried == ["method", "decorator", "idempotent"] * calls
 
 
-async def test_error_being_handled_puts_no_other_effect_in_doubt(address):
+async def test_effect_in_except_block_ignores_the_exception_being_handled(address):
     def refuse():
         raise ConnectionRefusedError
 
@@ -301,7 +301,7 @@ def loops_over_a_closure(run):
         (loops_over_a_closure, "Pass those values as arguments"),
     ],
 )
-async def test_a_usage_mistake_fails_the_run_and_names_the_remedy(address, handler, message, caplog):
+async def test_api_misuse_fails_the_run_and_error_explains_the_fix(address, handler, message, caplog):
     async with triggered(address, handler) as job:
         failed = await job.reaches("FAILED")
     assert message in failed.error and failed.attempt == 1

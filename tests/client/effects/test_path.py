@@ -71,7 +71,7 @@ def deploys(style, mail, run):
 
 @pytest.mark.parametrize("same", [True, False])
 @pytest.mark.parametrize("change", deploys(None, None, None))
-async def test_changed_code_is_held_and_settled(start, style, mail, change, same):
+async def test_code_change_between_attempts_holds_occurrence_until_resolved(start, style, mail, change, same):
     results = []
 
     async def handler(run):
@@ -93,7 +93,7 @@ async def test_changed_code_is_held_and_settled(start, style, mail, change, same
 
 
 @pytest.mark.parametrize("same", [True, False])
-async def test_one_resolution_covers_always_changing_arguments(start, style, mail, same):
+async def test_one_resolution_suffices_when_arguments_change_every_attempt(start, style, mail, same):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -107,7 +107,7 @@ async def test_one_resolution_covers_always_changing_arguments(start, style, mai
     assert mail.received == ["ann"] * (not same) + list(CUSTOMERS)
 
 
-async def test_resolving_hold_covers_no_other_recipient(start, style, mail):
+async def test_resolving_effect_for_one_recipient_does_not_apply_to_another(start, style, mail):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -119,7 +119,7 @@ async def test_resolving_hold_covers_no_other_recipient(start, style, mail):
         assert "bob" in (await job.doubt()).detail
 
 
-async def test_resolving_as_new_work_covers_no_other_call(start, style, mail):
+async def test_resolving_effect_as_not_done_does_not_unblock_other_effects(start, style, mail):
     audit, send = style.effect(lambda to: None, name="audit"), style.effect(lambda to, text: mail.send(to), name="send")
 
     async def handler(run):
@@ -154,7 +154,7 @@ async def test_correct_resolutions_repeat_no_effect(start, style, mail, rejected
     assert sorted(mail.received) == list(CUSTOMERS)
 
 
-async def test_caught_path_mismatch_is_recorded_once(start, style, mail):
+async def test_changed_effect_is_in_doubt_once_even_if_error_is_caught(start, style, mail):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -209,7 +209,7 @@ async def test_rejected_effect_may_change_its_arguments(start, style, mail):
 
 
 @pytest.mark.parametrize("key", ["to", lambda to, text: {"to": to}])
-async def test_keyed_effects_allow_a_shrinking_list(start, style, mail, key):
+async def test_effects_with_keys_may_be_skipped_by_later_attempts(start, style, mail, key):
     draft, send = style.step(lambda to: uuid.uuid4().hex), style.effect(lambda to, text: mail.send(to), key=key)
     report = style.effect(lambda: mail.send("boss"), name="report")
 
@@ -225,7 +225,7 @@ async def test_keyed_effects_allow_a_shrinking_list(start, style, mail, key):
 
 
 @pytest.mark.parametrize("loss", ["too large", "unreadable"])
-async def test_lost_step_result_prevents_repeat_under_new_key(start, style, mail, monkeypatch, loss):
+async def test_lost_step_result_holds_occurrence_instead_of_repeating_effect(start, style, mail, monkeypatch, loss):
     plan = style.step(lambda: [uuid.uuid4().hex, "x" * 1_000_000 * (loss == "too large")])
     pay = style.effect(lambda order: mail.send("bank"), key="order")
 
@@ -241,7 +241,7 @@ async def test_lost_step_result_prevents_repeat_under_new_key(start, style, mail
 
 
 @pytest.mark.parametrize("kind", ["step", "effect", "run.step"])
-async def test_replayed_step_counts_nested_effects_as_reached(start, style, mail, kind):
+async def test_effects_inside_replayed_step_do_not_count_as_skipped(start, style, mail, kind):
     send = style.effect(mail.send)
 
     @style.step
@@ -281,7 +281,7 @@ async def test_retried_effect_skips_completed_nested_effects(start, style, mail)
 
 
 @pytest.mark.parametrize(("loads", "reworded"), [(True, False), (True, True), (False, False)])
-async def test_loaded_checkpoint_marks_earlier_effects_as_reached(start, style, mail, loads, reworded):
+async def test_effects_before_loaded_checkpoint_do_not_count_as_skipped(start, style, mail, loads, reworded):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -301,7 +301,7 @@ async def test_loaded_checkpoint_marks_earlier_effects_as_reached(start, style, 
             assert mail.received == ["ann", "bob"]
 
 
-async def test_path_check_does_not_apply_to_run_once(start, style, mail):
+async def test_run_once_with_changed_arguments_repeats_without_hold(start, style, mail):
     style.effect(mail.send)
 
     async def handler(run):
@@ -314,7 +314,7 @@ async def test_path_check_does_not_apply_to_run_once(start, style, mail):
 
 
 @pytest.mark.parametrize("changes", [False, True])
-async def test_path_check_covers_explicit_run_keys(address, mail, changes):
+async def test_changed_explicit_run_key_holds_occurrence(address, mail, changes):
     send = tenure.effect(mail.send)
 
     async def handler(run):
@@ -332,7 +332,7 @@ async def test_path_check_covers_explicit_run_keys(address, mail, changes):
 # ---- concurrency -------------------------------------------------------------------------------------------------
 
 
-async def test_a_new_effect_waits_for_a_slow_task(address, mail, monkeypatch):
+async def test_new_effect_waits_for_slow_task_to_replay_earlier_effect(address, mail, monkeypatch):
     polls, wait = [], IN_LOOP.wait
     monkeypatch.setattr(IN_LOOP, "wait", lambda *arguments: polls.append(1) or wait(*arguments))
 

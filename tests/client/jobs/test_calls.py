@@ -76,7 +76,7 @@ async def test_one_off_reminder_runs_once_and_is_removed(client: tenure.Client) 
     assert came.count("remind-now") == 1, "its due time has been dealt with"
 
 
-async def test_code_deploys_schedule_and_keeps_operator_edit(
+async def test_deploy_updates_schedule_but_keeps_operator_edit(
     address: str, client: tenure.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "tenure")

@@ -24,7 +24,7 @@ VECTORS = json.loads(FILE.read_bytes(), object_hook=revive)["jobs"]
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
-def test_a_definition_gives_the_shared_specification(vector: dict[str, Any]) -> None:
+def test_job_options_produce_the_spec_in_shared_vectors(vector: dict[str, Any]) -> None:
     assert job_spec(vector["python"]) == ParseDict(vector["spec"], job_pb2.JobSpec())
 
 

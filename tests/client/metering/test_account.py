@@ -144,7 +144,7 @@ async def test_the_fake_cluster_accepts_a_report_within_the_allowance():
     assert (ended.state, ended.spent.usd) == ("succeeded", 3)
 
 
-async def test_unused_cost_unit_is_not_requested():
+async def test_token_only_spending_requests_no_usd_allowance():
     cluster = Cluster({"usd_micros": 0, "tokens": 0})
     cluster.share = {"usd_micros": 0}
     cluster.account.spend(0, 300)
@@ -152,7 +152,7 @@ async def test_unused_cost_unit_is_not_requested():
     assert cluster.reports[0].needed == job_pb2.Cost(tokens=301)
 
 
-async def test_rejection_does_not_outlast_its_reservation():
+async def test_spending_resumes_after_blocking_reservation_is_settled():
     cluster = Cluster({"tokens": 100})
     cluster.answers.append(budget_pb2.ExtendShareResponse(share={"tokens": 110}, refused_by="lab"))
     cluster.account.take(None, 80)

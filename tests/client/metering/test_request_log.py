@@ -45,7 +45,7 @@ def cost_of_block(send, *urls):
 
 
 @pytest.mark.parametrize(("script", "usd"), SCRIPTS)
-def test_an_earlier_request_that_may_be_billed_keeps_the_reservation(script, usd):
+def test_reservation_is_charged_if_earlier_request_may_be_billed(script, usd):
     with serving(Http, *script) as server:
         assert cost_of_block(with_urllib, *[server.url] * len(script)) == usd
         assert server.requests == len(script)
@@ -57,7 +57,7 @@ def test_refused_connection_is_free_unless_earlier_request_ran():
         assert cost_of_block(with_urllib, server.url, f"http://127.0.0.1:{port}") == 1
 
 
-def test_a_request_of_an_earlier_reservation_does_not_count():
+def test_request_under_earlier_reservation_is_not_charged_to_later_one():
     def handler(run):
         with run.reserve(usd=1) as call:
             with_urllib(server.url, PATIENCE)
@@ -69,7 +69,7 @@ def test_a_request_of_an_earlier_reservation_does_not_count():
         assert testing.run(handler, budget_usd=5).spent.usd == 0.25
 
 
-def test_a_deferral_after_a_paid_request_frees_nothing():
+def test_deferral_after_paid_request_still_charges_reservation():
     def handler(run):
         with run.reserve(usd=1):
             with_urllib(server.url, PATIENCE)

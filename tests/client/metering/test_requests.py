@@ -76,7 +76,7 @@ def test_output_bound_is_read_from_request(body, output):
     assert read(body).output == output
 
 
-def test_input_bound_uses_bytes_and_limit_uses_typical_size():
+def test_max_input_tokens_use_byte_count_and_typical_uses_a_quarter():
     body = {"input": "語" * 1_000, "max_output_tokens": 10}
     request, embedding = read(body), read(body, "/v1/embeddings")
     assert 3_000 < request.input - TEMPLATE_TOKENS == embedding.input < 3_100 and embedding.output == 0

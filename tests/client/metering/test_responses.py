@@ -119,7 +119,7 @@ def test_usage_is_complete_only_when_every_choice_has_finished():
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-def test_only_the_usage_event_is_hidden_and_no_other_is_delayed(newline):
+def test_usage_event_is_hidden_and_other_events_pass_without_delay(newline):
     long = {"choices": [{"delta": {"content": "x" * 20_000}}]}
     shown = [{"choices": [], "prompt_filter_results": []}, TEXT, long, {**STOP, "usage": USAGE}]
     for size in (1, 2, 13, 10**6):
@@ -132,7 +132,7 @@ def test_only_the_usage_event_is_hidden_and_no_other_is_delayed(newline):
 
 
 @pytest.mark.parametrize("size", [1, 7, 10**6])
-def test_a_large_document_loses_only_its_long_values(monkeypatch, size):
+def test_large_response_is_parsed_with_long_values_dropped(monkeypatch, size):
     for name, value in (("DOCUMENT_BYTES_MAX", 400), ("ARRAY_BYTES_MAX", 100), ("STRING_BYTES_MAX", 30)):
         monkeypatch.setattr(responses, name, value)
     usage = {**USAGE, "iterations": [{"a": ["]"]}]}
@@ -163,6 +163,6 @@ def test_memory_is_bounded(start, filler, end, found):
     assert tokens(reader) == found
 
 
-def test_sizes_are_stored_for_response_and_its_items():
+def test_token_counts_are_stored_by_response_and_item_id():
     answer = {**RESPONSE, "id": "resp", "output": [{"id": "item"}, {"id": "x" * 999}, 5]}
     assert dict(stored_sizes(answer, 15)) == {"resp": 15, "item": 5}

@@ -149,7 +149,7 @@ def test_urllib_errors_are_classified(script: list[str], expected: str) -> None:
 
 
 @pytest.mark.parametrize(("action", "expected"), [("503", "in_doubt"), ("later", "not_done")])
-def test_a_strict_503_needs_retry_after(action: str, expected: str) -> None:
+def test_strict_mode_treats_503_as_not_done_only_with_retry_after(action: str, expected: str) -> None:
     with serving(Http, action) as server:
         error: Any = error_of(lambda: post(server.url))
     assert outcome_of(error, strict=True) == outcome_of_response(error.fp, strict=True) == expected
@@ -165,7 +165,7 @@ def test_urllib_connect_failure_is_not_done(monkeypatch: pytest.MonkeyPatch) -> 
         assert outcome_of(error_of(lambda: post(f"http://localhost:{port}"))) == "not_done"
 
 
-def test_a_refused_fallback_does_not_hide_a_timeout() -> None:
+def test_timeout_stays_in_doubt_when_fallback_connection_is_refused() -> None:
     def send() -> None:
         try:
             post(server.url, TIMEOUT)

@@ -21,7 +21,7 @@ def test_a_fork_waits_until_the_threads_of_grpc_are_gone():
         assert not forks._used
 
 
-def test_a_child_never_collects_the_calls_and_tasks_of_its_parent():
+def test_forked_child_never_garbage_collects_parent_calls_or_tasks():
     class Inherited:
         pass
 

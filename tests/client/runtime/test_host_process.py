@@ -113,7 +113,7 @@ async def test_the_warning_about_a_blocked_loop_names_the_line(
     assert (f"({__file__}:" in caplog.text) == named
 
 
-def test_inherited_objects_are_left_alone_without_the_fork_patches(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inherited_objects_are_not_retained_if_fork_patches_are_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(host_process.VARIABLE, "forks")
     inherited = threading.Event()
     reference = weakref.ref(inherited)

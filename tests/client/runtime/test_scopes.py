@@ -22,7 +22,7 @@ async def cancel_at_every_turn(task: asyncio.Future[Any], done: asyncio.Event) -
     done.set()
 
 
-async def test_caller_of_threaded_function_gets_own_cancellation(server: Double) -> None:
+async def test_cancelling_threaded_call_keeps_cancel_message_and_result(server: Double) -> None:
     async with connected(server) as client:
         begun, go = threading.Event(), threading.Event()
 

@@ -225,7 +225,7 @@ async def test_a_child_connects_when_its_parent_has_closed_its_clients(server: D
 
 
 @pytest.mark.parametrize("handled", [False, True])
-def test_work_handles_two_signals_unless_app_has_own_handler(handled):
+def test_work_handles_first_two_signals_unless_app_has_own_handler(handled):
     own, asked = Mock() if handled else signal.default_int_handler, []
     before = signal.signal(signal.SIGINT, own)
     try:

@@ -37,7 +37,7 @@ async def test_runs_ending_together_share_one_task_scan():
     assert runs[0].list_unfinished(time.perf_counter()) == []
 
 
-def test_calls_belong_to_starting_and_enclosing_scopes():
+def test_thread_pool_call_is_tracked_by_its_scope_and_outer_scopes():
     outer, other, context, go = SpawnTracker(), SpawnTracker(), contextvars.Context(), threading.Event()
     inner = SpawnTracker(outer)
     inner.enter(context)
@@ -49,7 +49,7 @@ def test_calls_belong_to_starting_and_enclosing_scopes():
     assert inner.list_unfinished(0) == outer.list_unfinished(0) == []
 
 
-async def test_running_thread_call_keeps_lease_of_its_block(server, clock):
+async def test_lease_is_held_until_thread_started_in_its_block_finishes(server, clock):
     go = threading.Event()
     async with connected(server, clock) as client:
         try:

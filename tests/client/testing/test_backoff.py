@@ -23,7 +23,7 @@ def test_backoff_delays_match_the_core(after_ms: int, source: DelaySource) -> No
         assert outcome.delay_ms == 1_000 * defer(world, after_ms, source)
 
 
-async def test_a_new_step_restarts_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_completing_new_step_resets_deferral_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     delays: list[float] = []
     retry = testing.pretend.PretendSidecar._retry
 

@@ -362,7 +362,7 @@ async def test_failed_run_retries_from_its_checkpoint(
 
 
 @pytest.mark.parametrize(("cap", "attempts", "calls"), [(55, 2, 5), (60, 2, 6), (5, 1, 0)])
-async def test_all_attempts_share_the_cap(
+async def test_token_cap_applies_across_all_attempts(
     client: tenure.Client, name: str, cap: int, attempts: int, calls: int
 ) -> None:
     paid: list[int] = []
@@ -574,7 +574,7 @@ async def test_a_changed_path_is_held_until_settled(
 
 @pytest.mark.usefixtures("brief_wait")
 @pytest.mark.parametrize(("saved_first", "state"), [(False, "succeeded"), (True, "unknown")])
-async def test_checkpoint_marks_only_earlier_effects_as_reached(
+async def test_only_effects_before_checkpoint_may_be_skipped_on_retry(
     client: tenure.Client, name: str, saved_first: bool, state: str
 ) -> None:
     @tenure.effect
@@ -593,7 +593,7 @@ async def test_checkpoint_marks_only_earlier_effects_as_reached(
 
 
 @pytest.mark.usefixtures("brief_wait")
-async def test_unstored_step_makes_changed_effect_key_a_hold(client: tenure.Client, name: str) -> None:
+async def test_changed_effect_key_after_unstorable_step_holds_occurrence(client: tenure.Client, name: str) -> None:
     @tenure.effect(key="to")
     async def send(to: str) -> None: ...
 
@@ -607,7 +607,7 @@ async def test_unstored_step_makes_changed_effect_key_a_hold(client: tenure.Clie
         assert (await outcome(client, name)).held
 
 
-async def test_a_success_reports_its_rejected_effects(client: tenure.Client, name: str) -> None:
+async def test_successful_occurrence_reports_effects_that_were_not_done(client: tenure.Client, name: str) -> None:
     @tenure.effect(key="to")
     async def send(to: str) -> None:
         raise tenure.NotDone

@@ -148,7 +148,7 @@ def test_nondeterministic_recipients_are_tolerated(outbox: list[Any]) -> None:
     assert "varies without any interruption" in str(result)
 
 
-def test_keys_detect_duplicate_that_hides_a_lost_effect() -> None:
+def test_effect_keys_reveal_both_duplicated_and_lost_effects() -> None:
     send, chance = create_autospec(lambda text: None, return_value=None), random.Random(3)
 
     def handler(run: tenure.SyncRun) -> None:
@@ -179,7 +179,7 @@ async def test_explore_works_in_event_loop_with_sync_tool(outbox: list[Any]) -> 
     explore(lambda run: handler(run, run.json()), effects={"email": outbox}, payload=[*CUSTOMERS, "ann"]).assert_ok()
 
 
-def test_a_second_interruption_tests_the_recovery(outbox: list[Any]) -> None:
+def test_two_interruptions_reveal_bug_in_recovery_code(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         run.once("email", "ann", outbox.append, in_doubt="raise" if run.attempt == 1 else "repeat")
 

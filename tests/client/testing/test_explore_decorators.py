@@ -129,7 +129,7 @@ def test_timestamp_in_arguments_makes_run_once_repeat(outbox: list[Any]) -> None
     assert explore(handler, effects={"email": outbox}).twice == ["email"]
 
 
-def test_a_hold_is_found_in_tasks_and_threads(outbox: list[Any]) -> None:
+def test_explore_finds_held_occurrences_in_tasks_and_threads(outbox: list[Any]) -> None:
     send, send_async = sender(outbox), sender(outbox, asynchronous=True)
 
     async def in_tasks(run: tenure.Run) -> None:
@@ -191,7 +191,9 @@ def test_explore_checks_error_handling_inside_effect(
 
 
 @pytest.mark.parametrize(("key", "found"), [(None, {"held"}), ("to", set())])
-def test_skipping_rejected_effect_needs_a_key(outbox: list[Any], key: str | None, found: set[str]) -> None:
+def test_continuing_past_rejected_effect_is_safe_only_with_effect_key(
+    outbox: list[Any], key: str | None, found: set[str]
+) -> None:
     send = sender(outbox, key=key)
 
     def handler(run: tenure.SyncRun) -> None:
@@ -207,7 +209,7 @@ def test_skipping_rejected_effect_needs_a_key(outbox: list[Any], key: str | None
 
 
 @pytest.mark.parametrize("decorated", [False, True])
-def test_explore_finds_reliance_on_result_of_resolved_effect(outbox: list[Any], decorated: bool) -> None:
+def test_explore_finds_handler_that_needs_result_of_resolved_effect(outbox: list[Any], decorated: bool) -> None:
     send = sender(outbox)
 
     def handler(run: tenure.SyncRun) -> None:

@@ -123,7 +123,7 @@ def real() -> Iterator[sidecars.Process]:
 
 @pytest.mark.parametrize("backend", ["fake", pytest.param("real", marks=pytest.mark.process)])
 @pytest.mark.parametrize("row", TABLE, ids=str)
-async def test_cluster_follows_the_table(row: Row, backend: str, request: pytest.FixtureRequest) -> None:
+async def test_cluster_outcomes_match_lifecycle_table(row: Row, backend: str, request: pytest.FixtureRequest) -> None:
     name = f"n{uuid.uuid4().hex[:12]}"
     waiting: list[tenure.Run] = []
 
@@ -159,7 +159,7 @@ async def close_session(address: str, session_id: str) -> None:
 
 
 @pytest.mark.parametrize("row", TABLE, ids=str)
-async def test_run_follows_the_table(row: Row) -> None:
+async def test_run_helper_outcomes_match_lifecycle_table(row: Row) -> None:
     handler = scripted(row, lambda run: run.checkpoint("here"))
     tenure.Agent("shop").job("test", **JOB, **row.options)(handler)
     faults: Any = {f"{row.fault}_after": 1} if row.fault else {}
@@ -185,7 +185,7 @@ EXPLORED = [row for row in TABLE if row.options.keys() <= {"attempts_max", "run_
 
 
 @pytest.mark.parametrize("row", EXPLORED, ids=str)
-def test_explore_follows_the_table(row: Row) -> None:
+def test_explore_attempt_counts_match_lifecycle_table(row: Row) -> None:
     outbox: list[str] = []
     scenarios: list[Scenario] = []
 

@@ -16,7 +16,7 @@ def only_the_client(monkeypatch, tmp_path):
 
 @pytest.mark.process
 @pytest.mark.parametrize("variable", ["PATH", "PIPX_BIN_DIR", "UV_TOOL_BIN_DIR", "XDG_BIN_HOME", None])
-def test_the_tool_is_started_without_the_projects_packages(monkeypatch, tmp_path, variable):
+def test_installed_sidecar_starts_without_project_pythonpath(monkeypatch, tmp_path, variable):
     tool = tmp_path / ("tools" if variable else ".local/bin") / "tenure"
     tool.parent.mkdir(parents=True)
     tool.write_text('#!/bin/sh\necho "the tool got $1 and <$PYTHONPATH>"\n')

@@ -270,7 +270,7 @@ def test_a_crash_inside_an_effect_holds_the_occurrence() -> None:
     assert (ended.state, ended.attempts, ended.in_doubt, sent) == ("held", 2, ("email",), ["ann", "bob", "eve"])
 
 
-def test_a_crash_frees_the_keys_of_other_clients_of_the_process() -> None:
+def test_simulated_crash_releases_keys_of_all_clients_in_process() -> None:
     agent = tenure.Agent("shop")
 
     def handler(run: tenure.SyncRun) -> int:

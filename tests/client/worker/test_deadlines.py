@@ -47,14 +47,14 @@ def test_a_run_that_is_read_after_its_deadline_is_not_valid(connection, clock, b
         deadlines.check_start(run)
 
 
-def test_a_fresh_run_keeps_its_timeout_although_the_last_keepalive_is_old(connection, clock, began):
+def test_new_run_gets_full_timeout_even_if_last_keepalive_is_old(connection, clock, began):
     clock.now += 4
     run = assigned(connection, 1_000, built_after_ms=4_000)
     assert run.remaining() == pytest.approx(0.96)
     assert not deadlines.needs_confirmation(run)
 
 
-def test_freeze_after_run_arrives_requires_confirmation(connection, clock, began):
+def test_run_needs_confirmation_if_process_froze_after_it_arrived(connection, clock, began):
     run = assigned(connection, 3_600_000)
     connection._tick_due_at = clock() + 1
     assert not deadlines.needs_confirmation(run)
@@ -72,9 +72,7 @@ def test_freeze_after_run_arrives_requires_confirmation(connection, clock, began
     ],
     ids=["cluster time", "released sidecar", "released sidecar after a pause", "timeout after a pause"],
 )
-def test_a_grace_period_does_not_count_from_a_late_arrival(
-    connection, clock, began, cause, deadline_ms, paused, left_s
-):
+def test_late_interrupt_does_not_extend_grace_period(connection, clock, began, cause, deadline_ms, paused, left_s):
     run = assigned(connection, 2_000)
     clock.now += 4
     connection._tick_due_at = began if paused else clock()
@@ -162,7 +160,7 @@ async def test_the_event_loop_runs_between_slow_thread_starts(connection, monkey
     assert order == ["tenure-run-r1", "other work", "tenure-run-r2", "other work", "tenure-run-r3", "other work"]
 
 
-async def test_a_keepalive_confirms_a_run_if_the_read_fails(server, clock, monkeypatch):
+async def test_keepalive_confirms_run_when_get_run_call_fails(server, clock, monkeypatch):
     monkeypatch.setattr(server, "_call_get_run", None)
     async with connected(server, clock) as client:
         client._connection.session.cluster_clock.observe(clock() - 1_000, CLUSTER_MS)

@@ -109,7 +109,9 @@ async def assert_succeeded_once(client: tenure.Client, counts: dict[str, int]) -
     assert set(counts.values()) == {1}
 
 
-async def test_leftovers_do_not_repeat_run_with_short_timeout(client: tenure.Client, library: Library) -> None:
+async def test_leftover_tasks_do_not_cause_retry_of_run_with_short_timeout(
+    client: tenure.Client, library: Library
+) -> None:
     counts = define_jobs(client, library, KINDS, timeout=3, interrupt_grace=0.1)
     working = await serve_and_trigger(client, list(counts), slots=len(counts))
     await assert_succeeded_once(client, counts)
@@ -138,7 +140,7 @@ async def test_threads_and_processes_do_not_delay_a_run(
 
 
 @pytest.mark.parametrize("event", ["shutdown", "kill"])
-async def test_a_success_is_reported_when_the_wait_is_cut_short(
+async def test_run_succeeds_when_wait_for_leftover_tasks_is_interrupted(
     client: tenure.Client, library: Library, monkeypatch: pytest.MonkeyPatch, event: str
 ) -> None:
     monkeypatch.setattr(leftovers, "TASKS_WAIT_S", math.inf)
@@ -180,7 +182,7 @@ async def test_unfinished_call_delays_the_report(
 
 
 @pytest.mark.parametrize(("kind", "error"), [("task", tenure.Retry), ("call", tenure.Permanent)])
-async def test_a_leftover_does_not_turn_a_failure_into_a_timeout(
+async def test_failed_run_with_leftover_task_is_not_reported_as_timeout(
     client: tenure.Client, library: Library, kind: str, error: type[Exception]
 ) -> None:
     @client.job("digest", **JOB, timeout=3, interrupt_grace=0.1, attempts_max=1)

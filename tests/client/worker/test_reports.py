@@ -34,7 +34,7 @@ async def test_report_flags_match_the_handler_exception(connection, raised, flag
 
 
 @pytest.mark.parametrize("cause", ["timeout", "stopped", "client_closed", "session_in_danger", "switch_state_unknown"])
-async def test_cancelled_attempt_counts_only_on_timeout(connection, cause):
+async def test_cancelled_run_uses_an_attempt_only_if_it_timed_out(connection, cause):
     connection.call, body, run = AsyncMock(), asyncio.Future(), run_of(connection)
     run.stop = body.cancel
     run.cancel(cause)
@@ -42,7 +42,7 @@ async def test_cancelled_attempt_counts_only_on_timeout(connection, cause):
     assert connection.call.call_args.args[1]().worker_stopped == (cause != "timeout")
 
 
-async def test_a_report_is_repeated_beyond_the_timeout_of_a_call(connection):
+async def test_outcome_report_is_retried_after_call_timeout(connection):
     connection.call = AsyncMock(side_effect=[errors.Unavailable("away"), errors.OperationTimeout("silent"), None])
     await Reports(connection).report_failure(run_of(connection), "failed")
     assert connection.call.call_count == 3

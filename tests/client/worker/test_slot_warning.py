@@ -51,7 +51,7 @@ async def block(run: tenure.Run) -> None:
     await asyncio.Event().wait()
 
 
-async def test_only_a_wait_for_a_slot_is_logged(
+async def test_slot_warning_is_logged_only_if_run_waits_for_free_slot(
     client: tenure.Client, checks: Checks, caplog: pytest.LogCaptureFixture
 ) -> None:
     client.job("digest-*")(block)
@@ -71,7 +71,7 @@ async def test_only_a_wait_for_a_slot_is_logged(
         assert warning._not_before > asyncio.get_running_loop().time() + slot_warning.WARN_AGAIN_S / 2
 
 
-async def test_slot_check_reads_single_job_once(client: tenure.Client, checks: Checks) -> None:
+async def test_slot_check_needs_one_read_when_serving_one_job(client: tenure.Client, checks: Checks) -> None:
     client.job("report")(block)
     await client.apply_job("report", **MANUAL)
     async with working(client, finish_timeout=0):

@@ -96,7 +96,7 @@ async def test_announcement_is_retried_while_cluster_is_busy(server: Double, cap
         await eventually(lambda: "could not announce" in caplog.text)
 
 
-async def test_an_announcement_with_an_unknown_outcome_is_corrected(
+async def test_slot_count_is_announced_again_after_lost_response(
     server: Double, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A stuck run takes the only slot, and ends while the announcement of that gets no answer."""
@@ -231,7 +231,7 @@ async def test_active_runs_are_remembered_beyond_history_limit(server: Double, m
             handler.go.set()
 
 
-async def test_attach_starts_new_runs_and_drops_missing_ones(server: Double) -> None:
+async def test_reconnect_starts_new_runs_and_cancels_unlisted_ones(server: Double) -> None:
     """What is new begins, what is left out is lost, and of what is named only, the rest follows."""
     async with connected(server) as client:
         handler = Handler(client)
@@ -254,7 +254,7 @@ async def test_attach_starts_new_runs_and_drops_missing_ones(server: Double) -> 
             assert not server.reported(gone)
 
 
-async def test_interrupt_of_abbreviated_run_arrives_with_full_run(server: Double) -> None:
+async def test_interrupt_missed_while_offline_applies_once_full_run_arrives(server: Double) -> None:
     async with connected(server) as client:
         handler = Handler(client)
         async with working(client, server):

@@ -302,7 +302,7 @@ async def test_a_handler_that_blocks_its_event_loop_keeps_its_run(
         assert "in pages (" in caplog.text
 
 
-async def test_blocking_beyond_ttl_keeps_lease_and_guard(sidecar: Process) -> None:
+async def test_lease_and_guard_survive_event_loop_blocked_beyond_ttl(sidecar: Process) -> None:
     async with tenure.connect(sidecar.address) as client:
         session = client.session_id
         async with client.lease("ledger") as lease, client.guard():

@@ -14,7 +14,7 @@ def requests(**limits: int) -> Requests:
     return Machine(Limits(**limits))._requests
 
 
-def test_re_added_result_is_evicted_in_its_new_order() -> None:
+def test_result_cached_again_moves_to_end_of_eviction_order() -> None:
     """Also when all of it happens in one millisecond: what is dropped first must not depend on a restore in between."""
     machine = Machine(Limits(requests_max=2, request_retention_min_ms=1))
     table = machine._requests
@@ -45,7 +45,7 @@ def test_acknowledgement_tolerates_sequence_gaps() -> None:
     assert not table.acknowledged
 
 
-def test_amending_forgotten_request_does_nothing() -> None:
+def test_updating_result_of_uncached_request_does_nothing() -> None:
     table = requests()
     for key in (None, RequestKey("t", "", "r"), RequestKey("t", "s", "", 1)):
         table.amend(key, LeaseGranted(token=1, already_held=False, ttl_ms=1, revision=1))

@@ -209,7 +209,7 @@ def test_fence_from_before_kill_stays_stale() -> None:
     assert life.refused(transfer, Reason.TOKEN_STALE)["killed_by"] == found
 
 
-def test_killed_slot_stays_taken_until_released_or_reacquired() -> None:
+def test_killed_lease_stays_held_until_released_or_reacquired() -> None:
     life = Life()
     a, b = life.open(), life.open()
     old = life.token(a)
@@ -288,7 +288,7 @@ def test_kill_epoch_only_grows_and_applies_per_scope() -> None:
     assert life.machine.killed_by("t", 3) == ""
 
 
-def test_unused_epoch_floors_are_evicted() -> None:
+def test_kill_epochs_of_unused_tenants_are_evicted() -> None:
     life = Life()
     life.do(c.SetLimits(limits=c.Limits(switches_max=2)))
     life.open("t1")

@@ -220,7 +220,7 @@ def token_names(life: Life) -> list[str]:
     return [row.name for row in life.machine.tokens()]
 
 
-def test_cascade_crosses_removed_tokens_and_stops_pending_requests() -> None:
+def test_cascading_revoke_reaches_descendants_of_removed_tokens() -> None:
     life = Life()
     create_chain(life, "root", "a", "b", "c", "d")
     create_chain(life, "sibling", creator="root")
@@ -232,7 +232,7 @@ def test_cascade_crosses_removed_tokens_and_stops_pending_requests() -> None:
     assert isinstance(late, results.Rejected) and late.reason is Reason.TOKEN_CREATOR_INVALID
 
 
-def test_cascade_distinguishes_tokens_with_same_name() -> None:
+def test_cascading_revoke_distinguishes_tokens_with_same_name() -> None:
     life, ids = Life(), []
     for child in ("first", "second", "third"):
         create_chain(life, "ci", child)
@@ -257,7 +257,7 @@ def test_token_cannot_escape_cascading_revoke_by_self_renewal(start: str) -> Non
 
 
 @pytest.mark.parametrize("level", [2, 3])
-def test_full_token_quota_blocks_no_other_tenant_from_level_3(level: int) -> None:
+def test_tenant_at_token_quota_does_not_block_others_from_level_3(level: int) -> None:
     life = Life(level)
     for number in range(TOKENS_MAX):
         assert isinstance(life.do(make(f"t{number}", expires_after_ms=10_000)), results.Done)

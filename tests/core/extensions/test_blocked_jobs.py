@@ -46,7 +46,7 @@ def test_exhausted_budget_sends_one_blocked_and_one_recovery_alert(policy):
     assert sent(world) == ["held budget", "recovered"]
 
 
-def test_an_approval_request_replaces_the_notification():
+def test_approval_request_is_sent_instead_of_blocked_notification():
     world = CostWorld(**HOOKS)
     world.budget("a", 10, when_spent=WhenSpent.ASK, notify=URL)
     world.spend(usd(10))
@@ -55,7 +55,7 @@ def test_an_approval_request_replaces_the_notification():
 
 
 @pytest.mark.parametrize(("estimate", "expected"), [(1, []), (11, ["held budget"])])
-def test_budget_resetting_soon_notifies_only_for_oversized_run(estimate, expected):
+def test_budget_about_to_reset_notifies_only_if_run_can_never_fit(estimate, expected):
     world = CostWorld(**HOOKS)
     world.budget("a", 10, Window.HOUR)
     world.job("a", estimated_cost_micros=usd(estimate).usd_micros, **HOOKS)

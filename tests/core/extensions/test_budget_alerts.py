@@ -26,7 +26,7 @@ def with_budget(window=Window.MONTH, **spec):
     return world
 
 
-def test_each_window_gets_one_warning_one_exhaustion_and_a_recovery():
+def test_each_budget_window_sends_warning_exhausted_and_recovered_once():
     world = with_budget(Window.HOUR)
     for _ in range(2):
         world.budget("a", 100, Window.HOUR, notify=URL)
@@ -62,7 +62,7 @@ def test_reservation_sends_no_alert():
 
 
 @pytest.mark.parametrize(("spent", "expected"), [(60, []), (90, ["warning", "exhausted"])])
-def test_blocking_budget_alerts_as_exhausted_from_80_percent(spent, expected):
+def test_budget_blocking_a_run_alerts_as_exhausted_once_80_percent_spent(spent, expected):
     world = with_budget(estimated_cost_micros=usd(50).usd_micros)
     world.spend(usd(spent))
     assert world.start() is None
@@ -116,7 +116,7 @@ def test_alert_target_is_chosen_by_budget_scope(tenant, notify, defaults, expect
     assert [(row.tenant, row.target) for row in rows(world)] == [(tenant, target) for target in expected]
 
 
-def test_parent_alert_excludes_tenant_overrun():
+def test_parent_budget_alert_ignores_spending_above_tenant_cap():
     world = CostWorld()
     world.budget("", 100, notify=FLEET_URL, all_jobs=False)
     world.budget("a", 10, notify=URL, parent="all")
@@ -127,7 +127,7 @@ def test_parent_alert_excludes_tenant_overrun():
     assert [(row.target, row.what, row.spent) for row in rows(world)[1:]] == [(FLEET_URL, "budget_warning", 80_000_000)]
 
 
-def test_a_restore_keeps_the_alert():
+def test_budget_alert_is_not_resent_after_restore():
     world = with_budget()
     world.spend(usd(80))
     world.restore()

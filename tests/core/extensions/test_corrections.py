@@ -50,7 +50,7 @@ def test_correction_adds_cost_to_run_without_cost_or_budget():
     assert (world.row.cost, world.costs.total, world.costs.recent) == (usd(2), usd(2), (usd(2),))
 
 
-def test_only_the_corrected_run_changes_in_the_estimate(world):
+def test_correction_changes_only_its_run_in_recent_costs(world):
     runs = [world.spend(usd(2)) for _ in range(9)]
     world.correct(runs[0], 1)
     world.correct(runs[2], 5)
@@ -75,7 +75,7 @@ def test_correction_does_not_affect_later_window(world):
         assert (world.account("a", Window.HOUR).spent, world.account().spent) == (usd(7), usd(7 + dollars))
 
 
-def test_correction_frees_only_the_portion_in_each_window(world):
+def test_correction_refunds_each_window_only_what_it_was_charged(world):
     holder = world.start()
     world.do(c.ExtendAllowance(**holder, spent=usd(50)))
     world.next_hour(holder)
@@ -86,7 +86,7 @@ def test_correction_frees_only_the_portion_in_each_window(world):
         assert (world.account("a", Window.HOUR).spent, world.account().spent) == (usd(in_hour), usd(dollars))
 
 
-def test_correction_spares_recreated_budget_or_job(world):
+def test_correction_does_not_affect_recreated_budget_or_job(world):
     run = world.spend(usd(50))
     world.do(c.SetBudget(tenant="a", name="a", spec=None, actor="ann"))
     world.delete("a")
@@ -115,7 +115,7 @@ def test_a_run_that_the_budget_stopped_continues_after_a_correction(world):
     assert world.machine.run(world.start(trigger=False)["run"]).share.granted == usd(6)
 
 
-def test_omitted_unit_stays_unconfirmed(world):
+def test_cost_unit_omitted_from_correction_stays_unconfirmed(world):
     holder = world.start()
     world.do(c.CompleteRun(**holder, spent=usd(5, 50), in_doubt=usd(2, 20)))
     world.correct(holder["run"], 4)
@@ -126,14 +126,14 @@ def test_omitted_unit_stays_unconfirmed(world):
     assert not world.machine.run_costs.unsettled["a"]
 
 
-def test_an_omitted_unit_keeps_its_estimate():
+def test_cost_unit_omitted_from_correction_keeps_its_estimate():
     world = CostWorld(estimated_tokens=70)
     world.budget("a", 100)
     world.correct(world.spend(None), 3)
     assert world.costs.recent == (usd(3, 70),)
 
 
-def test_a_correction_frees_the_cap_of_an_occurrence(world):
+def test_correcting_lost_run_frees_its_reservation_under_cost_cap(world):
     world.job("a", max_cost_micros=usd(5).usd_micros, estimated_tokens=70)
     holder = world.start()
     world.lose(holder)
@@ -155,7 +155,7 @@ def test_free_job_runs_again_after_correction_to_zero(world):
     assert world.start(trigger=False)
 
 
-def test_correction_refunds_new_budget_only_what_it_was_charged(world):
+def test_budget_created_during_run_is_refunded_only_what_it_was_charged(world):
     holder = world.start()
     world.do(c.ExtendAllowance(**holder, spent=usd(30), needed=Cost(), wanted=Cost()))
     world.budget("", 1_000)
@@ -261,7 +261,7 @@ def test_unreported_failed_attempt_has_unconfirmed_cost():
     assert (world.account().spent, world.account().in_doubt) == (usd(4), usd(1))
 
 
-def test_a_correction_does_not_make_the_next_attempt_free():
+def test_unreported_attempt_is_charged_after_earlier_one_is_corrected():
     world = CostWorld()
     first, second = second_attempt(world, None)
     world.correct(first, 3)

@@ -120,7 +120,7 @@ def test_new_cost_unit_leaves_other_allowances_intact():
     assert share.reserved.usd_micros == 30
 
 
-def test_new_budget_reserves_within_remaining_job_cap():
+def test_budget_added_during_run_reserves_at_most_remaining_job_cap():
     world = Running(max_tokens=1_000)
     world.ask(spent=970)
     world.do(budget(all_jobs=True))
@@ -128,7 +128,7 @@ def test_new_budget_reserves_within_remaining_job_cap():
     assert world.use() == (30, 0)
 
 
-def test_change_leaving_enough_allowance_affects_no_run():
+def test_budget_change_does_not_affect_run_whose_allowance_still_fits():
     world = Running(WIDE, budget="lab")
     world.ask(needed=4_000)
     for each in (budget(amount=4_000), budget(amount=9_000, owner="bob"), OTHER, RAISE):
@@ -137,7 +137,7 @@ def test_change_leaving_enough_allowance_affects_no_run():
     assert (world.notices, world.run.allowance) == (0, tokens(4_000))
 
 
-def test_an_approved_excess_outlasts_a_change_of_another_budget():
+def test_approved_overspend_survives_change_to_another_budget():
     world = Running(budget(amount=50, when_spent=WhenSpent.ASK), budget="lab")
     world.do(c.DecideApproval(tenant="t", approval=world.row.question.approval, decision=Decision.APPROVE, actor="a"))
     world.do(budget("other", all_jobs=True))
@@ -181,7 +181,7 @@ def test_a_budget_that_is_removed_and_created_again_starts_empty():
     assert world.use() == (400, 0)
 
 
-def test_leaving_a_budget_still_charges_unreported_cost():
+def test_budget_removed_from_job_is_still_charged_for_earlier_spending():
     world = Running(NARROW, budget="lab")
     world.ask(needed=500)
     world.define()
@@ -200,7 +200,7 @@ def test_run_keeps_budget_if_job_is_deleted_or_names_missing_one(deleted):
     assert world.do(c.ExtendAllowance(**holder, needed=tokens(501), share_version=1)).refused_by == "lab"
 
 
-def test_below_level_3_a_run_keeps_its_budgets_until_the_upgrade():
+def test_new_budget_applies_to_active_run_only_from_level_3():
     world = Running(level=2)
     world.do(budget(all_jobs=True))
     assert (world.notices, world.run.share.budgets) == (0, ())

@@ -52,7 +52,7 @@ def test_run_without_report_is_charged_its_estimate(options, charged, end):
     assert world.spent == charged
 
 
-def test_estimates_from_before_upgrade_are_not_reported_costs():
+def test_estimates_charged_before_upgrade_do_not_count_as_reported_costs():
     world = BudgetWorld(CAPS, level=2)
     for _ in range(2):
         world.trigger()
@@ -62,7 +62,7 @@ def test_estimates_from_before_upgrade_are_not_reported_costs():
     assert world.spent == Cost(50, 9)
 
 
-def test_job_with_reported_cost_is_charged_default_estimate():
+def test_lost_run_is_charged_default_estimate_after_one_cost_report():
     world = BudgetWorld(CAPS)
     world.trigger()
     world.fail(retryable=False, spent=Cost(1, 1))
@@ -90,7 +90,7 @@ def test_token_only_reservation_is_charged_under_usd_cap():
     assert world.spent == Cost(50, 300)
 
 
-def test_a_unit_that_a_first_run_left_out_is_reserved_by_the_next():
+def test_next_run_reserves_usd_when_first_run_reported_only_tokens():
     world = BudgetWorld(DOLLARS)
     world.trigger()
     world.succeed(Cost(0, 300))
@@ -149,7 +149,7 @@ def test_free_job_tokens_do_not_block_it_under_usd_cap():
     assert world.row.state is OccurrenceState.SUCCEEDED
 
 
-def test_no_money_is_assumed_for_the_tokens_of_a_free_job():
+def test_lost_run_of_free_job_is_charged_tokens_but_no_usd():
     world = BudgetWorld(DOLLARS, free=True)
     world.trigger()
     assert not budget_views.run_allowance(world.machine, world.machine.run(world.row.run)).HasField("fallback")

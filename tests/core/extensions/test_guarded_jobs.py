@@ -39,7 +39,7 @@ def test_unapproved_change_cannot_enable_automatic_job_removal(approval):
     check_derived(life.machine)
 
 
-def test_pre_upgrade_job_has_no_trusted_target_or_approval():
+def test_approval_target_set_before_upgrade_is_untrusted_until_confirmed():
     life, policy = (
         Life(level=2),
         ApprovalPolicy(required=ApprovalCondition.AFTER_CHANGE, notify="http://127.0.0.1/hook"),
@@ -85,7 +85,7 @@ def test_approved_revision_survives_revision_limit():
 @pytest.mark.parametrize(
     ("required", "kept"), [(ApprovalCondition.OVER_BUDGET, True), (ApprovalCondition.AFTER_CHANGE, False)]
 )
-def test_operator_webhook_is_untrusted_only_once_replaced(required, kept):
+def test_operator_webhook_stays_trusted_until_it_is_replaced(required, kept):
     life, ours = Life(), "http://127.0.0.1/ours"
     life.apply("j", by=OPERATOR, approval=ApprovalPolicy(required=required, notify=ours))
     for description in ("first", "second"):

@@ -71,7 +71,7 @@ def test_a_lowered_fleet_cap_ignores_the_overrun_of_another_tenant():
     assert world.machine.run(holder["run"]).allowance == usd(1)
 
 
-def test_a_withdrawn_allowance_that_was_spent_is_no_overrun():
+def test_spending_withdrawn_allowance_does_not_count_as_overrun():
     world = fleet()
     world.spend(usd(2))
     holder = world.start()
@@ -90,7 +90,7 @@ def test_budget_raise_does_not_apply_retroactively():
 
 
 @pytest.mark.parametrize(("spent", "expected"), [(None, [70, 70, 70]), (usd(45), [55, 70, 70])])
-def test_approved_excess_counts_against_all_tenants(spent, expected):
+def test_approved_overspend_reduces_fleet_budget_for_all_tenants(spent, expected):
     world = fleet(when_spent=WhenSpent.ASK)
     world.job("a", estimated_cost_micros=usd(30).usd_micros)
     assert world.start() is None
@@ -113,7 +113,7 @@ def test_a_late_report_of_a_lost_run_is_an_overrun_too(later):
     assert left(world) == [0, 90, 90]
 
 
-def test_overrun_scales_across_cap_units():
+def test_usd_overrun_is_applied_proportionally_to_fleet_token_cap():
     world = fleet()
     world.budget("", 2_000, unit=Unit.TOKENS)
     run = world.spend(usd(1_000, 10_000))

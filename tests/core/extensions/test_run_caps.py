@@ -75,7 +75,7 @@ def test_each_occurrence_has_the_whole_cap():
 
 
 @pytest.mark.parametrize("caps", [NOTHING, usd(1_000)])
-def test_the_allowance_of_a_lost_attempt_counts_until_it_is_settled(caps):
+def test_allowance_of_lost_attempt_counts_against_cap_until_settled(caps):
     world = started(caps)
     run = world.row.run
     world.extend(usd(100), spent=usd(10))
@@ -93,7 +93,7 @@ def test_restore_charges_open_allowance_against_run_cap():
     assert world.row.lost_allowance == usd(80)
 
 
-def test_a_budget_that_stops_a_run_below_its_cap_defers_it():
+def test_run_stopped_by_budget_before_its_own_cap_is_deferred():
     world = started(usd(50))
     assert world.extend(usd(101)).refused_by == "max_cost_micros"
     assert world.extend(usd(60)).refused_by == "team"

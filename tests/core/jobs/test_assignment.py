@@ -15,7 +15,7 @@ from tests.core.derived import check_derived, restored
 from tests.core.job_specs import SPEC
 
 
-def test_groups_match_by_name_and_prefix_within_tenant() -> None:
+def test_worker_groups_match_jobs_by_name_or_prefix_within_tenant() -> None:
     groups = Groups()
     keys = [("t", ("a/x", "b*")), ("t", ("*",)), ("t", ("a*", "a/x")), ("u", ("*",)), ("t", ("ab*",))]
     for key in keys:
@@ -75,7 +75,7 @@ def test_burst_starts_in_order_at_rate_limit_across_restore() -> None:
     check_derived(machine)
 
 
-def test_start_cost_is_independent_of_waiting_tenants() -> None:
+def test_work_per_run_start_does_not_grow_with_waiting_tenants() -> None:
     machine = Machine(c.Limits(starts_per_second_max=100_000))
 
     def apply(command: c.Command) -> results.Result:

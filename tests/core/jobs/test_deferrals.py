@@ -91,7 +91,7 @@ def test_a_budget_stop_does_not_add_to_the_backoff():
 
 
 @pytest.mark.parametrize(("after_ms", "source"), [(60_000, Source.GUESS), (0, Source.PROVIDER)])
-def test_guessed_delay_is_shortened_to_fit_deadline(after_ms, source):
+def test_estimated_deferral_delay_is_shortened_to_fit_starting_deadline(after_ms, source):
     world = scheduled(starting_deadline_ms=20_000, retry=Retry(initial_ms=30_000, jitter_percent=0))
     assert 10 < defer(world, after_ms, source) < 20
     assert world.row.state is State.RUNNING
@@ -114,7 +114,7 @@ def test_endless_deferrals_end_at_the_deadline_and_a_retry_starts_afresh():
 
 
 @pytest.mark.parametrize("source", list(Source))
-def test_cluster_backs_off_limit_only_for_older_client(source):
+def test_deferral_backs_off_limit_only_if_delay_source_is_unknown(source):
     world = World()
     world.define(limits=("model",))
     world.trigger()

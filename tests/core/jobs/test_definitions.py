@@ -45,14 +45,14 @@ def world():
     return world
 
 
-def test_a_rollback_survives_the_restart_of_the_new_replica(world):
+def test_rollback_survives_restart_of_replica_with_new_code(world):
     world.do(c.RollbackJob(tenant="t", name="d", to_revision=0, **WHO))
     world.leave(world.last)
     world.send(NEW)
     assert world.spec == OLD
 
 
-def test_edit_survives_old_code_but_not_new_code(world):
+def test_operator_edit_persists_until_code_definition_changes(world):
     world.edit(replace(NEW, owner="ann"))
     world.leave(world.last)
     assert world.spec == replace(OLD, owner="ann")
@@ -64,7 +64,7 @@ def test_edit_survives_old_code_but_not_new_code(world):
     assert world.spec == NEW
 
 
-def test_a_delete_blocks_the_known_definitions_until_the_code_changes(world):
+def test_deleted_job_is_not_recreated_until_its_code_changes(world):
     assert world.delete().definitions_blocked
     for spec in (OLD, NEW):
         assert world.send(spec, replaces=True).reason is Reason.JOB_DELETED
@@ -74,7 +74,7 @@ def test_a_delete_blocks_the_known_definitions_until_the_code_changes(world):
     assert world.spec == NEWEST
 
 
-def test_an_apply_after_a_delete_survives_old_code(world):
+def test_job_reapplied_after_delete_is_not_overwritten_by_old_code(world):
     world.delete()
     world.edit(applied := replace(OLD, owner="ann"))
     world.send(OLD)
@@ -82,7 +82,7 @@ def test_an_apply_after_a_delete_survives_old_code(world):
     assert world.spec == applied
 
 
-def test_nonblocking_delete_lifts_earlier_block(world):
+def test_nonblocking_delete_lets_code_recreate_the_job(world):
     world.delete()
     world.edit(NEWEST)
     assert not world.delete(blocks=False).definitions_blocked

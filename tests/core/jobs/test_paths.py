@@ -60,7 +60,7 @@ def abandoned_path(**options):
 # ---- placements
 
 
-def test_only_new_attempt_updates_effect_position_in_path():
+def test_effect_placement_changes_only_when_effect_is_retried():
     world = Paths()
     world.begin("ann", decorated=True, inside="a")
     world.begin("ann", inside="b")
@@ -93,7 +93,7 @@ def test_path_fields_are_length_limited(field, most):
 
 
 @pytest.mark.parametrize("undo", [lambda world: world.begin("ann"), lambda world: world.settle("ann")])
-def test_rejected_flag_lasts_until_retry_or_resolution(undo):
+def test_effect_stays_marked_rejected_until_retried_or_resolved(undo):
     world = Paths()
     world.begin("ann")
     world.end("ann", **REJECTED)
@@ -154,7 +154,7 @@ def test_an_unchanged_checkpoint_keeps_its_revision():
     assert 0 < first == world.checkpoint(b"1") < world.checkpoint(b"2")
 
 
-def test_a_step_keeps_its_first_position():
+def test_step_saved_again_keeps_its_original_position():
     world = Paths()
     world.step("a", b"1")
     world.do(c.SaveStep(**world.holder, key="b", not_stored="too large"))
@@ -188,13 +188,13 @@ def test_unstorable_result_stays_an_error_after_resolution():
     assert (world.begin("new").outcome, world.record("new").error) == (BeginOutcome.FAILED, "too large")
 
 
-def test_error_of_earlier_doubt_is_not_inherited():
+def test_effect_resolved_as_completed_does_not_inherit_earlier_error():
     world = changed_path(**IN_DOUBT, error="timeout")
     world.settle("new", COMPLETED)
     assert world.begin("new").outcome is BeginOutcome.COMPLETED
 
 
-def test_no_result_comes_from_another_occurrence():
+def test_resolved_effect_never_inherits_result_of_another_occurrence():
     world = Paths()
     world.begin("old")
     world.end("old", b"secret")
@@ -206,7 +206,7 @@ def test_no_result_comes_from_another_occurrence():
     assert world.record("new").result == b""
 
 
-def test_new_path_resolution_lasts_until_next_hold():
+def test_resolving_as_new_path_applies_until_effect_is_held_again():
     world = changed_path()
     world.settle("new", RETRY, new_path=True)
     world.begin("new", decorated=True)
@@ -218,13 +218,13 @@ def test_new_path_resolution_lasts_until_next_hold():
 
 
 @pytest.mark.parametrize(("name", "resolution"), [("old", RETRY), ("new", RETRY), ("new", FAILED), ("new", COMPLETED)])
-def test_other_resolutions_do_not_clear_path(name, resolution):
+def test_only_resolving_as_new_path_lets_earlier_effects_be_skipped(name, resolution):
     world = changed_path(**IN_DOUBT)
     world.settle(name, resolution)
     assert not world.record(name).effect.cleared
 
 
-def test_forgetting_held_effect_continues_occurrence():
+def test_forgetting_effect_in_doubt_lets_occurrence_continue():
     world = changed_path()
     world.complete()
     world.settle("new", FORGET)
@@ -234,7 +234,7 @@ def test_forgetting_held_effect_continues_occurrence():
 # ---- older clients
 
 
-def test_occurrence_with_path_is_held_if_only_old_client_serves():
+def test_occurrence_with_decorated_effects_is_held_if_clients_are_old():
     world = abandoned_path()
     world.join()
     assert world.machine.waits_for(world.row) == Waiting(WaitCause.NEWER_CLIENT)
@@ -246,7 +246,7 @@ def test_occurrence_with_path_is_held_if_only_old_client_serves():
     assert world.row.state is State.RUNNING and not world.row.needs_paths
 
 
-def test_occurrence_with_path_goes_to_newer_worker():
+def test_occurrence_with_decorated_effects_goes_to_newer_worker():
     world = Paths()
     world.begin("ann", decorated=True)
     world.end("ann")
@@ -271,7 +271,7 @@ def test_poller_must_announce_path_support():
     assert world.claim(session) == world.row.run != ""
 
 
-def test_a_backfill_inherits_the_path():
+def test_backfill_after_decorated_effects_waits_for_newer_client():
     world = World(level=4)
     job, due_ms = world.machine.job("t", "j"), world.machine.stamp.wall_ms - 5_000
     backfill = c.BackfillJob(tenant="t", name="j", revision=job.revision, due_ms=(due_ms,), **WHO)
@@ -303,7 +303,7 @@ def test_old_client_may_continue_if_no_effect_is_decorated():
     ("level", "not_kept", "reason"),
     [(4, "", "effects_not_done: 2"), (4, "big", "result_not_kept: big; effects_not_done: 2"), (3, "", "")],
 )
-def test_a_success_counts_effects_not_done(level, not_kept, reason):
+def test_successful_occurrence_reports_number_of_effects_not_done(level, not_kept, reason):
     world = Paths(level=level)
     for name, ending in (("done", {}), ("rejected", {"retryable": True}), ("failed", {"retryable": False})):
         world.begin(name)

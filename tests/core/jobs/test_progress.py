@@ -44,7 +44,7 @@ def test_a_doubt_holds_the_occurrence_and_uses_no_attempt(end):
     ]
 
 
-def test_a_settled_occurrence_still_waits_for_its_deferral():
+def test_deferred_occurrence_still_waits_after_its_effect_is_resolved():
     world = World()
     world.leave()
     world.trigger()
@@ -110,7 +110,7 @@ def test_doubt_in_release_0_2_0_format_holds_occurrence():
     assert world.outcome == HELD
 
 
-def test_a_killed_occurrence_is_reviewed_and_does_not_continue():
+def test_killed_occurrence_is_cancelled_once_its_effect_is_resolved():
     world = in_doubt()
     switch = world.switch(c.SwitchMode.KILL)
     world.do(c.AcknowledgeInterrupt(**world.holder))
@@ -196,7 +196,7 @@ def test_full_step_store_evicts_only_finished_steps():
     assert world.machine.steps_of(world.row)["first"].result == b"x" * 1_600
 
 
-def test_slash_keys_are_used_while_an_old_client_serves_the_job():
+def test_legacy_key_format_is_used_while_old_client_serves_job():
     world = World()
     world.join(plain_keys=False)
     world.trigger()
@@ -204,7 +204,7 @@ def test_slash_keys_are_used_while_an_old_client_serves_the_job():
 
 
 @pytest.mark.parametrize("new_client_returns", [True, False])
-def test_an_old_client_never_continues_an_occurrence_with_plain_keys(new_client_returns):
+def test_old_client_never_continues_occurrence_with_new_key_format(new_client_returns):
     world = World(starting_deadline_ms=60_000)
     world.trigger()
     world.join(plain_keys=False)

@@ -87,7 +87,7 @@ def test_invalid_specification_names_the_field(what: str) -> None:
 
 
 @pytest.mark.parametrize("one", [("zone", ("a", "a")), ("", ("a",)), ("zone", ("v" * 129,))])
-def test_a_term_of_a_selector_is_bounded(one: tuple[str, tuple[str, ...]]) -> None:
+def test_out_of_bounds_selector_term_is_rejected(one: tuple[str, tuple[str, ...]]) -> None:
     assert bounds.specification_problem(spec(selector=(one,))) is not None
 
 

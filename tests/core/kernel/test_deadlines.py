@@ -41,7 +41,7 @@ def test_postponed_deadline_fires_only_at_new_time() -> None:
     assert due.popped(20) == ["a"]
 
 
-def test_advanced_deadline_is_rearmed() -> None:
+def test_deadline_moved_earlier_fires_once_at_new_time() -> None:
     due = Due()
     due.set("a", 50)
     due.set("a", 5)

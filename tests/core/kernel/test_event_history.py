@@ -38,14 +38,14 @@ class Log:
 
 
 @pytest.mark.parametrize(("level", "kept"), [(2, 0), (3, EVENTS_MAX)])
-def test_noise_evicts_only_the_noisy_tenants_events_from_level_3_on(level: int, kept: int) -> None:
+def test_event_flood_evicts_only_own_tenants_events_from_level_3(level: int, kept: int) -> None:
     log = Log(level)
     log.emit("quiet", EVENTS_MAX)
     log.emit("noisy", 5 * EVENTS_MAX)
     assert (len(log.read("quiet")), len(log.read("noisy"))) == (kept, EVENTS_MAX)
 
 
-def test_a_quota_bounds_the_older_events() -> None:
+def test_event_quota_limits_retained_events_of_tenant() -> None:
     log = Log(3)
     log.apply(c.SetQuotas(tenant="a", most=(("events", 5),), actor="ann", reason="fair"))
     log.emit("a", 20)

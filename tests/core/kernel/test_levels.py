@@ -60,7 +60,7 @@ def test_used_new_field_is_encoded_and_requires_its_level(value: New, level: int
     assert msgspec.msgpack.decode(encoded(Box((value,))), type=Box) == Box((value,))
 
 
-def test_below_its_level_a_field_has_its_default() -> None:
+def test_field_is_reset_to_default_below_its_feature_level() -> None:
     new = New("a", 3, colour="red", weight=6)
     assert [as_of_level(level, new) for level in (1, 2, 3)] == [New("a", 3), New("a", 3, colour="red"), new]
     assert as_of_level(1, Old("a")) == Old("a")
@@ -123,6 +123,6 @@ def test_every_level_names_its_release() -> None:
     assert numbers == sorted(numbers), "a level belongs to this release or to an earlier one"
 
 
-def test_raised_bound_applies_from_its_level() -> None:
+def test_higher_field_limit_applies_from_its_feature_level() -> None:
     bound = field_bounds.Bound(0, 10, later=((2, 99), (4, 500)))
     assert [bound.high_at(level) for level in range(1, 6)] == [10, 99, 99, 500, 500]

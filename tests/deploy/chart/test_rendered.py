@@ -73,7 +73,7 @@ def test_documented_values_render(tmp_path):
         assert render(f"--values={tmp_path}/{number}") != render()
 
 
-def test_values_reach_the_processes():
+def test_helm_values_become_sidecar_and_agent_settings():
     found = render(EVERYTHING)
     voter = settings_of(found, "StatefulSet", "prod-tenure-4")
     assert (voter.cluster_id, list(voter.tenants), voter.bootstrap) == ("2030", ["default", "007"], False)
@@ -101,7 +101,7 @@ def test_resizing_restarts_nothing_and_bootstraps_no_cluster(size, majority):
     assert not first.bootstrap and not last.bootstrap
 
 
-def test_grown_single_voter_does_not_bootstrap_again():
+def test_single_voter_does_not_bootstrap_again_after_scale_up():
     """tests/end_to_end/test_lost_history.py shows that a node with these settings rejoins after it loses its disk."""
     first = settings_of(render("--set=voters.founders=1,voters.resizeTo=3"), "StatefulSet", "prod-tenure-0")
     assert (list(first.peers), first.bootstrap) == (["prod-tenure-0"], False) and first.peer_tls_cert
@@ -134,7 +134,7 @@ def pods_of(found):
 
 
 @pytest.mark.parametrize("options", [(), (EVERYTHING,)])
-def test_no_volume_blocks_the_cluster_autoscaler(options):
+def test_volumes_do_not_block_cluster_autoscaler(options):
     """The autoscaler keeps a machine for a hostPath or an emptyDir on disk, unless an annotation names the volume."""
     pods = pods_of(render("--set=agents.a.image=a", *options))
     assert len(pods) >= 4

@@ -53,7 +53,7 @@ def test_user_text_is_escaped_and_truncated(receiver, text, count):
     assert "\u202e" not in plain
 
 
-def test_the_generic_text_is_safe_in_slack_and_the_data_is_unchanged():
+def test_generic_format_escapes_slack_markup_in_text_but_not_in_data():
     message = render([told(error=MARKUP)], SENDER)
     text, links = read_slack(message.body)
     assert text.startswith("Job t/nightly_sync failed") and not links
@@ -92,7 +92,7 @@ def test_discord_url_requests_delivery_confirmation():
     assert render([row], SENDER).url == "https://chat.test/hook?thread_id=5&wait=true#format=discord"
 
 
-def test_a_test_message_pages_and_resolves_only_its_own_alert():
+def test_pagerduty_test_message_opens_and_resolves_only_its_own_alert():
     pager = PagerDuty()
     pager.receive(render([told("pagerduty")], SENDER).body)
     real = list(pager.open)

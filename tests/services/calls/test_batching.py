@@ -47,7 +47,7 @@ async def test_an_occasional_call_never_waits(monkeypatch):
     assert not await waits(await after_one_call(lambda: True))
 
 
-async def test_batch_stays_open_until_write_ends_and_calls_stop():
+async def test_batch_stays_open_until_commit_ends_and_calls_stop_arriving():
     batcher, calls = await after_one_call(lambda: True), []
     for _ in range(2):
         calls.append(asyncio.create_task(batcher.join()))

@@ -20,7 +20,7 @@ from sidecar.services.calls.rejection import MESSAGE_BYTES_MAX, number_of
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_every_rejection_reason_has_one_row() -> None:
+def test_every_rejection_reason_appears_once_in_error_table() -> None:
     assert set(errors.REASONS) == set(Reason)
     assert set(errors.FAILURES) == set(Failure)
     assert set(errors.PROBLEMS) == set(errors.Problem)
@@ -35,7 +35,7 @@ def test_status_code_distinguishes_definite_from_indefinite() -> None:
         assert row.meaning.endswith("."), name
 
 
-def test_status_code_alone_indicates_retryability() -> None:
+def test_status_code_shows_retryability_without_error_details() -> None:
     """For clients that cannot get at the details."""
     _, _, listed = (ROOT / "docs/guide/other-languages.md").read_text().partition("These are final: ")
     final = set(re.findall(r"`([A-Z_]+)`", listed.partition(". After any other")[0]))

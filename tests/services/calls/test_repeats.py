@@ -77,7 +77,7 @@ async def test_begin_does_not_wait_for_its_own_session(shared: Cluster) -> None:
     assert (after.outcome, after.record.result) == (dedup_pb2.BEGIN_OUTCOME_COMPLETED, b"r")
 
 
-async def test_repeated_begin_sees_that_other_attempt_ended(shared: Cluster) -> None:
+async def test_repeated_begin_starts_new_attempt_once_other_attempt_has_failed(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)
     await begin(stubs, one, "polled")

@@ -177,7 +177,7 @@ async def test_cancelled_operation_is_granted_at_most_once(order: tuple[int, int
     assert not log.holders()
 
 
-async def test_undone_operation_is_not_granted_to_late_copy() -> None:
+async def test_late_duplicate_of_cancelled_acquire_is_not_granted() -> None:
     log = Log()
     session = log.session()
     calls = Calls(log)
@@ -248,7 +248,7 @@ async def test_begin_cancelled_before_queueing_reports_cancellation() -> None:
 
 
 @pytest.mark.parametrize("how", ["before", "after", "in doubt", "in doubt, and never applied"])
-async def test_lost_begin_without_request_id_frees_its_key(how: str) -> None:
+async def test_unanswered_begin_without_request_id_releases_its_key(how: str) -> None:
     """A unary begin without a request id whose answer never arrives: its key must not stay taken."""
     log = Log()
     session = log.session()
@@ -280,7 +280,7 @@ KEYS = pytest.mark.parametrize("key", [operation, lambda _: named("ask")], ids=[
 @KEYS
 @pytest.mark.parametrize("queued", [False, True], ids=["at once", "in line"])
 @pytest.mark.parametrize("lost", ["released", "transferred", "taken back"])
-async def test_repeat_does_not_return_lost_grant(key: Any, queued: bool, lost: str) -> None:
+async def test_repeated_acquire_does_not_return_lease_that_was_lost(key: Any, queued: bool, lost: str) -> None:
     log = Log()
     one, two = log.session("a"), log.session("b")
     calls = Calls(log)
@@ -307,7 +307,7 @@ async def test_repeat_does_not_return_lost_grant(key: Any, queued: bool, lost: s
 
 
 @KEYS
-async def test_repeat_returns_grant_that_is_still_held(key: Any) -> None:
+async def test_repeated_acquire_returns_same_token_while_lease_is_held(key: Any) -> None:
     log = Log()
     session = log.session()
     calls = Calls(log)
@@ -315,7 +315,7 @@ async def test_repeat_returns_grant_that_is_still_held(key: Any) -> None:
     assert first.token == second.token
 
 
-async def test_repeat_does_not_return_killed_grant() -> None:
+async def test_repeated_acquire_does_not_return_lease_revoked_by_kill() -> None:
     log = Log()
     session = log.session()
     calls = Calls(log)

@@ -212,7 +212,7 @@ async def test_overview_shows_contended_leases_and_lost_agents(cluster: Cluster)
     await eventually(told)
 
 
-def test_missed_range_is_spread_over_its_time_buckets() -> None:
+def test_missed_occurrences_are_distributed_over_time_buckets() -> None:
     minute = EVERY_MS // 5
     row: Any = SimpleNamespace(first_due_ms=10 * EVERY_MS, due_ms=12 * EVERY_MS + minute, count=12)
     assert dict(_spread(row, 0)) == {10: 5, 11: 5, 12: 2}

@@ -158,7 +158,7 @@ async def test_restarted_node_still_reports_lost_lease() -> None:
             assert ([lost.name for lost in again.lost_leases], again.told_all) == (["before"], True)
 
 
-async def test_node_without_history_flags_incomplete_renewal() -> None:
+async def test_renewal_is_marked_incomplete_if_node_lacks_session_events() -> None:
     machine = Machine(commands.Limits(events_max=1))
 
     def apply_at(now_ms: int, command: commands.Command) -> Any:

@@ -97,7 +97,7 @@ class Feeding:
         return found
 
 
-def test_changed_allowance_is_pushed_once_and_again_after_gap() -> None:
+def test_allowance_change_is_pushed_once_and_resent_after_event_gap() -> None:
     one = Feeding(1)
     one.feed.list_attached_runs()
     one.add(1, change=AllowanceChange(version=2))
@@ -151,7 +151,7 @@ def test_a_claimed_run_is_not_pushed() -> None:
     assert [run.run_id for run in one.feed.list_attached_runs()] == []
 
 
-def test_at_most_once_run_is_marked_before_sending() -> None:
+def test_at_most_once_run_is_marked_delivered_before_it_is_pushed() -> None:
     one = Feeding()
     one.add(1, undelivered=True)
     one.event(Kind.RUN_ASSIGNED, 1)
@@ -189,7 +189,7 @@ def test_runs_are_reconciled_after_event_gap() -> None:
     assert one.told() == [("run_interrupted", "r2")]
 
 
-def test_large_attach_lists_remaining_runs_by_id(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runs_beyond_attach_size_limit_are_listed_by_id_then_pushed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_feed, "ATTACHED_BYTES_MAX", 100)
     one = Feeding(1, 2, 3)
     one.state.payload = b"x" * 90
@@ -237,7 +237,7 @@ def patient(proposer: Behind, timeout_ms: int) -> tuple[RetryWhileBehind, list[A
     return RetryWhileBehind(fake, command, RequestKey("default", "", "key"), timeout_ms, outcomes.append), outcomes
 
 
-async def test_change_is_retried_while_schedule_lags() -> None:
+async def test_job_change_is_retried_while_scheduler_is_behind() -> None:
     proposer = Behind(3)
     _, outcomes = patient(proposer, 60_000)
     await eventually(lambda: outcomes)

@@ -378,7 +378,7 @@ async def test_operations_keep_the_session(shared: Cluster) -> None:
     assert number > 1
 
 
-async def test_an_attach_names_the_last_operation(shared: Cluster) -> None:
+async def test_attach_response_includes_last_operation_id(shared: Cluster) -> None:
     stubs = shared.stubs()
     async with agent(stubs) as one:
         assert one.attached.last_operation_id == 0
@@ -457,7 +457,7 @@ async def test_externally_closed_session_ends_stream(shared: Cluster) -> None:
 # ---- takeover and breaks ------------------------------------------------------------------------------------------
 
 
-async def test_a_second_stream_takes_over(shared: Cluster) -> None:
+async def test_second_stream_takes_over_session_and_ends_first_stream(shared: Cluster) -> None:
     stubs = shared.stubs()
     async with agent(stubs) as one:
         token = (await one.acquire(1, "take/over")).token
@@ -533,7 +533,7 @@ async def test_a_session_keeps_its_ttl_without_proof_of_a_direct_connection(
     [(True, False, True, True), (False, True, True, False), (True, True, False, True)],
     ids=["socket then tcp", "tcp then socket", "abandoned attach"],
 )
-async def test_disconnect_rule_of_latest_used_stream_applies(
+async def test_last_used_stream_decides_whether_disconnect_shortens_ttl(
     shared: Cluster, first_local: bool, then_local: bool, used: bool, kept: bool
 ) -> None:
     async with agent(shared.stubs(local=first_local), ttl_ms=600_000, disconnect_grace_ms=0) as one:
@@ -567,7 +567,7 @@ async def test_repeated_open_request_returns_same_session(shared: Cluster) -> No
         assert await two.acquire(1, "twice/opened")
 
 
-async def test_ttl_counts_from_answered_request(shared: Cluster) -> None:
+async def test_repeated_open_request_restarts_session_ttl(shared: Cluster) -> None:
     """A client that was not answered asks again, and counts from then: whatever opened the session, this renewed it."""
     stubs = shared.stubs()
     async with agent(stubs, request_id="renews", ttl_ms=60_000) as one:

@@ -112,7 +112,7 @@ def example(path: str) -> job_pb2.JobSpec:
 
 
 @pytest.mark.parametrize("path", [path for path in FIELDS if path.rpartition(".")[0] in STRUCTS])
-def test_core_has_every_field(path: str) -> None:
+def test_core_job_spec_has_every_api_field(path: str) -> None:
     at, _, name = path.rpartition(".")
     struct, name = STRUCTS[at], CORE_NAMES.get(name, name)
     todo = f"add {name} as the last field of {struct.__name__} in sidecar/core/jobs/specification.py, with Since"

@@ -54,6 +54,6 @@ def test_written_reason_parses_to_its_keyword(why: Why) -> None:
 
 
 @pytest.mark.parametrize(("stored", "before"), [("", ""), ("after_interrupt:killed", "after_interrupt:killed; ")])
-def test_count_of_undone_effects_is_recovered(stored: str, before: str) -> None:
+def test_not_done_effect_count_round_trips_through_reason_text(stored: str, before: str) -> None:
     assert split_not_done(add_not_done(stored, 2)) == (before, 2)
     assert split_not_done(add_not_done(stored, 0)) == (stored, 0)

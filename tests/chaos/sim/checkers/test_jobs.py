@@ -572,7 +572,7 @@ def create_under_a_wrong_clock(world: World) -> None:
 
 
 @pytest.mark.sim
-def test_leader_with_skewed_clock_stamps_time_of_its_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_with_skewed_clock_uses_peer_time_for_timestamps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Scheduler, "_transfer_to_median", lambda self, offsets: None)
     found = {each.kind for each in simulate(QUIET_JOBS, 1, script=create_under_a_wrong_clock).violations}
     assert "silenced" not in found
@@ -582,7 +582,7 @@ def test_leader_with_skewed_clock_stamps_time_of_its_peers(monkeypatch: pytest.M
 
 
 @pytest.mark.sim
-def test_partitioned_agent_stops_killed_work_by_own_clock() -> None:
+def test_partitioned_agent_stops_work_when_switch_state_is_stale() -> None:
     reached: dict[str, int] = {}
     for seed in range(11):
         outcome = simulate("jobs-cut-off", seed)

@@ -16,7 +16,7 @@ def test_history_is_linearizable_under_faults() -> None:
 
 @pytest.mark.sim
 @pytest.mark.parametrize("name", ["let-two-hold-one-lease", "evict-records-in-progress", "renew-for-too-short"])
-def test_linearizability_checker_detects_mutants_alone(name: str) -> None:
+def test_linearizability_checker_detects_mutants_without_other_checkers(name: str) -> None:
     part = Part(until=frozenset({"no-order"}))
     with apply_mutant(name):
         found = (each.kind for seed in range(8) for each in simulate("core", seed, part=part).violations)

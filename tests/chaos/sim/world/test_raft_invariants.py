@@ -186,7 +186,7 @@ def a_leader_raises_the_level_above_that_of_a_learner(history: History, wrong: b
 
 @pytest.mark.parametrize(("kind", "case"), CASES, ids=[case.__name__ for _, case in CASES])
 @pytest.mark.parametrize("wrong", [True, False], ids=["wrong", "correct"])
-def test_only_the_wrong_history_violates_the_invariant(kind: str, case: Case, wrong: bool) -> None:
+def test_invariant_check_flags_bad_history_and_accepts_good_one(kind: str, case: Case, wrong: bool) -> None:
     history = History()
     case(history, wrong)
     assert list(history.world.checkers.violations) == ([kind] if wrong else [])

@@ -134,7 +134,7 @@ STATIC = {
 
 @in_module_loop
 @pytest.mark.parametrize("rule", authority.NEEDS_OPERATOR)
-async def test_a_static_rule_rejects_agents_and_admits_operators(agents, operator, rule):
+async def test_operator_only_request_is_rejected_for_agents(agents, operator, rule):
     method, fields = rule.partition(":")[0], dict(STATIC[rule])
     if method.endswith("Lease"):
         holder = await open_session(agents[0], "a")
@@ -232,7 +232,7 @@ def test_audit_hides_job_name_of_other_tenant():
     assert objects == ["j", world.row.run]
 
 
-async def test_below_level_3_the_services_protect_pauses_and_job_names():
+async def test_pause_override_and_audit_visibility_are_enforced_below_level_3():
     world = World(level=2)
     world.do(c.SetSwitch(mode=c.SwitchMode.PAUSE, tenant="t", job="j", **WHO))
     stale = c.JobDefinition(tenant="t", name="new", spec=world.machine.job("t", "j").spec, expected_revision=7)
