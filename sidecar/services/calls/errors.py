@@ -205,7 +205,10 @@ def rejection(reason: Reason, message: str, /, **facts: object) -> ApiError:
 def error_from_rejection(refusal: Rejected) -> ApiError:
     """Build the error for a command that the state machine rejected."""
     reason, facts = refusal.reason, dict(refusal.facts)
-    message = MESSAGES[reason].format_map(facts) if reason in MESSAGES else refusal.message
+    try:
+        message = MESSAGES[reason].format_map(facts)
+    except KeyError:  # there is no better text, or the rejection lacks one of its facts
+        message = refusal.message
     return ApiError(reason.name, REASONS[reason], message, facts, refusal.retry_delay_ms)
 
 
