@@ -1,4 +1,4 @@
-"""Why an occurrence or a run has ended, and what an occurrence waits for.
+"""The reasons why an occurrence or a run has ended, and why an occurrence waits.
 
 A reason is stored as text: a keyword, an optional subject, and an optional detail after a colon. Examples are
 "paused k12" and "timeout: no acknowledgement".
@@ -112,7 +112,7 @@ DEFERRED_AT_MOST_ONCE, STOPPED_AT_MOST_ONCE = write(Why.AT_MOST_ONCE, "deferred"
 
 
 class Waiting(NamedTuple):
-    """What keeps an occurrence from starting. ``subject`` names the switch, the approval or the limit."""
+    """The reason why an occurrence cannot start. ``subject`` names the switch, the approval or the limit."""
 
     cause: WaitCause
     detail: str = ""

@@ -1,4 +1,4 @@
-"""What only older feature levels, and the clients and data of their releases, need. There is one file for each level.
+"""The code that only older feature levels, clients and data need. There is one file for each level.
 
 Each file lists the features that its level lacks, and the rule that applies instead. Where that rule is one condition,
 today's code asks ``context.has(Feature.NAME)``. Anything longer is here, in a subclass of the part that it changes.

@@ -69,7 +69,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 
 
 class RunEnd(NamedTuple):
-    """How a run has ended, and what its holder has reported about its cost."""
+    """The end of a run, with the cost that its holder has reported."""
 
     cause: EndCause
     acknowledged: bool  # False if the holder has not reported the end, so the work may still be running

@@ -1,1 +1,1 @@
-"""Who a caller is, which operations it may call, and which fields it may read."""
+"""Authentication, roles and redaction."""

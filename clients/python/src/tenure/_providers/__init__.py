@@ -1,1 +1,1 @@
-"""What the errors and responses of other libraries mean."""
+"""The meaning of other libraries' errors and responses."""

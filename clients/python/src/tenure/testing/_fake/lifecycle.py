@@ -1,4 +1,4 @@
-"""What follows an attempt, in all test doubles.
+"""The outcome of an attempt, in all test doubles.
 
 The client installs without the sidecar, so these rules restate those of ``sidecar/core/jobs``. A table of reports and
 outcomes in the tests keeps the two equal. The doubles have no jitter, no starting deadline, and no limit on the number
