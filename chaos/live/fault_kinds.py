@@ -34,7 +34,7 @@ from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 from chaos.live.cluster import Cluster
 from chaos.live.launcher import BLOCK_BOTH, BLOCK_FROM_AGENTS, BLOCK_TO_AGENTS, DROP_CONNECTIONS, OwnDisks
 from sidecar.dev.errors import DevError
-from sidecar.dev.links import Condition, Direction
+from sidecar.dev.links import Direction, LinkConditions
 
 TRANSFER_TIMEOUT_S = 5.0
 MEMBER_TIMEOUT_S, MEMBER_RETRY_S = 120.0, 0.1
@@ -78,7 +78,7 @@ class Strike:
     agents: Agents
     rng: random.Random
     # Call this to set the fault's network conditions. Each call replaces the conditions from the previous call.
-    shape: Callable[[Mapping[Direction, Condition]], Awaitable[None]]
+    shape: Callable[[Mapping[Direction, LinkConditions]], Awaitable[None]]
 
     @property
     def others(self) -> list[str]:
@@ -86,7 +86,7 @@ class Strike:
 
     async def cut(self, directions: Iterable[Direction]) -> None:
         """Block traffic in exactly these directions. Any other direction that this fault had blocked is unblocked."""
-        await self.shape(dict.fromkeys(directions, Condition(held=True)))
+        await self.shape(dict.fromkeys(directions, LinkConditions(held=True)))
 
     async def each(self, act: Callable[[str], Awaitable[None]]) -> None:
         """Apply ``act`` to all targets concurrently."""
@@ -208,20 +208,20 @@ async def _flapping(at: Strike, *, period_ms: int = 2_000) -> AsyncIterator[None
     "all",
 )
 async def _latency(at: Strike, *, latency_ms: int = 50, jitter_ms: int = 20) -> AsyncIterator[None]:
-    late = Condition(latency_ms=latency_ms, jitter_ms=jitter_ms)
+    late = LinkConditions(latency_ms=latency_ms, jitter_ms=jitter_ms)
     await at.shape(dict.fromkeys(between(at.targets, at.cluster.nodes), late))
     yield
 
 
 @fault("throttle", "traffic to and from {targets} limited to {kbytes_per_s} kB/s", "leader")
 async def _throttle(at: Strike, *, kbytes_per_s: int = 50) -> AsyncIterator[None]:
-    await at.shape(dict.fromkeys(between(at.targets, at.cluster.nodes), Condition(kbytes_per_s=kbytes_per_s)))
+    await at.shape(dict.fromkeys(between(at.targets, at.cluster.nodes), LinkConditions(kbytes_per_s=kbytes_per_s)))
     yield
 
 
 @fault("loss", "{percent} % of packets to and from {targets} dropped", "all")
 async def _loss(at: Strike, *, percent: int = 10) -> AsyncIterator[None]:
-    await at.shape(dict.fromkeys(between(at.targets, at.cluster.nodes), Condition(loss_percent=percent)))
+    await at.shape(dict.fromkeys(between(at.targets, at.cluster.nodes), LinkConditions(loss_percent=percent)))
     yield
 
 

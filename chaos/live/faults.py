@@ -42,7 +42,7 @@ from chaos.live.launcher import EQUIPMENT
 from chaos.live.network import NETWORKS
 from chaos.live.observe import Observer
 from sidecar.dev.errors import DevError
-from sidecar.dev.links import HEALTHY, Condition, Direction
+from sidecar.dev.links import HEALTHY, Direction, LinkConditions
 
 # FIND_S is how long to wait for a leader or holder before choosing a random target. VOLUNTEER_S is how long to wait for
 # an agent to name itself as the target.
@@ -114,7 +114,7 @@ class Faults:
         self._cluster, self._observer, self._agents, self._writer = cluster, observer, agents, writer
         self._rng = random.Random(seed)
         self._number = 0
-        self._conditions: dict[int, Mapping[Direction, Condition]] = {}  # network conditions by fault number
+        self._conditions: dict[int, Mapping[Direction, LinkConditions]] = {}  # network conditions by fault number
         self._active: set[asyncio.Task[None]] = set()
         self._over = asyncio.Event()
 
@@ -171,7 +171,7 @@ class Faults:
     ) -> None:
         """Inject a fault, wait for its duration, and undo it. Record its start and end in the history."""
 
-        async def shape(conditions: Mapping[Direction, Condition]) -> None:
+        async def shape(conditions: Mapping[Direction, LinkConditions]) -> None:
             self._conditions[number] = conditions
             await self._cluster.network.shape(merge_conditions(self._conditions.values()))
 
@@ -270,14 +270,14 @@ class Faults:
             await asyncio.sleep(POLL_S)
 
 
-def merge_conditions(all_conditions: Iterable[Mapping[Direction, Condition]]) -> dict[Direction, Condition]:
+def merge_conditions(all_conditions: Iterable[Mapping[Direction, LinkConditions]]) -> dict[Direction, LinkConditions]:
     """Combine the network conditions of several faults, using the worst value of each property in each direction."""
-    worst: dict[Direction, Condition] = {}
+    worst: dict[Direction, LinkConditions] = {}
     for conditions in all_conditions:
         for direction, one in conditions.items():
             other = worst.get(direction, HEALTHY)
             rates = [rate for rate in (one.kbytes_per_s, other.kbytes_per_s) if rate]
-            worst[direction] = Condition(
+            worst[direction] = LinkConditions(
                 held=one.held or other.held,
                 latency_ms=max(one.latency_ms, other.latency_ms),
                 jitter_ms=max(one.jitter_ms, other.jitter_ms),

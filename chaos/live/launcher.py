@@ -16,7 +16,7 @@ from pathlib import Path
 from chaos.live import namespaces, tampered
 from chaos.live.namespaces import Namespace
 from chaos.sim import releases
-from sidecar.dev.links import Condition, Link
+from sidecar.dev.links import Link, LinkConditions
 from sidecar.dev.ports import free_ports
 from sidecar.dev.sidecars import SERVE
 from sidecar.dev.state_dir import StateDir
@@ -234,7 +234,7 @@ class AgentLinks(Equipment):
         self._amounts[node] = amount
         for (sender, _), way in link.ways.items():
             way.shape(
-                Condition(held=amount in (BLOCK_BOTH, BLOCK_FROM_AGENTS if sender == AGENTS else BLOCK_TO_AGENTS))
+                LinkConditions(held=amount in (BLOCK_BOTH, BLOCK_FROM_AGENTS if sender == AGENTS else BLOCK_TO_AGENTS))
             )
         if amount == DROP_CONNECTIONS:
             link.forget()

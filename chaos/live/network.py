@@ -14,7 +14,7 @@ from typing import Protocol
 
 from chaos.live import namespaces
 from chaos.live.namespaces import Namespace
-from sidecar.dev.links import Condition, Direction, Mesh
+from sidecar.dev.links import Direction, LinkConditions, Mesh
 from sidecar.dev.ports import free_ports
 
 
@@ -38,7 +38,7 @@ class Network(Protocol):
     def inside(self, node: str) -> Sequence[str]:
         """Return the prefix that runs a command in the node's network stack."""
 
-    async def shape(self, conditions: Mapping[Direction, Condition]) -> None:
+    async def shape(self, conditions: Mapping[Direction, LinkConditions]) -> None:
         """Replace all network conditions. Directions that are not listed work normally."""
 
     async def reset(self, pairs: Iterable[Direction]) -> None:
@@ -59,7 +59,7 @@ class Proxies:
     def inside(self, node: str) -> Sequence[str]:
         return ()
 
-    async def shape(self, conditions: Mapping[Direction, Condition]) -> None:
+    async def shape(self, conditions: Mapping[Direction, LinkConditions]) -> None:
         self._mesh.shape(conditions)
 
     async def reset(self, pairs: Iterable[Direction]) -> None:
@@ -111,7 +111,7 @@ class Namespaces:
     def inside(self, node: str) -> Sequence[str]:
         return self._nodes[node].inside
 
-    async def shape(self, conditions: Mapping[Direction, Condition]) -> None:
+    async def shape(self, conditions: Mapping[Direction, LinkConditions]) -> None:
         rules = ["flush chain ip chaos forward"]
         for (sender, receiver), condition in conditions.items():
             passing = f"ip saddr {self._hosts[sender]}.2 ip daddr {self._hosts[receiver]}.2"

@@ -13,7 +13,7 @@ import msgspec
 
 from sidecar.consensus.members import with_roster
 from sidecar.consensus.ports import Application, Captured, Clock, LogStore, SnapshotMeta, SnapshotStore, StoreError
-from sidecar.consensus.raft import Incoming, Raft
+from sidecar.consensus.raft import IncomingSnapshot, Raft
 from sidecar.consensus.snapshots import give_way
 
 logger = logging.getLogger("tenure.consensus")
@@ -171,7 +171,7 @@ class Compaction:
 
         self._background(verify, lambda result: self._on_verified(incoming, result))
 
-    def _on_verified(self, incoming: Incoming, result: object | BaseException) -> None:
+    def _on_verified(self, incoming: IncomingSnapshot, result: object | BaseException) -> None:
         if isinstance(result, StoreError | OSError):
             self._raft.drop_incoming(result)
             return

@@ -129,7 +129,7 @@ class Outgoing(msgspec.Struct, frozen=True):
         return self.body is other.body and (self.term, self.round) == (other.term, other.round)
 
 
-class Incoming:
+class IncomingSnapshot:
     """A snapshot that this node is receiving from the leader."""
 
     def __init__(self, meta: SnapshotMeta) -> None:
@@ -201,7 +201,7 @@ class Raft(Library):
         self._matched = 0  # highest index up to which this log is known to match the current leader's
         self._applies_later = False
 
-        self.incoming: Incoming | None = None
+        self.incoming: IncomingSnapshot | None = None
         # index and term of the entry at which this node's state was found to have diverged
         self.wanted_state: tuple[int, int] | None = None
         self.state_is_wrong = False  # this node's state differs from the majority's
@@ -1163,14 +1163,14 @@ class Raft(Library):
 
     def _begin_receiving(self, chunk: SnapshotChunk) -> None:
         meta = SnapshotMeta(chunk.index, chunk.term, chunk.previous_term, "", chunk.size_bytes, chunk.checksum)
-        self.incoming = Incoming(meta)
+        self.incoming = IncomingSnapshot(meta)
         try:
             self.snapshots.receive_begin(meta)
         except StoreError as error:
             self.drop_incoming(error)
-            self.incoming = Incoming(meta)
+            self.incoming = IncomingSnapshot(meta)
 
-    def complete_incoming(self) -> Incoming | None:
+    def complete_incoming(self) -> IncomingSnapshot | None:
         """Return the incoming snapshot once all of it has arrived. Each snapshot is returned only once.
 
         The caller verifies it on another thread, and then calls ``install`` or ``drop_incoming``.

@@ -19,7 +19,8 @@ The steps of an apply
   2. Every deadline at or before the stamp fires, ordered by time, then by ``agenda.Rank``, then by key. Each part then
      removes its expired rows. So a renewal that reaches the log after its deadline is rejected, whether or not a tick
      came before it.
-  3. A request with a known key gets its cached result. Any other request runs once, and its result is cached.
+  3. A request with a known key gets its cached result. Any other request runs once. If it has a key, its result is
+     cached, apart from the rejections in ``UNCACHED_REASONS``.
   4. The parts' ``after_request`` hooks run.
   5. Occurrences that may start are assigned to workers. Afterwards, each such occurrence that still waits either has no
      matching worker with a free slot, or is held back by the start rate or a shared limit.

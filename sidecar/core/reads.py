@@ -23,7 +23,7 @@ from sidecar.core.extensions.budgets.estimates import Estimates
 from sidecar.core.extensions.budgets.run_costs import RunCosts
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.notifications.notifications import Notification
-from sidecar.core.extensions.notifications.webhooks import DefaultTargets, Notifier
+from sidecar.core.extensions.notifications.webhooks import DefaultTargets, Notifications
 from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.jobs import Growth, Job, JobRevision, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimit, SharedLimits
@@ -63,7 +63,7 @@ class Reads:
         # Code outside the core may read these two parts, but must not change them.
         self.budgets, self.spending = context.part(Budgets), context.part(Spending)
         self.estimates, self.run_costs = context.part(Estimates), context.part(RunCosts)
-        self._notifier, self._steps = context.part(Notifier), context.part(Steps)
+        self._notifier, self._steps = context.part(Notifications), context.part(Steps)
         self._retries, self._workers = context.part(Retries), context.part(Workers)
 
     # ---- the state as a whole ------------------------------------------------------------------------------------

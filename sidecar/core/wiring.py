@@ -32,7 +32,7 @@ from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.gates import Gates
 from sidecar.core.extensions.notifications.blocked_jobs import BlockedJobs
 from sidecar.core.extensions.notifications.budget_alerts import BudgetAlerts
-from sidecar.core.extensions.notifications.webhooks import Notifier
+from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.interfaces import JobListener, start_checks
@@ -80,7 +80,7 @@ PARTS: tuple[PartFactory, ...] = (
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
     # notifications, approvals and access
-    Notifier, BlockedJobs, BudgetAlerts, JobChanges, Approvals, Gates, Tokens, Audit,
+    Notifications, BlockedJobs, BudgetAlerts, JobChanges, Approvals, Gates, Tokens, Audit,
     Files,
 )  # fmt: skip
 

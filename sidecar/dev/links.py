@@ -41,7 +41,7 @@ Direction = tuple[str, str]
 
 
 @dataclass(frozen=True)
-class Condition:
+class LinkConditions:
     """The network conditions in one direction. The defaults describe a healthy link."""
 
     held: bool = False
@@ -51,7 +51,7 @@ class Condition:
     loss_percent: int = 0  # Packet loss. These proxies ignore it, as it only applies to packet-level networks.
 
 
-HEALTHY = Condition()
+HEALTHY = LinkConditions()
 
 
 class Flow:
@@ -64,7 +64,7 @@ class Flow:
         self._open = asyncio.Event()
         self._open.set()
 
-    def shape(self, condition: Condition) -> None:
+    def shape(self, condition: LinkConditions) -> None:
         self.condition, self.free_at_s = condition, 0.0
         if condition.held:
             self._open.clear()
@@ -276,7 +276,7 @@ class Mesh:
     def __init__(self, ports: Mapping[str, int]) -> None:
         self._ports = dict(ports)
         self.links = {(a, b): Link(a, b, ports[b]) for a in ports for b in ports if a != b}
-        self._conditions: dict[Direction, Condition] = {}
+        self._conditions: dict[Direction, LinkConditions] = {}
 
     def peers(self, node: str) -> dict[str, str]:
         """Return the ``peers`` setting for ``node``: its own listen address, and a link's address for each peer."""
@@ -291,7 +291,7 @@ class Mesh:
         for link in self.links.values():
             await link.stop()
 
-    def shape(self, conditions: Mapping[Direction, Condition]) -> None:
+    def shape(self, conditions: Mapping[Direction, LinkConditions]) -> None:
         """Replace the conditions of all directions. Directions that are not listed become healthy."""
         self._conditions = dict(conditions)
         for link in self.links.values():
@@ -309,7 +309,9 @@ class Mesh:
 
     def partition(self, node: str, *, one_way: bool = False) -> None:
         """Partition a node, in addition to existing partitions. With ``one_way``, block only the data it sends."""
-        cut = {pair: Condition(held=True) for pair in self.links if node == pair[0] or (node in pair and not one_way)}
+        cut = {
+            pair: LinkConditions(held=True) for pair in self.links if node == pair[0] or (node in pair and not one_way)
+        }
         self.shape(self._conditions | cut)
 
     def heal(self) -> None:

@@ -75,7 +75,7 @@ class NotifierNode(Protocol):
 
 
 @dataclass
-class _Tenant:
+class _TenantDeliveries:
     outbox: Outbox = field(default_factory=Outbox)
     in_flight: dict[str, Batch] = field(default_factory=dict)  # by target
     plan: dict[str, deque[Batch]] = field(default_factory=dict)
@@ -91,7 +91,7 @@ class Notifier:
         self._proposer, self._node, self._clock, self._send = proposer, node, clock, send
         self._machine = proposer.machine
         self._page_url, self._cluster = page_url, cluster
-        self._tenants: defaultdict[str, _Tenant] = defaultdict(_Tenant)
+        self._tenants: defaultdict[str, _TenantDeliveries] = defaultdict(_TenantDeliveries)
         self._quiet_ms: dict[str, int] = {}  # by target, the cluster time before which it gets no message
         self._stale: dict[tuple[str, str], list[int]] = {}  # by (tenant, target), the alerts to send again
         # Between two full polls, only these tenants' outboxes are read: a run has ended or a slot was freed.
@@ -189,7 +189,7 @@ class Notifier:
             if not tenant.plan.get(target):
                 tenant.plan.pop(target, None)
 
-    def _start(self, tenant: _Tenant, batch: Batch) -> None:
+    def _start(self, tenant: _TenantDeliveries, batch: Batch) -> None:
         row = batch.rows[0]
         tenant.in_flight[row.target] = batch
 
@@ -222,7 +222,9 @@ class Notifier:
             else:
                 self._post([row], record_attempt)
 
-    def _record(self, tenant: _Tenant, batch: Batch, attempt: Attempt, done: Callable[[Outcome], None]) -> None:
+    def _record(
+        self, tenant: _TenantDeliveries, batch: Batch, attempt: Attempt, done: Callable[[Outcome], None]
+    ) -> None:
         rows, now_ms = batch.rows, self._proposer.cluster_now_ms()
         trouble = attempt.error.encode()[:ERROR_BYTES_MAX].decode(errors="ignore")
         if attempt.retry_after_ms:

@@ -23,14 +23,14 @@ AWAY_MS = 1_000
 PROPOSE_TIMEOUT_MS = 2_000
 
 
-class Peers(Protocol):
+class PeerStatusSource(Protocol):
     @property
     def peers(self) -> Mapping[str, tuple[bool, int, int]]: ...
 
 
 class PresenceNode(Protocol):
     def is_leader(self) -> bool: ...
-    def status(self) -> Peers: ...
+    def status(self) -> PeerStatusSource: ...
 
 
 class Presence:

@@ -392,7 +392,7 @@ class Sidecar:
             await self._wait_until(lambda: self._no_reports_expected(began_s, received), left_s)
         if not served and not self._failed():
             log.warning(
-                "agents are still connected",
+                "shutting down with agents still connected",
                 streams=len(runtime.streams),
                 waited_ms=min(self.settings.drain_timeout_ms, round((self._clock.monotonic_s() - began_s) * 1000)),
                 majority_lost=self._has_lost_majority(),

@@ -131,7 +131,7 @@ def test_lagging_learner_is_not_promoted():
 
 
 @pytest.mark.parametrize("lack", ["must wait", "has not responded"])
-def test_delayed_promotion_of_caught_up_learner_reports_real_cause(lack):
+def test_caught_up_learner_reports_why_promotion_must_wait(lack):
     cluster = Cluster()
     if lack == "must wait":
         assert ask(cluster, Action.ADD, "n4")[0] is ChangeOutcome.APPENDED

@@ -16,7 +16,7 @@ from sidecar.core.coordination.switches import Switches
 from sidecar.core.extensions.approvals.approvals import Approvals
 from sidecar.core.extensions.approvals.changes import JobChanges
 from sidecar.core.extensions.gates import Gates
-from sidecar.core.extensions.notifications.webhooks import Notifier
+from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.limits.limit_queues import LimitQueues
@@ -44,7 +44,9 @@ def test_wiring_class_missing_a_callback_cannot_be_constructed(name: str) -> Non
         incomplete(Context(), PARTS)
 
 
-@pytest.mark.parametrize("missing", [Approvals, Gates, JobChanges, Holds, Notifier, LimitQueues, Occurrences, Runs])
+@pytest.mark.parametrize(
+    "missing", [Approvals, Gates, JobChanges, Holds, Notifications, LimitQueues, Occurrences, Runs]
+)
 def test_machine_missing_required_component_cannot_be_constructed(
     missing: type, monkeypatch: pytest.MonkeyPatch
 ) -> None:

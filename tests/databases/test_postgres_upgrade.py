@@ -84,7 +84,7 @@ async def test_rolling_upgrade_works_with_old_release_grants(database, lease, ca
 
 
 @pytest.mark.parametrize("released_first", [True, False])
-async def test_lane_keeps_order_during_schema_upgrade(database, admin, released_first):
+async def test_outbox_keeps_message_order_during_schema_upgrade(database, admin, released_first):
     before, after = (released_sql(), postgres.sql()) if released_first else (postgres.sql(), released_sql())
     admin.execute("set lock_timeout = '10s';" + before)
     async with psycopg_(database) as (_, one), psycopg_(database) as (_, two):

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 
 from sidecar.dev import ports
-from sidecar.dev.links import Condition, Endpoint, Flow, Mesh
+from sidecar.dev.links import Endpoint, Flow, LinkConditions, Mesh
 from sidecar.dev.ports import free_ports
 from tests.support.waiting import eventually
 
@@ -176,12 +176,12 @@ def test_allocated_port_is_not_reused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_delayed_data_stays_ordered_and_heal_flushes_it(town: Town) -> None:
     near, far = await town.pair("n1", "n2")
-    town.mesh.shape({("n1", "n2"): Condition(latency_ms=1, jitter_ms=5)})
+    town.mesh.shape({("n1", "n2"): LinkConditions(latency_ms=1, jitter_ms=5)})
     for word in (b"a", b"b", b"c", b"d"):
         near.say(word)
         await asyncio.sleep(0)
     await eventually(lambda: far.heard == b"abcd")
-    town.mesh.shape({("n1", "n2"): Condition(latency_ms=3_600_000)})
+    town.mesh.shape({("n1", "n2"): LinkConditions(latency_ms=3_600_000)})
     near.say(b"e")
     far.say(b"answer")
     await eventually(lambda: near.heard == b"answer")  # the other direction is as fast as ever
@@ -192,7 +192,7 @@ async def test_delayed_data_stays_ordered_and_heal_flushes_it(town: Town) -> Non
 
 async def test_throttled_link_limits_throughput(town: Town) -> None:
     near, far = await town.pair("n1", "n2")
-    town.mesh.shape({("n1", "n2"): Condition(kbytes_per_s=1)})
+    town.mesh.shape({("n1", "n2"): LinkConditions(kbytes_per_s=1)})
     near.say(bytes(2_000_000))
     await eventually(lambda: far.heard)
     assert len(far.heard) < 2_000_000

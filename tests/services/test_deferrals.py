@@ -119,7 +119,7 @@ def test_deferral_reports_whether_delay_is_from_handler_provider_or_guess() -> N
 
 
 @pytest.mark.parametrize("limit", ["", 3, ["model"]])
-def test_a_limit_must_be_a_name(limit: Any) -> None:
+def test_deferral_rejects_limit_that_is_not_a_name(limit: Any) -> None:
     with pytest.raises(tenure.InvalidArgument, match="name of a shared limit"):
         tenure.NotNow(limit=limit)
     with pytest.raises(TypeError, match=r"patient\(limit=NAME\)"):

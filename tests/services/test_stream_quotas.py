@@ -61,7 +61,7 @@ async def test_observer_quota_rejects_only_its_tenant(cluster: Cluster) -> None:
     assert (await stubs.lease.ObserveLease(requests[0]).read()).lease.name == "leader"
 
 
-def test_watch_observer_and_event_quotas_need_level_3() -> None:
+def test_quotas_on_watches_observers_and_events_need_level_3() -> None:
     kinds = ("jobs", "requests", "watches", "observers", "events")
     commands = [SetQuotas(tenant="a", most=((kind, 1),), actor="ann", reason="fair") for kind in kinds]
     assert [level_of(command) for command in commands] == [2, 2, 3, 3, 3]

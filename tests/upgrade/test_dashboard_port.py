@@ -38,7 +38,7 @@ def fetch(url: str) -> bytes:
         return bytes(response.read())
 
 
-async def test_dashboard_leaves_port_free_for_later_node(tmp_path: Path) -> None:
+async def test_dashboard_does_not_take_port_of_node_started_later(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     async with cluster(tmp_path / "c") as nodes:
         first = await nodes.launch("n1", NOW, (sys.executable, "-c", WITH_DEFAULT, address))

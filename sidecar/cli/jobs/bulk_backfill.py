@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from sidecar.cli.terminal import calls
-from sidecar.cli.terminal.batches import Batch, Item
+from sidecar.cli.terminal.batches import Batch, JobRequest
 from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, job_pb2
@@ -27,7 +27,7 @@ async def backfill(
 
     ``ranges`` maps each time zone to the time range to backfill.
     """
-    items = [Item(job.name, _build_request(template, job, *ranges[job.spec.schedule.zone])) for job in jobs]
+    items = [JobRequest(job.name, _build_request(template, job, *ranges[job.spec.schedule.zone])) for job in jobs]
     batch = Batch(target, channel, selection, "backfill", items, template.dry_run)
     await batch.send()
     for item in batch.active:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sidecar.cli.terminal import calls, job_groups, job_helpers
-from sidecar.cli.terminal.batches import Batch, Item
+from sidecar.cli.terminal.batches import Batch, JobRequest
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.dry_runs import reason_of
 from sidecar.cli.terminal.job_groups import FailedSince, Filters, Labels, Owner, Yes
@@ -53,7 +53,7 @@ async def delete(
             return
         # Build the preview from the list of jobs, because older sidecars do not support a dry run of a delete.
         jobs = await job_groups.find_jobs(target, channel, selection, filters)
-        items = [Item(each.name, build_request(each.name)) for each in jobs]
+        items = [JobRequest(each.name, build_request(each.name)) for each in jobs]
         batch = Batch(target, channel, selection, "delete", items, dry_run)
         waiting, running = sum(each.pending for each in jobs), sum(each.running for each in jobs)
         batch.preview(*count_lines(waiting, running, "would be "))

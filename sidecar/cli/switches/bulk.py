@@ -9,7 +9,7 @@ from sidecar.cli.jobs.deletion import count_lines
 from sidecar.cli.switches import kills, reports
 from sidecar.cli.switches.scopes import Scope, build_clear_request, fetch_active, no_switch_error
 from sidecar.cli.terminal import calls, job_groups
-from sidecar.cli.terminal.batches import Batch, Item
+from sidecar.cli.terminal.batches import Batch, JobRequest
 from sidecar.cli.terminal.failures import NEXT_STEPS, CliError
 from sidecar.cli.terminal.job_groups import Filters
 from sidecar.cli.terminal.options import OutputFormat
@@ -63,7 +63,7 @@ async def stop(
     batch.report(state, *details, uncertain=effect.is_uncertain, not_acknowledged=unacknowledged)
 
 
-def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.Switch | None) -> Item:
+def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.Switch | None) -> JobRequest:
     """Build the batch item for one job.
 
     Keep the job's existing switch if it is at least as strong as the new one and lasts at least as long. Otherwise, a
@@ -73,14 +73,16 @@ def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.
     request.CopyFrom(template)
     request.job, request.request_id = job, calls.new_request_id()
     if existing is None or existing.mode < template.mode:
-        return Item(job, request)
+        return JobRequest(job, request)
     state = reports.format_state(existing.mode)
     if (existing.remaining_ms or math.inf) >= (template.expires_after_ms or math.inf):
-        return Item(job, request, unchanged=f"already {state}")
+        return JobRequest(job, request, unchanged=f"already {state}")
     if existing.mode == template.mode:
-        return Item(job, request)
+        return JobRequest(job, request)
     message = f"the job is {state} by the stronger switch {existing.switch_id}, which expires earlier"
-    return Item(job, request, failure=CliError(message, reason="SWITCH_STRONGER", todo=NEXT_STEPS["SWITCH_STRONGER"]))
+    return JobRequest(
+        job, request, failure=CliError(message, reason="SWITCH_STRONGER", todo=NEXT_STEPS["SWITCH_STRONGER"])
+    )
 
 
 async def _check_capacity(batch: Batch, needed: int) -> None:
@@ -128,7 +130,7 @@ async def resume(
         switches = [each for each in switches if each.job in names]
     if not switches:
         raise no_switch_error(f"any job that matches {scope.arguments}{filters.arguments}", selection.tenant, active)
-    items = [Item(each.job, build_clear_request(each, actor, reason)) for each in switches]
+    items = [JobRequest(each.job, build_clear_request(each, actor, reason)) for each in switches]
     batch = Batch(target, channel, selection, "resume", items, dry_run)
     causes = Counter(
         f"{reports.format_state(each.mode)} by {reports.format_actor(each)}: {each.reason}" for each in switches

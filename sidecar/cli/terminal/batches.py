@@ -28,7 +28,7 @@ NOT_SENT = CliError("not sent, because the cluster stopped responding", status=U
 
 
 @dataclass
-class Item:
+class JobRequest:
     """The request for one job, and its result. ``unchanged`` is the reason why the job needs no request, if any."""
 
     job: str
@@ -46,11 +46,11 @@ class Batch:
     channel: Channel
     selection: Selection
     verb: str
-    items: list[Item]
+    items: list[JobRequest]
     dry_run: bool
 
     @property
-    def active(self) -> list[Item]:
+    def active(self) -> list[JobRequest]:
         """The items that need a change and have not failed."""
         return [item for item in self.items if item.failure is None and not item.unchanged]
 
@@ -104,7 +104,7 @@ class Batch:
 
         await self.send(call)
 
-    async def _send_one(self, item: Item, call: Call) -> None:
+    async def _send_one(self, item: JobRequest, call: Call) -> None:
         import grpc
 
         for attempt in range(1, ATTEMPTS_MAX + 1):
@@ -139,7 +139,7 @@ class Batch:
         if statuses:
             raise SystemExit(UNKNOWN if UNKNOWN in statuses else REFUSED if self.active else max(statuses))
 
-    def _failure_lines(self, items: Sequence[Item]) -> list[str]:
+    def _failure_lines(self, items: Sequence[JobRequest]) -> list[str]:
         failure = items[0].failure
         assert failure is not None
         what = "the outcome is unknown" if failure.status == UNKNOWN else f"cannot {self.verb}"
@@ -147,7 +147,7 @@ class Batch:
         heading = f"{what}{preposition} {display.pluralize(len(items), 'job')}: {failure.message} [{failure.reason}]"
         return [heading, *self._name_lines(items), *([f"  {failure.todo}"] if failure.todo else [])]
 
-    def _name_lines(self, items: Sequence[Item]) -> list[str]:
+    def _name_lines(self, items: Sequence[JobRequest]) -> list[str]:
         shown = items if self.target.output is OutputFormat.WIDE else items[:NAMES_MAX]
         lines = [f"  {display.quote(item.job)}" for item in shown]
         more = len(items) - len(shown)
@@ -190,9 +190,9 @@ class Batch:
         return (uses[0], uses[-1]) if uses else None
 
 
-def _group(items: Sequence[Item], key: Callable[[Item], str]) -> dict[str, list[Item]]:
+def _group(items: Sequence[JobRequest], key: Callable[[JobRequest], str]) -> dict[str, list[JobRequest]]:
     """Group the items by ``key``, and leave out those whose key is empty."""
-    groups: dict[str, list[Item]] = {}
+    groups: dict[str, list[JobRequest]] = {}
     for item in items:
         if name := key(item):
             groups.setdefault(name, []).append(item)

@@ -6,8 +6,9 @@ Rules
   * A free slot goes to the first waiter in the queue (by priority, then arrival) whose session is live and whose wait
     has not timed out. Both conditions are checked against the batch's timestamp, so a caller that has stopped waiting
     is never granted the lease.
-  * A session holds at most one slot of a lease. Acquiring the lease again returns the same fencing token, and replaces
-    the metadata if the request has any. A session may be queued more than once (by two tasks of one process), and is
+  * A session holds at most one slot of a lease. Acquiring the lease again returns the same fencing token, or a new one
+    after a kill. It replaces the metadata if the request has any.
+  * A session may be queued more than once (by two tasks of one process), and is
     skipped while it holds a slot.
   * A lock delay applies after a session expires, never after a release or transfer. It starts at the session's deadline
     and blocks only the lost slot. An acquire that finds no other slot and does not wait gets LOCK_DELAY.

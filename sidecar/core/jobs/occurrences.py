@@ -14,7 +14,7 @@ Rules
     whole cluster is down. Catch-ups, triggers and backfills are ready at their creation, and their
     deadline counts from then.
   * The overlap policy is applied at creation, against all unfinished occurrences of the job, catch-ups included.
-    Catch-ups and backfills are always queued.
+    For a trigger with ``despite_pause``, only running ones count. Catch-ups and backfills are always queued.
   * A trigger with its own payload and a one-shot job are always queued too.
   * A job runs one occurrence at a time, or up to ``concurrent_max`` with the policy ALLOW. An occurrence that waits for
     a retry keeps its slot.

@@ -35,7 +35,7 @@ _EVICTED_PART = 32
 _REVISION = attrgetter("revision")
 
 
-class OlderEvents(msgspec.Struct, frozen=True, array_like=True):
+class OlderEventsHeader(msgspec.Struct, frozen=True, array_like=True):
     """The description of the older events, which are the first ``count`` rows of ``EVENTS``."""
 
     count: int = 0
@@ -44,7 +44,7 @@ class OlderEvents(msgspec.Struct, frozen=True, array_like=True):
 
 
 EVENTS = Table(7, list[Event])
-OLDER = Value(16, OlderEvents, OlderEvents(), since=Feature.TENANT_ISOLATION)
+OLDER = Value(16, OlderEventsHeader, OlderEventsHeader(), since=Feature.TENANT_ISOLATION)
 
 
 class EventHistory:
@@ -76,7 +76,7 @@ class EventHistory:
         older = chain.from_iterable(self._older[tenant] for tenant in sorted(self._older))
         return {
             EVENTS: [*older, *self._recent[self._start :]],
-            OLDER: OlderEvents(self._older_count, self._since, tuple(sorted(self._evicted.items()))),
+            OLDER: OlderEventsHeader(self._older_count, self._since, tuple(sorted(self._evicted.items()))),
         }
 
     def __len__(self) -> int:

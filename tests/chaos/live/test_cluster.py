@@ -12,7 +12,7 @@ from chaos.history import Process, Sample, Writer, read_lines
 from chaos.live.cluster import Cluster
 from chaos.live.observe import Observer
 from sidecar.dev.errors import DevError
-from sidecar.dev.links import Condition
+from sidecar.dev.links import LinkConditions
 from sidecar.dev.state_dir import StateDir
 from tests.dev.test_processes import gone
 from tests.support.waiting import eventually, wait_until
@@ -48,7 +48,7 @@ async def test_failed_leader_is_replaced_and_rejoins(tmp_path: Path) -> None:
         first = observer.leader
         others = [node for node in cluster.nodes if node != first]
         cut = [pair for other in others for pair in ((first, other), (other, first))]
-        await cluster.network.shape(dict.fromkeys(cut, Condition(held=True)))
+        await cluster.network.shape(dict.fromkeys(cut, LinkConditions(held=True)))
         await eventually(lambda: observer.leader in others, START_S)
         await cluster.network.shape({})
         await eventually(lambda: observer.latest[first].leader == observer.leader, START_S)

@@ -17,7 +17,7 @@ from chaos.live.fault_kinds import KINDS, Strike
 from chaos.live.faults import Faults, merge_conditions
 from chaos.live.observe import Observer
 from sidecar.dev.errors import DevError
-from sidecar.dev.links import Condition, Direction
+from sidecar.dev.links import Direction, LinkConditions
 from tests.support.waiting import eventually
 
 START_S = 60.0
@@ -71,7 +71,7 @@ async def reached(name: str, *targets: str) -> dict[str, str]:
     """Whom each of five nodes still hears under a fault, by the last letters of their names."""
     held: set[Direction] = set()
 
-    async def shape(conditions: Mapping[Direction, Condition]) -> None:
+    async def shape(conditions: Mapping[Direction, LinkConditions]) -> None:
         held.update(pair for pair, condition in conditions.items() if condition.held)
 
     strike = Strike(targets, cast(Cluster, Nodes()), Nobody(), random.Random(1), shape)
@@ -93,9 +93,9 @@ async def test_partitions_block_the_expected_links() -> None:
 
 def test_overlapping_faults_apply_the_worst_condition() -> None:
     pair = ("n1", "n2")
-    late, slow = Condition(latency_ms=20), Condition(latency_ms=5, kbytes_per_s=9)
-    assert merge_conditions([{pair: late}, {pair: slow}]) == {pair: Condition(latency_ms=20, kbytes_per_s=9)}
-    assert merge_conditions([{pair: slow}, {pair: Condition(held=True)}])[pair].held
+    late, slow = LinkConditions(latency_ms=20), LinkConditions(latency_ms=5, kbytes_per_s=9)
+    assert merge_conditions([{pair: late}, {pair: slow}]) == {pair: LinkConditions(latency_ms=20, kbytes_per_s=9)}
+    assert merge_conditions([{pair: slow}, {pair: LinkConditions(held=True)}])[pair].held
 
 
 def test_unavailable_fault_reports_cause_and_remedy() -> None:

@@ -29,7 +29,7 @@ from sidecar.core.extensions.approvals.changes import JobChanges
 from sidecar.core.extensions.approvals.commands import AddApprovalLink, DecideApproval, TrustApprovalTarget
 from sidecar.core.extensions.approvals.policies import DEFAULT_POLICY, policy_for_change
 from sidecar.core.extensions.budgets.budgets import Budgets
-from sidecar.core.extensions.notifications.webhooks import Notifier
+from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Job, Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
@@ -50,7 +50,7 @@ class Approvals(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
-        self._budgets, self._notifier = context.part(Budgets), context.part(Notifier)
+        self._budgets, self._notifier = context.part(Budgets), context.part(Notifications)
         self._changes = context.part(JobChanges)
 
     def handlers(self) -> Handlers:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
-from sidecar.core.extensions.notifications.webhooks import Notifier
+from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
@@ -62,7 +62,7 @@ class BlockedJobs(JobListener):
         super().__init__(context)
         self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
         self._switches, self._limits = context.part(Switches), context.part(SharedLimits)
-        self._starts, self._notifier = context.part(RunStarts), context.part(Notifier)
+        self._starts, self._notifier = context.part(RunStarts), context.part(Notifications)
         self._alarms = context.agenda.kind(Rank.LONG_WAIT, self._check_ms, self._check_wait)
         self.table: dict[Key, WatchedJob] = {}
         for row in context.stored.rows(WATCHES):

@@ -29,7 +29,7 @@ from sidecar.core.extensions.notifications.notifications import (
     BUDGET_WARNING,
     Notification,
 )
-from sidecar.core.extensions.notifications.webhooks import Notifier, is_job
+from sidecar.core.extensions.notifications.webhooks import Notifications, is_job
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import Unit, format_amount
@@ -63,7 +63,11 @@ ALERTS = Table(34, list[Alert], since=Feature.ALERTS)
 class BudgetAlerts(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._budgets, self._notifier = context.part(Jobs), context.part(Budgets), context.part(Notifier)
+        self._jobs, self._budgets, self._notifier = (
+            context.part(Jobs),
+            context.part(Budgets),
+            context.part(Notifications),
+        )
         self.table = {_key(row.budget, row.cap): row for row in context.stored.rows(ALERTS)}
 
     def collect_state(self) -> Saved:

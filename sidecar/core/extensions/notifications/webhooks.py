@@ -98,7 +98,7 @@ OPEN_ALERTS = Table(35, list[Notification], since=Feature.ALERTS)
 LAST = Value(13, int, 0, since=Feature.WEBHOOKS)
 
 
-class Notifier(JobListener):
+class Notifications(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs, self._tenants = context.part(Jobs), context.part(Tenants)

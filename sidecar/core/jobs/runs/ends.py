@@ -5,7 +5,7 @@ Rules
     rejected as not found. A retried report is harmless, because it gets the cached result.
   * An interrupt asks the holder to stop. If the holder acknowledges it, the occurrence is cancelled. If a timeout
     caused the interrupt, the occurrence is retried or fails instead. A run that completes despite an interrupt counts
-    as completed.
+    as completed, unless it has left an effect in doubt or skipped one.
   * If the grace period ends without an acknowledgement, the work may still be running. The outcome is then unknown,
     unless the interrupt was a timeout and a retry follows. For an at-most-once occurrence, the job's policy for a lost
     holder decides whether the occurrence is held.
@@ -18,9 +18,9 @@ Rules
   * An attempt is also disturbed if it timed out and its holder reports that it never started the work.
   * A deferred attempt does not count against ``attempts_max`` either. deferrals.py and occurrences.py describe
     how the occurrence waits.
-  * If an attempt completes, fails or times out while an effect is in doubt, the occurrence is held (holds.py). That
-    attempt does not count against ``attempts_max``. After a deferral, a shutdown or a lost holder, the next attempt
-    starts as usual and can do the work that is not in doubt.
+  * If the holder reports a success, a failure or a timeout while an effect is in doubt, the occurrence is held
+    (holds.py). That attempt does not count against ``attempts_max``. After a deferral, a shutdown, an unacknowledged
+    timeout or a lost holder, the next attempt starts as usual and can do the work that is not in doubt.
   * An at-most-once occurrence starts again after a deferral or a shutdown only if the holder states that it has done
     nothing yet. Otherwise its outcome is unknown, and an operator can continue it.
   * A success that leaves retryable or failed effects counts them in its reason.

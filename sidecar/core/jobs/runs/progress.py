@@ -2,8 +2,8 @@
 
 Rules
   * An idempotency record is an *effect* of an occurrence if two conditions hold. The session that begins the record is
-    running that occurrence, and the record's key starts with the occurrence's idempotency key. Clients need not declare
-    the link, so these rules hold for clients of every release.
+    running that occurrence, and the record's key starts with the occurrence's idempotency key and a separator. Clients
+    need not declare the link, so these rules hold for clients of every release.
   * An effect is in doubt while its outcome is unknown. Its occurrence is then held instead of finishing. holds.py
     decides how the occurrence continues when the last such effect is resolved.
   * A run skips any effect that is in doubt. If the effect is resolved before that run ends, another attempt follows, so
