@@ -206,7 +206,8 @@ def error_from_rejection(refusal: Rejected) -> ApiError:
     """Build the error for a command that the state machine rejected."""
     reason, facts = refusal.reason, dict(refusal.facts)
     try:
-        message = MESSAGES[reason].format_map(facts)
+        # The proposer's own SESSION_NOT_FOUND names the session. It is never cached, and already has a good text.
+        message = refusal.message if "session_id" in facts else MESSAGES[reason].format_map(facts)
     except KeyError:  # there is no better text, or the rejection lacks one of its facts
         message = refusal.message
     return ApiError(reason.name, REASONS[reason], message, facts, refusal.retry_delay_ms)
