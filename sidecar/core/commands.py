@@ -91,5 +91,5 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             return f"the request id must be 1 to {bounds.REQUEST_ID_BYTES_MAX} bytes of UTF-8"
         texts = () if by is None else (by.identity, by.address, by.call, by.object)
         if not all(bounds.fits(text, 0, bounds.REASON_BYTES_MAX) for text in texts):
-            return f"each field of the author must be at most {bounds.REASON_BYTES_MAX} bytes of UTF-8"
+            return f"who asks must be told in at most {bounds.REASON_BYTES_MAX} bytes of UTF-8 each"
         return self.command.problem()

@@ -91,7 +91,7 @@ async def test_client_takes_from_limit_and_reports_overload(cluster: Cluster) ->
         assert limit.used == limit_pb2.Bounds(requests_per_minute=1, tokens_per_minute=4_000)
         with pytest.raises(tenure.LimitReached, match="9001 tokens are more than"):
             await client.limit("openai").take(tokens=9_001)
-        with pytest.raises(tenure.LimitReached, match="no capacity"):
+        with pytest.raises(tenure.LimitReached, match="no room"):
             await client.limit("openai").take(tokens=9_000, wait=1)
         with pytest.raises(tenure.NotNow):
             async with client.limit("db"):

@@ -76,7 +76,7 @@ async def test_quota_limits_one_tenant(cluster: Cluster) -> None:
     request = tenant_pb2.SetTenantSharesRequest(tenant="other", shares={"sessions": 1}, actor="ann", reason="fair")
     await stub.SetTenantShares(request, timeout=DEADLINE_S)
     await open_session(cluster, "other")
-    with pytest.raises(grpc.aio.AioRpcError, match="its quota of 1 sessions"):
+    with pytest.raises(grpc.aio.AioRpcError, match="its share of 1 sessions"):
         await open_session(cluster, "other")
     await open_session(cluster, "default")
     listed = await stub.ListTenants(tenant_pb2.ListTenantsRequest(), timeout=DEADLINE_S)

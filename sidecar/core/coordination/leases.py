@@ -242,7 +242,7 @@ class Leases(Part):
         queue = self._queues.get(key, [])
         if len(queue) >= limits.waiters_per_lease_max:
             limit = limits.waiters_per_lease_max
-            return reject_at_capacity(Reason.WAITERS_FULL, "the queue is full", "waiters_per_lease_max", limit)
+            return reject_at_capacity(Reason.WAITERS_FULL, "no room in the line", "waiters_per_lease_max", limit)
         refusal = self._waiters.refusal(command.tenant)
         if refusal is not None:
             return refusal

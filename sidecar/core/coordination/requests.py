@@ -127,7 +127,7 @@ class Requests(Part):
                 ):
                     return None
                 return reject_at_capacity(
-                    Reason.REQUESTS_FULL, "cannot accept the request", "requests_max", limits.requests_max
+                    Reason.REQUESTS_FULL, "no room for a request", "requests_max", limits.requests_max
                 )
         return None
 

@@ -113,7 +113,7 @@ class Sessions(Part):
             return refusal
         if self.count_of(command.tenant) >= limits.sessions_per_tenant_max:
             limit = limits.sessions_per_tenant_max
-            return reject_at_capacity(Reason.SESSIONS_FULL, "cannot open a session", "sessions_per_tenant_max", limit)
+            return reject_at_capacity(Reason.SESSIONS_FULL, "no room for a session", "sessions_per_tenant_max", limit)
         # The revision makes the session id unique, and the random suffix makes it hard to guess.
         session = f"s{context.revision + 1}-{command.suffix}"
         row = Session(

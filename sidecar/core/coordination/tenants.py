@@ -33,17 +33,17 @@ TURNS_MAX = 1_000
 
 # For each kind of resource: the field of ``Limits`` that bounds it, and the reason and message of the rejection.
 KINDS = {
-    "sessions": ("sessions_max", Reason.SESSIONS_FULL, "cannot open a session"),
-    "leases": ("leases_max", Reason.LEASES_FULL, "cannot create a lease"),
-    "holders": ("leases_max", Reason.LEASES_FULL, "cannot add a holder"),
-    "waiters": ("waiters_max", Reason.WAITERS_FULL, "cannot add a waiter"),
-    "records": ("records_max", Reason.RECORDS_FULL, "cannot create a record"),
-    "record_bytes": ("record_bytes_max", Reason.RECORDS_FULL, "the record does not fit"),
+    "sessions": ("sessions_max", Reason.SESSIONS_FULL, "no room for a session"),
+    "leases": ("leases_max", Reason.LEASES_FULL, "no room for a lease"),
+    "holders": ("leases_max", Reason.LEASES_FULL, "no room for a holder"),
+    "waiters": ("waiters_max", Reason.WAITERS_FULL, "no room for a waiter"),
+    "records": ("records_max", Reason.RECORDS_FULL, "no room for a record"),
+    "record_bytes": ("record_bytes_max", Reason.RECORDS_FULL, "no room for the record"),
     "step_bytes": ("step_bytes_max", Reason.STEPS_FULL, "the step does not fit"),
-    "jobs": ("jobs_max", Reason.JOBS_FULL, "cannot create a job"),
-    "job_bytes": ("job_bytes_max", Reason.JOBS_FULL, "the specification does not fit"),
-    "occurrences": ("occurrences_max", Reason.OCCURRENCES_FULL, "cannot create an occurrence"),
-    "switches": ("switches_max", Reason.SWITCHES_FULL, "cannot set a switch"),
+    "jobs": ("jobs_max", Reason.JOBS_FULL, "no room for a job"),
+    "job_bytes": ("job_bytes_max", Reason.JOBS_FULL, "no room for a specification"),
+    "occurrences": ("occurrences_max", Reason.OCCURRENCES_FULL, "no room for an occurrence"),
+    "switches": ("switches_max", Reason.SWITCHES_FULL, "no room for a switch"),
     "tokens": ("tokens_max", Reason.TOKENS_FULL, "cannot create an access token"),
 }
 # The cluster's limits that are not settings, and so are not in ``Limits``.
@@ -162,7 +162,7 @@ class Usage:
         message = f"{what or self.what}: the limit {name} of {limit} is reached"
         facts = [("limit", name), ("limit_value", str(limit))]
         if quota is not None and used + growth > quota:
-            message = f"{what or self.what}: tenant {tenant} uses {used} of its quota of {quota} {self.kind}"
+            message = f"{what or self.what}: tenant {tenant} uses {used} of its share of {quota} {self.kind}"
             facts = [("limit", f"share of {self.kind}"), ("limit_value", str(quota))]
         elif self._tenants.fairness_enabled and self.used:
             largest_user = self.largest_user()

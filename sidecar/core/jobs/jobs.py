@@ -538,7 +538,7 @@ class Jobs(Part):
             return None
         return reject(
             Reason.JOB_BEHIND,
-            f"job {job.name}: the scheduler has not yet processed the due times of its current schedule",
+            f"job {job.name}: due times of its present schedule are not dealt with yet",
             job=job.name,
             settled_ms=job.settled_ms,
             retry_delay_ms=BEHIND_RETRY_DELAY_MS,

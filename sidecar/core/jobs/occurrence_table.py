@@ -446,7 +446,7 @@ class OccurrenceTable(Part, ABC):
         """Free ``growth`` bytes for a payload, a checkpoint or a result. Return a rejection if they do not fit."""
         if growth > 0:
             self._drop_results(tenant, growth)
-        refusal = self._bytes.refusal(tenant, growth, "the data does not fit")
+        refusal = self._bytes.refusal(tenant, growth, "no room for what it carries")
         return refusal and replace(refusal, reason=Reason.OCCURRENCES_FULL)
 
     def _drop_results(self, tenant: str, growth: int) -> None:

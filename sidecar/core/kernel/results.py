@@ -2,6 +2,9 @@
 
 Results are cached in the state (requests.py), so they follow the same compatibility rules as commands. A tag or reason
 number is never reused, and a field is never moved or removed. A new field goes last and has a default.
+
+Nodes of two releases must return equal results, so the message of a rejection never changes, even if it is not cached.
+To give callers a better text, use ``MESSAGES`` in services/calls/errors.py.
 """
 
 from __future__ import annotations

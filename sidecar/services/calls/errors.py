@@ -179,11 +179,12 @@ FAILURES: Mapping[Failure, ErrorRow] = {
     Failure.STOPPING: _row(Code.UNAVAILABLE, "The sidecar is shutting down. Use another sidecar.", retry_ms=1_000),
 }
 
-# The text of a cached rejection is replicated state, so it cannot be improved in the core. Callers get these texts
+# The core's texts are equal in every release, so they cannot be improved there. Callers get these texts
 # instead. Each one is filled from the facts that the core gives for its reason.
 MESSAGES: Mapping[Reason, str] = {
     Reason.SESSION_NOT_FOUND: "the session was not found: it has expired, was closed, or never existed",
     Reason.LOCK_DELAY: "the previous holder's session expired, and its lock delay lasts another {remaining_ms} ms",
+    Reason.JOB_BEHIND: "job {job}: the scheduler has not yet processed the due times of its current schedule",
     Reason.OCCURRENCE_NOT_FOUND: "job {job} has no such occurrence: it never existed, or is no longer in the history",
     Reason.SWITCH_STRONGER: "a stronger switch is active ({mode} {switch_id}): clear it first",
 }

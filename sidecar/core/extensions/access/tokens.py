@@ -129,7 +129,7 @@ class Tokens(Part):
         if self.tracks_creators and tenant:
             return self._usage.refusal(tenant)
         if len(self.table) - (self._usage.total if self.tracks_creators else 0) >= TOKENS_MAX:
-            return reject_at_capacity(Reason.TOKENS_FULL, "cannot create an access token", "tokens_max", TOKENS_MAX)
+            return reject_at_capacity(Reason.TOKENS_FULL, "no room for a token", "tokens_max", TOKENS_MAX)
         return None
 
     def revoke(self, command: RevokeToken) -> Done | TokenRevoked | Rejected:

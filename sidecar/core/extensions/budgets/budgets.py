@@ -263,7 +263,7 @@ class Budgets(JobListener):
     def _check_spec(self, key: Key, spec: BudgetSpec) -> Rejected | None:
         tenant, name = key
         if key not in self.table and sum(each == tenant for each, _ in self.table) >= BUDGETS_MAX:
-            return reject_at_capacity(Reason.BUDGETS_FULL, "cannot create a budget", "budgets_max", BUDGETS_MAX)
+            return reject_at_capacity(Reason.BUDGETS_FULL, "no room for a budget", "budgets_max", BUDGETS_MAX)
         parents = self.keys_for_name(tenant, spec.parent)
         if spec.parent and not parents:
             return _not_found(spec.parent)

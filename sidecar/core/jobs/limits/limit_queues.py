@@ -90,7 +90,7 @@ class LimitQueues(Part):
         wait_ms = max(self._limits.fits_ms(tenant, command) for tenant in (command.tenant, "")) - now_ms
         if wait_ms > command.wait_max_ms:
             return _limit_reached(
-                command, f"limit {command.name} has no capacity for this request in the next {wait_ms} ms", wait_ms
+                command, f"limit {command.name} has no room for this in the next {wait_ms} ms", wait_ms
             )
         self._add(LimitWaiter(command, self._priority(command), now_ms + command.wait_max_ms))
         self._serve(command.name, key)
@@ -100,7 +100,7 @@ class LimitQueues(Part):
             return LimitQueued()
         self._remove(key)
         why = f"{WAITING_MAX} requests of the tenant wait already" if command.wait_max_ms else "others are ahead"
-        return _limit_reached(command, f"limit {command.name} has no capacity for this request: {why}", STEP_MS)
+        return _limit_reached(command, f"limit {command.name} has no room for this: {why}", STEP_MS)
 
     def leave(self, command: LeaveLimit) -> Done:
         if (key := (command.tenant, command.request)) in self._table:

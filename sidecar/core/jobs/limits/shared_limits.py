@@ -347,9 +347,7 @@ def used_in_minute(used: Used, now_ms: int) -> int:
 
 
 def _full() -> Rejected:
-    return reject_at_capacity(
-        Reason.SHARED_LIMITS_FULL, "cannot create a limit", "shared_limits_max", SHARED_LIMITS_MAX
-    )
+    return reject_at_capacity(Reason.SHARED_LIMITS_FULL, "no room for a limit", "shared_limits_max", SHARED_LIMITS_MAX)
 
 
 def _taken_with(fleet: SharedLimit, wants: TakeFromLimit, step: int) -> tuple[tuple[str, Used], ...]:
