@@ -31,6 +31,7 @@ class _ApprovalCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Approva
     APPROVAL_CAUSE_RUN: _ApprovalCause.ValueType  # 1
     APPROVAL_CAUSE_CHANGE: _ApprovalCause.ValueType  # 2
     APPROVAL_CAUSE_BUDGET: _ApprovalCause.ValueType  # 3
+    APPROVAL_CAUSE_ACTION: _ApprovalCause.ValueType  # 4
 
 class ApprovalCause(_ApprovalCause, metaclass=_ApprovalCauseEnumTypeWrapper): ...
 
@@ -38,6 +39,7 @@ APPROVAL_CAUSE_UNSPECIFIED: ApprovalCause.ValueType  # 0
 APPROVAL_CAUSE_RUN: ApprovalCause.ValueType  # 1
 APPROVAL_CAUSE_CHANGE: ApprovalCause.ValueType  # 2
 APPROVAL_CAUSE_BUDGET: ApprovalCause.ValueType  # 3
+APPROVAL_CAUSE_ACTION: ApprovalCause.ValueType  # 4
 Global___ApprovalCause: _TypeAlias = ApprovalCause  # noqa: Y015
 
 @_typing.final
@@ -70,6 +72,8 @@ class Approval(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     CHANGES_OMITTED_FIELD_NUMBER: _builtins.int
     SHORTENED_FIELD_NUMBER: _builtins.int
+    FUNCTION_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
     approval_id: _builtins.str
     tenant: _builtins.str
     job: _builtins.str
@@ -98,6 +102,9 @@ class Approval(_message.Message):
     changes_omitted: _builtins.int
     shortened: _builtins.bool
     """True if a list has shortened some facts. ListApprovalsRequest.approval_id returns them in full."""
+    function: _builtins.str
+    """For an action: the function that the run wants to call, and its exact arguments as JSON."""
+    arguments: _builtins.str
     @_builtins.property
     def estimate(self) -> _job_pb2.Cost: ...
     @_builtins.property
@@ -145,10 +152,12 @@ class Approval(_message.Message):
         changes: _abc.Iterable[Global___FieldChange] | None = ...,
         changes_omitted: _builtins.int = ...,
         shortened: _builtins.bool = ...,
+        function: _builtins.str = ...,
+        arguments: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "triggered_by", b"triggered_by"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "approved_revision", b"approved_revision", "asked_wall_ms", b"asked_wall_ms", "cause", b"cause", "changed_by", b"changed_by", "changes", b"changes", "changes_omitted", b"changes_omitted", "deadline_wall_ms", b"deadline_wall_ms", "description", b"description", "due_wall_ms", b"due_wall_ms", "estimate", b"estimate", "explanation", b"explanation", "job", b"job", "job_revision", b"job_revision", "otherwise", b"otherwise", "owner", b"owner", "payload_differs", b"payload_differs", "payload_size_bytes", b"payload_size_bytes", "payload_text", b"payload_text", "revisions_omitted", b"revisions_omitted", "runbook_url", b"runbook_url", "sequence", b"sequence", "shortened", b"shortened", "tenant", b"tenant", "triggered_by", b"triggered_by", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "approved_revision", b"approved_revision", "arguments", b"arguments", "asked_wall_ms", b"asked_wall_ms", "cause", b"cause", "changed_by", b"changed_by", "changes", b"changes", "changes_omitted", b"changes_omitted", "deadline_wall_ms", b"deadline_wall_ms", "description", b"description", "due_wall_ms", b"due_wall_ms", "estimate", b"estimate", "explanation", b"explanation", "function", b"function", "job", b"job", "job_revision", b"job_revision", "otherwise", b"otherwise", "owner", b"owner", "payload_differs", b"payload_differs", "payload_size_bytes", b"payload_size_bytes", "payload_text", b"payload_text", "revisions_omitted", b"revisions_omitted", "runbook_url", b"runbook_url", "sequence", b"sequence", "shortened", b"shortened", "tenant", b"tenant", "triggered_by", b"triggered_by", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

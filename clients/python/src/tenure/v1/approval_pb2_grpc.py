@@ -7,7 +7,7 @@ from tenure.v1 import approval_pb2 as tenure_dot_v1_dot_approval__pb2
 
 
 class ApprovalServiceStub:
-    """Approvals for occurrences that must be approved before they run.
+    """Approvals of occurrences before they run, and of single actions of a run.
     """
 
     def __init__(self, channel):
@@ -43,7 +43,7 @@ class ApprovalServiceStub:
 
 
 class ApprovalServiceServicer:
-    """Approvals for occurrences that must be approved before they run.
+    """Approvals of occurrences before they run, and of single actions of a run.
     """
 
     def ListApprovals(self, request, context):
@@ -129,7 +129,7 @@ def add_ApprovalServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ApprovalService:
-    """Approvals for occurrences that must be approved before they run.
+    """Approvals of occurrences before they run, and of single actions of a run.
     """
 
     @staticmethod

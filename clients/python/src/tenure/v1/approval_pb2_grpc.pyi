@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ApprovalServiceStub:
-    """Approvals for occurrences that must be approved before they run."""
+    """Approvals of occurrences before they run, and of single actions of a run."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -49,7 +49,7 @@ class ApprovalServiceStub:
 
 @_typing.type_check_only
 class ApprovalServiceAsyncStub(ApprovalServiceStub):
-    """Approvals for occurrences that must be approved before they run."""
+    """Approvals of occurrences before they run, and of single actions of a run."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListApprovals: _aio.UnaryUnaryMultiCallable[_approval_pb2.ListApprovalsRequest, _approval_pb2.ListApprovalsResponse]  # type: ignore[assignment]
@@ -67,7 +67,7 @@ class ApprovalServiceAsyncStub(ApprovalServiceStub):
     """
 
 class ApprovalServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Approvals for occurrences that must be approved before they run."""
+    """Approvals of occurrences before they run, and of single actions of a run."""
 
     @_abc_1.abstractmethod
     def ListApprovals(

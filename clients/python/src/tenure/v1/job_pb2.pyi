@@ -1504,6 +1504,7 @@ class Run(_message.Message):
     HAS_EFFECTS_FIELD_NUMBER: _builtins.int
     HAS_PATH_FIELD_NUMBER: _builtins.int
     CHECKPOINT_REVISION_FIELD_NUMBER: _builtins.int
+    DECISIONS_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     tenant: _builtins.str
     job: _builtins.str
@@ -1579,6 +1580,10 @@ class Run(_message.Message):
     def limits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the shared limits that the run counts against."""
 
+    @_builtins.property
+    def decisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ActionDecision]:
+        """The decisions about the actions that earlier attempts have asked approval for (requirement 18)."""
+
     def __init__(
         self,
         *,
@@ -1623,14 +1628,75 @@ class Run(_message.Message):
         has_effects: _builtins.bool = ...,
         has_path: _builtins.bool = ...,
         checkpoint_revision: _builtins.int = ...,
+        decisions: _abc.Iterable[Global___ActionDecision] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["share", b"share", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "decisions", b"decisions", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Run: _TypeAlias = Run  # noqa: Y015
+
+@_typing.final
+class ActionRequest(_message.Message):
+    """One call of an effect that a person must approve first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    FUNCTION_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """Identifies the call and its exact arguments within the occurrence. At most 64 bytes."""
+    function: _builtins.str
+    """The name of the function. At most 128 bytes."""
+    arguments: _builtins.str
+    """The exact arguments, as JSON."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        function: _builtins.str = ...,
+        arguments: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "function", b"function", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ActionRequest: _TypeAlias = ActionRequest  # noqa: Y015
+
+@_typing.final
+class ActionDecision(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    APPROVED_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The key of the ActionRequest."""
+    approved: _builtins.bool
+    actor: _builtins.str
+    """Who has rejected the action, and why. Both are empty if it was approved, or if the request has expired."""
+    reason: _builtins.str
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        approved: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "approved", b"approved", "key", b"key", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ActionDecision: _TypeAlias = ActionDecision  # noqa: Y015
 
 @_typing.final
 class ApplyJobsRequest(_message.Message):
@@ -3114,6 +3180,7 @@ class FailRunRequest(_message.Message):
     NOTHING_DONE_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
     DELAY_SOURCE_FIELD_NUMBER: _builtins.int
+    ACTIONS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -3156,6 +3223,12 @@ class FailRunRequest(_message.Message):
     def in_doubt(self) -> Global___Cost:
         """The part of `spent` that may not have been billed. See ExtendShareRequest.in_doubt."""
 
+    @_builtins.property
+    def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ActionRequest]:
+        """If set, the occurrence waits until all these actions are decided, and the attempt does not count. At most 1,000
+        actions and 800,000 bytes. Requires feature level 4.
+        """
+
     def __init__(
         self,
         *,
@@ -3174,10 +3247,11 @@ class FailRunRequest(_message.Message):
         nothing_done: _builtins.bool = ...,
         in_doubt: Global___Cost | None = ...,
         delay_source: Global___DelaySource.ValueType = ...,
+        actions: _abc.Iterable[Global___ActionRequest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_source", b"delay_source", "error", b"error", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "delay_source", b"delay_source", "error", b"error", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
