@@ -65,7 +65,8 @@ def main() -> None:
         from sidecar.cli.app import run
 
     if command in PROGRAM_RUNNERS:
-        from sidecar.cli.programs.child import GuardedChild
+        from tenure._commands.child import GuardedChild
+
         from sidecar.cli.terminal.outlet import replace_standard_error
 
         GuardedChild.adopt_orphans()

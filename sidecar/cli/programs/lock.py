@@ -2,7 +2,7 @@
 
 The program runs only while the lease is held. It receives the fencing token in ``TENURE_FENCING_TOKEN`` and the lease's
 name in ``TENURE_LEASE``. The lease is released once the program and all its descendants have exited. If the lease is
-about to be lost, the program gets SIGTERM, and then SIGKILL before another holder can acquire the lease (see child.py).
+about to be lost, the program gets SIGTERM, and then SIGKILL before another holder can acquire the lease (GuardedChild).
 Signals sent to ``tenure lock`` are forwarded to the program.
 """
 
@@ -16,7 +16,8 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
-from sidecar.cli.programs.child import GuardedChild, NotStarted
+from tenure._commands.child import GuardedChild, NotStarted
+
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import USAGE, CliError

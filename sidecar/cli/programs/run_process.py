@@ -34,7 +34,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from sidecar.cli.programs.child import GuardedChild
+from tenure._commands.child import GuardedChild
+
 from sidecar.cli.programs.cost_file import CostFile
 from sidecar.cli.terminal.outlet import NonBlockingOutput
 from sidecar.files import times

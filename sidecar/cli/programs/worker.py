@@ -13,9 +13,10 @@ import logging
 import re
 from typing import TYPE_CHECKING, Annotated
 
-from sidecar.cli.programs.child import NotStarted
+from tenure._commands.child import NotStarted
+from tenure._commands.guard import MARGIN_S
+
 from sidecar.cli.programs.cost_follower import CostFollower
-from sidecar.cli.programs.guard import MARGIN_S
 from sidecar.cli.programs.lock import CONNECT_S, find
 from sidecar.cli.programs.run_deadline import RunDeadline
 from sidecar.cli.programs.run_process import Outcome, RunDetails, RunProcess

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 import tenure
+from tenure._commands import child, guard
+from tenure._commands.child import GuardedChild, NotStarted
 
-from sidecar.cli.programs import child, guard
-from sidecar.cli.programs.child import GuardedChild, NotStarted
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.process
@@ -239,7 +239,7 @@ async def test_a_guard_that_hangs_is_replaced(monkeypatch: pytest.MonkeyPatch) -
 
 OWNER = """
 import asyncio, os, sys
-from sidecar.cli.programs.child import GuardedChild
+from tenure._commands.child import GuardedChild
 async def main():
     GuardedChild.adopt_orphans()
     async with GuardedChild(

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import ClassVar
 
-from sidecar.cli.programs import guard
+from tenure._commands import guard
 
 GUARD_SCRIPT = str(Path(guard.__file__))
 # A copy of the environment at startup, which programs inherit. os.environ is not used directly, because the client

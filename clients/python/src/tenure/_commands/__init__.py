@@ -1,0 +1,1 @@
+"""Runs commands under a guard process, for `Run.command`, ``tenure worker`` and ``tenure lock``."""
