@@ -1,6 +1,7 @@
 """All public names of the package. ``tenure`` imports this module when one of them is first used."""
 
 from tenure._effects.doubts import EffectInDoubt
+from tenure._jobs.approvals import ApprovalRequest
 from tenure.agent import Agent, IdempotentOptions, LeaseOptions
 from tenure.budgets import Reservation
 from tenure.client import Client, ConnectOptions, connect
@@ -17,6 +18,7 @@ from tenure.dedup import (
 )
 from tenure.effects import effect, once, step
 from tenure.errors import (
+    ApprovalRejected,
     AttemptStale,
     ClientClosed,
     ClientForkedError,
@@ -65,6 +67,8 @@ from tenure.watching import Watch
 __all__ = [
     "Agent",
     "ApprovalOptions",
+    "ApprovalRejected",
+    "ApprovalRequest",
     "Attempt",
     "AttemptStale",
     "BeginResult",

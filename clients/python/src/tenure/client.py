@@ -27,6 +27,7 @@ from tenure._effects.attempts import current_owner
 from tenure._effects.doubts import EffectInDoubt, list_doubts
 from tenure._effects.idempotency import Idempotency, decorate
 from tenure._effects.records import begin_record
+from tenure._jobs.approvals import ApprovalRequest, list_approvals
 from tenure._jobs.calls import JobCalls, resolve_actor
 from tenure._names import normalize_name
 from tenure._runtime import forks, loop
@@ -44,7 +45,16 @@ from tenure.dedup import (
 from tenure.durations import Seconds
 from tenure.lease import Callback, Lease, LeaseContext
 from tenure.limits import Limit, limit_of
-from tenure.v1 import dedup_pb2, dedup_pb2_grpc, lease_pb2, lease_pb2_grpc, session_pb2
+from tenure.v1 import (
+    approval_pb2,
+    approval_pb2_grpc,
+    dedup_pb2,
+    dedup_pb2_grpc,
+    job_pb2,
+    lease_pb2,
+    lease_pb2_grpc,
+    session_pb2,
+)
 from tenure.values import EventKind, LeaseInfo, RecordInfo, TokenCheck, lease_info, record_info, token_check
 from tenure.watching import Watch, observe
 
@@ -511,6 +521,36 @@ class Client(JobCalls):
             request_id=uuid.uuid4().hex,
         )
         await self._ask(dedup_pb2_grpc.DedupServiceStub, request, timeout, read_only=False)
+
+    async def list_approvals(self, job: str | None = None, *, timeout: Seconds | None = None) -> list[ApprovalRequest]:
+        """Return the open approval requests of the tenant or of one job: the 500 with the earliest deadlines."""
+        name = "" if job is None else job_name(job, self.tenant)
+        return await list_approvals(self._connection, self.tenant, name, self._state.timeout(timeout))
+
+    async def decide_approval(
+        self,
+        request: ApprovalRequest | str,
+        *,
+        approve: bool,
+        reason: str = "",
+        actor: str | None = None,
+        timeout: Seconds | None = None,
+    ) -> None:
+        """Approve or reject a request, or the one with this ID. This needs the operator role.
+
+        Raises NotFound if the request was already decided, has expired or was withdrawn.
+        """
+        if not isinstance(approve, bool):  # A form's text "false" must not approve anything.
+            raise errors.InvalidArgument(f"approve must be True or False, not {approve!r}", facts={"field": "approve"})
+        decision = approval_pb2.DecideApprovalRequest(
+            tenant=self.tenant,
+            approval_id=request if isinstance(request, str) else request.id,
+            decision=job_pb2.DECISION_APPROVE if approve else job_pb2.DECISION_REJECT,
+            actor=resolve_actor(actor),
+            reason=reason,
+            request_id=uuid.uuid4().hex,
+        )
+        await self._ask(approval_pb2_grpc.ApprovalServiceStub, decision, timeout, read_only=False)
 
     def idempotent(
         self,

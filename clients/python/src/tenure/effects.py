@@ -12,6 +12,7 @@ from tenure import errors
 from tenure._compat.effects import once_effect
 from tenure._compat.forwarding import forward_old_names
 from tenure._compat.sidecars import Feature, effects_not_enabled
+from tenure._effects.approvals import Approval
 from tenure._effects.arguments import captured_by, digest
 from tenure._effects.calls import Call, call_id, current_call
 from tenure._effects.definitions import Caller, Definition, Identity, Key
@@ -28,6 +29,7 @@ from tenure.run import current, state_of
 __all__ = ["InDoubt", "current", "effect", "once", "step"]
 
 F = TypeVar("F", bound=Callable[..., Any])
+Needed = bool | Callable[..., object]
 # Makes one call of a decorated function, given the run (if any), the driver and the arguments.
 Perform = Callable[[RunState | None, Driver, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]
 
@@ -79,10 +81,22 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
 
 
 @overload
-def effect(function: F, /, *, name: str | None = None, key: Key = None, in_doubt: InDoubt = "raise") -> F: ...
+def effect(
+    function: F, /, *, name: str | None = None, key: Key = None, in_doubt: InDoubt = "raise", approval: Needed = False
+) -> F: ...
 @overload
-def effect(*, name: str | None = None, key: Key = None, in_doubt: InDoubt = "raise") -> Callable[[F], F]: ...
-def effect(function: Any = None, /, *, name: str | None = None, key: Key = None, in_doubt: InDoubt = "raise") -> Any:
+def effect(
+    *, name: str | None = None, key: Key = None, in_doubt: InDoubt = "raise", approval: Needed = False
+) -> Callable[[F], F]: ...
+def effect(
+    function: Any = None,
+    /,
+    *,
+    name: str | None = None,
+    key: Key = None,
+    in_doubt: InDoubt = "raise",
+    approval: Needed = False,
+) -> Any:
     """Decorate a function that must not happen twice, such as a payment. Later calls and attempts get its result.
 
     Make one request in each effect. The function's name and its arguments identify a call within its occurrence.
@@ -98,10 +112,17 @@ def effect(function: Any = None, /, *, name: str | None = None, key: Key = None,
     * A function: it is called with the arguments before each further try. It returns the effect's result, or None if
       the effect has not happened.
 
+    With ``approval``, a person must approve each call with its exact arguments. It is True, or a function that takes
+    the arguments and returns whether this call needs that. The attempt then ends, and another one follows the decision.
+    A rejection or an expiry raises `ApprovalRejected`.
+
     Calling the decorated function outside a run raises RuntimeError.
     """
+    if not isinstance(approval, bool) and not callable(approval):
+        message = f"approval must be True, False or a function that takes the effect's arguments, not {approval!r}"
+        raise errors.InvalidArgument(message, facts={"field": "approval"})
     if function is None or isinstance(function, staticmethod | classmethod):
-        return _defer(function, functools.partial(effect, name=name, key=key, in_doubt=in_doubt))
+        return _defer(function, functools.partial(effect, name=name, key=key, in_doubt=in_doubt, approval=approval))
     definition, options = Definition(function, "effect", name, key), effect_options(in_doubt, strict=True)
     adapted = functools.cache(lambda: options.of(function))  # Annotations may name classes that are defined later.
 
@@ -128,11 +149,15 @@ def effect(function: Any = None, /, *, name: str | None = None, key: Key = None,
                 raise _changed_arguments(run, call, "another task has changed them since the call")
 
         lookup = functools.partial(in_doubt, *args, **kwargs) if callable(in_doubt) else None
-        made = Effect(run, call, identity.caller, adapted(), bind(function, args, kwargs), lookup)
+        is_needed = functools.partial(approval, *args, **kwargs) if callable(approval) else None
+        asked = Approval(run, call, is_needed, functools.partial(definition.list_arguments, args, kwargs))
+        made = Effect(
+            run, call, identity.caller, adapted(), bind(function, args, kwargs), lookup, asked if approval else None
+        )
         try:
             return await made.run(driver, check)
         finally:
-            if made.has_started and (after := digest_now()) != identity.digest:
+            if call.has_begun and (after := digest_now()) != identity.digest:
                 run.mutated.add((call.name, after))
 
     return _wrap(function, definition.name, perform)
@@ -178,22 +203,24 @@ def _defer(method: Any, decorate: Callable[[Any], Any]) -> Any:
 def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable[..., Any]:
     @functools.wraps(function)
     def call_sync(*args: Any, **kwargs: Any) -> Any:
-        return run_blocking(perform(_find_run(), IN_THREAD, args, kwargs))
+        return run_blocking(perform(find_run(), IN_THREAD, args, kwargs))
 
     async def start(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        return await perform(_find_run(), IN_LOOP, args, kwargs)
+        return await perform(find_run(), IN_LOOP, args, kwargs)
 
     @functools.wraps(function)
     def call_async(*args: Any, **kwargs: Any) -> Any:
-        coroutine, run = start(args, kwargs), _find_run()
+        coroutine, run = start(args, kwargs), find_run()
         coroutine.__qualname__ = name  # type: ignore[attr-defined]
         return coroutine if run is None else run.unawaited.track(coroutine, f"{name}(...)")
 
+    # An adapter does not wrap such a tool again. `functools.wraps` passes the mark on to outer decorators.
+    call_sync.__tenure__ = call_async.__tenure__ = True  # type: ignore[attr-defined]
     forms = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
     return as_coroutine_function(call_async) if any(map(inspect.iscoroutinefunction, forms)) else call_sync
 
 
-def _find_run() -> RunState | None:
+def find_run() -> RunState | None:
     """Return the run of this context. A forked child inherits the context, but cannot use its parent's run."""
     run = current.get(None)
     return state_of(run) if run is not None and state_of(run).connection.owner.is_current else None

@@ -18,6 +18,7 @@ from tenure._escaping import escape_lines
 from tenure.v1 import error_pb2
 
 __all__ = [
+    "ApprovalRejected",
     "AttemptStale",
     "ClientClosed",
     "ClientForkedError",
@@ -246,6 +247,24 @@ class RecordUnknown(Definite):
 
     Record the real outcome with `Client.settle_effect` before you call the effect again.
     """
+
+
+class ApprovalRejected(Definite):
+    """The effect was not performed, because a person rejected it or nobody decided in time."""
+
+    @property
+    def actor(self) -> str:
+        """The name of the person who rejected it, or "" if the request expired."""
+        return self.facts.get("actor", "")
+
+    @property
+    def explanation(self) -> str:
+        """The reason that this person gave."""
+        return self.facts.get("explanation", "")
+
+
+class AwaitingApproval(BaseException):
+    """Ends an attempt that waits for an approval. Like a cancellation, it passes through ``except Exception``."""
 
 
 class SwitchedOff(Definite):

@@ -396,6 +396,8 @@ class SyncClient:
     get_record = _blocking(Client.get_record)
     effects_in_doubt = _blocking(Client.effects_in_doubt)
     settle_effect = _blocking(Client.settle_effect)
+    list_approvals = _blocking(Client.list_approvals)
+    decide_approval = _blocking(Client.decide_approval)
 
     def idempotent(
         self,

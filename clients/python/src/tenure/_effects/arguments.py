@@ -11,12 +11,22 @@ import math
 import re
 from collections.abc import Callable, Container, Mapping, Sequence, Set
 from contextlib import suppress
+from enum import Enum
 from typing import Any
 
 from tenure import errors
 from tenure.fingerprint import fingerprint
 
-__all__ = ["NAME_BYTES_MAX", "captured_by", "comparable_fields", "digest", "fields_of", "shorten", "summarize"]
+__all__ = [
+    "NAME_BYTES_MAX",
+    "captured_by",
+    "comparable_fields",
+    "digest",
+    "exactly",
+    "fields_of",
+    "shorten",
+    "summarize",
+]
 
 NAME_BYTES_MAX, DETAIL_BYTES_MAX = 128, 256
 TEXT_SHOWN_MAX, ITEMS_SHOWN_MAX, DEPTH_SHOWN_MAX = 80, 12, 3
@@ -50,6 +60,18 @@ def _summary(value: object, depth: int) -> object:
     standard = isinstance(value, str) or type(value).__module__ in ("datetime", "decimal", "uuid", "pathlib")
     text = str(value) if standard else f"<{type(value).__name__}>"
     return text if len(text) <= TEXT_SHOWN_MAX else f"{text[:TEXT_SHOWN_MAX]}..."
+
+
+def exactly(value: object) -> object:
+    """Convert a value that `digest` accepts to JSON data, without shortening or masking any part of it."""
+    if isinstance(value, Enum):
+        return exactly(value.value)
+    if (fields := value if isinstance(value, Mapping) else fields_of(value)) is not None:
+        return {str(name): exactly(each) for name, each in fields.items()}
+    if isinstance(value, Set | Sequence) and not isinstance(value, str | bytes | bytearray | memoryview):
+        return [exactly(each) for each in (sorted(value, key=repr) if isinstance(value, Set) else value)]
+    value = _comparable(value)
+    return value if isinstance(value, str | int | float | dict | None) else str(value)
 
 
 def fields_of(value: object) -> dict[str, object] | None:

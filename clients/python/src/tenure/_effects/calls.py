@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import heapq
 import http.client  # noqa: F401  loaded, so that it is observed even if an effect imports requests or urllib itself
 import threading
 from collections.abc import Iterator
 from contextvars import ContextVar
+from typing import Any, NamedTuple
 
 from tenure._providers.error_outcomes import NOT_DONE, outcome_of, outcome_of_response
 from tenure._providers.retry_after import status_of
 from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
 
-__all__ = ["Call", "Numbers", "call_id", "current_call"]
+__all__ = ["Call", "LoopScope", "Numbers", "call_id", "current_call"]
 
 # `Placement.inside` has space for this many ids.
 DEPTH_MAX = 60
 # A function that returns after one of these statuses has usually found that its work was done already.
 ALREADY_DONE = (404, 409, 410)
+READING_METHODS = ("GET", "HEAD", "OPTIONS")
 
 # The innermost step or effect that is executing in this context.
 current_call: ContextVar[Call | None] = ContextVar("tenure_call", default=None)
@@ -47,6 +50,15 @@ class Numbers:
             heapq.heappush(self._free[step], number)
 
 
+class LoopScope(NamedTuple):
+    """What the calls inside an agent loop need to know about it. `Framework` describes the first two fields."""
+
+    answers: tuple[type[Exception], ...] = ()
+    contexts: tuple[type, ...] = ()
+    # The value that stands for a context among a call's arguments.
+    stand_in: object = None
+
+
 class Call:
     def __init__(self, key: str, name: str = "", detail: str = "", *, decorated: bool = False) -> None:
         self.key, self.name, self.detail, self.decorated = key, name, detail, decorated
@@ -54,6 +66,10 @@ class Call:
         # Identifies how the key is derived from the arguments. Empty unless this is a decorated effect with a key.
         self.key_definition = ""
         self.numbers = Numbers()
+        self.loop: LoopScope = LoopScope() if self.parent is None else self.parent.loop
+        self.loops: dict[str, Any] = {}  # the numbering of the agent loops directly inside this call
+        # True for a tool call of a loop, for an effect whose function was called, and for a tool's deliberate answer.
+        self.is_tool = self.has_begun = self.has_answered = False
         # The exception that the user's own function has raised, as opposed to an error of Tenure about this call.
         self.own_error: BaseException | None = None
         # The errors with which Tenure has rejected calls inside this one, by their keys.
@@ -61,6 +77,7 @@ class Call:
         self.is_open, self.blocked = True, 0  # ``blocked`` counts the effects at or below it that wait in path.py
         # The numbers of observed requests: all, those that were clearly rejected, and those that were accepted.
         self.observed, self.requests, self._rejected, self._accepted = False, 0, 0, 0
+        self._writes = 0
 
     def with_parents(self) -> Iterator[Call]:
         each: Call | None = self
@@ -93,23 +110,30 @@ class Call:
         return self._rejected < self.requests
 
     @property
+    def has_written(self) -> bool:
+        """True if one of those requests was more than a read."""
+        return self._writes > 0
+
+    @property
     def all_requests_failed(self) -> bool:
         return self.requests > 0 and not self._accepted
 
-    def _end_request(self, result: object) -> None:
+    def _end_request(self, writes: bool, result: object) -> None:
         if isinstance(result, BaseException):
             outcome, status = outcome_of(result, retries_known=True, strict=True), 0
         else:
             outcome, status = outcome_of_response(result, strict=True), status_of(result) or 0
         with _counting:
             self._rejected += outcome == NOT_DONE
+            self._writes -= writes and outcome == NOT_DONE
             self._accepted += (0 < status < 400 and outcome != NOT_DONE) or status in ALREADY_DONE
 
 
-def _observe_request() -> OnRequestEnd | None:
+def _observe_request(method: str) -> OnRequestEnd | None:
     call = current_call.get()
     if call is None or not call.observed:
         return None
     with _counting:
         call.requests += 1
-    return call._end_request
+        call._writes += (writes := method.upper() not in READING_METHODS)
+    return functools.partial(call._end_request, writes)

@@ -14,6 +14,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._effects.arguments import NAME_BYTES_MAX, captured_by, comparable_fields, digest, fields_of, summarize
+from tenure._effects.calls import current_call
 from tenure._effects.serialization import yields
 
 __all__ = ["Caller", "Definition", "Key", "is_current"]
@@ -105,8 +106,10 @@ class Definition:
         shape = [sorted(map(str, each)) for part in parts if (each := _named_parts(part)) is not None]
         return f"{self.key_source}.{digest(shape)[:8]}" if shape else self.key_source
 
-    def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
-        """Identify a call. Raises TypeError if the function does not take the arguments."""
+    def _bind(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[inspect.BoundArguments, dict[str, Any], Any]:
+        """Return all arguments, those other than ``self``, and ``self``."""
         try:
             bound = self._signature.bind(*args, **kwargs)
         except TypeError:
@@ -115,8 +118,21 @@ class Definition:
                 raise
             bound = inspect.signature(self.function, follow_wrapped=False).bind(*args, **kwargs)
         bound.apply_defaults()
+        if (parent := current_call.get()) is not None:
+            for name, value in bound.arguments.items():
+                bound.arguments[name] = parent.loop.stand_in if isinstance(value, parent.loop.contexts) else value
         named = dict(bound.arguments)
         instance = named.pop("self") if next(iter(named), "") == "self" else getattr(self.function, "__self__", None)
+        return bound, named, instance
+
+    def list_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, object]:
+        """Return a call's arguments by name. ``self`` is summarized, because its fields may hold credentials."""
+        _, named, instance = self._bind(args, kwargs)
+        return {"self": summarize(fields), **named} if (fields := comparable_fields(instance)) else named
+
+    def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
+        """Identify a call. Raises TypeError if the function does not take the arguments."""
+        bound, named, instance = self._bind(args, kwargs)
         values = _list_values(bound.signature, named)
         if self._key is None:
             fields = comparable_fields(instance)

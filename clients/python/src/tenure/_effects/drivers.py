@@ -19,7 +19,16 @@ from tenure import errors
 from tenure._runtime.loop import IOThread
 from tenure._runtime.scopes import wait_uninterrupted
 
-__all__ = ["IN_LOOP", "IN_THREAD", "Driver", "call_off_loop", "reject_awaitable", "run_blocking"]
+__all__ = [
+    "IN_LOOP",
+    "IN_THREAD",
+    "Driver",
+    "bind_work",
+    "call_either",
+    "call_off_loop",
+    "reject_awaitable",
+    "run_blocking",
+]
 
 T = TypeVar("T")
 Work = Callable[[], Coroutine[Any, Any, T]]
@@ -92,6 +101,16 @@ def run_blocking(protocol: Coroutine[Any, Any, T]) -> T:
             raise error.__cause__ from None
         raise
     raise AssertionError("the protocol has waited without its driver")
+
+
+def bind_work(driver: Driver, work: Work[Any]) -> functools.partial[Any]:
+    """Return ``work``, which waits only through ``driver``, as a function that the driver can call."""
+    return functools.partial(lambda: run_blocking(work())) if driver is IN_THREAD else functools.partial(work)
+
+
+async def call_either(function: Callable[[], Any]) -> Any:
+    """Call a plain or an async function in the present thread."""
+    return await value if inspect.isawaitable(value := function()) else value
 
 
 async def call_off_loop(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Called:

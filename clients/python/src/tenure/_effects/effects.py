@@ -19,6 +19,7 @@ from typing import Any
 from tenure import errors
 from tenure._compat.sidecars import Feature
 from tenure._effects import records
+from tenure._effects.approvals import Approval, check_not_waiting
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
 from tenure._effects.attempts import AttemptState, current_owner
 from tenure._effects.calls import Call, current_call
@@ -47,10 +48,11 @@ class Effect:
         idempotency: Idempotency,
         function: Callable[[], Any],
         lookup: Callable[[], Any] | None,
+        approval: Approval | None = None,
     ) -> None:
         self._state, self._call, self._caller = run, call, caller
         self._idempotency, self._function, self._lookup = idempotency, function, lookup
-        self.has_started = False
+        self._approval = approval
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
         """Return the stored result, or perform the effect and record its outcome. ``check`` can stop its start."""
@@ -59,30 +61,47 @@ class Effect:
             message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
             raise state.reject(errors.InvalidArgument(message))
         with state.calling(call):
-            admission = await state.admit(driver, call)
-            beginning = driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
-            begun = await state.path.begin(driver, admission.key, beginning)
-            if not isinstance(begun, Attempt):
-                return self._replay(begun, admission)
-            attempt = state_of(begun)
-            attempt.owner = current_owner()
-            state.callers[call.key], state.did_work = self._caller, True
-            if (found := await self._look_up(driver, attempt)) is not None:
-                state.path.note_replay(call.key)
-                return await keep(driver, self._idempotency, attempt, found)
             try:
-                check()
-                state.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
-            except errors.TenureError:
-                state.connection.io_thread.post(attempt.give_up)
+                return await self._replay_or_perform(driver, check)
+            except errors.AwaitingApproval:
+                await state.path.wind_down(driver, call, state.time_left)
                 raise
-            if state.message.attempt > 1 and begun.number == 1 and not state.path.applies:
-                warn_once(
-                    "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
-                    "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
-                )
-            self.has_started = True
-            return await perform(driver, self._idempotency, attempt, self._function, call)
+
+    async def _replay_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
+        state, call = self._state, self._call
+        # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
+        if (self._approval is not None or state.requests) and await state.path.is_new(driver, call):
+            await self._check_approval(driver)
+        admission = await state.admit(driver, call)
+        beginning = driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
+        begun = await state.path.begin(driver, admission.key, beginning)
+        if not isinstance(begun, Attempt):
+            return self._replay(begun, admission)
+        attempt = state_of(begun)
+        attempt.owner = current_owner()
+        state.callers[call.key], state.did_work = self._caller, True
+        if (found := await self._look_up(driver, attempt)) is not None:
+            state.path.note_replay(call.key)
+            return await keep(driver, self._idempotency, attempt, found)
+        try:
+            await self._check_approval(driver)
+            check()
+            state.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
+        except BaseException:
+            state.connection.io_thread.post(attempt.give_up)
+            raise
+        if state.message.attempt > 1 and begun.number == 1 and not state.path.applies:
+            warn_once(
+                "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
+                "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
+            )
+        call.has_begun = True
+        return await perform(driver, self._idempotency, attempt, self._function, call)
+
+    async def _check_approval(self, driver: Driver) -> None:
+        if self._approval is not None:
+            await self._approval.check(driver)
+        check_not_waiting(self._state, self._call)
 
     async def _begin(self, admission: Admission) -> BeginResult:
         """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""

@@ -40,7 +40,7 @@ from tenure.dedup import (
 from tenure.fingerprint import fingerprint as fingerprint_of
 from tenure.fingerprint import incomparable
 
-__all__ = ["Idempotency", "InDoubt", "decorate", "decorate_sync", "effect_options", "keep", "perform"]
+__all__ = ["TOOL_OPTIONS", "Idempotency", "InDoubt", "decorate", "decorate_sync", "effect_options", "keep", "perform"]
 
 log = logging.getLogger("tenure")
 
@@ -63,6 +63,8 @@ class Idempotency:
     other_errors: ErrorOutcome = "not_done"
     # True for `tenure.effect`, which needs proof that an effect did not happen.
     strict: bool = False
+    # True for the undecorated tool of an agent loop, which may report an error to the model as its result.
+    is_tool: bool = False
 
     def __post_init__(self) -> None:
         if self.other_errors not in ("in_doubt", "not_done"):
@@ -160,6 +162,10 @@ class Idempotency:
         stopped = not isinstance(error, Exception)
         if not stopped and any(isinstance(each, self.final_errors) for each in (error, *errors.flatten_group(error))):
             return Failure(text)
+        if self._is_turned_back(error, call) and not (call is not None and call.has_written):
+            return Failure(text, retryable=True, rejected=True)
+        if call is not None and isinstance(error, call.loop.answers):
+            return Failure(text)  # The function has acted, and this error is its result.
         proved = _is_proof(error, handled, call if self.strict else None)
         if self.owner_loss == "retry":
             return Failure(mark_interrupted(text) if stopped else text, retryable=True, rejected=proved)
@@ -176,6 +182,14 @@ class Idempotency:
                 )
         return Failure(text, in_doubt=True) if outcome == "in_doubt" else Failure(text, retryable=True, rejected=True)
 
+    def _is_turned_back(self, error: BaseException, call: Call | None) -> bool:
+        """Return whether the function was ended by an approval, or has itself declined the call."""
+        if call is not None and isinstance(call.rejection, errors.AwaitingApproval):
+            return True
+        declined = (errors.AwaitingApproval, errors.ApprovalRejected, *(() if call is None else call.loop.answers))
+        defers = self.is_tool and getattr(error, "not_now", None) is True
+        return defers or all(isinstance(each, declined) for each in errors.flatten_group(error))
+
     def error_in(self, value: object, call: Call | None) -> BaseException | None:
         """Return the error that a function has returned, or has ignored, instead of raising it."""
         status = status_of(value)
@@ -183,7 +197,8 @@ class Idempotency:
             return call.rejection
         if self.strict and (status >= 400 or status in (307, 308)):
             return error_for(value)
-        if self.strict and call is not None and call.all_requests_failed:
+        reported = call is not None and (call.has_answered or (self.is_tool and not call.has_written))
+        if self.strict and call is not None and call.all_requests_failed and not reported:
             message = f"{call.name} returned although none of its HTTP requests succeeded, so it is in doubt"
             return errors.Indefinite(f"{message}. Return the response, or raise an error for its status")
         if 400 <= status < 500 and status != 429:
@@ -204,6 +219,9 @@ class Idempotency:
                 "classify returned %r, not 'in_doubt', 'not_done' or None; the effect counts as in doubt", outcome
             )
         return None if outcome is None else "not_done" if outcome == "not_done" else "in_doubt"
+
+
+TOOL_OPTIONS = Idempotency(str, str, ResultSerializer(object, exact=True), "unknown", (), strict=True, is_tool=True)
 
 
 def effect_options(
@@ -249,6 +267,10 @@ async def perform(
     if call is not None:
         call.own_error = error
     failure = idempotency.failure(failed, handled, call)
+    if call is not None and (failure.in_doubt or (failure.retryable and not failure.rejected)):
+        # A model that was told of this error would try the same work in other words, so the error ends its loop.
+        for tool in (each for each in call.with_parents() if each.is_tool):
+            tool.rejections[call.key] = failed
 
     async def end(attempt: AttemptState) -> None:
         await tracker.wait_for_calls(attempt.connection.too_late)

@@ -19,6 +19,7 @@ Rules (requirement 17 of docs/guide/other-languages.md)
 
 from __future__ import annotations
 
+import asyncio
 import math
 import threading
 from collections import deque
@@ -33,7 +34,7 @@ from tenure import errors
 from tenure._compat.sidecars import Feature
 from tenure._effects.calls import Call, call_id
 from tenure._effects.definitions import is_current
-from tenure._effects.drivers import Driver
+from tenure._effects.drivers import IN_THREAD, Driver
 from tenure._effects.replays import Position, ReplayOrder
 from tenure._runtime.spawned import runs_alone
 from tenure.v1 import dedup_pb2, job_pb2
@@ -44,6 +45,8 @@ __all__ = ["Admission", "Path"]
 T = TypeVar("T")
 
 POLL_S = 0.05
+# The seconds that a run keeps for reporting that it waits for an approval.
+REPORT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +79,7 @@ class Path:
         self._blockers: dict[tuple[str, str], deque[Record]] = {}
         self._working: set[Call] = set()  # the open calls that do not wait here
         self._moves = 0
-        self._decorated = self._checkpoint_loaded = self._step_not_stored = False
+        self._decorated = self._checkpoint_loaded = self._step_not_stored = self._wound_down = False
         self._lost_step_ms = math.inf
         self._hold = ""
         self.handler_thread: threading.Thread | None = None
@@ -155,6 +158,11 @@ class Path:
 
     # ---- new effects ---------------------------------------------------------------------------------------------
 
+    async def is_new(self, driver: Driver, call: Call) -> bool:
+        """Return whether the effect has certainly not happened, as far as the earlier attempts have recorded."""
+        record = (await self._order.load(driver, self._list(driver), lambda _: None)).get(call.key)
+        return call.key not in self._reached and (record is None or _is_not_done(record))
+
     async def admit(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> Admission:
         """Reach the call's effect. If the effect is new, wait until it may start, or decide to hold the occurrence.
 
@@ -211,12 +219,50 @@ class Path:
                     quiet, moves, alone = 0.0, self._moves, None
                 elif quiet >= self._quiet_s[0]:
                     if alone is None:
-                        alone = threading.current_thread() is self.handler_thread and runs_alone()
+                        alone = self._is_alone()
                     if alone or quiet >= self._quiet_s[1]:
                         return
                 pause = min(POLL_S, self._quiet_s[0])
                 await driver.wait(Future(), pause)
                 left, quiet = min(left - pause, remaining()), quiet + pause
+
+    async def wind_down(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> None:
+        """Wait until the attempt's other calls have finished or wait too. A step that does not move is given up."""
+        left, quiet, moves = max(remaining() / 2, remaining() - REPORT_S), 0.0, self._moves
+        if driver is IN_THREAD and asyncio._get_running_loop() is not None:
+            return  # Waiting would block the tasks that it waits for.
+        with self._blocked(call):
+            while left > 0 and not self._is_alone():
+                working = list(self._working)
+                if moves != self._moves or any(each.has_begun for each in working):
+                    quiet, moves = 0.0, self._moves
+                if not any(each.has_begun for each in working) and (
+                    self._wound_down or quiet >= self._quiet_s[bool(working)]
+                ):
+                    break
+                pause = min(POLL_S, self._quiet_s[0])
+                await driver.wait(Future(), pause)
+                left, quiet = min(left - pause, max(remaining() / 2, remaining() - REPORT_S)), quiet + pause
+        self._wound_down = True
+
+    def _is_alone(self) -> bool:
+        return threading.current_thread() is self.handler_thread and runs_alone()
+
+    async def find_lost_turn(self, driver: Driver, turn: Call, loop: Call, lost_ms: int) -> Admission | None:
+        """Return a hold if a turn that has no stored response was followed by effects. ``lost_ms`` is 0 if unknown."""
+        earlier, loop_id = await self._list(driver) if self._message.has_path else {}, call_id(loop.key)
+        if turn.key in earlier and earlier[turn.key].state != dedup_pb2.RECORD_STATE_UNKNOWN:
+            return None  # An operator has settled this hold.
+        for record in self._list_possible(earlier):
+            followed = loop_id in record.placement.inside or 0 < lost_ms <= record.begun_ms
+            if followed and not self._is_reached(record):
+                effect = Call(record.key, record.name, record.detail)
+                self._hold = (
+                    f"the model's response in {turn} is no longer stored, although the effect {effect} followed it. "
+                    "The model was not asked again, because it may choose the same work in another form"
+                )
+                return Admission(turn.key, dedup_pb2.Placement(decorated=True, stands_for=record.key), self._hold)
+        return None
 
     @contextmanager
     def _blocked(self, call: Call) -> Iterator[None]:
@@ -252,9 +298,13 @@ class Path:
             return list(islice((each for each in others if not self._is_reached(each)), limit))
 
     def _list_blockers(self, call: Call, earlier: dict[str, Record]) -> deque[Record]:
+        return deque(each for each in self._list_possible(earlier) if not self._is_known_by_key(each, call))
+
+    @staticmethod
+    def _list_possible(earlier: dict[str, Record]) -> list[Record]:
+        """Return the effects that may have happened, and that no operator has cleared."""
         cleared = max((each.run_token for each in earlier.values() if each.cleared), default=0)
-        later = (each for each in earlier.values() if each.run_token >= cleared and _may_have_happened(each))
-        return deque(each for each in later if not self._is_known_by_key(each, call))
+        return [each for each in earlier.values() if each.run_token >= cleared and _may_have_happened(each)]
 
     def _is_known_by_key(self, record: Record, call: Call) -> bool:
         """Return whether the present code would give the record's work the same key, so that it cannot be repeated."""
@@ -273,6 +323,10 @@ class Path:
             or not self._replayed.isdisjoint(record.placement.inside.split("/"))
             or (self._checkpoint_loaded and finished and record.ended_revision <= self._message.checkpoint_revision)
         )
+
+
+def _is_not_done(record: Record) -> bool:
+    return record.state == RECORD_STATE_RETRYABLE and not _may_have_happened(record)
 
 
 def _may_have_happened(record: Record) -> bool:

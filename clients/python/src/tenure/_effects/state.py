@@ -38,6 +38,7 @@ from tenure.v1 import dedup_pb2, job_pb2, session_pb2
 __all__ = ["RunState", "has_active_runs", "owner_of"]
 
 T = TypeVar("T")
+E = TypeVar("E", bound=BaseException)
 
 # Errors after which a request is sent to the cluster again.
 UNANSWERED = (errors.Indefinite, errors.Unavailable, errors.Overloaded)
@@ -89,6 +90,10 @@ class RunState:
         self.mutated: set[tuple[str, str]] = set()
         self.running_steps: dict[str, Future[None]] = {}
         self.saved_steps: set[str] = set()
+        self.unstored_turns: dict[str, list[Any]] = {}
+        # The decisions about actions, and the requests that this attempt will file (approvals.py), by their keys.
+        self.decisions = {each.key: each for each in message.decisions}
+        self.requests: dict[str, job_pb2.ActionRequest] = {}
         # The attempts at effects whose outcome the cluster may not know yet.
         self.open_effects: set[Any] = set()
         self.replayed_step = self.did_work = self.ended = False
@@ -167,7 +172,7 @@ class RunState:
         if _active.get(key) is self:
             del _active[key]
         self.unawaited.close()
-        for each in (self.callers, self.open_effects, self.root.rejections):
+        for each in (self.callers, self.open_effects, self.root.rejections, self.unstored_turns):
             each.clear()
 
     # ---- steps and effects -----------------------------------------------------------------------------------------
@@ -180,8 +185,8 @@ class RunState:
         connection = self.connection
         return await connection.call(kind, lambda: request, timeout=connection.options.timeout, session=self.session)
 
-    def reject(self, error: errors.TenureError) -> errors.TenureError:
-        """Keep the run from succeeding because of a mistake in a call. Return the error, for the caller to raise."""
+    def reject(self, error: E) -> E:
+        """Keep the run from succeeding because a call was not made. Return the error, for the caller to raise."""
         for each in self._enclosing(current_call.get()):
             each.rejections.setdefault("", error)
         return error
@@ -216,17 +221,19 @@ class RunState:
             self.reject(ended)
             return
         # A stored failure is the call's answer. The released forms have always let a handler catch its own mistakes.
-        answered = error is call.own_error or isinstance(error, errors.RecordFailed | errors.InvalidArgument)
+        answers = (errors.RecordFailed, errors.ApprovalRejected, errors.InvalidArgument)
+        answered = error is call.own_error or isinstance(error, answers)
         if isinstance(error, errors.TenureError) and not answered:
             for each in self._enclosing(call.parent):
                 each.rejections[call.key] = error
 
     async def admit(self, driver: Driver, call: Call) -> Admission:
-        def remaining() -> float:
-            self.raise_if_cancelled()
-            return self.remaining()
+        return await self.path.admit(driver, call, self.time_left)
 
-        return await self.path.admit(driver, call, remaining)
+    def time_left(self) -> float:
+        """Return the remaining seconds. Raise if the run must stop."""
+        self.raise_if_cancelled()
+        return self.remaining()
 
 
 async def persist(message: job_pb2.Run, has_time: Callable[[], object], request: Callable[[], Awaitable[T]]) -> T:

@@ -28,20 +28,24 @@ from tenure._effects.serialization import return_hint
 from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, RunState, persist
 from tenure.v1 import job_pb2
 
-__all__ = ["Step"]
+__all__ = ["MISSING", "Step"]
 
 log = logging.getLogger("tenure")
 
 T = TypeVar("T")
 NOT_STORED_BYTES_MAX = 256
-_MISSING = object()
+MISSING = object()
 
 
 class Step:
-    """One call of a step. ``function`` is bound to its arguments."""
+    """One call of a step. ``function`` is bound to its arguments. ``keeps`` chooses the results to store."""
 
-    def __init__(self, run: RunState, call: Call, function: functools.partial[Any]) -> None:
-        self._state, self._call, self._function = run, call, function
+    def __init__(
+        self, run: RunState, call: Call, function: functools.partial[Any], keeps: Callable[[Any], bool] = lambda _: True
+    ) -> None:
+        self._state, self._call, self._function, self._keeps = run, call, function, keeps
+        # When an earlier call saved the step, if its result is lost, and whether this call could not store its own.
+        self.lost_ms, self.is_dropped = 0, False
         self._key, self._message = call.key, run.message
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
@@ -56,16 +60,17 @@ class Step:
                 self._state.raise_if_cancelled()
             try:
                 check()
-                value = await self._replay(driver)
-                return await self._perform(driver) if value is _MISSING else value
+                value = await self.load(driver)
+                return await self._perform(driver) if value is MISSING else value
             finally:
                 del running[self._key]
                 turn.set_result(None)
 
-    async def _replay(self, driver: Driver) -> Any:
+    async def load(self, driver: Driver) -> Any:
+        """Return the stored result, or MISSING."""
         state, message = self._state, self._message
         if not (message.may_have_steps or not Feature.STEPS.is_in(message) or self._key in state.saved_steps):
-            return _MISSING
+            return MISSING
         step = await state.path.load_step(driver, lambda: driver.io(state.connection.io_thread, self._load))
         if step.HasField("result"):
             try:
@@ -79,8 +84,9 @@ class Step:
                 state.path.note_replay(self._key)
                 return value
         if step.saved_ms:
+            self.lost_ms = step.saved_ms
             state.path.note_step_lost(step.saved_ms)
-        return _MISSING
+        return MISSING
 
     async def _perform(self, driver: Driver) -> Any:
         self._state.raise_if_cancelled()
@@ -88,6 +94,8 @@ class Step:
         value, self._call.own_error, cancelled = await driver.call(self._function)
         if failure := self._call.own_error or self._call.rejection:
             raise cancelled or failure
+        if cancelled is None and not self._keeps(value):
+            return value
         request = self._request(value, started)
         # Finish saving even if the caller is cancelled, because the result was expensive to compute.
         _, error, cancelled_later = await driver.finish(self._state.connection.io_thread, lambda: self._save(request))
@@ -116,6 +124,7 @@ class Step:
         log.warning("the result of step %r is not stored, so a later attempt repeats the step: %s", request.name, why)
         request.result, request.not_stored = b"", shorten(why, NOT_STORED_BYTES_MAX)
         self._state.path.note_step_not_stored()
+        self.is_dropped = True
 
     # ---- on the I/O thread ---------------------------------------------------------------------------------------
 

@@ -60,7 +60,7 @@ Technique = Literal["executors", "requests", "inspection", "forks", "exit"]
 OnSubmit = Callable[[Future[Any], Callable[..., Any]], None]
 # Receives a request's response, or the error that ended the request.
 OnRequestEnd = Callable[[object], None]
-OnRequest = Callable[[], OnRequestEnd | None]
+OnRequest = Callable[[str], OnRequestEnd | None]  # gets the HTTP method, or "" if that is unknown
 
 _wrapping = threading.Lock()
 _wrapped: set[type] = set()
@@ -159,7 +159,7 @@ def watch_requests(on_request: OnRequest) -> None:
 def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def send(*args: Any, **kwargs: Any) -> Any:
-        finish = _start_request()
+        finish = _start_request(*args, *kwargs.values())
         try:
             response = original(*args, **kwargs)
         except BaseException as error:
@@ -170,7 +170,7 @@ def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(original)
     async def send_async(*args: Any, **kwargs: Any) -> Any:
-        finish = _start_request()
+        finish = _start_request(*args, *kwargs.values())
         try:
             response = await original(*args, **kwargs)
         except BaseException as error:
@@ -182,8 +182,10 @@ def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
     return send_async if inspect.iscoroutinefunction(original) else send
 
 
-def _start_request() -> OnRequestEnd:
-    ends = [end for observer in _request_observers if (end := observer()) is not None]
+def _start_request(*args: object) -> OnRequestEnd:
+    methods = (getattr(each, name, None) for each in args[:2] for name in ("method", "_method"))
+    method = next((each for each in methods if isinstance(each, str)), "")
+    ends = [end for observer in _request_observers if (end := observer(method)) is not None]
 
     def finish(result: object) -> None:
         for end in ends:

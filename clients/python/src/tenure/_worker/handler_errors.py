@@ -24,4 +24,6 @@ def is_deferred(error: BaseException) -> bool:
 def is_deferral(error: BaseException) -> bool:
     if isinstance(error, errors.LimitReached):
         return error.reason == "LIMIT_REACHED" and error.retry_delay > 0
-    return isinstance(error, errors.OverBudget) or (isinstance(error, Retry) and error.not_now)
+    return isinstance(error, errors.OverBudget | errors.AwaitingApproval) or (
+        isinstance(error, Retry) and error.not_now
+    )

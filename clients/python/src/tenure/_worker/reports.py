@@ -19,6 +19,7 @@ Rules:
   both a deferral and a real failure, the run is retried as an ordinary failure.
 * A deferral holds a shared limit before it is reported (deferrals.py), so that no other run takes its slot first.
 * An exhausted budget or a full shared limit also defers the run, even if an SDK has wrapped the error.
+* A run that has requested approvals waits for them, whatever its handler has returned or raised.
 * A run is reported after its effects have finished, so that the cluster already knows which of them are in doubt.
 * A handler that returns without awaiting a step or an effect has failed, because that work never ran.
 * Every report includes what the run has spent, and how much of that is in doubt.
@@ -83,6 +84,9 @@ class Reports:
         """Report a finished handler. ``left`` names the tasks and calls that it has left running."""
         suffix = f"; still at work: {', '.join(left)}" if left else ""
         await self._wait_for_effects(run)
+        if run.requests and not run.interrupted_by_sidecar:
+            await self._report_waiting(run, list(run.requests.values()))
+            return
         if outcome.cancelled():
             cause = run.interrupt_cause or "by its own code"
             await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
@@ -106,7 +110,7 @@ class Reports:
         disturbed = unprompted or run.interrupt_cause in EXTERNAL_CAUSES
         if run.interrupted_by_sidecar:
             await self._acknowledge(run, errors.format_error(error) + suffix)
-        elif any(isinstance(each, Permanent) for each in found):
+        elif any(isinstance(each, Permanent | errors.ApprovalRejected) for each in found):
             await self.report_failure(
                 run, _format_message(error, "the handler failed for good") + suffix, retryable=False
             )
@@ -140,6 +144,12 @@ class Reports:
             if not stopped_itself:
                 log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
             await self.report_failure(run, errors.format_error(error) + suffix, disturbed=disturbed)
+
+    async def _report_waiting(self, run: RunState, actions: list[job_pb2.ActionRequest]) -> None:
+        text = f"waits for the approval of {', '.join(dict.fromkeys(each.function for each in actions))}"
+        request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, actions=actions)
+        request.error = shorten(text, ERROR_BYTES_MAX)
+        await self._send(run, FAIL_RUN, request)
 
     async def _hold_limits(self, run: RunState, deferrals: Sequence[Retry]) -> None:
         found = [(*hold, str(each)) for each in deferrals if (hold := find_hold(each, run.message.limits))]
@@ -230,6 +240,7 @@ class Reports:
                 )
                 took = run.session.clock() - run.received_at
                 how = "is deferred" if getattr(request, "not_now", False) else OUTCOME_TEXTS[kind.field]
+                how = request.error if getattr(request, "actions", ()) else how
                 log.info("run %s of %s %s after %.1f s", run.run_id, run.job, how, took)
                 return
             except (errors.SessionLost, errors.ClientClosed) as error:

@@ -1,0 +1,53 @@
+"""Lists and decides approval requests. See `Client.list_approvals`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from tenure import errors
+from tenure._connection.connection import Connection
+from tenure._connection.unary import call_unary
+from tenure.switches import enum_name
+from tenure.v1 import approval_pb2, approval_pb2_grpc
+
+__all__ = ["ApprovalRequest", "list_approvals"]
+
+
+@dataclass(frozen=True, slots=True)
+class ApprovalRequest:
+    """A request that waits for a decision.
+
+    ``cause`` is "action", "run", "change" or "budget". For an action, ``function`` is the effect's name, and
+    ``arguments`` has its exact arguments as JSON.
+    """
+
+    id: str
+    job: str
+    due: datetime
+    cause: str
+    explanation: str
+    function: str
+    arguments: str
+    deadline: datetime
+
+
+async def list_approvals(connection: Connection, tenant: str, job: str, timeout: float) -> list[ApprovalRequest]:
+    async def fetch(**which: str) -> list[approval_pb2.Approval]:
+        request = approval_pb2.ListApprovalsRequest(tenant=tenant, **which)  # type: ignore[arg-type]
+        return list((await call_unary(connection, approval_pb2_grpc.ApprovalServiceStub, request, timeout)).approvals)
+
+    found = []
+    for each in await fetch(job=job):
+        with suppress(errors.NotFound):  # It was decided in the meantime.
+            found += await fetch(approval_id=each.approval_id) if each.shortened else [each]
+    return list(map(_convert, found))
+
+
+def _convert(each: approval_pb2.Approval) -> ApprovalRequest:
+    due, deadline = (datetime.fromtimestamp(ms / 1000, UTC) for ms in (each.due_wall_ms, each.deadline_wall_ms))
+    cause = enum_name(approval_pb2.ApprovalCause, each.cause, "APPROVAL_CAUSE_")
+    return ApprovalRequest(
+        each.approval_id, each.job, due, cause, each.explanation, each.function, each.arguments, deadline
+    )

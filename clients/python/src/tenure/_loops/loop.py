@@ -1,0 +1,184 @@
+"""One run of an agent, as steps and effects. An adapter passes each model call and each tool call through a `Loop`.
+
+Rules
+  * A model call is a step, identified by its loop (identity.py) and its turn. A turn that is asked again starts a new
+    branch, so the later turns of the old one are not replayed.
+  * If a turn is missing although effects have followed it, the occurrence is held.
+  * A tool call is identified by its turn, its index, its name and its arguments. tools.py records it.
+  * A kill, a deferral, a doubt or any other error of Tenure *stops* the loop: every later call raises it too.
+  * A tool's exception waits for the other running tools, because a framework would cancel them and leave them in doubt.
+
+With `IN_LOOP`, the functions that an adapter passes are async. With `IN_THREAD` they are plain, and the adapter wraps
+each method in `run_blocking`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from tenure import errors
+from tenure._effects.arguments import digest
+from tenure._effects.calls import Call, LoopScope, call_id, current_call
+from tenure._effects.drivers import Driver, bind_work, call_either
+from tenure._effects.effects import FINGERPRINT_DIGITS
+from tenure._effects.records import begin_record
+from tenure._effects.state import RunState
+from tenure._effects.steps import Step
+from tenure._loops.identity import Numbering, Place, digest_prompt, plain_values, user_texts
+from tenure._loops.tools import Kind, ToolCall, find_stop
+from tenure.effects import find_run
+
+__all__ = ["Framework", "Loop"]
+
+POLL_S = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class Framework:
+    # The exceptions with which a tool answers the model. They cause no doubt.
+    answers: tuple[type[Exception], ...] = ()
+    # The classes of the context that the framework passes to tools. In a decorated function, one stands for its loop.
+    contexts: tuple[type, ...] = ()
+
+
+class Loop:
+    @classmethod
+    def start(
+        cls, framework: Framework, agent: str, messages: Iterable[object], data: object = None, key: object = None
+    ) -> Loop | None:
+        """Return a loop, or None outside a run. Call this in the context from which the agent was started.
+
+        ``messages`` has the contents of the user's messages, as plain data without times or generated IDs. ``data`` is
+        what the application passes to the tools. ``key`` stands for both.
+        """
+        if (run := find_run()) is None:
+            return None
+        values = plain_values(data)
+        try:
+            subject = digest([user_texts(messages), values] if key is None else ["key", key])
+        except (TypeError, ValueError, RecursionError) as error:
+            message = f"the loop of agent {agent!r} cannot be identified ({error}). Pass a key= that returns plain data"
+            raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
+        return cls(run, framework, agent or "agent", subject, values if key is None else key, key is not None)
+
+    def __init__(
+        self, run: RunState, framework: Framework, agent: str, subject: str, shown: object, has_key: bool
+    ) -> None:
+        self._run, self._framework, self._agent, self._shown, self._has_key = run, framework, agent, shown, has_key
+        self._call = Call("", agent)
+        self._call.is_open, parent = False, self._call.parent
+        self._identity = digest([agent, subject, "" if parent is None else call_id(parent.key)])[:32]
+        self._numbering: Numbering = (parent or run.root).loops.setdefault(
+            self._identity, Numbering(self._identity, agent)
+        )
+        self._place: Place | None = None
+        self._turn, self._branch, self._has_asked = 0, 0, False
+        self._tools: set[Future[None]] = set()
+        self._stop: BaseException | None = None
+
+    def check(self) -> None:
+        """Raise the error that has stopped the loop. An adapter calls this before the framework returns a result."""
+        if self._stop is not None:
+            raise self._stop
+
+    def fail(self, error: BaseException) -> None:
+        """Note an error of the loop. An adapter calls this if the framework itself raises."""
+        # A framework may cancel one call, for example after a timeout, and continue.
+        if isinstance(stop := find_stop(error), Exception | errors.AwaitingApproval):
+            self._stop = self._stop or stop
+        if self._place is not None:
+            self._place.is_taken = False
+
+    # ---- model calls -------------------------------------------------------------------------------------------------
+
+    async def turn(self, driver: Driver, ask: Callable[[], Any], prompt: str = "") -> Any:
+        """Return the next turn's stored response, or call ``ask`` and store its result. ``prompt`` is the system's."""
+        run = self._run
+
+        async def decide() -> list[Any]:
+            if call.key in run.unstored_turns:
+                return run.unstored_turns[call.key]
+            await self._hold_if_lost(driver, call, step.lost_ms)
+            return [run.token, await call_either(ask)]
+
+        await self._enter(driver, prompt)
+        with self._inside(self._call):
+            assert self._place is not None
+            self._place.is_taken = True
+            which = digest([self._call.key, self._turn, self._branch])[:32]
+            call = Call(run.key(f"turn-{which}"), self._agent, f"turn {self._turn + 1}")
+            self._branch, response = recorded = await (step := Step(run, call, bind_work(driver, decide))).run(driver)
+        if step.is_dropped:  # The handler may try the loop again in this attempt.
+            run.unstored_turns[call.key] = recorded
+        self._turn += 1
+        return response
+
+    async def _hold_if_lost(self, driver: Driver, call: Call, lost_ms: int) -> None:
+        run = self._run
+        if not self._has_asked and (admission := await run.path.find_lost_turn(driver, call, self._call, lost_ms)):
+            await driver.io(
+                run.connection.io_thread,
+                lambda: begin_record(run.connection, call.key, name=call.name, detail=call.detail, admission=admission),
+            )
+            raise errors.RecordUnknown(admission.hold, reason="RECORD_UNKNOWN")
+        self._has_asked = True
+
+    # ---- tool calls --------------------------------------------------------------------------------------------------
+
+    async def tool(
+        self,
+        driver: Driver,
+        index: int | str,
+        name: str,
+        arguments: object,
+        kind: Kind,
+        invoke: Callable[[], Any],
+        tell: Callable[[Exception], Any],
+    ) -> Any:
+        """Return the result of a tool call of the last turn, or a `Told`.
+
+        ``arguments`` are the model's, as JSON data. ``invoke`` runs the tool, and raises the tool's own exceptions. It
+        can also return a `Told`. ``tell`` gets an exception, and returns what the framework tells the model. It raises
+        if the framework would. Both return values that a step can store.
+        """
+        self._tools.add(done := Future[None]())
+        try:
+            await self._enter(driver, "")
+            with self._inside(self._call):
+                which = digest([self._call.key, self._turn, index, name, arguments])
+                return await ToolCall(self._run, which, name, arguments, invoke, tell).run(driver, kind, self.fail)
+        except (Exception, errors.AwaitingApproval):
+            self._tools.discard(done)
+            while (other := next(iter(list(self._tools)), None)) is not None and self._run.valid:
+                await driver.wait(other, POLL_S)
+            raise
+        finally:
+            self._tools.discard(done)
+            done.set_result(None)
+
+    # ---- both --------------------------------------------------------------------------------------------------------
+
+    async def _enter(self, driver: Driver, prompt: str) -> None:
+        self.check()
+        if self._place is None:
+            with self._inside(self._call.parent):
+                place = await self._numbering.take(self._run, driver, "" if self._has_key else digest_prompt(prompt))
+            self._place = self._place or place  # Parallel tools can come first, if the loop continues a conversation.
+            self._call.key = digest([self._identity, self._place.number, self._place.prompt])[:32]
+            shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "data": self._shown}
+            self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown)
+
+    @contextmanager
+    def _inside(self, call: Call | None) -> Iterator[None]:
+        token = current_call.set(call)
+        try:
+            yield
+        except BaseException as error:
+            self.fail(error)
+            raise
+        finally:
+            current_call.reset(token)

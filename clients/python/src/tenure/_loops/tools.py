@@ -1,0 +1,150 @@
+"""One tool call of an agent loop.
+
+Rules
+  * A tool is an effect, unless it only reads or has a decorator of its own.
+  * An error that the model is told is stored as a step, so a replay tells the same without running the tool.
+  * The model is never told of an effect in doubt, even if the tool has caught the error. It would try the same work in
+    other words.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any
+
+from tenure import errors
+from tenure._compat.sidecars import Feature, effects_not_enabled
+from tenure._effects.arguments import summarize
+from tenure._effects.calls import Call
+from tenure._effects.definitions import Caller
+from tenure._effects.drivers import Driver, bind_work, call_either
+from tenure._effects.effects import FINGERPRINT_DIGITS, Effect
+from tenure._effects.idempotency import TOOL_OPTIONS
+from tenure._effects.state import RunState
+from tenure._effects.steps import Step
+from tenure._worker.handler_errors import unwrap
+from tenure.run import Permanent, Retry
+
+__all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of"]
+
+# The key under which a `Told` is stored. A plain result is stored as it is, so that an operator can supply one.
+TOLD = "$told"
+
+
+class Kind(Enum):
+    EFFECT = auto()
+    STEP = auto()  # a tool that only reads, a handoff, or an agent
+    DECORATED = auto()  # Its own decorator stores its result.
+
+
+@dataclass(frozen=True, slots=True)
+class Told:
+    """What the model is told in place of a tool's result: the adapter's own value, or the text of a rejection."""
+
+    value: Any
+
+
+def kind_of(function: object, *, read_only: bool = False) -> Kind:
+    """Return how to record the calls of a tool. ``function`` is the user's own function, or None if it is unknown."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    if getattr(function, "__tenure__", None) is True:
+        return Kind.DECORATED
+    return Kind.STEP if read_only else Kind.EFFECT
+
+
+def find_stop(error: BaseException) -> BaseException | None:
+    """Return the part of ``error`` that must end the loop, and that the model must not see."""
+    found = (unwrap(each) for each in errors.flatten_group(error) if not _is_refusal(each))
+    ours = (errors.TenureError, Retry, Permanent)
+    return next((each for each in found if isinstance(each, ours) or not isinstance(each, Exception)), None)
+
+
+class ToolCall:
+    """`Loop.tool` describes the arguments."""
+
+    def __init__(
+        self,
+        run: RunState,
+        which: str,
+        name: str,
+        arguments: object,
+        invoke: Callable[[], Any],
+        tell: Callable[[Exception], Any],
+    ) -> None:
+        self._state, self._which, self._invoke, self._tell = run, which[:FINGERPRINT_DIGITS], invoke, tell
+        self._call = Call(run.key(f"tool-{self._which}"), name, summarize(arguments))
+        self._call.is_tool = True
+
+    async def run(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None]) -> Any:
+        async def answer() -> Any:
+            try:
+                value = (
+                    await self._run_effect(driver) if kind is Kind.EFFECT else _pack(await call_either(self._invoke))
+                )
+            except Exception as error:  # noqa: BLE001  `_explain` raises all that the model must not see
+                value = await self._explain(error)
+            finally:  # A framework may cancel a tool after a timeout, and continue.
+                if (stop := self._find_stop()) is not None:
+                    on_stop(stop)
+            if stop is not None:
+                raise stop
+            return value
+
+        step = Step(
+            self._state, self._call, bind_work(driver, answer), lambda value: kind is Kind.STEP or _is_told(value)
+        )
+        value = await step.run(driver)
+        return Told(value[TOLD]) if _is_told(value) else value
+
+    async def _run_effect(self, driver: Driver) -> Any:
+        run, name = self._state, self._call.name
+        if not Feature.PATHS.is_in(run.message):
+            raise run.reject(effects_not_enabled(name))
+        effect = Call(run.key(f"{name}/{self._which}"), name, self._call.detail, decorated=True)
+
+        async def act() -> Any:
+            try:
+                value = _pack(await call_either(self._invoke))
+            except Exception as error:
+                if not (isinstance(error, effect.loop.answers) or _is_refusal(error)):
+                    raise
+                value = await self._explain(error)
+            effect.has_answered = _is_told(value)
+            return value
+
+        return await Effect(run, effect, Caller(None), TOOL_OPTIONS, bind_work(driver, act), None).run(driver)
+
+    async def _explain(self, error: Exception) -> Any:
+        if stop := self._find_stop() or find_stop(error):
+            raise stop
+        refusal = error.message if isinstance(error, errors.TenureError) else None
+        return {TOLD: refusal or await call_either(functools.partial(self._tell, error))}
+
+    def _find_stop(self) -> BaseException | None:
+        """Return the error for a call inside this one that Tenure has rejected, or whose outcome is unknown."""
+        if (error := self._call.rejection) is None:
+            return None
+        if isinstance(stop := find_stop(error), Exception | errors.AwaitingApproval):
+            return stop
+        message = f"the tool {self._call} may have acted, so its loop stops: {errors.format_error(error)}"
+        stop = errors.RecordUnknown(message, reason="RECORD_UNKNOWN")
+        stop.__cause__ = error
+        return stop
+
+
+def _is_refusal(error: BaseException) -> bool:
+    """Return whether ``error`` is an effect's final answer: a person has rejected it, or it has failed for good."""
+    failed = isinstance(error, errors.RecordFailed) and not isinstance(error, errors.ResultNotKept)
+    return failed or isinstance(error, errors.ApprovalRejected)
+
+
+def _pack(value: Any) -> Any:
+    return {TOLD: value.value} if isinstance(value, Told) else value
+
+
+def _is_told(value: object) -> bool:
+    return isinstance(value, dict) and value.keys() == {TOLD}

@@ -1,0 +1,1 @@
+from tests.client.effects.conftest import mail, start, style  # noqa: F401
