@@ -11,6 +11,9 @@ from sidecar.text import display
 
 def fact_lines(approval: approval_pb2.Approval, flags: str) -> Iterator[str]:
     """Yield one line per fact. Users' text is escaped to one line, so that it cannot pose as another fact."""
+    if approval.function:
+        yield f"{label('function')}{display.one_line(approval.function)}"
+        yield f"{label('arguments')}{display.one_line(approval.arguments)}"
     for warning in approval.warnings:
         yield f"{label('WARNING')}{warning}"
     if approval.HasField("triggered_by"):
@@ -30,7 +33,8 @@ def fact_lines(approval: approval_pb2.Approval, flags: str) -> Iterator[str]:
         yield f"{label('payload')}{approval.payload_size_bytes:,} bytes: {display.one_line(approval.payload_text)}"
     elif approval.payload_differs:
         yield f"{label('payload')}empty"
-    yield f"{label('estimate')}{format_cost(approval.estimate) if approval.HasField('estimate') else 'not known'}"
+    if not approval.function:
+        yield f"{label('estimate')}{format_cost(approval.estimate) if approval.HasField('estimate') else 'not known'}"
     if approval.shortened:
         yield "  Some facts are shortened. To see all of them:"
         yield f"tenure approval show {display.quote(f'{approval.tenant}/{approval.approval_id}')}{flags}"

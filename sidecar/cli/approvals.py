@@ -1,4 +1,4 @@
-"""``tenure approval``: list, show, approve and reject occurrences that need approval."""
+"""``tenure approval``: list, show, approve and reject occurrences and actions that need approval."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Approval = Annotated[str, Argument("APPROVAL", help="ID or TENANT/ID, from 'tenu
 
 @calling
 async def list_(target: Target, everywhere: AllTenants = False) -> None:
-    """List the occurrences that await approval, nearest deadline first."""
+    """List the occurrences and actions that await approval, nearest deadline first."""
     request = approval_pb2.ListApprovalsRequest(tenant="" if everywhere else target.tenant)
     response: approval_pb2.ListApprovalsResponse = await calls.send(target, request)
     if target.json:
@@ -48,7 +48,7 @@ def print_approvals(target: Target, approvals: Sequence[approval_pb2.Approval], 
 
 @calling
 async def show(target: Target, approval: Approval) -> None:
-    """Show one approval in full: who asks, the payload, what has changed, and the estimated cost."""
+    """Show one approval in full: an action's arguments, who asks, the payload, what has changed, and the cost."""
     tenant, name = job_helpers.split_name(target, approval)
     request = approval_pb2.ListApprovalsRequest(tenant=tenant, approval_id=name)
     response: approval_pb2.ListApprovalsResponse = await calls.send(target, request)
@@ -57,7 +57,7 @@ async def show(target: Target, approval: Approval) -> None:
         target.print(calls.as_dict(found))
         return
     output.line(f"{label('approval')}{name} of {found.tenant}/{found.job}, due {format_utc(found.due_wall_ms)} UTC")
-    output.line(f"{label('why')}{found.explanation}")
+    output.line(f"{label('why')}{display.one_line(found.explanation)}")
     output.line(f"{label('deadline')}{format_utc(found.deadline_wall_ms)} UTC, then {display.enum(found, 'otherwise')}")
     output.lines(fact_lines(found, target.connection_flags))
 
@@ -70,7 +70,7 @@ async def trust(
     actor: Actor,
     reason: Reason = "",
 ) -> None:
-    """Send approval links and payloads to a job's approval.notify, although no operator is known to have set it."""
+    """Send approval links, payloads and arguments to a job's approval.notify that no operator is known to have set."""
     tenant, name = job_helpers.split_name(target, job)
     request = approval_pb2.TrustApprovalTargetRequest(
         tenant=tenant, job=name, notify=url, actor=actor, reason=reason, request_id=calls.new_request_id()
@@ -80,13 +80,13 @@ async def trust(
 
 @calling
 async def approve(target: Target, approval: Approval, actor: Actor, reason: Reason = "") -> None:
-    """Allow an occurrence to run. The first decision is final."""
+    """Allow an occurrence to run, or an action to happen. The first decision is final."""
     await _decide(target, approval, actor, reason, approved=True)
 
 
 @calling
 async def reject(target: Target, approval: Approval, actor: Actor, reason: Reason = "") -> None:
-    """Skip an occurrence. The first decision is final."""
+    """Skip an occurrence, or forbid an action. Its run then continues with the reason. The first decision is final."""
     await _decide(target, approval, actor, reason, approved=False)
 
 

@@ -46,6 +46,7 @@ async def audit(
 
 def _format_row(change: audit_pb2.Change) -> tuple[str, ...]:
     names = ", ".join(change.objects[:3]) + (f" and {len(change.objects) - 3} more" if len(change.objects) > 3 else "")
+    detail = f"{change.detail} {change.arguments}".strip()
     return (
         display.wall(change.wall_ms)[:19],
         change.identity,
@@ -53,6 +54,6 @@ def _format_row(change: audit_pb2.Change) -> tuple[str, ...]:
         change.address,
         change.call,
         (f"{change.tenant}/{names}" if names else f"tenant {change.tenant}") if change.tenant else names or "the fleet",
-        change.refusal or (f"done ({change.detail})" if change.detail else "done"),
+        change.refusal or (f"done ({detail})" if detail else "done"),
         change.reason or "-",
     )

@@ -17,6 +17,7 @@ from sidecar.core.coordination.tenants import Quotas, Tenants, Usage
 from sidecar.core.extensions.access.audit import Audit, AuditEntry, Partition
 from sidecar.core.extensions.access.tokens import Token, Tokens
 from sidecar.core.extensions.approvals import facts as approval_facts
+from sidecar.core.extensions.approvals.actions import Action, Actions
 from sidecar.core.extensions.approvals.approvals import Approvals
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.extensions.budgets.estimates import Estimates
@@ -28,7 +29,7 @@ from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.jobs import Growth, Job, JobRevision, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimit, SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
-from sidecar.core.jobs.occurrence_rows import WAITING, Occurrence, OccurrenceState, progress_key
+from sidecar.core.jobs.occurrence_rows import WAITING, Occurrence, OccurrenceState, progress_key, row_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.jobs.restored import Restoration
@@ -65,6 +66,7 @@ class Reads:
         self.estimates, self.run_costs = context.part(Estimates), context.part(RunCosts)
         self._notifier, self._steps = context.part(Notifications), context.part(Steps)
         self._retries, self._workers = context.part(Retries), context.part(Workers)
+        self._actions = context.part(Actions)
 
     # ---- the state as a whole ------------------------------------------------------------------------------------
 
@@ -197,7 +199,8 @@ class Reads:
 
     def first_waiting(self, tenant: str, name: str) -> Occurrence | None:
         """Return the job's oldest occurrence that is waiting for a run."""
-        return next((row for row in self._occurrences.unfinished((tenant, name)) if not row.run), None)
+        rows = self._occurrences.unfinished((tenant, name))
+        return next((row for row in rows if not (row.run or row.awaits_actions)), None)
 
     def worker_counts(self) -> dict[str, tuple[int, int, int]]:
         """Return (connected workers, free slots, runs) for each tenant."""
@@ -322,8 +325,15 @@ class Reads:
         return self._records.effect_count(progress_key(row)), self._records.doubts(progress_key(row))
 
     def has_path(self, row: Occurrence | Run) -> bool:
-        """Return whether the occurrence has a decorated effect, so that its attempts must follow the recorded path."""
-        return self._records.has_path(progress_key(row))
+        """Return whether the occurrence's attempts must follow a recorded path."""
+        return self._starts.has_path(self._occurrences.table[row_key(row)])
+
+    def decisions(self, row: Run) -> list[Action]:
+        """Return the decisions about the actions of a run's occurrence."""
+        return self._actions.decisions(self._occurrences.table[row_key(row)])
+
+    def count_open_actions(self, row: Occurrence) -> int:
+        return len(self._actions.open_requests(row))
 
     def stood_for(self, record: Record) -> Record | None:
         """Return the earlier effect that a held effect may repeat."""
@@ -348,15 +358,20 @@ class Reads:
         job = self._jobs.table[key]
         estimate = row.approval_request()[0].need or self.spending.estimate(job).granted
         estimate = estimate or self.estimates.next_run(key, job.spec)
-        return approval_facts.collect(row, job, self._jobs.revisions[key], estimate)
+        facts = approval_facts.collect(row, job, self._jobs.revisions[key], estimate)
+        action = self._actions.by_approval.get(row.approval_request()[1].approval)
+        return facts if action is None else approval_facts.collect_for_action(facts, action)
 
     def trusted_approval_target(self, row: Occurrence) -> str:
         """Return the notification target that gets the link and the payload of the occurrence's approval request."""
         return self._approvals.trusted_target(row)
 
     def approvals(self, tenants: Container[str]) -> list[Occurrence]:
-        """Return the occurrences that are waiting for an approval, the nearest deadline first."""
-        rows = (self._occurrences.table[key] for key in self._occurrences.by_approval.values() if key[0] in tenants)
+        """Return the occurrences that are waiting for an approval, once for each request, nearest deadline first."""
+        rows = [self._occurrences.table[key] for key in self._occurrences.by_approval.values() if key[0] in tenants]
+        rows += (
+            self._actions.view(each) for each in self._actions.by_approval.values() if each.occurrence[0] in tenants
+        )
         return sorted(rows, key=lambda row: (row.start_by_ms, row.tenant, row.job, row.due_ms, row.sequence))
 
     def count_budget_waiters(self, budget: tuple[str, str]) -> int:

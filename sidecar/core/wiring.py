@@ -21,6 +21,7 @@ from sidecar.core.coordination.switches import Switch, SwitchCallbacks, Switches
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.extensions.access.audit import Audit
 from sidecar.core.extensions.access.tokens import Tokens
+from sidecar.core.extensions.approvals.actions import Actions
 from sidecar.core.extensions.approvals.approvals import Approvals
 from sidecar.core.extensions.approvals.changes import JobChanges
 from sidecar.core.extensions.budgets.budgets import Budgets
@@ -80,7 +81,7 @@ PARTS: tuple[PartFactory, ...] = (
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
     # notifications, approvals and access
-    Notifications, BlockedJobs, BudgetAlerts, JobChanges, Approvals, Gates, Tokens, Audit,
+    Notifications, BlockedJobs, BudgetAlerts, JobChanges, Actions, Approvals, Gates, Tokens, Audit,
     Files,
 )  # fmt: skip
 

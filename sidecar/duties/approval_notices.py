@@ -16,7 +16,8 @@ from sidecar.core.machine import Machine
 def add_facts(machine: Machine, notification: Notification) -> tuple[Notification, bool]:
     """Return the notification with the facts of its open request, and whether its target may decide the request.
 
-    Only such a target gets the payload and the changed values. A job never may, because agents must not approve.
+    Only such a target gets the payload, the arguments and the changed values. A job never may, because agents must not
+    approve.
     """
     row, job = machine.approval(notification.approval), machine.job(notification.tenant, notification.job)
     if row is None or job is None:
@@ -37,6 +38,9 @@ def add_facts(machine: Machine, notification: Notification) -> tuple[Notificatio
         "payload_size_bytes": len(facts.payload),
         "payload_differs": facts.payload_differs,
     }
+    if row.awaits_actions:
+        data |= {"function": facts.function, "open_actions": machine.count_open_actions(row)}
+        data |= {"arguments": facts.arguments} if trusted else {}
     if trusted:
         data["payload_text"] = format_payload(facts.payload)
     if row.approval_request()[1].cause is ApprovalCause.CHANGE:

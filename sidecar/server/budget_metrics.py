@@ -75,7 +75,7 @@ class BudgetMetrics(Collector):
         unreported = GaugeMetricFamily(
             "tenure_job_unreported_runs", "consecutive runs under a budget that reported no cost", labels=JOB_LABELS
         )
-        approvals = GaugeMetricFamily("tenure_job_approvals", "occurrences waiting for approval", labels=JOB_LABELS)
+        approvals = GaugeMetricFamily("tenure_job_approvals", "open approval requests", labels=JOB_LABELS)
         jobs = jobs_with_series(machine, self._jobs_max)
         pending_approvals = Counter((each.tenant, each.job) for each in machine.approvals({job.tenant for job in jobs}))
         for job in jobs:

@@ -33,8 +33,9 @@ class Approvals(Resource):
         only = request.approval_id and check.identifier(request.approval_id, "approval_id", ID_BYTES_MAX)
 
         def produce(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
-            rows = [row for row in self._machine.approvals(caller.tenants) if job in ("", row.job)]
-            if only and not (rows := [row for row in rows if row.approval_request()[1].approval == only]):
+            found = [self._machine.approval(only)] if only else self._machine.approvals(caller.tenants)
+            rows = [row for row in found if row is not None and row.tenant in caller.tenants and job in ("", row.job)]
+            if only and not rows:
                 message = f"there is no open approval {only}: it was decided or has expired, or the job has changed"
                 raise rejection(Reason.APPROVAL_NOT_FOUND, message)
             shown = [approval_views.approval(self._machine, row, listed=not only) for row in rows[:LISTED_MAX]]

@@ -61,4 +61,5 @@ def change_message(row: AuditEntry) -> audit_pb2.Change:
         reason=row.reason,
         refusal=row.refusal,
         detail=row.detail,
+        arguments=row.arguments,
     )

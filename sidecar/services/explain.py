@@ -19,7 +19,7 @@ from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause, Waiting, Why
 from sidecar.core.jobs.runs.rows import Run, Worker
 from sidecar.core.jobs.specification import Decision, JobSpec, ScheduleKind
-from sidecar.core.jobs.waits import ApprovalRequest
+from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest
 from sidecar.core.kernel.identity import describe_author
 from sidecar.core.kernel.levels import Feature
 from sidecar.runtime import Runtime
@@ -145,7 +145,9 @@ class Explainer:
             return "the job was deleted"
         left = duration(row.start_by_ms - self._proposer.cluster_now_ms())
         if row.question is not None:
-            return f"{self._explain_wait(job, row)}; {describe_default_decision(row.question, left)}"
+            count = self._machine.count_open_actions(row)
+            undecided = f"; {count} requests are undecided" if count > 1 else ""
+            return f"{self._explain_wait(job, row)}{undecided}; {describe_default_decision(row.question, left)}"
         deadline = f"it is missed if it has not started in {left}"
         if row.parked:
             deadline = "it stays queued, and has no deadline until the switch ends"
@@ -235,7 +237,7 @@ class Explainer:
 
     def _overlap(self, job: Job, row: Occurrence) -> str:
         """Describe the unfinished occurrence of the same job that ``row`` is waiting for."""
-        others = [other for other in self._others(row) if other.state not in ENDED]
+        others = [other for other in self._others(row) if other.state not in ENDED and not other.awaits_actions]
         first = next((other for other in others if other.state is OccurrenceState.RUNNING), None)
         first = first or next(reversed(others), None)
         if first is None:
@@ -247,7 +249,7 @@ class Explainer:
         first = None
         for other in self._others(row):
             unfinished = other.state not in ENDED or other.ended_ms > row.ended_ms
-            if other.created_ms <= row.created_ms and unfinished:
+            if other.created_ms <= row.created_ms and unfinished and not other.awaits_actions:
                 first = other  # the list is newest first, so this ends with the oldest, which blocks the rest
         if first is None:
             return ""
@@ -364,12 +366,16 @@ def _describe_attempt_counts(job: Job, row: Occurrence) -> str:
         text = f"{used} attempts are used up (the job now allows {allowed})"
     if row.doubted:
         text += f", {row.doubted} ended with an effect in doubt (not counted)"
+    if row.asked:
+        text += f", {row.asked} asked for approval (not counted)"
     if row.disturbed:
         text += f", {row.disturbed} ended with a stopped or lost worker (not counted)"
     return text + (f", {row.postponed} deferred (not counted)" if row.postponed else "")
 
 
 def describe_default_decision(question: ApprovalRequest, left: str) -> str:
+    if question.cause is ApprovalCause.ACTION:
+        return f"what is not decided within {left} counts as rejected, and the run then continues"
     return (
         f"it {'runs' if question.otherwise is Decision.APPROVE else 'is missed'} if there is no decision within {left}"
     )

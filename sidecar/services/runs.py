@@ -126,6 +126,7 @@ class Runs(Resource):
             needed=self._cost(request, "needed") or NOTHING,
             nothing_done=request.nothing_done and self._machine.level >= Feature.STOPPED_RUNS,
             delay_source=self._delay_source(request),
+            actions=_actions(request) if self._machine.level >= Feature.ACTION_APPROVALS else (),
         )
 
         def build_response(result: results.RunFailed) -> Message:
@@ -244,6 +245,21 @@ class Runs(Resource):
             return job_pb2.ListRunsResponse(runs=items, next_page_token=page.next_token, read=info)
 
         self._read(request, caller, answer, produce)
+
+
+def _actions(request: job_pb2.FailRunRequest) -> tuple[commands.ActionRequest, ...]:
+    check.number(len(request.actions), "actions", 0, field_bounds.ACTIONS_MAX)
+    actions = tuple(
+        commands.ActionRequest(
+            check.required_text(each.key, f"actions[{at}].key", field_bounds.ACTION_KEY_BYTES_MAX),
+            check.required_text(each.function, f"actions[{at}].function", field_bounds.INFO_FIELD_BYTES_MAX),
+            each.arguments,
+        )
+        for at, each in enumerate(request.actions)
+    )
+    if (size := sum(each.size for each in actions)) > field_bounds.ACTIONS_BYTES_MAX:
+        raise check.too_large("actions", size, field_bounds.ACTIONS_BYTES_MAX)
+    return actions
 
 
 def _run_not_found(run: str) -> ApiError:

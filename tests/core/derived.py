@@ -69,6 +69,7 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
             {state: places for state, places in line.of_outcome.items() if places},
             {state: places for state, places in line.counted.items() if places},
             sorted(line.unfinished),
+            sorted(line.asking),
             (line.running, line.retrying),
             sorted(line.ready.items()),
         )
@@ -100,6 +101,10 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
             if group.members  # others are kept for sessions that poll
         },
         "set aside": (occurrences.by_approval, occurrences.budget_waiters),
+        "actions": (
+            machine._actions.by_approval,
+            {key: list(rows.values()) for key, rows in machine._actions._open.items()},
+        ),
         "run costs": [
             {key: sorted(runs) for key, runs in each.items()}
             for each in (machine.run_costs._retired, machine.run_costs._of_occurrence)

@@ -131,5 +131,5 @@ def test_command_and_result_tags_are_stable() -> None:
         "JobsApplied": 40, "JobRolledBack": 41, "OccurrenceCreated": 42, "Backfilled": 43, "JobDeleted": 44,
         "PauseOverridden": 45,
         "RunClaimed": 50, "RunFailed": 51, "SwitchIsSet": 60, "LimitQueued": 61, "AllowanceExtended": 62,
-        "RunCorrected": 64, "TokenRevoked": 105,
+        "RunCorrected": 64, "ActionDecided": 65, "TokenRevoked": 105,
     }  # fmt: skip

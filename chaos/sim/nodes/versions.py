@@ -132,6 +132,9 @@ class _MachineProxy:
     def is_restored(self, row: Occurrence) -> Any:
         return self.level >= 3 and self._target.is_restored(self._from_current(row))
 
+    def decisions(self, row: Run) -> Any:
+        return self._target.decisions(self._from_current(row)) if self.level >= 4 else []
+
     def has_path(self, row: Occurrence | Run) -> Any:
         return self.level >= 4 and self._target.has_path(self._from_current(row))
 

@@ -83,7 +83,8 @@ async def fetch_approvals(
         return []
     request = approval_pb2.ListApprovalsRequest(tenant=response.job.tenant, job=response.job.name)
     listed: approval_pb2.ListApprovalsResponse = await calls.send(target, request, channel)
-    found = [each for each in listed.approvals if each.approval_id in wanted]
+    explained = {(each.due_wall_ms, each.sequence) for each in response.occurrences}
+    found = [each for each in listed.approvals if (each.due_wall_ms, each.sequence) in explained]
     # The list has a limited length, so request the remaining approvals by id.
     for name in sorted(wanted - {each.approval_id for each in found}) if listed.total > len(listed.approvals) else ():
         request.approval_id = name
@@ -168,9 +169,14 @@ def explanation_lines(
     for occurrence in response.occurrences:
         lines += [*([""] if lines else []), *occurrence_lines(occurrence, zone, response.explanation)]
         lines += progress_lines(occurrence.progress, complete=complete)
-        for approval in approvals:
-            if approval.approval_id == occurrence.approval_id:
-                lines += fact_lines(approval, flags)
+        key = (occurrence.due_wall_ms, occurrence.sequence)
+        own = [each for each in approvals if (each.due_wall_ms, each.sequence) == key]
+        for approval in own[:APPROVALS_SHOWN_MAX]:
+            lines += [f"{label('approval')}{approval.approval_id}"] if approval.function else []
+            lines += fact_lines(approval, flags)
+        if len(own) > APPROVALS_SHOWN_MAX:
+            lines += ["  More actions await approval. To list them:"]
+            lines += [f"tenure approval ls --tenant {display.quote(occurrence.tenant)}{flags}"]
     # Omit an explanation that only repeats the state, such as "succeeded".
     if response.explanation and response.explanation not in (
         display.enum(each, "state") for each in response.occurrences
@@ -233,6 +239,7 @@ def occurrence_lines(occurrence: job_pb2.Occurrence, zone: str, explanation: str
     return lines
 
 
+APPROVALS_SHOWN_MAX = 10  # for each occurrence
 # An occurrence that was skipped or missed for one of these reasons may only have lacked a worker.
 NO_WORKER_REASONS = (*OVERLAPPED, Why.STARTING_DEADLINE)
 STEPS = {

@@ -14,8 +14,11 @@ Rules
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
+from sidecar.core.extensions.approvals.actions import Actions
 from sidecar.core.extensions.approvals.approvals import Approvals
 from sidecar.core.extensions.budgets import run_caps
 from sidecar.core.extensions.budgets.budgets import Budgets, Shortage
@@ -30,6 +33,7 @@ from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import WaitCause, Waiting, Why
+from sidecar.core.jobs.runs.commands import ActionRequest
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.context import Context
@@ -45,12 +49,19 @@ class Gates(Part, StartChecks):
         self._budgets, self._spending = context.part(Budgets), context.part(Spending)
         self._estimates, self._starts = context.part(Estimates), context.part(RunStarts)
         self._blocked_jobs, self._budget_alerts = context.part(BlockedJobs), context.part(BudgetAlerts)
+        self._actions = context.part(Actions)
 
     def review(self, row: Occurrence, job: Job) -> None:
         self._approvals.review(row, job)
 
     def on_review_timeout(self, row: Occurrence) -> None:
         self._approvals.on_timeout(row)
+
+    def undecided(self, row: Occurrence, requests: Iterable[ActionRequest]) -> list[ActionRequest]:
+        return self._actions.undecided(row, requests)
+
+    def ask(self, row: Occurrence, job: Job, requests: list[ActionRequest]) -> str:
+        return self._actions.ask(row, job, requests)
 
     def is_over_cap(self, row: Occurrence, job: Job) -> bool:
         return run_caps.exhausted_unit(job.spec, row) is not None

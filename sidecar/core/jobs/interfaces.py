@@ -7,10 +7,12 @@ job pass through ``ChangeReview`` (jobs.py). The hooks of ``Part`` are the only 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Iterable
 
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey
 from sidecar.core.jobs.reasons import Waiting
+from sidecar.core.jobs.runs.commands import ActionRequest
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.context import Context
@@ -29,6 +31,14 @@ class StartChecks(ABC):
     @abstractmethod
     def on_review_timeout(self, row: Occurrence) -> None:
         """Decide about an occurrence that nobody has decided about in time."""
+
+    @abstractmethod
+    def undecided(self, row: Occurrence, requests: Iterable[ActionRequest]) -> list[ActionRequest]:
+        """Return those of a run's requests that still need a decision."""
+
+    @abstractmethod
+    def ask(self, row: Occurrence, job: Job, requests: list[ActionRequest]) -> str:
+        """Set the occurrence aside until these requests are decided. Return why that is impossible, or ""."""
 
     @abstractmethod
     def admit(self, row: Occurrence, job: Job) -> Allowance | None:

@@ -16,7 +16,7 @@ from sidecar.core.coordination.records import ProgressKey
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import JobSpec, Retry
-from sidecar.core.jobs.waits import ApprovalRequest, Wait
+from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Wait
 from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
@@ -175,6 +175,8 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     checkpoint_revision: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
     # True while the occurrence waits for a client that follows its recorded path (runs/starts.py).
     needs_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
+    # The number of attempts that ended by asking for the approval of actions.
+    asked: Annotated[int, Since(Feature.ACTION_APPROVALS)] = 0
 
     @property
     def needs_newer_client(self) -> bool:
@@ -187,6 +189,11 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def question(self) -> ApprovalRequest | None:
         return None if self.wait is None else self.wait.question
+
+    @property
+    def awaits_actions(self) -> bool:
+        """True while actions of its last run are undecided. ``question`` is then the first of their requests."""
+        return self.question is not None and self.question.cause is ApprovalCause.ACTION
 
     def approval_request(self) -> tuple[Wait, ApprovalRequest]:
         """Return the wait and its approval request. The occurrence must be waiting for an approval."""
@@ -204,7 +211,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def attempts_counted(self) -> int:
         """The number of attempts that count against the job's ``attempts_max``."""
-        return self.attempt - self.disturbed - self.postponed - self.doubted - self.attempts_before_retry
+        return self.attempt - self.disturbed - self.postponed - self.doubted - self.asked - self.attempts_before_retry
 
     @property
     def can_continue(self) -> bool:
@@ -259,6 +266,10 @@ def idempotency_key(row: OccurrenceRef, identity: ClusterName) -> str:
     named = "\0".join((identity.cluster, row.tenant, row.job, str(row.due_ms), str(own)))
     name = row.job[:KEY_NAME_MAX].encode("ascii", "replace").translate(_LETTERS_OR_DASHES).decode().strip("-") or "job"
     return f"{name}-{row.due_ms}-{blake2b(named.encode(), digest_size=12).hexdigest()}"
+
+
+def row_key(row: OccurrenceRef) -> OccurrenceKey:
+    return (row.tenant, row.job, row.due_ms, row.sequence)
 
 
 def progress_key(row: OccurrenceRef) -> ProgressKey:

@@ -62,7 +62,9 @@ LANES: tuple[Lane, ...] = ((False, False), (False, True), (True, False), (True, 
 class JobIndex:
     """The indexes over the occurrences of one job. They are derived from the table."""
 
-    __slots__ = ("counted", "history", "key", "of_outcome", "order", "ready", "retrying", "running", "unfinished")
+    __slots__ = (
+        "asking", "counted", "history", "key", "of_outcome", "order", "ready", "retrying", "running", "unfinished",
+    )  # fmt: skip
 
     def __init__(self, key: Key) -> None:
         self.key = key
@@ -71,6 +73,8 @@ class JobIndex:
         self.of_outcome: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # ``history``, split by outcome
         self.counted: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the rows that ``history_count`` limits
         self.unfinished: dict[tuple[int, int], None] = {}
+        # The rows that wait for the approval of actions. They block nothing, so the other indexes leave them out.
+        self.asking: dict[tuple[int, int], None] = {}
         self.running = self.retrying = 0
         self.ready: dict[Lane, list[Position]] = {}
 
@@ -168,7 +172,8 @@ class OccurrenceTable(Part, ABC):
     def unfinished(self, key: Key) -> list[Occurrence]:
         """Return the job's unfinished occurrences, sorted by due time."""
         index = self.by_job.get(key)
-        return [] if index is None else [self.table[(*key, *position)] for position in sorted(index.unfinished)]
+        positions = [] if index is None else sorted([*index.unfinished, *index.asking])
+        return [self.table[(*key, *position)] for position in positions]
 
     def at(self, tenant: str, job: str, due_ms: int) -> list[Occurrence]:
         """Return the occurrences of one due time, the scheduled one first.
@@ -220,8 +225,7 @@ class OccurrenceTable(Part, ABC):
         An empty ``tenant`` matches all tenants, and an empty ``job`` matches all jobs.
         """
         if job:
-            index = self.by_job.get((tenant, job))
-            return [index.key] if index is not None and index.unfinished else []
+            return [(tenant, job)] if (tenant, job) in self.open else []
         return sorted(key for key in self.open if tenant in ("", key[0]))
 
     # ---- the table -----------------------------------------------------------------------------------------------
@@ -276,9 +280,9 @@ class OccurrenceTable(Part, ABC):
                 self._arm_expiry(index)
             return
         self.open[index.key] = None
-        index.unfinished[key[2:]] = None
+        (index.asking if row.awaits_actions else index.unfinished)[key[2:]] = None
         index.running += row.state is OccurrenceState.RUNNING
-        index.retrying += row.state is OccurrenceState.RETRYING
+        index.retrying += row.state is OccurrenceState.RETRYING and not row.awaits_actions
         if row.state is OccurrenceState.PENDING:
             self.pending += 1
         if row.has_deadline:
@@ -307,11 +311,11 @@ class OccurrenceTable(Part, ABC):
                     self._large[row.tenant].remove((row.ended_ms, *key))
                 self._arm_expiry(index)
             return
-        del index.unfinished[key[2:]]
-        if not index.unfinished:
+        del (index.asking if row.awaits_actions else index.unfinished)[key[2:]]
+        if not (index.unfinished or index.asking):
             del self.open[index.key]
         index.running -= row.state is OccurrenceState.RUNNING
-        index.retrying -= row.state is OccurrenceState.RETRYING
+        index.retrying -= row.state is OccurrenceState.RETRYING and not row.awaits_actions
         if row.state is OccurrenceState.PENDING:
             self.pending -= 1
         if row.has_deadline:
@@ -322,13 +326,13 @@ class OccurrenceTable(Part, ABC):
             self._becomes_ready.disarm(key)
 
     def _add_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
-        if wait.question is not None:
+        if wait.question is not None and not row.awaits_actions:
             self.by_approval[wait.question.approval] = key
         if wait.budget is not None:
             self.budget_waiters.setdefault(wait.budget, {})[(-row.priority, row.due_ms, key)] = wait
 
     def _remove_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
-        if wait.question is not None:
+        if wait.question is not None and not row.awaits_actions:
             del self.by_approval[wait.question.approval]
         if wait.budget is not None:
             unindex(self.budget_waiters, wait.budget, (-row.priority, row.due_ms, key))
@@ -448,6 +452,10 @@ class OccurrenceTable(Part, ABC):
             self._drop_results(tenant, growth)
         refusal = self._bytes.refusal(tenant, growth, "no room for what it carries")
         return refusal and replace(refusal, reason=Reason.OCCURRENCES_FULL)
+
+    def count_bytes(self, tenant: str, growth: int) -> None:
+        """Count data that an extension keeps for an occurrence against ``job_bytes_max``."""
+        self._bytes.add(tenant, growth)
 
     def _drop_results(self, tenant: str, growth: int) -> None:
         """Drop large results, oldest first, until ``growth`` bytes fit. Start with the tenant that uses the most."""

@@ -25,12 +25,15 @@ Rules
     a run. It must start again within the starting deadline, which does not include the time spent running.
   * An effect is in doubt if nobody knows whether it happened. An occurrence with such an effect does not finish. It is
     held as UNKNOWN until all such effects are resolved. A hold is not a failure, and later occurrences still run.
+  * An occurrence that waits for the approval of actions has no slot, and the overlap policy ignores it. Later
+    occurrences never replace it, even after it has continued.
   * A trigger with ``despite_pause`` runs although the job is paused, and gets one attempt. Its caller needs the right
     to end every pause over the job. If another switch is set before it starts, it waits like any other trigger.
 
 Accepted work
   * A recurring occurrence is followed by another one, so a switch, a budget or a deadline may skip it. A trigger, a
-    backfill, a one-shot job and a retried occurrence exist only once. They are called accepted work.
+    backfill, a one-shot job and a retried occurrence exist only once. They are called accepted work, and so is an
+    occurrence that has asked for the approval of an action.
   * Accepted work stays queued through a pause, a drain, an exhausted budget and a lack of workers. A newer occurrence
     does not cancel it while it waits. Once it is queued, only a kill, a delete, a rejected approval, shadow mode or
     the outcome of its idempotency record ends it without a run.
@@ -306,7 +309,7 @@ class Occurrences(OccurrenceTable):
             start_checks(self._context).review(row, job)
 
     def queue(self, row: Occurrence) -> None:
-        """Store an occurrence that is new, or that had ended and is to run again."""
+        """Store an occurrence that is new, or that is to run again after an outcome or after decisions on actions."""
         self.put(row)
         for listener in self._listeners:
             listener.on_occurrence_queued(self._jobs.table[(row.tenant, row.job)], row)
@@ -356,7 +359,7 @@ class Occurrences(OccurrenceTable):
         """
         if not self._context.has(Feature.ACCEPTED_WORK):
             return False
-        return row.origin in (Origin.TRIGGER, Origin.BACKFILL) or row.retries > 0 or row.one_shot
+        return row.origin in (Origin.TRIGGER, Origin.BACKFILL) or row.retries > 0 or row.one_shot or row.asked > 0
 
     def is_one_shot(self, job: Job, due_ms: int) -> bool:
         schedule = job.spec.schedule
@@ -442,7 +445,7 @@ class Occurrences(OccurrenceTable):
 
     def _cancel_others(self, job: Job) -> None:
         for row in self.unfinished((job.tenant, job.name)):
-            if row.state is OccurrenceState.RUNNING:
+            if row.state is OccurrenceState.RUNNING and not row.asked:
                 self._callbacks.interrupt_run(row.run, Why.OVERLAP)
             elif not self.is_accepted(row):
                 self.end(row, OccurrenceState.CANCELLED, Why.OVERLAP)
@@ -704,7 +707,7 @@ class Occurrences(OccurrenceTable):
             if row.canary != canary:
                 self.put(replace(row, canary=canary))
             # The approval or budget check was made for the job's previous revision, so discard it and check again.
-            if row.waited or row.needed:
+            if (row.waited or row.needed) and not row.awaits_actions:
                 start_checks(self._context).review(
                     self.resume(replace(row, canary=canary, may_exceed=(), needed=NOTHING)), job
                 )
@@ -722,7 +725,7 @@ class Occurrences(OccurrenceTable):
         if index is None:
             return True
         rows = (self.table[(*key, *position)] for position in index.order)
-        return not index.unfinished and not any(row.held and self.is_accepted(row) for row in rows)
+        return key not in self.open and not any(row.held and self.is_accepted(row) for row in rows)
 
     def end_all(self, job: Job) -> None:
         """Interrupt the runs and cancel the waiting occurrences of a job that is being deleted."""

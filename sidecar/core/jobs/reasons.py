@@ -50,6 +50,7 @@ class Why(StrEnum):
     WORKERS_LOST = "workers lost too often"
     ATTEMPTS_USED = "attempts used up"
     OVER_CAP = auto()
+    NOT_ASKED = "approval_not_requested"  # the detail has the cause and the remedy
     # The outcome is unknown, or an operator has supplied it.
     HOLDER_LOST = auto()
     IN_DOUBT = "effect_in_doubt"
@@ -71,6 +72,7 @@ class EndCause(StrEnum):
     SUCCEEDED = auto()
     FAILED = auto()
     DEFERRED = "not_now"
+    ASKED = "approval"
     TIMEOUT = auto()
     LOST = auto()
     INTERRUPTED = auto()

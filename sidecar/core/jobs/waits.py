@@ -16,6 +16,7 @@ class ApprovalCause(IntEnum):
     RUN = 1
     CHANGE = 2
     BUDGET = 3
+    ACTION = 4
 
 
 class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):

@@ -38,10 +38,10 @@ class Kind(IntEnum):
     OCCURRENCE_ENDED = 41  # cause: the outcome in lower case; reason: the explanation
     OCCURRENCE_MISSED = 42  # covers ``count`` due times, of which due_ms is the last; reason: the explanation
     OCCURRENCE_RESOLVED = 43  # an operator resolved it; cause: succeeded, failed or retry
-    APPROVAL_ASKED = 44  # cause: run, change or budget; reason: the approval's id
+    APPROVAL_ASKED = 44  # cause: run, change, budget or action; reason: the approval's id
     APPROVAL_DECIDED = 45  # cause: approved or rejected; the actor is empty if the default decision applied
     RUN_ASSIGNED = 50
-    RUN_ENDED = 51  # cause: succeeded, failed, not_now, timeout, lost or interrupted
+    RUN_ENDED = 51  # cause: succeeded, failed, not_now, approval, timeout, lost or interrupted
     RUN_INTERRUPTED = 52  # the run was asked to stop; cause: killed, timeout, operator, overlap or job_deleted
     RUN_INTERRUPT_ACKNOWLEDGED = 53
     RUN_CHECKPOINTED = 54

@@ -293,6 +293,14 @@ class RunCorrected(_Result, frozen=True, tag=64):
     revision: int
 
 
+class ActionDecided(_Result, frozen=True, tag=65):
+    """A request for an action is decided. The audit log records ``summary`` and the shortened ``arguments``."""
+
+    summary: str
+    arguments: str
+    revision: int
+
+
 class TokenRevoked(_Result, frozen=True, tag=105):
     """The access token ``token_id`` is revoked, with the (tenant, name) ``descendants``."""
 
@@ -330,4 +338,5 @@ Result = (
     | LimitQueued
     | AllowanceExtended
     | RunCorrected
+    | ActionDecided
 )

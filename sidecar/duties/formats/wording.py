@@ -10,11 +10,12 @@ from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from urllib.parse import quote
 
+from sidecar.core.extensions.approvals.actions import NOTIFIED_MAX
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification, Subject
 
 TEST = "test"
-NAME_MAX, CAUSE_MAX = 150, 300
+NAME_MAX, CAUSE_MAX, ARGUMENTS_MAX = 150, 300, 600
 # A message about more jobs than this lists their names, and not a line for each.
 DETAILED_MAX = 3
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -165,7 +166,22 @@ def _approval_facts(row: Notification) -> list[str]:
         lines.append(f"Changed: {', '.join(change['field'] for change in facts['changes'])}")
     if facts.get("payload_text"):
         lines.append(f"Payload: {shorten(facts['payload_text'], CAUSE_MAX)}")
+    if facts.get("arguments"):
+        lines.append(_describe_arguments(facts["arguments"]))
+    if (count := facts.get("open_actions", 0)) > NOTIFIED_MAX:
+        lines.append(
+            f"{count} requests of this run are open. Only {NOTIFIED_MAX} are sent at a time, and each decision brings "
+            "the next. The dashboard lists them."
+        )
     return lines
+
+
+def _describe_arguments(arguments: str) -> str:
+    """Return a line with JSON's escapes for the characters that ``shorten`` would drop."""
+    start = arguments[:ARGUMENTS_MAX]
+    text = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in start).replace("  ", r" \u0020")
+    part = "" if start == arguments else f" (only the first {len(start)} of {len(arguments):,} characters)"
+    return f"Arguments{part}: {text}"
 
 
 def links(rows: Sequence[Notification], sender: Sender) -> dict[str, str]:

@@ -164,9 +164,9 @@ class HealthCheck:
             return None
         cause, _, subject = self._machine.waits_for(waiting) or Waiting(WaitCause.FREE_SLOT)
         ready_for_ms = self._views.now_ms() - waiting.ready_ms
-        # For a retried, backfilled or deferred occurrence, measure the wait from when it became ready to run. Its due
-        # time may be long past, so measuring from the due time would wrongly report the job as late.
-        requeued = waiting.is_deferred or waiting.retries > 0 or waiting.origin is Origin.BACKFILL
+        # For a retried, backfilled, deferred or approved occurrence, measure the wait from when it became ready. Its
+        # due time may be long past, so measuring from the due time would wrongly report the job as late.
+        requeued = waiting.is_deferred or waiting.retries or waiting.asked or waiting.origin is Origin.BACKFILL
         waits_ms = ready_for_ms if requeued else self._views.wall_ms() - waiting.due_ms
         is_late = waits_ms > LATE_MS + job.spec.jitter_ms
         if cause is WaitCause.FREE_SLOT and (is_late or ready_for_ms > job.spec.starting_deadline_ms // 2):

@@ -50,6 +50,8 @@ def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2
         revisions_omitted=facts.revisions_omitted,
         changes=[approval_pb2.FieldChange(**each._asdict()) for each in facts.changes],
         changes_omitted=len(complete.changes) - len(facts.changes),
+        function=facts.function,
+        arguments=facts.arguments,
         shortened=facts != complete or shown != payload,
     )
 
@@ -58,6 +60,7 @@ def _shorten_facts(facts: ApprovalFacts) -> ApprovalFacts:
     first_and_last = facts.changed_by[:1] + facts.changed_by[1:][-1:]
     return facts._replace(
         triggered_by=_shorten_reason(facts.triggered_by) if facts.triggered_by else None,
+        arguments=_shorten(facts.arguments),
         changed_by=tuple(map(_shorten_reason, first_and_last)),
         revisions_omitted=facts.revisions_omitted + len(facts.changed_by) - len(first_and_last),
         changes=tuple(

@@ -186,7 +186,7 @@ class Views:
     # ---- runs -------------------------------------------------------------------------------------------------------
 
     def run(self, row: Run, *, listed: bool = False) -> job_pb2.Run:
-        """Build a run's message. With ``listed``, omit the payload and the checkpoint."""
+        """Build a run's message. With ``listed``, omit the payload, the checkpoint and the decisions."""
         now_ms = self.now_ms()
         session = self._machine.session(row.session)
         occurrence = self._machine.occurrence(row.tenant, row.job, row.due_ms, row.sequence)
@@ -241,6 +241,10 @@ class Views:
             has_effects=self._machine.effect_counts(row)[0] > 0,
             has_path=self._machine.has_path(row),
             checkpoint_revision=occurrence.checkpoint_revision if occurrence is not None else 0,
+            decisions=[
+                job_pb2.ActionDecision(key=each.key, approved=each.approved, actor=each.actor, reason=each.reason)
+                for each in (() if listed else self._machine.decisions(row))
+            ],
         )
 
     # ---- switches ---------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-// The list of occurrences that await approval, and the dialog that approves or rejects one.
+// The list of occurrences and actions that await approval, and the dialog that approves or rejects one.
 
 import { call, canAct } from './api.js'
 import { button, confirmAction } from './dialog.js'
@@ -11,11 +11,20 @@ export const describeDefault = approval => [approval.otherwise === 'DECISION_APP
 const requester = who => [h('b', null, who.identity || 'an unrecorded identity'), ' (unverified name ', h('q', null, who.unverifiedActor), ')',
   who.reason && [', reason ', h('q', null, who.reason)]]
 
+// Show invisible characters as JSON escapes, so that they cannot hide or reorder a part of a call.
+const visible = (text = '') => text.replace(/[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]/gu,
+  found => found.split('').map(unit => `\\u${unit.charCodeAt(0).toString(16).padStart(4, '0')}`).join(''))
+
+export const describeSubject = approval => `this ${approval.function ? 'action' : 'run'} of ${approval.tenant}/${approval.job}`
+
+export const describeActionOutcome = approved => `${approved ? 'The call will be made once, with exactly these arguments.' : 'The call will not be made, and the agent gets your reason.'} The run continues when all its requests are decided.`
+
 // The facts for an approver. Values wrap and never scroll, so that no part of them is out of sight.
 export function renderFacts(approval) {
   const { warnings = [], triggeredBy, changedBy = [], changes = [], approvedRevision, revisionsOmitted, changesOmitted } = approval
   const size = Number(approval.payloadSizeBytes ?? 0)
   return h('div', { class: 'approval-facts' },
+    approval.function && [h('p', null, 'Call of ', h('b', null, visible(approval.function)), ' with these arguments:'), h('pre', null, visible(approval.arguments))],
     warnings.map(text => h('p', { class: 'wrong' }, 'Warning: ', text)),
     triggeredBy && h('p', null, 'Triggered by ', requester(triggeredBy)),
     changedBy.map(each => h('p', null, `Revision ${each.jobRevision} by `, requester(each))),
@@ -24,7 +33,7 @@ export function renderFacts(approval) {
     changes.length > 0 && h('div', { class: 'diff' }, changes.map(each => h('span', { class: 'change' }, h('b', null, each.field), ' ',
       each.before && h('del', null, each.before), ' ', each.after && h('ins', null, each.after))), changesOmitted && `And ${pluralize(Number(changesOmitted), 'more field')}.`),
     (size > 0 || approval.payloadDiffers) && [h('p', null, `Payload (${pluralize(size, 'byte')}):`), h('pre', null, approval.payloadText)],
-    h('p', null, `Estimated cost: ${cost(approval.estimate, '') || 'not known'}.`),
+    !approval.function && h('p', null, `Estimated cost: ${cost(approval.estimate, '') || 'not known'}.`),
     approval.shortened && h('p', { class: 'soft' }, 'Some facts are shortened here. They are shown in full before a decision.'))
 }
 
@@ -38,13 +47,14 @@ export function approvals(waiting, total, reload) {
   return section('Awaiting approval', total > waiting.length && h('span', { class: 'soft' }, `showing the first ${waiting.length}`), h('ul', null, rows))
 }
 
-function decide({ tenant, job, approvalId }, verb, reload) {
+function decide(approval, verb, reload) {
+  const { tenant, approvalId } = approval
   confirmAction({
-    question: `${verb} this run of ${tenant}/${job}?`, submitLabel: verb, reload,
+    question: `${verb} ${describeSubject(approval)}?`, submitLabel: verb, reload,
     preview: async () => {
       const [now] = (await call('ApprovalService.ListApprovals', { tenant, approvalId })).approvals
       return [h('span', null, 'The occurrence was due ', renderTime(now.dueWallMs), ': ', renderTimes(now.explanation), '.'), renderFacts(now),
-        verb === 'Approve' ? 'It will run once, as soon as an agent is free.' : 'It will not run. The schedule continues.', 'The decision is final.']
+        now.function ? describeActionOutcome(verb === 'Approve') : verb === 'Approve' ? 'It will run once, as soon as an agent is free.' : 'It will not run. The schedule continues.', 'The decision is final.']
     },
     perform: async by => { await call('ApprovalService.DecideApproval', { ...by, tenant, approvalId, decision: `DECISION_${verb.toUpperCase()}` }) },
   })

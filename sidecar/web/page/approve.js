@@ -1,7 +1,7 @@
 // The page behind an approval link. Opening it changes nothing, because email scanners and chat previews also open links.
 
 import { ApiError, call } from './api.js'
-import { describeDefault, renderFacts } from './approvals.js'
+import { describeActionOutcome, describeDefault, describeSubject, renderFacts } from './approvals.js'
 import { button, field } from './dialog.js'
 import { $, h, link } from './dom.js'
 import { renderTime, renderTimes, tick } from './units.js'
@@ -22,7 +22,7 @@ function show(approval) {
     form.inert = true
     try {
       await call('ApprovalService.RedeemApprovalLink', { link: secret, decision, actor: actor.value, reason: reason.value })
-      draw(title, h('p', { class: 'say' }, then))
+      draw(title, h('p', { class: 'say' }, approval.function ? describeActionOutcome(decision === 'DECISION_APPROVE') : then))
     } catch (error) {
       errorText.textContent = error instanceof ApiError ? error.message : `${error.message}. Your decision may have been recorded. It is safe to try again.`
       form.inert = false
@@ -33,7 +33,7 @@ function show(approval) {
     button('Reject', () => decide('DECISION_REJECT', 'Rejected', `This run of ${job} will not start. The schedule continues.`)),
     h('button', { type: 'button', class: 'go', onclick: () => decide('DECISION_APPROVE', 'Approved', `This run of ${job} will start as soon as an agent is free.`) }, 'Approve')))
   const facts = { Due: renderTime(approval.dueWallMs), 'If no one acts': describeDefault(approval), Owner: approval.owner, Revision: approval.jobRevision, More: link(approval.runbookUrl, 'Job runbook') }
-  draw(`Approve this run of ${job}?`, h('p', { class: 'say' }, renderTimes(approval.explanation), '.'), renderFacts(approval), approval.description && h('p', { class: 'soft' }, approval.description),
+  draw(`Approve ${describeSubject(approval)}?`, h('p', { class: 'say' }, renderTimes(approval.explanation), '.'), renderFacts(approval), approval.description && h('p', { class: 'soft' }, approval.description),
     h('dl', { class: 'facts' }, Object.entries(facts).map(([name, value]) => value && h('div', null, h('dt', null, name), h('dd', null, value)))), form)
 }
 

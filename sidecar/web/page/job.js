@@ -26,10 +26,10 @@ export async function load(tenant, name) {
     call('JobService.ListOccurrences', { tenant, job: name, heldOnly: true }),
   ])
   const summary = overview.jobs?.find(each => each.name === name) ?? { ...of, condition: 'JOB_CONDITION_FINE' }
-  return { job, occurrences, revisions, runs, next: upcoming.due ?? [], summary, waiting: pending.approvals ?? [], held, inDoubt: await loadDoubts([...occurrences, ...held]) }
+  return { job, occurrences, revisions, runs, next: upcoming.due ?? [], summary, waiting: pending.approvals ?? [], waitingTotal: Number(pending.total ?? 0), held, inDoubt: await loadDoubts([...occurrences, ...held]) }
 }
 
-export function show({ job, occurrences, revisions, runs, next, summary, waiting, held, inDoubt }, reload) {
+export function show({ job, occurrences, revisions, runs, next, summary, waiting, waitingTotal, held, inDoubt }, reload) {
   document.title = `${job.name} · Tenure`
   const { spec } = job, total = name => Number(job[`${name}Total`] ?? 0)
   const wanted = total('succeeded') + total('failed') + total('missed') + total('unknown')
@@ -50,7 +50,7 @@ export function show({ job, occurrences, revisions, runs, next, summary, waiting
     summary.explanation && h('p', { class: 'say' }, renderTimes(summary.explanation), '. If no one acts: ', renderTimes(summary.otherwise), '.'),
     h('dl', { class: 'facts' }, Object.entries(facts).map(([name, value]) => h('div', null, h('dt', null, name), h('dd', null, value)))),
     inDoubt.total > 0 && doubts(inDoubt, reload),
-    waiting.length > 0 && approvals(waiting, waiting.length, reload),
+    waiting.length > 0 && approvals(waiting, waitingTotal, reload),
     h('div', { class: 'columns' },
       section('Occurrences', recent(summary.recent), h('ol', { class: 'due' }, occurrenceList(job, occurrences, held, revisions, next, reload))),
       h('div', null, activeRuns(runs, reload),

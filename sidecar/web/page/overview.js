@@ -31,7 +31,7 @@ export function show(now, reload) {
   const troubled = Number(now.troubledTotal ?? 0), pending = Number(now.approvalsTotal ?? 0)
   const total = (now.teams ?? []).reduce((sum, team) => sum + Number(team.jobs ?? 0), 0)
   const title = !now.status.ready ? 'Tenure is not ready' : troubled ? `${pluralize(troubled, 'job')} ${troubled === 1 ? 'needs' : 'need'} attention`
-    : pending ? `${pluralize(pending, 'occurrence')} awaiting approval`
+    : pending ? `${pluralize(pending, now.approvals.some(each => each.function) ? 'request' : 'occurrence')} awaiting approval`
     : total ? 'All jobs are healthy' : 'No jobs yet'
   document.title = `${troubled ? `(${troubled}) ` : ''}Tenure`
   const showJobs = async group => {
@@ -114,10 +114,10 @@ const TIMELINE_CALLS = ['ApplyJobs', 'DeleteJob', 'RollbackJob', 'SetSwitch', 'C
 
 // Merge audit log entries and cluster events, newest first. Entries with `mark` also appear on the timeline.
 function changes(now) {
-  const made = (now.changes ?? []).map(({ wallMs, actor, identity, call: method, tenant, objects = [], reason, detail }) => {
+  const made = (now.changes ?? []).map(({ wallMs, actor, identity, call: method, tenant, objects = [], reason, detail, arguments: given }) => {
     const of = objects.slice(0, 3).join(', ') || tenant || 'everything', more = objects.length > 3 && ` and ${objects.length - 3} more`
     const linked = objects.length === 1 && /Job|Switch|InterruptRun|Occurrence/.test(method) ? jobLink({ tenant, name: objects[0] }) : of
-    return { wallMs, mark: TIMELINE_CALLS.includes(method), text: `${of} ${CHANGE_VERBS[method]}`, line: [h('b', null, author(identity, actor)), ` ${CHANGE_VERBS[method] ?? method} `, linked, more, detail && ` (${detail})`, reason && [': ', h('q', null, reason)]] }
+    return { wallMs, mark: TIMELINE_CALLS.includes(method), text: `${of} ${CHANGE_VERBS[method]}`, line: [h('b', null, author(identity, actor)), ` ${CHANGE_VERBS[method] ?? method} `, linked, more, detail && ` (${detail}${given ? ` ${given}` : ''})`, reason && [': ', h('q', null, reason)]] }
   })
   // Lost nodes are recognised by the wording of their event, which comes from sidecar/duties/vitals.py.
   const happened = (now.notes ?? []).map(({ wallMs, text }) => ({ wallMs, mark: isOutage(text), text, line: text }))

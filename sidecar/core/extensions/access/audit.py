@@ -32,6 +32,7 @@ from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Sorted
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import (
+    ActionDecided,
     Done,
     JobChange,
     JobDeleted,
@@ -87,10 +88,11 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     note: str  # the actor's name as the caller gave it, unverified
     reason: str
     refusal: str = ""  # the reason code of a rejection; empty if the change was applied
-    # The old and the new value, or the pauses that a trigger overrode.
+    # The old and the new value, the pauses that a trigger overrode, or the decision about an action.
     detail: Annotated[str, Since(Feature.AUTHORS)] = ""
     section: Annotated[Section, Since(Feature.TENANT_ISOLATION)] = Section.AGENTS  # used only for rows of agents
     job_age_ms: Annotated[int, Since(Feature.TENANT_ISOLATION)] = 0  # for a deletion, how long the job had existed
+    arguments: Annotated[str, Since(Feature.ACTION_APPROVALS)] = ""  # of a decided action, shortened
 
     @property
     def partition(self) -> Partition:
@@ -117,6 +119,8 @@ def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
 def detail_of(result: object) -> str:
     if isinstance(result, TokenRevoked) and result.descendants:
         return f"descendants revoked: {len(result.descendants)}"
+    if isinstance(result, ActionDecided):
+        return result.summary
     if isinstance(result, PauseOverridden):
         return f"overrode pause {', '.join(result.switches)}"
     return f"{result.job}: {format_change(result.before, result.after)}" if isinstance(result, RunCorrected) else ""
@@ -183,6 +187,7 @@ class Audit(Part):
             detail=detail_of(result),
             section=Section.AGENTS if not self._context.has(Feature.TENANT_ISOLATION) else _section_of(command, result),
             job_age_ms=result.age_ms if isinstance(result, JobDeleted) else 0,
+            arguments=result.arguments if isinstance(result, ActionDecided) else "",
         )
         while self._total + len(objects) > ALL_PARTITIONS_MAX:
             _, largest, section = next(iter(self._by_size))

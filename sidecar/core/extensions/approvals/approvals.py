@@ -1,4 +1,4 @@
-"""Approvals: occurrences that wait for a person's decision.
+"""Approvals: occurrences that wait for a person's decision. actions.py has the rules for single calls of a run.
 
 Rules
   * An ``ApprovalRequest`` is stored in the occurrence's row. It takes no worker slot, and ends with the occurrence.
@@ -25,9 +25,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from sidecar.core.extensions.approvals.actions import Actions
 from sidecar.core.extensions.approvals.changes import JobChanges
 from sidecar.core.extensions.approvals.commands import AddApprovalLink, DecideApproval, TrustApprovalTarget
-from sidecar.core.extensions.approvals.policies import DEFAULT_POLICY, policy_for_change
+from sidecar.core.extensions.approvals.policies import explicit_policy, policy_for_change
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs import reasons
@@ -41,7 +42,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Rejected, reject
+from sidecar.core.kernel.results import ActionDecided, Done, Reason, Rejected, reject
 
 LINKS_MAX = 64  # The most approval links per approval request. Creating one more link removes the oldest.
 
@@ -51,12 +52,14 @@ class Approvals(Part):
         super().__init__(context)
         self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
         self._budgets, self._notifier = context.part(Budgets), context.part(Notifications)
-        self._changes = context.part(JobChanges)
+        self._changes, self._actions = context.part(JobChanges), context.part(Actions)
 
     def handlers(self) -> Handlers:
         return {DecideApproval: self.decide, AddApprovalLink: self.add_link, TrustApprovalTarget: self.trust_target}
 
     def find(self, approval: str) -> Occurrence | None:
+        if (action := self._actions.by_approval.get(approval)) is not None:
+            return self._actions.view(action)
         key = self._occurrences.by_approval.get(approval)
         return None if key is None else self._occurrences.table[key]
 
@@ -107,9 +110,7 @@ class Approvals(Part):
         return row.payload not in (None, job.spec.payload) and not row.by_operator
 
     def ask_to_exceed(self, row: Occurrence, job: Job, wait: Wait, text: str) -> None:
-        policy = replace(job.spec.approval or DEFAULT_POLICY, otherwise=Decision.REJECT)
-        policy = replace(policy, within_ms=max(policy.within_ms, job.within_floor_ms))
-        self._ask(row, job, policy, wait, ApprovalCause.BUDGET, text)
+        self._ask(row, job, explicit_policy(job), wait, ApprovalCause.BUDGET, text)
 
     def _ask(
         self, row: Occurrence, job: Job, policy: ApprovalPolicy, wait: Wait, cause: ApprovalCause, text: str
@@ -153,21 +154,30 @@ class Approvals(Part):
             return row
         wait, question = row.approval_request()
         by = command.actor if self._context.by is None else self._context.by.identity
-        links = (*question.links, (command.digest, by))[-LINKS_MAX:]
-        self._occurrences.put(replace(row, wait=replace(wait, question=replace(question, links=links))))
+        question = replace(question, links=(*question.links, (command.digest, by))[-LINKS_MAX:])
+        if row.awaits_actions:
+            self._actions.replace_question(question)
+        else:
+            self._occurrences.put(replace(row, wait=replace(wait, question=question)))
         return Done(revision=self._context.revision)
 
     # ---- decisions ---------------------------------------------------------------------------------------------------
 
-    def decide(self, command: DecideApproval) -> Done | Rejected:
+    def decide(self, command: DecideApproval) -> Done | ActionDecided | Rejected:
         row = self._find_open(command)
         if isinstance(row, Rejected):
             return row
+        if row.awaits_actions:
+            return self._actions.decide(command.approval, command.decision, command.actor, command.reason)
         self._decide(row, command.decision, command.actor, command.reason)
         return Done(revision=self._context.revision)
 
     def on_timeout(self, row: Occurrence) -> None:
-        self._decide(row, row.approval_request()[1].otherwise, "", "nobody decided in time")
+        reason = "nobody decided in time"
+        if row.awaits_actions:
+            self._actions.expire(row, reason)
+        else:
+            self._decide(row, row.approval_request()[1].otherwise, "", reason)
 
     def _decide(self, row: Occurrence, decision: Decision, actor: str, reason: str) -> None:
         word = "approved" if decision is Decision.APPROVE else "rejected"
@@ -191,7 +201,7 @@ class Approvals(Part):
             job = self._changes.mark_approved(job)
             if job.spec.approval is None or job.spec.approval.required is not ApprovalCondition.ALWAYS:
                 for other in self._occurrences.unfinished((job.tenant, job.name)):
-                    if other.question is not None:
+                    if other.question is not None and not other.awaits_actions:
                         resumed = self._occurrences.resume(other)
                         if self._has_unapproved_payload(resumed, job):
                             self.review(resumed, job)

@@ -11,12 +11,13 @@ from typing import NamedTuple
 
 import msgspec
 
+from sidecar.core.extensions.approvals.actions import Action
 from sidecar.core.extensions.approvals.policies import weakenings
 from sidecar.core.extensions.budgets.windows import format_utc
 from sidecar.core.jobs.jobs import Job, JobRevision
 from sidecar.core.jobs.occurrence_rows import Occurrence, Origin
 from sidecar.core.jobs.specification import JobSpec, ScheduleKind, notify_of
-from sidecar.core.kernel.costs import Cost
+from sidecar.core.kernel.costs import NOTHING, Cost
 
 # The keys that job files use, where they are not simply the field's name without "_ms".
 _FILE_KEYS = {
@@ -59,6 +60,9 @@ class ApprovalFacts(NamedTuple):
     changes: tuple[FieldChange, ...]
     warnings: tuple[str, ...]
     estimate: Cost
+    # Only for an action.
+    function: str = ""
+    arguments: str = ""
 
 
 def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimate: Cost) -> ApprovalFacts:
@@ -92,6 +96,12 @@ def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimat
         warnings=tuple(warnings),
         estimate=estimate,
     )
+
+
+def collect_for_action(facts: ApprovalFacts, action: Action) -> ApprovalFacts:
+    """Add the call. Leave out the job's changes and the estimate, because the decision covers neither."""
+    facts = facts._replace(approved_revision=0, changed_by=(), revisions_omitted=0, changes=(), warnings=())
+    return facts._replace(estimate=NOTHING, function=action.function, arguments=action.arguments)
 
 
 def _compare(before: JobSpec | None, after: JobSpec) -> Iterator[FieldChange]:

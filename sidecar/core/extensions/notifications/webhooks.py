@@ -227,7 +227,7 @@ class Notifications(JobListener):
                 self._resolve(self.alerts.close(*key, "", lambda alert: not alert.approval))
 
     def end_approval_alerts(self, row: Occurrence) -> None:
-        """Resolve the alerts about the approval requests of an occurrence that has ended."""
+        """Resolve the alerts about the approval requests of an occurrence that no longer waits for them."""
 
         def has_ended(alert: Notification) -> bool:
             return bool(alert.approval) and (alert.due_ms, alert.sequence) == (row.due_ms, row.sequence)
@@ -254,6 +254,12 @@ class Notifications(JobListener):
     def on_approval_requested(self, job: Job, row: Occurrence, question: ApprovalRequest, target: str) -> None:
         row = replace(row, reason=question.text)
         self._queue(job, target, NEEDS_APPROVAL, row.due_ms, question.wall_ms, row, question.approval)
+
+    def withdraw_request(self, tenant: str, approval: str) -> None:
+        """Remove the undelivered notifications about a request that has been decided."""
+        for row in [each for each in self.outboxes.get(tenant, {}).values() if each.approval == approval]:
+            if not row.is_ending:
+                self._remove(row)
 
     def _queue(
         self,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated
 
+import msgspec
+
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.costs import NOTHING, Cost, costs_problem
@@ -115,6 +117,18 @@ class DelaySource(IntEnum):
     GUESS = 3
 
 
+class ActionRequest(msgspec.Struct, frozen=True, array_like=True):
+    """A call that a person must approve first. ``key`` identifies it and its arguments within the occurrence."""
+
+    key: str
+    function: str
+    arguments: str
+
+    @property
+    def size(self) -> int:
+        return len(f"{self.key}{self.function}{self.arguments}".encode())
+
+
 class FailRun(HolderCommand, frozen=True, tag=54):
     error: Error
     retryable: bool
@@ -131,8 +145,15 @@ class FailRun(HolderCommand, frozen=True, tag=54):
     # The part of ``spent`` that may not have been billed.
     in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
     delay_source: Annotated[DelaySource, Since(Feature.DEFERRAL_BACKOFF)] = DelaySource.UNKNOWN
+    actions: Annotated[tuple[ActionRequest, ...], Since(Feature.ACTION_APPROVALS)] = ()
 
     def problem(self) -> str | None:
+        if len(self.actions) > bounds.ACTIONS_MAX or sum(each.size for each in self.actions) > bounds.ACTIONS_BYTES_MAX:
+            return f"actions must be at most {bounds.ACTIONS_MAX}, with at most {bounds.ACTIONS_BYTES_MAX} bytes"
+        names = (("key", 1, bounds.ACTION_KEY_BYTES_MAX), ("function", 1, bounds.INFO_FIELD_BYTES_MAX))
+        for each in self.actions:
+            if problem := bounds.texts_problem(each, "actions.", names):
+                return problem
         return costs_problem(self.spent, self.needed, self.in_doubt)
 
 

@@ -23,6 +23,8 @@ Rules
     timeout or a lost holder, the next attempt starts as usual and can do the work that is not in doubt.
   * An at-most-once occurrence starts again after a deferral or a shutdown only if the holder states that it has done
     nothing yet. Otherwise its outcome is unknown, and an operator can continue it.
+  * An attempt that asks for the approval of actions does not count either. It asks for nothing if it was interrupted
+    or has left an effect in doubt. If all its actions are already decided, it is an ordinary failure.
   * A success that leaves retryable or failed effects counts them in its reason.
 """
 
@@ -43,7 +45,14 @@ from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrence_rows import TIMELINE_TEXT_MAX, Occurrence, OccurrenceState, backoff_ms, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import EndCause, Why
-from sidecar.core.jobs.runs.commands import AcknowledgeInterrupt, CompleteRun, DelaySource, FailRun, InterruptRun
+from sidecar.core.jobs.runs.commands import (
+    AcknowledgeInterrupt,
+    ActionRequest,
+    CompleteRun,
+    DelaySource,
+    FailRun,
+    InterruptRun,
+)
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.runs.table import Runs, run_not_found
 from sidecar.core.jobs.specification import Delivery, HolderLoss
@@ -135,6 +144,9 @@ class RunEnds(JobListener):
             )
             return self._failure_result(run)
         row, job = self._runs.occurrence_of(run), self._jobs.table[(run.tenant, run.job)]
+        if not run.interrupt_cause and (requests := start_checks(self._context).undecided(row, command.actions)):
+            self._ask(run, job, command, requests)
+            return self._failure_result(run)
         if over_cap := command.not_now and run.share.cap_reached:
             command = replace(command, not_now=False, worker_stopped=False)
         begun_once = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
@@ -186,6 +198,18 @@ class RunEnds(JobListener):
         held = state is OccurrenceState.UNKNOWN
         self._end_occurrence(run, row, state, reason, error=error, held=held)
         return True
+
+    def _ask(self, run: Run, job: Job, command: FailRun, requests: list[ActionRequest]) -> None:
+        self._runs.end(run, RunEnd(EndCause.ASKED, True, command.spent, command.in_doubt))
+        if self._stop_for_doubts(run, command.error):
+            return
+        row = self._runs.occurrence_of(run)
+        ended = self._occurrences.with_timeline_entry(
+            row, "run_ended", run=run.run, session=run.session, cause=EndCause.ASKED.value
+        )
+        if why_not := start_checks(self._context).ask(ended, job, requests):
+            reason = reasons.write(Why.NOT_ASKED, why_not)
+            self._end_occurrence(run, row, OccurrenceState.FAILED, reason, error=command.error)
 
     def _end_at_most_once(self, run: Run, job: Job, command: FailRun) -> None:
         """End an at-most-once run that was deferred or stopped after it may have done part of its work."""

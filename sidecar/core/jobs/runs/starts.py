@@ -236,8 +236,12 @@ class RunStarts(Part):
 
     def _needs_newer_client(self, row: Occurrence, session: Session, *, claimed: bool) -> Occurrence | None:
         """Return the row, marked with what it needs, if the session's client cannot safely continue the occurrence."""
-        ignores_path = self._records.has_path(progress_key(row)) and not self._workers.follows_paths(session.session)
+        ignores_path = self.has_path(row) and not self._workers.follows_paths(session.session)
         return replace(row, needs_paths=True) if ignores_path else None
+
+    def has_path(self, row: Occurrence) -> bool:
+        """Return whether the occurrence has a decorated effect, or has asked for the approval of one."""
+        return row.asked > 0 or self._records.has_path(progress_key(row))
 
     def _as_running(self, row: Occurrence, run: Run) -> Occurrence:
         row = replace(row, state=OccurrenceState.RUNNING, attempt=run.attempt, run=run.run, shadow=False, reason="")

@@ -168,7 +168,8 @@ UNRESTRICTED: Mapping[str, str] = {
         SaveStep: run_id token key name detail result not_stored duration_ms
         CompleteRun: run_id token result not_kept spent in_doubt
         FailRun: run_id token error retryable retry_after_ms worker_stopped not_now spent needed nothing_done in_doubt
-            delay_source
+            delay_source actions
+        Action: key function arguments
         AcknowledgeInterrupt: run_id token detail spent in_doubt
         ExtendShare: run_id token spent needed wanted in_doubt share_version in_use
         SettleRun: run_id spent in_doubt

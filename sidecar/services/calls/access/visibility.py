@@ -1,7 +1,7 @@
 """Which text fields of responses a viewer may read.
 
-Payloads, results, checkpoints, agents' error texts and the paths of webhook URLs are secret. Names, labels, owners, and
-the reasons that users give for their changes are public within a tenant.
+Payloads, arguments, results, checkpoints, agents' error texts and the paths of webhook URLs are secret. Names, labels,
+owners, and the reasons that users give for their changes are public within a tenant.
 
 Every string, bytes or map field that a viewer can receive must be listed here; a test checks that. A field that is not
 listed is treated as secret. The values of a ``FieldChange`` are shown if the job's field that changed is public.
@@ -26,7 +26,9 @@ class Visibility(Enum):
 # Each line has the name of a message, followed by names of its fields.
 _TABLE: Mapping[Visibility, str] = {
     Visibility.SECRET: """
-        Approval payload_text
+        ActionDecision key
+        Approval payload_text arguments
+        Change arguments
         FieldChange before after
         JobSpec payload
         Limit held_reason
@@ -55,8 +57,9 @@ _TABLE: Mapping[Visibility, str] = {
         Switch reason
     """,
     Visibility.PUBLIC: """
+        ActionDecision actor reason
         AgentInfo agent version host labels
-        Approval approval_id tenant job explanation owner runbook_url description warnings
+        Approval approval_id tenant job explanation owner runbook_url description warnings function
         Budget tenant name source raised_by raised_reason
         BudgetRevision actor reason
         BudgetRun tenant job run_id

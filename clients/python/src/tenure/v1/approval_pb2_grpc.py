@@ -53,7 +53,7 @@ class ApprovalServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DecideApproval(self, request, context):
-        """Approves or rejects an occurrence. The first decision wins, and later ones fail with APPROVAL_NOT_FOUND. Audited.
+        """Decides about an occurrence or an action. The first decision wins; later ones fail with APPROVAL_NOT_FOUND. Audited.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

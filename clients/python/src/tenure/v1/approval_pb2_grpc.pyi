@@ -35,7 +35,7 @@ class ApprovalServiceStub:
     def __new__(cls, channel: _aio.Channel) -> ApprovalServiceAsyncStub: ...
     ListApprovals: _grpc.UnaryUnaryMultiCallable[_approval_pb2.ListApprovalsRequest, _approval_pb2.ListApprovalsResponse]
     DecideApproval: _grpc.UnaryUnaryMultiCallable[_approval_pb2.DecideApprovalRequest, _approval_pb2.DecideApprovalResponse]
-    """Approves or rejects an occurrence. The first decision wins, and later ones fail with APPROVAL_NOT_FOUND. Audited."""
+    """Decides about an occurrence or an action. The first decision wins; later ones fail with APPROVAL_NOT_FOUND. Audited."""
     CreateApprovalLink: _grpc.UnaryUnaryMultiCallable[_approval_pb2.CreateApprovalLinkRequest, _approval_pb2.CreateApprovalLinkResponse]
     """Creates a link that lets its holder view and decide a single approval. Audited."""
     OpenApprovalLink: _grpc.UnaryUnaryMultiCallable[_approval_pb2.OpenApprovalLinkRequest, _approval_pb2.OpenApprovalLinkResponse]
@@ -54,7 +54,7 @@ class ApprovalServiceAsyncStub(ApprovalServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListApprovals: _aio.UnaryUnaryMultiCallable[_approval_pb2.ListApprovalsRequest, _approval_pb2.ListApprovalsResponse]  # type: ignore[assignment]
     DecideApproval: _aio.UnaryUnaryMultiCallable[_approval_pb2.DecideApprovalRequest, _approval_pb2.DecideApprovalResponse]  # type: ignore[assignment]
-    """Approves or rejects an occurrence. The first decision wins, and later ones fail with APPROVAL_NOT_FOUND. Audited."""
+    """Decides about an occurrence or an action. The first decision wins; later ones fail with APPROVAL_NOT_FOUND. Audited."""
     CreateApprovalLink: _aio.UnaryUnaryMultiCallable[_approval_pb2.CreateApprovalLinkRequest, _approval_pb2.CreateApprovalLinkResponse]  # type: ignore[assignment]
     """Creates a link that lets its holder view and decide a single approval. Audited."""
     OpenApprovalLink: _aio.UnaryUnaryMultiCallable[_approval_pb2.OpenApprovalLinkRequest, _approval_pb2.OpenApprovalLinkResponse]  # type: ignore[assignment]
@@ -82,7 +82,7 @@ class ApprovalServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _approval_pb2.DecideApprovalRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_approval_pb2.DecideApprovalResponse, _abc.Awaitable[_approval_pb2.DecideApprovalResponse]]:
-        """Approves or rejects an occurrence. The first decision wins, and later ones fail with APPROVAL_NOT_FOUND. Audited."""
+        """Decides about an occurrence or an action. The first decision wins; later ones fail with APPROVAL_NOT_FOUND. Audited."""
 
     @_abc_1.abstractmethod
     def CreateApprovalLink(

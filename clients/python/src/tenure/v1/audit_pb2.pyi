@@ -36,6 +36,7 @@ class Change(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     REFUSAL_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     wall_ms: _builtins.int
     """UTC wall time, in milliseconds since 1970."""
@@ -55,7 +56,10 @@ class Change(_message.Message):
     detail: _builtins.str
     """For a corrected cost: the job, and the old and new amounts, such as "digest: $5,000 -> $0.50".
     For a trigger with `despite_pause`: the pauses that it overrode, such as "overrode pause k12".
+    For an action: the decision, the approval and the function, such as "approved a12: refund".
     """
+    arguments: _builtins.str
+    """The arguments of a decided action. More than 1,000 bytes are cut off, and end with "…"."""
     @_builtins.property
     def objects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The jobs, lease or key that the change affected."""
@@ -75,10 +79,11 @@ class Change(_message.Message):
         reason: _builtins.str = ...,
         refusal: _builtins.str = ...,
         detail: _builtins.str = ...,
+        arguments: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "address", b"address", "call", b"call", "detail", b"detail", "identity", b"identity", "number", b"number", "objects", b"objects", "reason", b"reason", "refusal", b"refusal", "role", b"role", "tenant", b"tenant", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "address", b"address", "arguments", b"arguments", "call", b"call", "detail", b"detail", "identity", b"identity", "number", b"number", "objects", b"objects", "reason", b"reason", "refusal", b"refusal", "role", b"role", "tenant", b"tenant", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

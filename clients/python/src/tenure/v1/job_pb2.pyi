@@ -183,7 +183,9 @@ class _ApprovalRequiredEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Appr
     APPROVAL_REQUIRED_AFTER_CHANGE: _ApprovalRequired.ValueType  # 2
     """The first run after a change to the definition requires approval."""
     APPROVAL_REQUIRED_OVER_BUDGET: _ApprovalRequired.ValueType  # 3
-    """Approval is required only when an exhausted budget requests it (WHEN_SPENT_ASK)."""
+    """No run needs approval unless an exhausted budget requests it (WHEN_SPENT_ASK). Use this to set only `within_ms` and
+    `notify` for the approval of actions (FailRunRequest.actions).
+    """
 
 class ApprovalRequired(_ApprovalRequired, metaclass=_ApprovalRequiredEnumTypeWrapper): ...
 
@@ -194,7 +196,9 @@ APPROVAL_REQUIRED_ALWAYS: ApprovalRequired.ValueType  # 1
 APPROVAL_REQUIRED_AFTER_CHANGE: ApprovalRequired.ValueType  # 2
 """The first run after a change to the definition requires approval."""
 APPROVAL_REQUIRED_OVER_BUDGET: ApprovalRequired.ValueType  # 3
-"""Approval is required only when an exhausted budget requests it (WHEN_SPENT_ASK)."""
+"""No run needs approval unless an exhausted budget requests it (WHEN_SPENT_ASK). Use this to set only `within_ms` and
+`notify` for the approval of actions (FailRunRequest.actions).
+"""
 Global___ApprovalRequired: _TypeAlias = ApprovalRequired  # noqa: Y015
 
 class _OccurrenceState:
@@ -1395,7 +1399,7 @@ class Occurrence(_message.Message):
     canary: _builtins.bool
     shadow: _builtins.bool
     approval_id: _builtins.str
-    """The approval that the occurrence is waiting for, if any."""
+    """The approval that the occurrence is waiting for, if any. Of several actions, the first that is undecided."""
     can_retry: _builtins.bool
     """True if RetryOccurrence can continue the occurrence now. It may need the operator role, or `repeat_at_most_once`."""
     why_no_retry: _builtins.str
@@ -3226,7 +3230,8 @@ class FailRunRequest(_message.Message):
     @_builtins.property
     def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ActionRequest]:
         """If set, the occurrence waits until all these actions are decided, and the attempt does not count. At most 1,000
-        actions and 800,000 bytes. Requires feature level 4.
+        actions and 800,000 bytes, keys and functions included. An occurrence can ask for 5,000 actions in all. Decided keys
+        are not asked again. If no other key remains, or below feature level 4, the report is an ordinary failure.
         """
 
     def __init__(

@@ -641,7 +641,7 @@ export const ApprovalService: GenService<{
     output: typeof ListApprovalsResponseSchema;
   },
   /**
-   * Approves or rejects an occurrence. The first decision wins, and later ones fail with APPROVAL_NOT_FOUND. Audited.
+   * Decides about an occurrence or an action. The first decision wins; later ones fail with APPROVAL_NOT_FOUND. Audited.
    *
    * @generated from rpc tenure.v1.ApprovalService.DecideApproval
    */

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/audit.proto.
  */
 export const file_tenure_v1_audit: GenFile = /*@__PURE__*/
-  fileDesc("ChV0ZW51cmUvdjEvYXVkaXQucHJvdG8SCXRlbnVyZS52MSLgAQoGQ2hhbmdlEg4KBm51bWJlchgBIAEoAxIPCgd3YWxsX21zGAIgASgDEhAKCGlkZW50aXR5GAMgASgJEiMKBHJvbGUYBCABKA4yFS50ZW51cmUudjEuQWNjZXNzUm9sZRIPCgdhZGRyZXNzGAUgASgJEgwKBGNhbGwYBiABKAkSDgoGdGVuYW50GAcgASgJEg8KB29iamVjdHMYCCADKAkSDQoFYWN0b3IYCSABKAkSDgoGcmVhc29uGAogASgJEg8KB3JlZnVzYWwYCyABKAkSDgoGZGV0YWlsGAwgASgJIr0BChJMaXN0Q2hhbmdlc1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhUKDXNpbmNlX3dhbGxfbXMYAiABKAMSDgoGb2JqZWN0GAMgASgJEgwKBGNhbGwYBCABKAkSDgoGcGVyc29uGAUgASgJEhEKCXBhZ2Vfc2l6ZRgGIAEoBRISCgpwYWdlX3Rva2VuGAcgASgJEisKC2NvbnNpc3RlbmN5GAggASgOMhYudGVudXJlLnYxLkNvbnNpc3RlbmN5InUKE0xpc3RDaGFuZ2VzUmVzcG9uc2USIgoHY2hhbmdlcxgBIAMoCzIRLnRlbnVyZS52MS5DaGFuZ2USFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJEiEKBHJlYWQYAyABKAsyEy50ZW51cmUudjEuUmVhZEluZm8yXAoMQXVkaXRTZXJ2aWNlEkwKC0xpc3RDaGFuZ2VzEh0udGVudXJlLnYxLkxpc3RDaGFuZ2VzUmVxdWVzdBoeLnRlbnVyZS52MS5MaXN0Q2hhbmdlc1Jlc3BvbnNlQmcKCXRlbnVyZS52MUIKQXVkaXRQcm90b1ABWhJ0ZW51cmUvdjE7dGVudXJldjGqAglUZW51cmUuVjHKAglUZW51cmVcVjHiAhJUZW51cmVcVjFcTWV0YWRhdGHqAgpUZW51cmU6OlYxYgZwcm90bzM", [file_tenure_v1_access, file_tenure_v1_lease]);
+  fileDesc("ChV0ZW51cmUvdjEvYXVkaXQucHJvdG8SCXRlbnVyZS52MSLzAQoGQ2hhbmdlEg4KBm51bWJlchgBIAEoAxIPCgd3YWxsX21zGAIgASgDEhAKCGlkZW50aXR5GAMgASgJEiMKBHJvbGUYBCABKA4yFS50ZW51cmUudjEuQWNjZXNzUm9sZRIPCgdhZGRyZXNzGAUgASgJEgwKBGNhbGwYBiABKAkSDgoGdGVuYW50GAcgASgJEg8KB29iamVjdHMYCCADKAkSDQoFYWN0b3IYCSABKAkSDgoGcmVhc29uGAogASgJEg8KB3JlZnVzYWwYCyABKAkSDgoGZGV0YWlsGAwgASgJEhEKCWFyZ3VtZW50cxgNIAEoCSK9AQoSTGlzdENoYW5nZXNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIVCg1zaW5jZV93YWxsX21zGAIgASgDEg4KBm9iamVjdBgDIAEoCRIMCgRjYWxsGAQgASgJEg4KBnBlcnNvbhgFIAEoCRIRCglwYWdlX3NpemUYBiABKAUSEgoKcGFnZV90b2tlbhgHIAEoCRIrCgtjb25zaXN0ZW5jeRgIIAEoDjIWLnRlbnVyZS52MS5Db25zaXN0ZW5jeSJ1ChNMaXN0Q2hhbmdlc1Jlc3BvbnNlEiIKB2NoYW5nZXMYASADKAsyES50ZW51cmUudjEuQ2hhbmdlEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCRIhCgRyZWFkGAMgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvMlwKDEF1ZGl0U2VydmljZRJMCgtMaXN0Q2hhbmdlcxIdLnRlbnVyZS52MS5MaXN0Q2hhbmdlc1JlcXVlc3QaHi50ZW51cmUudjEuTGlzdENoYW5nZXNSZXNwb25zZUJnCgl0ZW51cmUudjFCCkF1ZGl0UHJvdG9QAVoSdGVudXJlL3YxO3RlbnVyZXYxqgIJVGVudXJlLlYxygIJVGVudXJlXFYx4gISVGVudXJlXFYxXE1ldGFkYXRh6gIKVGVudXJlOjpWMWIGcHJvdG8z", [file_tenure_v1_access, file_tenure_v1_lease]);
 
 /**
  * @generated from message tenure.v1.Change
@@ -92,10 +92,18 @@ export type Change = Message<"tenure.v1.Change"> & {
   /**
    * For a corrected cost: the job, and the old and new amounts, such as "digest: $5,000 -> $0.50".
    * For a trigger with `despite_pause`: the pauses that it overrode, such as "overrode pause k12".
+   * For an action: the decision, the approval and the function, such as "approved a12: refund".
    *
    * @generated from field: string detail = 12;
    */
   detail: string;
+
+  /**
+   * The arguments of a decided action. More than 1,000 bytes are cut off, and end with "…".
+   *
+   * @generated from field: string arguments = 13;
+   */
+  arguments: string;
 };
 
 /**

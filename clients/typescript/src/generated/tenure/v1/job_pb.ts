@@ -1267,7 +1267,7 @@ export type Occurrence = Message<"tenure.v1.Occurrence"> & {
   cost?: Cost | undefined;
 
   /**
-   * The approval that the occurrence is waiting for, if any.
+   * The approval that the occurrence is waiting for, if any. Of several actions, the first that is undecided.
    *
    * @generated from field: string approval_id = 24;
    */
@@ -3449,7 +3449,8 @@ export type FailRunRequest = Message<"tenure.v1.FailRunRequest"> & {
 
   /**
    * If set, the occurrence waits until all these actions are decided, and the attempt does not count. At most 1,000
-   * actions and 800,000 bytes. Requires feature level 4.
+   * actions and 800,000 bytes, keys and functions included. An occurrence can ask for 5,000 actions in all. Decided keys
+   * are not asked again. If no other key remains, or below feature level 4, the report is an ordinary failure.
    *
    * @generated from field: repeated tenure.v1.ActionRequest actions = 16;
    */
@@ -4004,7 +4005,8 @@ export enum ApprovalRequired {
   AFTER_CHANGE = 2,
 
   /**
-   * Approval is required only when an exhausted budget requests it (WHEN_SPENT_ASK).
+   * No run needs approval unless an exhausted budget requests it (WHEN_SPENT_ASK). Use this to set only `within_ms` and
+   * `notify` for the approval of actions (FailRunRequest.actions).
    *
    * @generated from enum value: APPROVAL_REQUIRED_OVER_BUDGET = 3;
    */

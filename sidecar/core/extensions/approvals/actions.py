@@ -1,0 +1,213 @@
+"""Actions: single calls of a run that wait for a person's decision.
+
+Rules
+  * A run ends by reporting the actions that it needs. Each is an approval request with its own id, links and decision.
+    The requests of one report share a deadline, and an expiry always rejects.
+  * The occurrence waits without a slot or an attempt, and its overlap policy ignores it. It is accepted work from then
+    on (occurrences.py). It continues when all requests are decided, whatever the decisions are.
+  * A change of the job leaves the requests alone, and a decision approves neither a revision nor a budget. If the
+    occurrence ends, its requests are withdrawn.
+  * Decisions are kept, without the arguments, for all later attempts. A retry by command forgets only the expired ones.
+  * Only the first ``NOTIFIED_MAX`` open requests of an occurrence are notified. Each decision makes room for the next.
+  * Requests and decisions count against ``job_bytes_max``. A decision can always be stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.extensions.approvals.policies import explicit_policy
+from sidecar.core.extensions.notifications.webhooks import Notifications
+from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs.commands import ActionRequest
+from sidecar.core.jobs.specification import Decision, Delivery, notify_of
+from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Wait
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import unindex
+from sidecar.core.kernel.results import ActionDecided
+from sidecar.core.kernel.snapshot import Saved, Table
+
+# A run carries all decisions of its occurrence. These bounds keep them under 2 MB: the reasons of rejections are
+# shortened once an occurrence has ``FULL_REASONS_MAX`` decisions.
+ACTIONS_MAX, FULL_REASONS_MAX, SHORT_REASON_BYTES = 5_000, 400, 100
+AUDITED_BYTES_MAX = 1_000  # of the arguments
+NOTIFIED_MAX = 20
+
+
+class Action(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """An open request, or a decision if it has no ``question``. Only a rejection by a person has an ``actor``."""
+
+    occurrence: OccurrenceKey
+    key: str
+    question: ApprovalRequest | None = None
+    function: str = ""
+    arguments: str = ""
+    approved: bool = False
+    actor: str = ""
+    reason: str = ""
+
+
+ACTIONS = Table(36, list[Action], since=Feature.ACTION_APPROVALS)
+
+
+class Actions(JobListener):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
+        self._notifier = context.part(Notifications)
+        self._table: dict[OccurrenceKey, dict[str, Action]] = {}
+        # Derived: the open requests by approval id, and those of each occurrence in the order of its report.
+        self.by_approval: dict[str, Action] = {}
+        self._open: dict[OccurrenceKey, dict[str, ApprovalRequest]] = {}
+        for action in context.stored.rows(ACTIONS):
+            self._put(action)
+
+    def collect_state(self) -> Saved:
+        return {ACTIONS: [action for actions in self._table.values() for action in actions.values()]}
+
+    def decisions(self, row: Occurrence) -> list[Action]:
+        return [action for action in self._table.get(row_key(row), {}).values() if action.question is None]
+
+    def open_requests(self, row: Occurrence) -> Mapping[str, ApprovalRequest]:
+        return self._open.get(row_key(row), {})
+
+    def view(self, action: Action) -> Occurrence:
+        """Return the action's occurrence as if it waited only for this request. The result must not be stored."""
+        return replace(self._occurrences.table[action.occurrence], wait=Wait(question=action.question))
+
+    # ---- requests ----------------------------------------------------------------------------------------------------
+
+    def undecided(self, row: Occurrence, requests: Iterable[ActionRequest]) -> list[ActionRequest]:
+        """Return the requests without a decision. Of several with the same key, the first counts."""
+        known, found = self._table.get(row_key(row), {}), dict[str, ActionRequest]()
+        for request in requests:
+            if request.key not in known:
+                found.setdefault(request.key, request)
+        return list(found.values())
+
+    def ask(self, row: Occurrence, job: Job, requests: list[ActionRequest]) -> str:
+        """Make the occurrence of an ended run wait for these requests. Return why that is impossible, or ""."""
+        if job.spec.delivery is Delivery.AT_MOST_ONCE:
+            return "an at-most-once job cannot continue after a decision; set its delivery to at_least_once and retry"
+        if len(self._table.get(row_key(row), ())) + len(requests) > ACTIONS_MAX:
+            return f"an occurrence may ask for at most {ACTIONS_MAX:,} actions; split the work, or ask for fewer"
+        if self._occurrences.free_bytes_for(row.tenant, sum(each.size for each in requests)) is not None:
+            return "the arguments do not fit into job_bytes_max; raise that limit or the tenant's quota, and retry"
+        context = self._context
+        for number, request in enumerate(requests, 1):
+            name = f"a{context.revision + 1}"
+            self._occurrences.emit(Kind.APPROVAL_ASKED, row, cause="action", reason=name)
+            place = f" (request {number} of {len(requests)})" if len(requests) > 1 else ""
+            question = ApprovalRequest(
+                approval=name,
+                cause=ApprovalCause.ACTION,
+                text=f"its run wants to call {request.function}{place}",
+                wall_ms=context.stamp.wall_ms,
+                otherwise=Decision.REJECT,
+            )
+            self._put(Action(occurrence=row_key(row), question=question, **msgspec.structs.asdict(request)))
+        questions = list(self.open_requests(row).values())
+        row = self._occurrences.with_timeline_entry(
+            row, "approval_asked", cause=questions[0].approval, reason=questions[0].text
+        )
+        row = replace(row, state=OccurrenceState.RETRYING, run="", error="", despite_pause=False, asked=row.asked + 1)
+        row = replace(row, ready_ms=context.now_ms)
+        self._occurrences.set_aside(row, Wait(question=questions[0]), context.now_ms + explicit_policy(job).within_ms)
+        self._notify(row, questions[:NOTIFIED_MAX])
+        return ""
+
+    def _notify(self, row: Occurrence, questions: Iterable[ApprovalRequest]) -> None:
+        job = self._jobs.table[(row.tenant, row.job)]
+        for question in questions:
+            for target in dict.fromkeys((job.trusted_notify, notify_of(job.spec))):
+                self._notifier.on_approval_requested(job, row, question, target)
+
+    def replace_question(self, question: ApprovalRequest) -> None:
+        self._put(replace(self.by_approval[question.approval], question=question))
+
+    # ---- decisions ---------------------------------------------------------------------------------------------------
+
+    def decide(self, approval: str, decision: Decision, actor: str, reason: str) -> ActionDecided:
+        action, approved = self.by_approval[approval], decision is Decision.APPROVE
+        row, word = self._occurrences.table[action.occurrence], "approved" if approved else "rejected"
+        was_notified = approval in islice(self.open_requests(row), NOTIFIED_MAX)
+        revision = self._occurrences.emit(Kind.APPROVAL_DECIDED, row, cause=word, actor=actor, reason=reason)
+        row = self._occurrences.with_timeline_entry(row, word, cause=approval, actor=actor, reason=reason)
+        if len(self._table[action.occurrence]) - len(self.open_requests(row)) >= FULL_REASONS_MAX:
+            reason = _shorten(reason, SHORT_REASON_BYTES)
+        decided = Action(occurrence=action.occurrence, key=action.key, approved=approved)
+        self._put(decided if approved else replace(decided, actor=actor, reason=reason))
+        if was_notified:
+            # Otherwise a program that decides hundreds of requests would fill the outbox with obsolete notifications.
+            self._notifier.withdraw_request(row.tenant, approval)
+            self._notify(row, islice(self.open_requests(row).values(), NOTIFIED_MAX - 1, NOTIFIED_MAX))
+        self._continue_if_decided(row)
+        arguments = _shorten(action.arguments, AUDITED_BYTES_MAX)
+        return ActionDecided(summary=f"{word} {approval}: {action.function}", arguments=arguments, revision=revision)
+
+    def expire(self, row: Occurrence, reason: str) -> None:
+        for approval in list(self.open_requests(row)):
+            self._occurrences.emit(Kind.APPROVAL_DECIDED, row, cause="rejected", reason=reason)
+            self._put(Action(occurrence=row_key(row), key=self.by_approval[approval].key))
+        self._continue_if_decided(self._occurrences.with_timeline_entry(row, "rejected", reason=reason))
+
+    def _continue_if_decided(self, row: Occurrence) -> None:
+        """Store the row, either waiting for its first open request, or ready for an attempt that has no deadline."""
+        if (question := next(iter(self.open_requests(row).values()), None)) is not None:
+            self._occurrences.put(replace(row, wait=Wait(question=replace(question, links=()))))
+            return
+        now_ms = self._context.now_ms
+        self._notifier.end_approval_alerts(row)
+        self._occurrences.queue(replace(row, wait=None, waited=False, ready_ms=now_ms, start_by_ms=now_ms))
+
+    # ---- the table ---------------------------------------------------------------------------------------------------
+
+    def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
+        if row.asked and row.state is OccurrenceState.PENDING:  # only a retry by command makes it pending again
+            self._forget([each for each in self.decisions(row) if not (each.approved or each.actor)])
+
+    def on_occurrence_ended(self, row: Occurrence) -> None:
+        actions = self._table.get(row_key(row), {}).values()
+        self._forget([each for each in actions if each.question is not None or not row.can_continue])
+
+    def on_occurrence_removed(self, key: OccurrenceKey) -> None:
+        self._forget(list(self._table.get(key, {}).values()))
+
+    def _put(self, action: Action) -> None:
+        actions = self._table.setdefault(action.occurrence, {})
+        before, actions[action.key] = actions.get(action.key), action
+        self._occurrences.count_bytes(action.occurrence[0], _size_of(action) - (_size_of(before) if before else 0))
+        if action.question is not None:
+            self.by_approval[action.question.approval] = action
+            self._open.setdefault(action.occurrence, {})[action.question.approval] = action.question
+        elif before is not None:
+            self._close(before)
+
+    def _forget(self, actions: list[Action]) -> None:
+        for action in actions:
+            unindex(self._table, action.occurrence, action.key)
+            self._occurrences.count_bytes(action.occurrence[0], -_size_of(action))
+            self._close(action)
+
+    def _close(self, action: Action) -> None:
+        if action.question is not None:
+            del self.by_approval[action.question.approval]
+            unindex(self._open, action.occurrence, action.question.approval)
+
+
+def _size_of(action: Action) -> int:
+    return len(f"{action.key}{action.function}{action.arguments}{action.actor}{action.reason}".encode())
+
+
+def _shorten(text: str, bytes_max: int) -> str:
+    data = text.encode()
+    return text if len(data) <= bytes_max else f"{data[:bytes_max].decode(errors='ignore')}…"
