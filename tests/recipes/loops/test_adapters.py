@@ -1,0 +1,229 @@
+"""The guarantees that every adapter gives, on a real sidecar."""
+
+import asyncio
+import contextlib
+import json
+import uuid
+
+import pytest
+import tenure
+
+from tests.recipes.loops.jobs import fail_first, triggered
+from tests.recipes.loops.spec import AgentSpec
+from tests.recipes.loops.world import RESET, post
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.process
+
+
+def tool(case, name, before=lambda: None):
+    def function(case: str, note: str) -> str:
+        """Act in the shop."""
+        before()
+        return post(shop_url, name, note)
+
+    shop_url, function.__name__, function.__qualname__ = case.shop_url, name, name
+    return function
+
+
+def handler_for(framework, mode, case, tools, *, then=lambda run: None, answers=None, **options):
+    spec = AgentSpec(case.base_url, tools, stream=mode == "stream", **options)
+    answers = [] if answers is None else answers
+
+    async def handler(run):
+        with tenure.providers.patient:
+            answers.append(await framework.run(spec, "Check order 2."))
+        then(run)
+
+    def sync_handler(run):
+        with tenure.providers.patient:
+            answers.append(framework.run_sync(spec, "Check order 2."))
+        then(run)
+
+    return sync_handler if mode == "sync" else handler
+
+
+all_modes = pytest.mark.parametrize("mode", ["async", "stream", "sync"])
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_agent_works_outside_a_run(framework, world, stream):
+    case = world.case(["refund", "notify"])
+    spec = AgentSpec(case.base_url, [tool(case, "refund")], mcp_url=case.mcp_url, stream=stream)
+    assert "refund done" in await framework.run(spec, "Check order 2.")
+    assert (case.turns, case.done) == ([1, 2], ["notify", "refund"])
+
+
+@all_modes
+async def test_replay_is_equal_and_costs_nothing(framework, address, world, mode):
+    case, answers = world.case(["refund", "refund"], "refund"), []
+    handler = handler_for(framework, mode, case, [tool(case, "refund")], then=fail_first, answers=answers, metered=True)
+    async with triggered(address, handler) as job:
+        assert (await job.reaches("succeeded")).cost.tokens == 3_000
+    assert (case.turns, case.done) == ([1, 2, 3], ["refund"] * 3)
+    assert answers[0] == answers[1]
+
+
+@all_modes
+async def test_throttled_model_defers_the_loop(framework, address, world, mode):
+    case = world.case("refund", turn_2=[429])
+    async with triggered(address, handler_for(framework, mode, case, [tool(case, "refund")]), attempts_max=1) as job:
+        await job.reaches("succeeded")
+    assert (case.turns, case.done) == ([1, 2], ["refund"])
+
+
+@all_modes
+async def test_deferring_tool_is_not_told(framework, address, world, mode):
+    case, deferrals = world.case("refund"), [tenure.NotNow("busy")]
+
+    def defer():
+        if deferrals:
+            raise deferrals.pop()
+
+    async with triggered(
+        address, handler_for(framework, mode, case, [tool(case, "refund", defer)]), attempts_max=1
+    ) as job:
+        await job.reaches("succeeded")
+    assert (case.told, case.done) == ([[], ["refund done"]], ["refund"])
+
+
+@all_modes
+async def test_budget_stops_and_retry_continues(framework, address, world, mode):
+    case = world.case("refund", "refund", "refund")
+    handler = handler_for(framework, mode, case, [tool(case, "refund")], metered=True)
+    async with triggered(address, handler, max_tokens=2_000) as job:
+        assert "over_cap" in (await job.reaches("failed")).reason
+        assert case.turns == [1, 2]
+        await job.client.apply_job(job.name, owner="a", runbook_url="https://wiki.example/a", max_tokens=9_000)
+        await job.client.retry_job(await job.occurrence(), reason="raised the cap")
+        await job.reaches("succeeded")
+    assert (case.turns, case.done) == ([1, 2, 3, 4], ["refund"] * 3)
+
+
+@all_modes
+@pytest.mark.parametrize("decorate", [lambda function: function, tenure.effect], ids=["plain", "decorated"])
+async def test_doubt_stops_the_loop(framework, address, world, mode, decorate):
+    case = world.case(["refund", "email"], "refund", refund=[RESET])
+    tools = [decorate(tool(case, "refund")), tool(case, "email")]
+    async with triggered(address, handler_for(framework, mode, case, tools)) as job:
+        assert (await job.reaches("unknown")).held
+        (doubt,) = await job.client.effects_in_doubt(job.name)
+        assert (doubt.name, case.told) == ("refund", [[]])
+        await job.client.settle_effect(doubt, happened=True, reason="checked")
+        await job.reaches("succeeded")
+    assert (case.turns, case.done) == ([1, 2, 3], ["email", "refund", "refund"])
+
+
+@all_modes
+async def test_kill_stops_the_loop(framework, address, world, mode):
+    case, runs = world.case("look_up", "refund"), []
+
+    def wait_for_kill():
+        runs.append(tenure.effects.current.get())
+        assert tenure.SyncRun.of(runs[0]).wait_cancelled(60)
+        runs[0].raise_if_cancelled()
+
+    tools = [tenure.step(tool(case, "look_up", wait_for_kill)), tool(case, "refund")]
+    async with triggered(address, handler_for(framework, mode, case, tools)) as job:
+        await eventually(lambda: runs, 60)
+        await job.client.set_switch("kill", job=job.name, reason="enough")
+        await job.reaches("cancelled")
+    assert (case.told, case.done) == ([[]], [])
+
+
+@pytest.mark.parametrize("kind", ["answer", "decorated answer", "invalid arguments", "MCP error"])
+async def test_told_error_is_replayed_without_the_tool(framework, address, world, kind):
+    if "answer" in kind and framework.ANSWER is None:
+        pytest.skip("the framework has no exception for answers")
+    first = {"invalid arguments": ("email", {"note": {"not": "text"}}), "MCP error": "notify"}.get(kind, "refund")
+    case, calls, answers = world.case(first, "email", notify=[429], turn_3=[429]), [], []
+
+    def answer():
+        calls.append(1)
+        raise framework.ANSWER("no such order")
+
+    refund = tool(case, "refund", answer)
+    tools = [tenure.effect(refund) if kind == "decorated answer" else refund, tool(case, "email")]
+    handler = handler_for(framework, "async", case, tools, answers=answers, mcp_url=case.mcp_url)
+    async with triggered(address, handler) as job:
+        await job.reaches("succeeded")
+    assert (case.turns, case.done, len(calls)) == ([1, 2, 3], ["email"], "answer" in kind)
+    assert case.told[-2] == case.told[-1]
+    assert {"invalid arguments": "note", "MCP error": "closed"}.get(kind, "no such order") in case.told[-1][0]
+
+
+async def test_read_only_mcp_tool_is_a_step(framework, address, world):
+    case = world.case("stock", "notify")
+    async with triggered(
+        address, handler_for(framework, "async", case, [], then=fail_first, mcp_url=case.mcp_url)
+    ) as job:
+        await job.reaches("succeeded")
+        assert await job.effects() == ["notify"]
+    assert case.done == ["notify", "stock"]
+
+
+@pytest.mark.parametrize("named_by", ["message", "instructions", "data", "key"])
+async def test_concurrent_customers_keep_their_own_turns(framework, address, world, named_by):
+    case, answers = world.case("refund"), {"ann": [], "bob": []}
+
+    async def serve(name):
+        def refund(case: str, note: str) -> str:
+            """Refund an order."""
+            return f"{post(shop_url, 'refund', note)} for {name}"
+
+        shop_url, spec = case.shop_url, AgentSpec(case.base_url, [refund], key=name if named_by == "key" else None)
+        spec.instructions = name if named_by == "instructions" else spec.instructions
+        message = {"message": name, "key": uuid.uuid4().hex}.get(named_by, "hello")
+        answers[name].append(await framework.run(spec, message, {"customer": name} if named_by == "data" else None))
+
+    async def handler(run):
+        await asyncio.gather(*map(serve, sorted(answers, reverse=run.attempt == 2)))
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        await job.reaches("succeeded")
+    assert all(first == second and first.endswith(name) for name, (first, second) in answers.items())
+    assert (sorted(case.turns), case.done) == ([1, 1, 2, 2], ["refund"] * 2)
+
+
+@pytest.mark.parametrize("decorate", [lambda function: function, tenure.step], ids=["effect", "step"])
+async def test_agent_inside_a_tool_continues(framework, address, world, decorate):
+    outer, inner = world.case("ask_billing"), world.case("refund", turn_2=[429])
+
+    async def ask_billing(case: str, note: str) -> str:
+        """Ask the billing agent."""
+        with tenure.providers.patient:
+            return await framework.run(AgentSpec(inner.base_url, [tool(inner, "refund")], name="billing"), note)
+
+    async with triggered(address, handler_for(framework, "async", outer, [decorate(ask_billing)])) as job:
+        await job.reaches("succeeded")
+    assert (outer.turns, inner.turns, inner.done) == ([1, 2], [1, 2], ["refund"])
+
+
+@all_modes
+async def test_one_turn_files_all_its_requests(framework, address, world, mode):
+    case, answers = world.case(["refund", "refund"], "email"), []
+    tools = [tenure.effect(tool(case, "refund"), approval=True), tool(case, "email")]
+    async with triggered(address, handler_for(framework, mode, case, tools, answers=answers), attempts_max=1) as job:
+        yes, no = await job.requests()
+        assert (case.turns, case.done) == ([1], [])
+        await job.client.decide_approval(yes, approve=True, actor="ann")
+        await job.client.decide_approval(no, approve=False, actor="ann", reason="already refunded")
+        await job.reaches("succeeded")
+    assert (case.turns, case.done) == ([1, 2, 3], ["email", "refund"])
+    assert case.actions[0] == ("refund", json.loads(yes.arguments)["note"])
+    assert "ann rejected it: already refunded" in answers[0]
+
+
+async def test_handler_cannot_swallow_a_request(framework, address, world):
+    case = world.case("refund")
+    spec = AgentSpec(case.base_url, [tenure.effect(tool(case, "refund"), approval=True)])
+
+    async def handler(run):
+        with contextlib.suppress(BaseException):
+            await framework.run(spec, "Check order 2.")
+
+    async with triggered(address, handler) as job:
+        await job.client.decide_approval(*await job.requests(), approve=True)
+        await job.reaches("succeeded")
+    assert (case.told, case.done) == ([[], ["refund done"]], ["refund"])
