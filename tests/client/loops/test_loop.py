@@ -208,7 +208,7 @@ async def test_told_error_is_replayed_without_the_tool(start, style, mail, form,
         "plain": tool,
         "effect": as_tool(style, style.effect(tool)),
         "step": as_tool(style, style.step(tool)),
-        "nested": lambda *args: style.effect(tool)(*args),
+        "nested": lambda _, words: style.effect(tool)(None, words),
     }
     agent = Agent(style, forms[form], turns=2)
 

@@ -38,6 +38,7 @@ T = TypeVar("T")
 DUE_WALL_MS = 1_700_000_000_000
 # How long a handler without other tasks or threads waits before it is held. Any other waits as long as in production.
 ALONE_QUIET_S = 0.05
+WAITS_MAX = 100
 
 State = Literal["succeeded", "retrying", "not_now", "failed", "stopped", "crashed", "held"]
 _STATES: dict[int, State] = {SUCCEEDED: "succeeded", RETRYING: "retrying", FAILED: "failed", CANCELLED: "stopped"}
@@ -73,6 +74,8 @@ class Given(TypedDict, total=False):
     """Kill the job after this many checkpoints and steps, as an operator would. The handler can still clean up."""
     crash_in_effect: int
     """Simulate a crash after the n-th effect (counted from 1) has happened, but before it is recorded."""
+    approve: bool | Callable[[str, Any], object]
+    """The decision about each approval request, or a function of the effect's name and arguments. Defaults to True."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +107,8 @@ class Ended:
     spent: Cost = NOTHING
     # The names of the effects that are in doubt.
     in_doubt: tuple[str, ...] = ()
+    # The effect's name and the arguments of each approval request.
+    approval_requests: tuple[tuple[str, Any], ...] = ()
 
     def json(self) -> Any:
         """Parse the result as JSON. Return None if there is no result."""
@@ -239,7 +244,12 @@ class _Case:
         history, count = self._new_history(sidecar), self.given.get("attempts", 1)
         # The loop limits the attempts instead of the job, so that an error which could be retried ends as "retrying".
         self.spec.retry.attempts_max = count + 1
-        for _ in range(count):
+        while sum(not each.waits for each in history.attempts) < count:
+            if len(history.attempts) >= count + WAITS_MAX:
+                self.raised = AssertionError(
+                    "the handler keeps asking for approvals. Do its arguments change each time?"
+                )
+                break
             self.raised = None
             # Clear the holds on rate limits. A real cluster would start this attempt only after they had expired.
             sidecar.limit_holds.clear()
@@ -262,6 +272,8 @@ class _Case:
         history = History(sidecar.store, self.spec, first_run(self.job, self.spec, due_ms))
         history.run.attempt = given.get("attempt", 1)
         history.run.checkpoint = encode_value(given.get("last_checkpoint"), "last_checkpoint")
+        approve = given.get("approve", True)
+        history.approve = approve if callable(approve) else lambda _function, _arguments: approve
         if "timeout" in given:
             history.run.remaining_ms = round(seconds(given["timeout"], "timeout") * 1000)
         if "budget_usd" in given:
@@ -312,6 +324,7 @@ class _Case:
             exception=self.raised,
             spent=Cost(report.spent.usd_micros, report.spent.tokens),
             in_doubt=tuple(each.name or each.key for each in history.store.effects_in_doubt(run.idempotency_key)),
+            approval_requests=tuple(history.requests),
         )
 
 

@@ -110,6 +110,8 @@ class Occurrence:
         if isinstance(report, job_pb2.CompleteRunRequest):
             ending = "." if attempt.in_doubt else ", and the occurrence succeeds."
             self._scenario.add_sentence(f"The handler returns{ending}", essential=True)
+        elif attempt.waits:
+            self._scenario.add_sentence(f"The run {shorten(attempt.failure.error)}, and gets it.", essential=True)
         elif isinstance(report, job_pb2.FailRunRequest) and not (report.not_now or report.worker_stopped):
             self._scenario.add_sentence(f"The attempt fails: {shorten(report.error)}", essential=True)
 
@@ -172,7 +174,7 @@ class Occurrence:
                 outcome.set_exception(end)
             else:
                 outcome.set_result(None)
-        except (Exception, Crash, BaseExceptionGroup) as error:
+        except (Exception, Crash, BaseExceptionGroup, errors.AwaitingApproval) as error:
             outcome.set_exception(error)
             if not self._scenario.crashed:
                 self._scenario.error = error

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import copy
+import json
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
 from hashlib import blake2b
+from typing import Any
 
 from tenure.testing._fake.checks import FEATURE_LEVEL
 from tenure.testing._fake.lifecycle import Attempt, Outcome, Report, decide_outcome
@@ -47,6 +50,8 @@ class History:
     cap: RunCap = field(default_factory=RunCap)
     attempts: list[Attempt] = field(default_factory=list)  # since the trigger or the last retry by command
     deadline: float = float("inf")  # of the latest run, on `tenure.clock`
+    approve: Callable[[str, Any], object] = lambda _function, _arguments: True
+    requests: list[tuple[str, Any]] = field(default_factory=list)  # the function and arguments of each approval request
 
     @property
     def outcome(self) -> Outcome:
@@ -75,6 +80,10 @@ class History:
         # A hold that was never tried does not count.
         last.not_done = sum(each.state in _NOT_DONE and not each.placement.stands_for for each in effects)
         last.progress = (self.run.checkpoint_revision, len(self.store.steps.get(key, ())), len(effects))
+        for action in last.failure.actions if last.waits else ():
+            self.requests.append((action.function, json.loads(action.arguments)))
+            approved = bool(self.approve(*self.requests[-1]))
+            self.run.decisions.add(key=action.key, approved=approved, actor="" if approved else "test")
         return last
 
     def continue_if_resolved(self) -> bool:

@@ -54,6 +54,11 @@ class Attempt:
         return not self.over_cap if failure.not_now else failure.worker_stopped or self.report is None
 
     @property
+    def waits(self) -> bool:
+        """True if the attempt has filed approval requests."""
+        return bool(self.failure.actions) and not self.cause and not self.has_doubts
+
+    @property
     def has_doubts(self) -> bool:
         return self.report is not None and (self.in_doubt or self.skipped_effect)
 
@@ -76,10 +81,12 @@ def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
         return _after_disturbance(spec, attempts)
     if last.has_doubts:
         return _after_doubts(spec, last)
+    if last.waits and not _at_most_once(spec):
+        return Outcome(RETRYING)  # The doubles decide each request at once.
     if isinstance(last.report, job_pb2.CompleteRunRequest):
         notes = (last.cause and f"after_interrupt:{last.cause}", last.not_done and f"effects_not_done: {last.not_done}")
         return Outcome(SUCCEEDED, "; ".join(note for note in notes if note))
-    failures = sum(not (each.blameless or each.has_doubts or each.exempt) for each in attempts)
+    failures = sum(not (each.blameless or each.has_doubts or each.waits or each.exempt) for each in attempts)
     reason = _why_no_retry(spec, last, failures)
     if not reason:
         return Outcome(RETRYING, delay_ms=max(_backoff_ms(spec.retry, failures), last.failure.retry_after_ms))
