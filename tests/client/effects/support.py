@@ -33,6 +33,10 @@ class Mail:
         mail = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
+            def do_GET(self):
+                self.send_response(200)
+                self.end_headers()
+
             def do_POST(self):
                 fault = (mail.faults.get(self.path[1:]) or [200]).pop(0)
                 if fault not in (429, 404, "busy"):

@@ -114,7 +114,7 @@ async def test_expiry_fails_and_retry_asks_again(start, style, mail):
     async def handler(run):
         await refund("ann")
 
-    policy = {"required": "over_budget", "otherwise": "approve"}
+    policy = {"required": "over_budget"}
     async with start(handler, approval=policy | {"within": 1}) as job:
         ended = await job.reaches("FAILED")
         assert (ended.attempt, mail.received) == (2, [])
