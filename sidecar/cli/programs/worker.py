@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Annotated
 
 from tenure._commands.child import NotStarted
 from tenure._commands.guard import MARGIN_S
+from tenure._commands.run_deadline import OWN_GRACE_S, RunDeadline
 
 from sidecar.cli.programs.cost_follower import CostFollower
 from sidecar.cli.programs.lock import CONNECT_S, find
-from sidecar.cli.programs.run_deadline import RunDeadline
 from sidecar.cli.programs.run_process import Outcome, RunDetails, RunProcess
 from sidecar.cli.terminal import job_helpers
 from sidecar.cli.terminal.calls import calling
@@ -38,9 +38,6 @@ log = logging.getLogger("tenure")
 # An interrupted run has a grace period, within which the worker must acknowledge the interrupt. To leave time for that,
 # the worker sends SIGKILL early: by one second or by a quarter of the grace period, whichever is shorter.
 ACKNOWLEDGE_S, ACKNOWLEDGE_SHARE = 1.0, 0.25
-# Time between SIGTERM and SIGKILL when the worker itself stops a run. A run that the cluster has already ended is
-# killed immediately, because the next attempt may have started.
-OWN_GRACE_S = 5.0
 CHECKPOINT_S = 2.0
 # When a machine or service shuts down, the command may get SIGTERM slightly before the worker does. So if the command
 # ends with SIGTERM_STATUS, the worker waits up to STOPPING_TOO_S for its own signal before it reports a failure.
@@ -142,7 +139,9 @@ class CommandWorker:
 
     async def run(self, run: tenure.Run) -> bytes:
         """Handle one run. Return its result, or raise an error that determines whether it is retried."""
-        async with RunDeadline(run) as deadline:
+        from tenure.run import state_of
+
+        async with RunDeadline(state_of(run)) as deadline:
             return await self._run_command(run, deadline)
 
     async def _run_command(self, run: tenure.Run, deadline: RunDeadline) -> bytes:
@@ -156,7 +155,7 @@ class CommandWorker:
         try:
             async with command as process:
                 async with CostFollower(run, process) as costs:
-                    ended, cancelled = await self._until_ended(run, process)
+                    ended, cancelled = await self._until_ended(run, process, deadline)
                 self._print_outcome(details, ended, process.costs.problem)
                 if cancelled and ended.still_running and run.interrupted_by_sidecar and not ended.succeeded:
                     # Do not report the run as stopped while its processes are still running.
@@ -184,7 +183,9 @@ class CommandWorker:
             raise tenure.RunEnded(f"cancelled: {disturbed or run.interrupt_cause}; {ended.error}")
         raise cancelled or failure(ended)
 
-    async def _until_ended(self, run: tenure.Run, process: RunProcess) -> tuple[Outcome, asyncio.CancelledError | None]:
+    async def _until_ended(
+        self, run: tenure.Run, process: RunProcess, deadline: RunDeadline
+    ) -> tuple[Outcome, asyncio.CancelledError | None]:
         """Wait for the command to exit. Return its outcome, and the cancellation if there was one.
 
         If this task is cancelled, stop the command but keep waiting, because its exit status decides the outcome.
@@ -192,21 +193,15 @@ class CommandWorker:
         from tenure._runtime.scopes import wait_uninterrupted
 
         ending = asyncio.ensure_future(process.wait(run.remaining))
-        cancelled = await wait_uninterrupted(ending, lambda: process.stop(self._grace_s(run)))
+        cancelled = await wait_uninterrupted(ending, lambda: process.stop(self._grace_s(deadline)))
         if cancelled and isinstance(ending.exception(), NotStarted):
             raise cancelled
         return ending.result(), cancelled
 
     @staticmethod
-    def _grace_s(run: tenure.Run) -> float:
+    def _grace_s(deadline: RunDeadline) -> float:
         """Return the delay between SIGTERM and SIGKILL, leaving enough time to report the outcome."""
-        import tenure
-        from tenure._connection import causes
-        from tenure._worker.reports import EXTERNAL_CAUSES
-
-        own_s = OWN_GRACE_S if run.interrupt_cause in (*EXTERNAL_CAUSES, causes.TIMEOUT) else 0.0
-        grace_s = run.remaining() if run.interrupted_by_sidecar else own_s
-        left_s = max(0.0, min(grace_s, run.session_safe_until - tenure.now()))
+        left_s = deadline.time_to_stop()
         return left_s - min(ACKNOWLEDGE_S, left_s * ACKNOWLEDGE_SHARE)
 
     async def _disturbance(self, run: tenure.Run, ended: Outcome) -> str:
