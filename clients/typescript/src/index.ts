@@ -3,6 +3,7 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 export { Agent, type AgentOptions, type HandlerOptions, type ServeOptions } from "./agent.js";
+export type { CommandOptions, CommandResult } from "./command.js";
 export type { TlsOptions } from "./connection/options.js";
 export type { Reservation, ReserveOptions } from "./costs/account.js";
 export type { Cost } from "./costs/amounts.js";

@@ -1,5 +1,6 @@
 /** The object that a job's handler receives. */
 
+import { type CommandOptions, type CommandResult, runCommand } from "./command.js";
 import type { Account, Reservation, ReserveOptions } from "./costs/account.js";
 import type { Cost } from "./costs/amounts.js";
 import type { Journal } from "./effects/journal.js";
@@ -130,6 +131,20 @@ export class Run<Payload = unknown> {
       this.#account.checkpointed();
     };
     return this.#calls.start("run.checkpoint", save, "checkpoint");
+  }
+
+  /**
+   * Runs a command, without a shell, whose process group stops with the run. Other child processes are left alone.
+   *
+   * When `signal` aborts, the group gets SIGTERM, and SIGKILL before the run is reported. The call then rejects.
+   */
+  command(argv: readonly string[], options: CommandOptions = {}): Promise<CommandResult> {
+    const work = () =>
+      runCommand(this.#attempt, argv, options).catch((error) => {
+        if (error instanceof RunEnded) this.#journal.reject(error, error); // The handler may catch it and return.
+        throw error;
+      });
+    return this.#calls.start("run.command", work, "step");
   }
 
   /** Reserves the highest cost of one call from the job's budgets. Rejects with `OverBudget` if it does not fit. */

@@ -12,13 +12,15 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
+from subprocess import CompletedProcess
 from types import EllipsisType
 from typing import Any, TypeVar, overload
 
 from tenure import durations, errors
+from tenure._commands.command import Command, StrPath
 from tenure._compat.effects import bind_arguments, once_effect, run_step
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection.connection import Connection
@@ -35,6 +37,7 @@ from tenure._metering.notices import warn_once
 from tenure._providers.errors import Verdict, find_delay, has_left_limit, mark_left_limit
 from tenure._providers.retry_after import Answer
 from tenure._runtime.host_process import pass_to_thread_pools
+from tenure._runtime.spawned import SpawnTracker
 from tenure.budgets import Reservation, amounts, warn_unreadable
 from tenure.dedup import Classify, ErrorOutcome
 from tenure.durations import Seconds
@@ -140,7 +143,9 @@ def _must_be_awaited(method: F) -> F:
     @functools.wraps(method)
     def call(run: Run, /, *args: Any, **kwargs: Any) -> Any:
         description = CHECKPOINT_CALL
-        if method.__name__ != "checkpoint":
+        if method.__name__ == "command":
+            description = "run.command(...)"  # Its arguments may be secret.
+        elif method.__name__ != "checkpoint":
             description = f"run.{method.__name__}({repr(args[0]) if args else '...'})"
         return run._state.unawaited.track(method(run, *args, **kwargs), description)
 
@@ -153,6 +158,7 @@ class Run:
     def __init__(self, connection: Connection, session: Session, message: job_pb2.Run) -> None:
         self._state, self._message = RunState(connection, session, message), message
         self.received_at = self._state.received_at
+        self._tracker: SpawnTracker | None = None
 
     # ---- identity and payload ------------------------------------------------------------------------------------
 
@@ -413,6 +419,30 @@ class Run:
         self._state.checkpoint = data
         self._state.account.checkpointed = self.spent
 
+    @_must_be_awaited
+    async def command(
+        self,
+        args: Sequence[StrPath],
+        *,
+        cwd: StrPath | None = None,
+        env: Mapping[str, str] | None = None,
+        input: str | bytes | None = None,
+        capture_output: bool = False,
+        text: bool = False,
+        check: bool = False,
+    ) -> CompletedProcess[Any]:
+        """Run a command that stops with the run. The arguments and the result are those of ``subprocess.run``.
+
+        If the run or the calling task is cancelled, the command and its descendants get SIGTERM, and SIGKILL before the
+        run is reported. The call then raises CancelledError or RunEnded. If this process dies or freezes, a guard
+        process kills them. Other child processes, such as those of ``subprocess``, are left alone.
+
+        Without ``input``, standard input is empty. Processes that outlive the command are stopped before this returns.
+        """
+        return await Command(
+            self._state, self._tracker, args, cwd, env, input, capture_output, text, check
+        ).run_in_loop()
+
     def reserve(
         self,
         *,
@@ -572,6 +602,20 @@ class SyncRun(Run):
         """Call a function in this thread, once across all attempts at this occurrence. See `Run.once`."""
         return run_blocking(self._once(name, arguments, function, key, in_doubt, classify, other_errors).run(IN_THREAD))
 
+    def command(  # type: ignore[override]
+        self,
+        args: Sequence[StrPath],
+        *,
+        cwd: StrPath | None = None,
+        env: Mapping[str, str] | None = None,
+        input: str | bytes | None = None,
+        capture_output: bool = False,
+        text: bool = False,
+        check: bool = False,
+    ) -> CompletedProcess[Any]:
+        """Run a command that stops with the run, and block until it has exited. See `Run.command`."""
+        return Command(self._state, self._tracker, args, cwd, env, input, capture_output, text, check).run_in_thread()
+
     def wait_cancelled(self, seconds: Seconds | None) -> bool:
         """Sleep for ``seconds``, or until the run is cancelled. Return True if the handler must stop."""
         return self._state.cancel_event.wait(durations.seconds(seconds, "seconds"))
@@ -589,6 +633,7 @@ def state_of(run: Run) -> RunState:
 def enter(run: Run) -> None:
     """Make ``run`` the run of the current context, in which its handler is about to start."""
     current.set(run)
+    run._tracker = SpawnTracker()
     run._state.enter()
 
 

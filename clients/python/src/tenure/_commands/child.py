@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from tenure._commands import guard
 
@@ -60,11 +60,15 @@ class GuardedChild:
         keep_background: bool = False,
         directory: str = "",
         stdin: int | None = None,
+        stdout: int | None = None,
         stderr: int | None = None,
+        text: bool = False,
+        cwd: str | os.PathLike[str] | None = None,
+        inherited: Mapping[str, str] = INITIAL_ENVIRONMENT,
     ) -> None:
         """Start the guard and the program. Raise NotStarted on failure.
 
-        * ``variables`` are added to the environment that this process started with.
+        * ``variables`` are added to ``inherited``, by default the environment that this process started with.
         * ``safe_until`` returns the program's deadline, on the clock of ``tenure.now``. It is called repeatedly.
         * ``with_terminal`` keeps the program in the foreground process group. The program can then read the terminal
           and receive Ctrl-C.
@@ -73,6 +77,7 @@ class GuardedChild:
         self._loop = asyncio.get_running_loop()
         self._safe_until, self.sent_deadline, self._keep = safe_until, float("nan"), keep_background
         self.pid = 0
+        self.errno = 0  # Set if the fork or the exec has failed.
         self._not_started = ""
         self._status: asyncio.Future[int] = self._loop.create_future()
         self._over: asyncio.Future[None] = self._loop.create_future()
@@ -96,14 +101,14 @@ class GuardedChild:
             self._guard = subprocess.Popen(
                 [sys.executable, "-I", "-S", GUARD_SCRIPT, str(commands_read), str(reports_write), ",".join(options),
                  directory, *command],
-                env={**INITIAL_ENVIRONMENT, **variables}, stdin=stdin, stderr=stderr,
+                env={**inherited, **variables}, stdin=stdin, stdout=stdout, stderr=stderr, text=text, cwd=cwd,
                 pass_fds=(commands_read, reports_write),
             )  # fmt: skip
-        except OSError as error:
+        except Exception as error:
             self._timer.cancel()
             os.close(self.commands)
             os.close(self._reports)
-            raise NotStarted(f"{sys.executable}: {error.strerror}") from error
+            raise NotStarted(f"{sys.executable}: {getattr(error, 'strerror', error)}") from error
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
             os.close(commands_read)
@@ -136,6 +141,10 @@ class GuardedChild:
     async def wait_until_gone(self) -> None:
         """Wait until all processes have exited, including stuck ones, however long that takes."""
         await asyncio.wait({self._gone})
+
+    def communicate(self, data: Any) -> tuple[Any, Any]:
+        """Serve the program's pipes as ``Popen.communicate`` does. This blocks, so call it in another thread."""
+        return self._guard.communicate(data)
 
     def send(self, number: signal.Signals) -> None:
         self._send_command(f"signal {int(number)}")
@@ -201,6 +210,8 @@ class GuardedChild:
                 self.pid = int(rest)
             elif report == "failed":
                 self._not_started, self._all_ended = rest, True
+            elif report == "errno":
+                self.errno = int(rest)
             elif report == "ended" and not self._status.done():
                 self._status.set_result(int(rest))
             elif report == "overdue":

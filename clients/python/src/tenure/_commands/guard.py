@@ -1,6 +1,6 @@
 """The guard process: starts one program, stops it by its deadline, and reports when all its descendants have exited.
 
-The *owner* (``tenure lock`` or ``tenure worker``) runs it as
+The *owner* (``tenure lock``, ``tenure worker`` or an agent) runs it as
 ``python -I -S guard.py COMMANDS REPORTS OPTIONS DIRECTORY PROGRAM ARGUMENTS``.
 COMMANDS and REPORTS are pipe descriptors. DIRECTORY, if not empty, is removed if the owner dies. OPTIONS is a list of:
 
@@ -17,6 +17,7 @@ The owner writes one command per line:
 The guard writes one report per line:
 
 * ``started PID`` or ``failed REASON``.
+* ``errno NUMBER``: the fork or the exec failed. After a failed exec, the status is 126 or 127, as in a shell.
 * ``overdue``: the program reached its deadline and was killed.
 * ``ended STATUS``: the program exited.
 * ``left PID COMMAND``: this process outlived the program.
@@ -45,7 +46,7 @@ import select
 import signal
 import sys
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
@@ -149,8 +150,9 @@ class Guard:
             self._report("failed its time was over before it could start")
             return False
         try:
-            self._program = fork_program(program, arguments, grouped=self._grouped)
+            self._program = fork_program(program, arguments, self._report, grouped=self._grouped)
         except OSError as error:
+            self._report(f"errno {error.errno}")
             self._report(f"failed {error.strerror}")
             return False
         self._report(f"started {self._program}")
@@ -315,7 +317,7 @@ def send(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
-def fork_program(program: str, arguments: list[str], *, grouped: bool) -> int:
+def fork_program(program: str, arguments: list[str], report: Callable[[str], None], *, grouped: bool) -> int:
     guard, early = os.getpid(), signal.sigpending()
     pid = os.fork()
     if pid:
@@ -344,6 +346,7 @@ def fork_program(program: str, arguments: list[str], *, grouped: bool) -> int:
             os.kill(os.getpid(), number)
         execute(program, arguments)
     except OSError as error:
+        report(f"errno {error.errno}")
         os.write(2, f"tenure: {program}: {error.strerror}\n".encode())
         status = NOT_FOUND if error.errno == errno.ENOENT else NOT_EXECUTABLE
     finally:
@@ -352,9 +355,9 @@ def fork_program(program: str, arguments: list[str], *, grouped: bool) -> int:
 
 def execute(program: str, arguments: list[str]) -> None:
     try:
-        os.execv(program, [program, *arguments])
+        os.execvp(program, [program, *arguments])
     except OSError as error:
-        if error.errno != errno.ENOEXEC:
+        if error.errno != errno.ENOEXEC or "/" not in program:
             raise
         os.execv("/bin/sh", ["/bin/sh", program, *arguments])  # Like a shell, run a script without #! through sh.
 
