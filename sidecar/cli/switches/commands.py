@@ -139,6 +139,8 @@ async def kill(
     their work may still be running. An unreachable agent stops on its own before its session expires, and the command
     prints that deadline.
 
+    A kill stops the commands of 'tenure worker' and run.command. Other child processes of a handler continue.
+
     'tenure job retry' can continue the cancelled work after the switch has ended. A pattern sets one switch for each
     job that matches now, so it does not cover jobs that are created later.
     """
