@@ -1,0 +1,371 @@
+"""Makes an agent of pydantic-ai durable: ``Agent(..., capabilities=[TenureDurability()])``.
+
+The base class of `pydantic_ai.durable_exec` records the durable operations of other capabilities. Its wrappers for
+models and tools are made for workers in other processes: they buffer streams and need everything registered under an
+ID. `_Recorder` takes their place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, fields, replace
+from types import SimpleNamespace
+from typing import Any
+
+from tenure import errors
+from tenure._effects.drivers import IN_LOOP
+from tenure._loops.identity import plain_values
+from tenure._loops.loop import Framework, Loop
+from tenure._loops.tools import Kind, Told, kind_of
+from tenure.effects import find_run
+
+try:
+    import pydantic_ai as ai
+    from pydantic import ValidationError
+    from pydantic_ai import capabilities, durable_exec, models
+    from pydantic_ai.agent import WrapperAgent
+    from pydantic_ai.models.fallback import FallbackModel
+    from pydantic_ai.models.wrapper import WrapperModel
+
+    if not (2, 81) <= tuple(map(int, ai.__version__.split(".")[:2])) < (3,):
+        raise ImportError(f"found {ai.__version__}")
+except ImportError as error:
+    raise ImportError(f"{__name__} needs pydantic-ai 2.81 or a later 2.x ({error}). Install tenure[pydantic-ai]") from error
+
+__all__ = ["TenureDurability"]
+
+# The exceptions with which a tool answers, and the attributes from which a replay builds them again.
+ANSWERS = {
+    ai.ModelRetry: ("message",),
+    ai.ToolFailed: ("message",),
+    ai.ApprovalRequired: ("metadata",),
+    ai.CallDeferred: ("metadata", "kind"),
+}
+# The codes of JSON-RPC with which an MCP server rejects a call before it runs the tool.
+INVALID_CALL = (-32600, -32601, -32602)
+# The key under which a result is stored with the calls of ``emit`` and ``enqueue`` that its tool has made.
+NOTES = "$notes"
+RECORDER_ID = "tenure"
+
+
+class TenureDurability(durable_exec.BaseDurabilityCapability):
+    """Records each model call as a step and each tool call as an effect. Outside a run, it does nothing.
+
+    ``key`` identifies a run of the agent in place of its user messages and ``deps``. It is plain data, or a function
+    of the `RunContext` that returns such data.
+    """
+
+    engine_spec = durable_exec.DurabilityEngineSpec(
+        engine_name="Tenure",
+        durable_unit_noun="step",
+        durable_container_noun="run",
+        codec=durable_exec.JSON_CODEC,
+    )
+
+    def __init__(self, *, key: object = None) -> None:
+        super().__init__()
+        self._key, self._is_in_run = key, False
+
+    @property
+    def in_durable_context(self) -> bool:
+        # The agent's own copy says no, so pydantic-ai still gives each event loop its own HTTP connections.
+        return self._is_in_run
+
+    def get_durable_operation_backend(self) -> _Operations:
+        config = durable_exec.RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None)
+        return _Operations(agent_name=self.name, config=config)
+
+    def for_agent(self, agent: ai.Agent) -> capabilities.AbstractCapability:
+        recorder = _Recorder(agent.name or "agent", self._key)
+        return capabilities.CombinedCapability([recorder, super().for_agent(_Unregistered(agent))])
+
+    async def for_run(self, ctx: ai.RunContext) -> TenureDurability:
+        mine = copy.copy(self)
+        mine._is_in_run = find_run() is not None
+        return mine
+
+    wrap_model_request = capabilities.AbstractCapability.wrap_model_request
+    before_model_request = capabilities.AbstractCapability.before_model_request
+    prepare_model_request = capabilities.AbstractCapability.prepare_model_request
+
+
+class _Unregistered(WrapperAgent):
+    """Spares an agent the base class's demands for a name, a default model and toolsets with IDs."""
+
+    name = property(lambda self: self.wrapped.name or "agent")
+    model = property(lambda self: self.wrapped.model or "chosen for each run")
+    toolsets = ()
+
+
+class _Operations(durable_exec.JournalCallableOperationBackend):
+    def bind(self, operation: durable_exec.DurableOperation) -> Any:
+        return super().bind(replace(operation, cache_identity=SimpleNamespace(project=lambda params: (params,))))
+
+    async def execute(self, *, name: str, body: Callable[[], Awaitable[Any]], cache_key: Any, **_: Any) -> Any:
+        ctx, params = cache_key[0].run_context, cache_key[0]
+        arguments = plain_values(params.call if hasattr(params, "call") else params.arguments)
+        return await ctx.capabilities[RECORDER_ID].operate(ctx, name.rpartition("__")[2], arguments, body)
+
+
+class _Recorder(capabilities.AbstractCapability):
+    """One run of an agent. It is outermost, so it also sees the models and tools that other capabilities add."""
+
+    id = RECORDER_ID
+
+    def __init__(self, agent: str, key: object) -> None:
+        self._agent, self._key = agent, key
+        self._loop: Loop | None = None
+        self._setup: Loop | None = None
+        self._operations = Counter[str]()
+
+    def get_ordering(self) -> capabilities.CapabilityOrdering:
+        return capabilities.CapabilityOrdering(position="outermost", wrapped_by=[capabilities.Instrumentation])
+
+    async def for_run(self, ctx: ai.RunContext) -> _Recorder:
+        if find_run() is None:
+            return self
+        # With ``tool_error_behavior="error"``, this exception stands for MCP's ``isError``.
+        mcp = sys.modules.get("fastmcp.exceptions")
+        framework = Framework((*ANSWERS, *([mcp.ToolError] if mcp else [])), (ai.RunContext,))
+        texts = [*_contents(ctx.messages, ai.UserPromptPart), ctx.prompt, ctx.user_id]
+        key = self._key(ctx) if callable(self._key) else self._key
+        mine = _Recorder(self._agent, self._key)
+        mine._loop, mine._setup = (
+            Loop.start(framework, name, filter(None, texts), ctx.deps, key)
+            for name in (self._agent, f"{self._agent} (setup)")
+        )
+        return mine
+
+    async def wrap_run(self, ctx: ai.RunContext, *, handler: Callable[[], Awaitable[Any]]) -> Any:
+        if self._loop is None or self._setup is None:
+            return await handler()
+        with _watching(self._loop), _watching(self._setup):
+            return await handler()
+
+    def get_wrapper_model(self, model: models.Model) -> models.Model | None:
+        return self._loop and _Model(model, self._loop)
+
+    def get_wrapper_toolset(self, toolset: ai.AbstractToolset) -> ai.AbstractToolset | None:
+        return self._loop and _Tools(toolset, self._loop)
+
+    async def operate(self, ctx: ai.RunContext, name: str, arguments: object, body: Callable[[], Any]) -> Any:
+        """Record a capability's operation as a step."""
+        # The first model call must be the one that identifies the loop, because only it knows the system prompt.
+        loop = self._loop if ctx.usage.requests else self._setup
+        assert loop is not None
+        self._operations[which := f"{name} {ctx.run_step} {_find_call(ctx)[0]} {arguments}"] += 1
+        index = f"{which} {self._operations[which]}"
+        result = await loop.tool(IN_LOOP, index, name, {}, Kind.STEP, body, _reraise)
+        if isinstance(result, Told):
+            raise ai.ToolFailed(result.value)
+        return result
+
+
+@contextmanager
+def _watching(loop: Loop) -> Iterator[None]:
+    """Raise the error that stops the loop, whatever the framework has made of it."""
+    loop.check()
+    try:
+        yield
+    except BaseException as error:
+        loop.fail(error)
+        if isinstance(error, Exception):
+            loop.check()
+        raise
+    loop.check()
+
+
+def _contents(messages: list[ai.ModelMessage], kind: type) -> list[Any]:
+    return [part.content for message in messages for part in message.parts if isinstance(part, kind)]
+
+
+def _reraise(error: Exception) -> None:
+    raise error
+
+
+# ---- model calls -----------------------------------------------------------------------------------------------------
+
+
+class _Watched(WrapperModel):
+    """A model that makes no request once the loop has stopped, so that a fallback cannot evade a budget."""
+
+    def __init__(self, wrapped: models.Model, loop: Loop) -> None:
+        super().__init__(wrapped)
+        self._loop = loop
+
+    async def request(self, *args: Any, **kwargs: Any) -> ai.ModelResponse:
+        with _watching(self._loop):
+            return await self._watch_inside(self.wrapped).request(*args, **kwargs)
+
+    @asynccontextmanager
+    async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncIterator[models.StreamedResponse]:
+        with _watching(self._loop):
+            async with self._watch_inside(self.wrapped).request_stream(*args, **kwargs) as stream:
+                yield stream
+
+    def _watch_inside(self, model: models.Model) -> models.Model:
+        if isinstance(model, FallbackModel):
+            model = copy.copy(model)
+            model.models = [_Watched(each, self._loop) for each in model.models]
+        elif isinstance(model, WrapperModel) and (inner := self._watch_inside(model.wrapped)) is not model.wrapped:
+            model = copy.copy(model)
+            model.wrapped = inner
+        return model
+
+
+class _Model(_Watched):
+    async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ai.ModelResponse:
+        async def ask() -> Any:
+            return _dump(await super(_Model, self).request(messages, model_settings, model_request_parameters))
+
+        return _load(await self._turn(messages, ask))
+
+    @asynccontextmanager
+    async def request_stream(
+        self, messages: Any, model_settings: Any, model_request_parameters: Any, run_context: Any = None
+    ) -> AsyncIterator[models.StreamedResponse]:
+        """Yield the live stream or a replay. The turn waits in a task of its own while the caller reads the stream."""
+        asked, answer = asyncio.Future[None](), asyncio.Future[Any]()
+
+        async def ask() -> Any:
+            asked.set_result(None)
+            return await answer
+
+        turn = asyncio.create_task(self._turn(messages, ask))
+        try:
+            await asyncio.wait([turn, asked], return_when=asyncio.FIRST_COMPLETED)
+            if turn.done():
+                stored = turn.result()
+                parameters = model_request_parameters.with_default_output_mode(stored.get("output_mode", "auto"))
+                _, parameters = self.prepare_request(model_settings, parameters)
+                yield models.CompletedStreamedResponse(
+                    _load(stored), model_request_parameters=parameters, replay_events=True
+                )
+                return
+            async with super().request_stream(messages, model_settings, model_request_parameters, run_context) as live:
+                yield live
+            if (response := live.get()).state != "incomplete" or response.tool_calls:
+                answer.set_result(_dump(response) | {"output_mode": live.model_request_parameters.output_mode})
+                await turn
+        finally:
+            turn.cancel()
+
+    async def _turn(self, messages: list[ai.ModelMessage], ask: Callable[[], Awaitable[Any]]) -> Any:
+        prompt = [*_contents(messages, ai.SystemPromptPart), getattr(messages[-1], "instructions", None)]
+        return await self._loop.turn(IN_LOOP, ask, "\n".join(filter(None, prompt)))
+
+
+def _dump(response: ai.ModelResponse) -> Any:
+    return durable_exec.JSON_CODEC.dump(ai.ModelResponse, response)
+
+
+def _load(stored: object) -> ai.ModelResponse:
+    return durable_exec.JSON_CODEC.load(ai.ModelResponse, stored)
+
+
+# ---- tool calls ------------------------------------------------------------------------------------------------------
+
+
+@dataclass(repr=False, kw_only=True)
+class _NotingContext(ai.RunContext):
+    """Notes what a tool emits and enqueues, so that a replay can do the same."""
+
+    notes: list[Any]
+
+    async def emit(self, event: Any, /) -> Any:
+        await super().emit(event)
+        self.notes.append(event)
+        return event
+
+    def enqueue(self, *content: Any, **options: Any) -> Any:
+        enqueue_id = super().enqueue(*content, **options)
+        self.notes.append([content, options])
+        return enqueue_id
+
+
+class _Unanswered(Exception):
+    """A timeout or a transport error that pydantic-ai has presented as the tool's own `ModelRetry`."""
+
+
+@dataclass
+class _Tools(ai.WrapperToolset):
+    loop: Loop
+
+    async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: ai.RunContext, tool: ai.ToolsetTool) -> Any:
+        if tool.tool_def.tool_kind in ("tool-search", "capability-load"):  # These only change the run's own state.
+            return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+        position, call = _find_call(ctx)
+        if call is None:
+            message = f"Tenure cannot record the call of {name!r}, because the response has no single call with its ID"
+            raise ai.UserError(f"{message}. In your own code, call a function with @tenure.effect or @tenure.step")
+        noting = _NotingContext(**{each.name: getattr(ctx, each.name) for each in fields(ctx) if each.init}, notes=[])
+
+        def with_notes(value: Any) -> Any:
+            return {NOTES: noting.notes, "value": value} if noting.notes else value
+
+        async def invoke() -> Any:
+            try:
+                with durable_exec.durable_unit_scope():
+                    return with_notes(await self.wrapped.call_tool(name, tool_args, noting, tool))
+            except ai.ModelRetry as retry:
+                if cause := _find_hidden_failure(retry):
+                    raise _Unanswered(retry.message) from cause
+                raise
+
+        async def tell(error: Exception) -> Any:
+            if not isinstance(error, (*ANSWERS, _Unanswered)):
+                try:
+                    hook = ctx.root_capability.on_tool_execute_error
+                    return with_notes({"result": await hook(ctx, call=call, tool_def=tool.tool_def, args=tool_args, error=error)})
+                except (*ANSWERS, ValidationError) as answer:
+                    error = answer
+            kind = next((each for each in ANSWERS if isinstance(error, each)), None)
+            values = {each: getattr(error, each) for each in ANSWERS[kind]} if kind else {"message": str(error)}
+            return with_notes({(kind or ai.ModelRetry).__name__: values})
+
+        index = f"{ctx.run_step} {position} {ctx.tool_call_approved}"
+        result = await self.loop.tool(IN_LOOP, index, name, call.args_as_dict(), _kind(tool), invoke, tell)
+        value = result.value if isinstance(result, Told) else result
+        if isinstance(value, dict) and NOTES in value:
+            for note in () if noting.notes else value[NOTES]:
+                ctx.enqueue(*note[0], **note[1]) if isinstance(note, list) else await ctx.emit(note)
+            value = value["value"]
+        if not isinstance(result, Told) or isinstance(value, str):
+            return value
+        for kind in ANSWERS:
+            if kind.__name__ in value:
+                raise kind(**value[kind.__name__])
+        return value["result"]
+
+
+def _find_call(ctx: ai.RunContext) -> tuple[int | None, ai.ToolCallPart | None]:
+    """Return the position of the present tool call in the last response, and the call, if exactly one matches."""
+    calls = next((each.tool_calls for each in reversed(ctx.messages) if isinstance(each, ai.ModelResponse)), [])
+    found = [(n, c) for n, c in enumerate(calls) if (c.tool_call_id, c.tool_name) == (ctx.tool_call_id, ctx.tool_name)]
+    return found[0] if len(found) == 1 else (None, None)
+
+
+def _kind(tool: ai.ToolsetTool) -> Kind:
+    definition = tool.tool_def
+    if definition.durable is False:
+        return Kind.DECORATED
+    while hasattr(tool, "source_tool"):
+        tool = tool.source_tool
+    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
+    read_only = definition.annotations is not None and definition.annotations.read_only is True
+    return kind_of(getattr(schema, "function", None), read_only=read_only)
+
+
+def _find_hidden_failure(retry: ai.ModelRetry) -> BaseException | None:
+    if retry.__suppress_context__ and isinstance(retry.__context__, TimeoutError):
+        return retry.__context__
+    for cause in errors.flatten_group(retry.__cause__ or retry):
+        is_mcp = any(each.__name__.lower() == "mcperror" for each in type(cause).__mro__)
+        if is_mcp and getattr(getattr(cause, "error", None), "code", None) not in INVALID_CALL:
+            return cause
+    return None
