@@ -35,7 +35,9 @@ try:
     if not (2, 81) <= tuple(map(int, ai.__version__.split(".")[:2])) < (3,):
         raise ImportError(f"found {ai.__version__}")
 except ImportError as error:
-    raise ImportError(f"{__name__} needs pydantic-ai 2.81 or a later 2.x ({error}). Install tenure[pydantic-ai]") from error
+    raise ImportError(
+        f"{__name__} needs pydantic-ai 2.81 or a later 2.x ({error}). Install tenure[pydantic-ai]"
+    ) from error
 
 __all__ = ["TenureDurability"]
 
@@ -180,7 +182,7 @@ def _watching(loop: Loop) -> Iterator[None]:
     loop.check()
 
 
-def _contents(messages: list[ai.ModelMessage], kind: type) -> list[Any]:
+def _contents(messages: list[ai.ModelMessage], kind: Any) -> list[Any]:
     return [part.content for message in messages for part in message.parts if isinstance(part, kind)]
 
 
@@ -321,7 +323,9 @@ class _Tools(ai.WrapperToolset):
             if not isinstance(error, (*ANSWERS, _Unanswered)):
                 try:
                     hook = ctx.root_capability.on_tool_execute_error
-                    return with_notes({"result": await hook(ctx, call=call, tool_def=tool.tool_def, args=tool_args, error=error)})
+                    return with_notes(
+                        {"result": await hook(ctx, call=call, tool_def=tool.tool_def, args=tool_args, error=error)}
+                    )
                 except (*ANSWERS, ValidationError) as answer:
                     error = answer
             kind = next((each for each in ANSWERS if isinstance(error, each)), None)
@@ -345,7 +349,8 @@ class _Tools(ai.WrapperToolset):
 
 def _find_call(ctx: ai.RunContext) -> tuple[int | None, ai.ToolCallPart | None]:
     """Return the position of the present tool call in the last response, and the call, if exactly one matches."""
-    calls = next((each.tool_calls for each in reversed(ctx.messages) if isinstance(each, ai.ModelResponse)), [])
+    responses = [each for each in ctx.messages if isinstance(each, ai.ModelResponse)]
+    calls = responses[-1].tool_calls if responses else ()
     found = [(n, c) for n, c in enumerate(calls) if (c.tool_call_id, c.tool_name) == (ctx.tool_call_id, ctx.tool_name)]
     return found[0] if len(found) == 1 else (None, None)
 
