@@ -470,9 +470,11 @@ def test_imports_match_declared_dependencies(project: Path, packages: tuple[str,
         "opentelemetry.sdk": ["opentelemetry-sdk"],
         "opentelemetry.exporter": ["opentelemetry-exporter-otlp-proto-http"],
     }
-    providers = {**packages_distributions(), **of_google, **of_otel}
+    providers = {**packages_distributions(), **of_google, **of_otel, "pydantic_ai": ["pydantic-ai-slim"]}
     imported: set[str] = set()
     for name, path in modules():
+        if project == ROOT and fits(name, "tenure.frameworks"):  # Only the client has extras for the frameworks.
+            continue
         for used in imports(path) if name.partition(".")[0] in packages else ():
             top, two = used.partition(".")[0], ".".join(used.split(".")[:2])
             if top not in sys.stdlib_module_names and top not in packages:
