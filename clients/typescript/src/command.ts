@@ -39,18 +39,32 @@ export async function runCommand(attempt: Attempt, argv: readonly string[], opti
     throw invalid("argv", "run.command needs process groups, which Windows lacks. Use WSL");
   const [program, ...rest] = Array.isArray(argv) ? argv : [];
   if (!program) throw invalid("argv", 'run.command uses no shell. Pass an array, such as ["sh", "-c", script]');
+  // The watcher kills the group when its input closes: if this process dies, the kernel closes it.
+  const script = 'read group && { read _; kill -s KILL -- "-$group"; }';
+  const watcher = spawn("/bin/sh", ["-c", script], { detached: true, stdio: ["pipe", "ignore", "ignore"] });
+  await once(watcher, "spawn");
+  try {
+    return await supervise(attempt, [program, ...rest], options, (group) =>
+      watcher.stdin.on("error", () => {}).write(`${group}\n`),
+    );
+  } finally {
+    watcher.kill("SIGKILL");
+  }
+}
+
+async function supervise(
+  attempt: Attempt,
+  argv: [string, ...string[]],
+  options: CommandOptions,
+  watch: (group: number) => void,
+): Promise<CommandResult> {
+  const [program, ...rest] = argv;
   const { cwd, env, input, captureOutput, check } = options;
   const [bytes, output] = [Buffer.from(input ?? ""), captureOutput ? "pipe" : "inherit"] as const;
   attempt.throwIfEnded();
   const child = spawn(program, rest, { cwd, env, detached: true, stdio: ["pipe", output, output] });
+  if (child.pid) watch(child.pid);
   await once(child, "spawn");
-  // The watcher's input closes when this process dies.
-  const script = 'read _; kill -s KILL -- "-$0"';
-  const watcher = spawn("/bin/sh", ["-c", script, `${child.pid}`], {
-    detached: true,
-    stdio: ["pipe", "ignore", "ignore"],
-  });
-  watcher.on("error", (error) => attempt.log.warn(`a command of ${attempt.label} would outlive a crash: ${error}`));
   const chunks = [child.stdout, child.stderr].map((stream) => stream?.toArray().catch(() => []));
   child.stdin?.on("error", () => {}).end(bytes); // The command need not read its input.
   const until = async (condition: () => boolean): Promise<boolean> => {
@@ -59,7 +73,6 @@ export async function runCommand(attempt: Attempt, argv: readonly string[], opti
   };
   const exited = await until(() => child.exitCode !== null || child.signalCode !== null);
   await stopGroup(attempt, Number(child.pid));
-  watcher.kill("SIGKILL");
   // A process that has left the group can keep the pipes open.
   if (!exited || !(await until(() => !child.stdout?.readable && !child.stderr?.readable))) {
     for (const stream of child.stdio) stream?.destroy();

@@ -9,11 +9,11 @@ import { PATIENT } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar, tieToThisProcess } from "./support/sidecar.js";
 
 const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/job", interruptGrace: "6s", attemptsMax: 1 };
-/** Notes SIGTERM, and has a grandchild that ignores it. */
+/** Notes SIGTERM, and has a grandchild that ignores it. The end of its input shows that the agent watches it. */
 const STUBBORN = [
   "sh",
   "-c",
-  `trap 'touch term' TERM; sh -c "trap '' TERM; sleep 600 & echo \\$! > p; mv p pid; wait" & wait; wait`,
+  `cat; trap 'touch term' TERM; sh -c "trap '' TERM; sleep 600 & echo \\$! > p; mv p pid; wait" & wait; wait`,
 ];
 let sidecar: Sidecar;
 
