@@ -1,6 +1,6 @@
 """The agent of the LLM smoke test, and the check of its spending.
 
-``agent`` runs the jobs of examples/model_agent.py and examples/research_agent.py, and logs each model call. The first
+``agent`` runs the jobs of model_agent.py and examples/research_agent.py, and logs each model call. The first
 ``research`` call that gets a response keeps its budget reservation open. Its agent then asks the scenario to kill it.
 
 ``check FOLDER TOKENS ADDRESS`` compares the log of model calls with the rate limit, the model server's log, and the
@@ -24,8 +24,8 @@ import aiohttp
 import tenure
 from tenure.providers import retry_after
 
+from chaos.live.model_agent import ModelAgent
 from examples.digest_agent import build_agent, build_parser
-from examples.model_agent import ModelAgent
 from examples.model_stand_in import now_ms
 from examples.research_agent import PRICE, Researcher
 

@@ -19,9 +19,9 @@ import pytest
 import tenure
 import tenure.testing
 
+from chaos.live.model_agent import ModelAgent
 from examples.digest_agent import DigestAgent, digest_of
 from examples.ledger import StaleTokenError
-from examples.model_agent import ModelAgent
 from examples.model_stand_in import StandIn, parse_script, start
 from sidecar.dev.ports import free_ports
 from tests.support.waiting import eventually

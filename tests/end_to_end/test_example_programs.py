@@ -46,7 +46,7 @@ async def address(tmp_path: Path) -> AsyncIterator[str]:
 @asynccontextmanager
 async def program(module: str, folder: Path, address: str, *arguments: str) -> AsyncIterator[None]:
     with (folder / f"{module}.log").open("wb") as log:
-        command = tie_to_parent([sys.executable, "-m", f"examples.{module}", *arguments])
+        command = tie_to_parent([sys.executable, "-m", module, *arguments])
         process = await asyncio.create_subprocess_exec(
             *command, cwd=ROOT, env={"TENURE_ADDRESS": address}, stdout=log, stderr=log
         )
@@ -80,14 +80,16 @@ async def test_model_hang_is_aborted_and_429_is_waited_out(address: str, tmp_pat
 
     async with AsyncExitStack() as stack:
         script = ["--port", str(port), "--script", SCRIPT, "--log", str(log)]
-        await stack.enter_async_context(program("model_stand_in", tmp_path, address, *script))
+        await stack.enter_async_context(program("examples.model_stand_in", tmp_path, address, *script))
         client = await stack.enter_async_context(tenure.connect(address))
         await client.apply_job(
             "summarize", owner="tests", runbook_url="https://example.org/tests", schedule=timedelta(seconds=1),
             overlap_policy="allow", concurrent_max=20, run_timeout=TIMEOUT_MS / 1_000,
             retry_initial=BACKOFF_MS / 1_000, retry_max=5, retry_multiplier_percent=200, attempts_max=9,
         )  # fmt: skip
-        await stack.enter_async_context(program("model_agent", tmp_path, address, *agent(tmp_path), "--model", url))
+        await stack.enter_async_context(
+            program("chaos.live.model_agent", tmp_path, address, *agent(tmp_path), "--model", url)
+        )
         await eventually(lambda: list(map(overcome, asked().values()))[:3] == [True] * 3, 60, "three good ends")
     hang, long, short = list(asked().values())[:3]
     assert [each["behaviour"] for each in (*hang, *long, *short)] == ["hang", "ok", "429", "ok", "429", "500", "ok"]
@@ -109,7 +111,7 @@ async def test_inbox_is_processed_once_under_lease(address: str, tmp_path: Path)
         except sqlite3.OperationalError:
             return []
 
-    async with program("inbox_agent", tmp_path, address, *agent(tmp_path), "--every-ms", "5"):
+    async with program("examples.inbox_agent", tmp_path, address, *agent(tmp_path), "--every-ms", "5"):
         await eventually(lambda: len(posted()) > documents, 60, "a second round")
     assert len(set(posted())) == len(posted())
     assert sorted(posted()[:documents]) == [

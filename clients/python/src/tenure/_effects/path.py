@@ -79,7 +79,8 @@ class Path:
         self._blockers: dict[tuple[str, str], deque[Record]] = {}
         self._working: set[Call] = set()  # the open calls that do not wait here
         self._moves = 0
-        self._decorated = self._checkpoint_loaded = self._step_not_stored = self._wound_down = False
+        self._decorated = self._checkpoint_loaded = self._step_not_stored = False
+        self._winding_down = self._wound_down = False
         self._lost_step_ms = math.inf
         self._hold = ""
         self.handler_thread: threading.Thread | None = None
@@ -228,21 +229,21 @@ class Path:
 
     async def wind_down(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> None:
         """Wait until the attempt's other calls have finished or wait too. A step that does not move is given up."""
-        left, quiet, moves = max(remaining() / 2, remaining() - REPORT_S), 0.0, self._moves
         if driver is IN_THREAD and asyncio._get_running_loop() is not None:
             return  # Waiting would block the tasks that it waits for.
+        if not self._winding_down and self._is_alone():
+            return
+        self._winding_down = True
+        quiet, moves, reserve = 0.0, self._moves, min(REPORT_S, remaining() / 2)
         with self._blocked(call):
-            while left > 0 and not self._is_alone():
-                working = list(self._working)
-                if moves != self._moves or any(each.has_begun for each in working):
+            while remaining() > reserve:
+                acting = any(each.has_begun for each in list(self._working))
+                if acting or moves != self._moves:
                     quiet, moves = 0.0, self._moves
-                if not any(each.has_begun for each in working) and (
-                    self._wound_down or quiet >= self._quiet_s[bool(working)]
-                ):
+                if not acting and (self._wound_down or quiet >= self._quiet_s[bool(self._working)]):
                     break
-                pause = min(POLL_S, self._quiet_s[0])
-                await driver.wait(Future(), pause)
-                left, quiet = min(left - pause, max(remaining() / 2, remaining() - REPORT_S)), quiet + pause
+                await driver.wait(Future(), pause := min(POLL_S, self._quiet_s[0]))
+                quiet += pause
         self._wound_down = True
 
     def _is_alone(self) -> bool:
