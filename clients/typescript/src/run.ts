@@ -144,7 +144,7 @@ export class Run<Payload = unknown> {
         if (error instanceof RunEnded) this.#journal.reject(error, error); // The handler may catch it and return.
         throw error;
       });
-    return this.#calls.start("run.command", work, "step");
+    return this.#calls.start("run.command", work, "command");
   }
 
   /** Reserves the highest cost of one call from the job's budgets. Rejects with `OverBudget` if it does not fit. */

@@ -114,6 +114,18 @@ def test_effect_is_not_done_only_if_nothing_started(programs: list[str], state: 
     assert tenure.testing.run(handler).state == state
 
 
+def test_rejection_after_a_command_is_in_doubt() -> None:
+    def handler(run: tenure.SyncRun) -> None:
+        @tenure.effect
+        def deploy() -> None:
+            run.command(["true"])
+            raise ConnectionRefusedError
+
+        deploy()
+
+    assert tenure.testing.run(handler).state == "held"
+
+
 async def test_stopped_effect_is_in_doubt(tmp_path: Path) -> None:
     async def handler(run: tenure.Run) -> None:
         @tenure.effect

@@ -18,7 +18,7 @@ from tenure._commands import guard
 
 from tests.client.commands.test_child import alive
 from tests.client.sidecar_helpers import options, until_ended, until_served, working
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.process
 
@@ -73,6 +73,11 @@ def leaves_thread(run: tenure.SyncRun) -> None:
     run.raise_if_cancelled()
 
 
+def returns_early(run: tenure.SyncRun) -> None:
+    threading.Thread(target=blocks, args=(run,)).start()
+    wait_until(Path(run.payload.decode(), "pids").exists, 30)
+
+
 async def test_kill_returns_after_commands_are_gone(address: str, tmp_path: Path) -> None:
     async def check(handler: Callable) -> None:
         directory = tmp_path / f"kill-{handler.__name__}"
@@ -102,6 +107,12 @@ async def test_timeout_and_shutdown_stop_only_commands(address: str, tmp_path: P
             pids = await started(directory)
         assert_stopped(directory, pids)
 
+    async def success() -> None:
+        async with serving(address, tmp_path / "success", returns_early, timeout=6) as client:
+            pids = await started(tmp_path / "success")
+            await until_ended(client, "success", state="succeeded")
+            assert_stopped(tmp_path / "success", pids)
+
     async def plain_child() -> None:
         children: list[subprocess.Popen[bytes]] = []
 
@@ -115,7 +126,9 @@ async def test_timeout_and_shutdown_stop_only_commands(address: str, tmp_path: P
             await until_ended(client, "plain", state="cancelled")
         assert children[0].communicate(b"still here")[0] == b"still here"
 
-    await asyncio.gather(timeout(), shutdown(awaits), shutdown(leaves_thread), plain_child())
+    await asyncio.gather(
+        timeout(), shutdown(awaits), shutdown(leaves_thread), shutdown(returns_early), success(), plain_child()
+    )
 
 
 AGENT = f"""

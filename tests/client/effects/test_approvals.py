@@ -179,7 +179,7 @@ async def test_enclosing_effect_that_has_acted_is_held(start, style, mail):
         await resolve("ann")
 
     async with start(handler) as job:
-        assert "has already sent a request" in (await job.doubt()).error
+        assert "has already acted" in (await job.doubt()).error
         assert await job.client.list_approvals(job.name) == []
     assert mail.received == ["first"]
 

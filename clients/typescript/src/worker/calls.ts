@@ -20,7 +20,7 @@ class Watched<T> extends Promise<T> {
 interface Started {
   readonly description: string;
   /** "step" and "effect" stand for the wrapped functions. The loss of a checkpoint costs only progress. */
-  readonly kind: "step" | "effect" | "method" | "checkpoint";
+  readonly kind: "step" | "effect" | "command" | "method" | "checkpoint";
   state: "running" | "done" | "failed";
   error?: unknown;
 }
@@ -37,6 +37,10 @@ export class Calls {
     return [...this.running].some((call) =>
       call.kind === "method" ? this.unawaited.has(call) : call.kind !== "checkpoint",
     );
+  }
+
+  get hasCommand(): boolean {
+    return [...this.running].some((call) => call.kind === "command");
   }
 
   /** Notes that the handler has returned. It has not awaited an effect that still runs, even if a callback does. */

@@ -73,7 +73,7 @@ async function callHandler(attempt: Attempt, account: Account, served: Served): 
     try {
       value = await served.handler(run);
     } catch (error) {
-      await waitForCalls(attempt, () => error instanceof Permanent && !attempt.interrupted);
+      await waitForCalls(attempt, () => error instanceof Permanent && !attempt.interrupted && !calls.hasCommand);
       if (journal.onlyReplayed && unwrap(error).every((each) => each instanceof NotNow)) {
         const problem = `${label} has only replayed steps, and is deferred again`;
         warnOnce(log, `poll ${run.job}`, `${problem}. A step keeps its first result, so poll with a plain function`);

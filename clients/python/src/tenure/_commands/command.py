@@ -4,7 +4,7 @@ Rules:
 
 * Each command has its own thread and event loop. It is therefore stopped in time even if the handler blocks its event
   loop or ignores the cancellation, and starting it never delays the renewal of the session.
-* The worker waits for a command as it does for an executor call (_worker/leftovers.py).
+* The worker waits for a command as it does for an executor call (_worker/leftovers.py), and then stops it.
 * A call ends only when the command and all its descendants have exited. It never returns a command that was stopped.
 * An error proves that an effect was not done only if that effect has started no command.
 """
@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import locale
+import math
 import os
 import subprocess
 import threading
@@ -21,7 +22,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from tenure import errors
 from tenure._commands.run_deadline import RunDeadline
@@ -32,7 +32,7 @@ from tenure._runtime.loop import wait
 from tenure._runtime.scopes import wait_uninterrupted
 from tenure._runtime.spawned import SpawnTracker
 
-__all__ = ["Command", "StrPath"]
+__all__ = ["Command", "StrPath", "stop_commands"]
 
 StrPath = str | os.PathLike[str]
 Completed = subprocess.CompletedProcess[Any]
@@ -41,8 +41,12 @@ POLL_S = 0.05
 # SIGKILL follows after this share of the time to stop. The worker may send its report after half of that time.
 SIGTERM_SHARE = 0.4
 
-# The commands that each step or effect has started, or is about to start.
-_commands_of: WeakKeyDictionary[Call, set[Future[None]]] = WeakKeyDictionary()
+
+async def stop_commands(run: RunState) -> None:
+    """Stop the commands that a finished handler has left running, and wait until they are gone."""
+    run.reporting = True
+    while run.running_commands:  # noqa: ASYNC110  Other threads change the set.
+        await asyncio.sleep(POLL_S)
 
 
 class _DaemonThreads(Executor):
@@ -100,8 +104,10 @@ class Command:
     def _tracked(self) -> Iterator[None]:
         """Tell the worker and the enclosing step or effect about the command. Runs in the caller's context."""
         self._validate()
-        siblings = _commands_of.setdefault(current_call.get() or Call(""), set())
+        siblings = (current_call.get() or Call("")).commands
         siblings.add(self._gone)
+        self.run.running_commands.add(self._gone)
+        self._gone.add_done_callback(self.run.running_commands.discard)
         for tracker in (SpawnTracker(), SpawnTracker(self.tracker)):
             tracker.add_call(self._gone, f"the command {self.args[0]}")
         try:
@@ -109,9 +115,8 @@ class Command:
         except BaseException as error:
             if not self._started:
                 siblings.remove(self._gone)
-            if not siblings:
                 Mark.STOPPED_A_REQUEST.put_on(error)
-            if isinstance(error, errors.RunEnded) or self.run.cancelled:
+            if (isinstance(error, errors.RunEnded) or self.run.cancelled) and not self.run.reporting:
                 self.run.reject(self._stopped())
             raise
         finally:
@@ -136,7 +141,8 @@ class Command:
             self.run.raise_if_cancelled()
         except errors.RunEnded as error:
             return error
-        message = f"run {self.run.run_id} of {self.run.job} stopped its command, because the run might have been lost"
+        why = "its handler has ended" if self.run.reporting else "the run might have been lost"
+        message = f"run {self.run.run_id} of {self.run.job} stopped its command, because {why}"
         return errors.RunEnded(message, reason="RUN_INTERRUPTED")
 
     def _work(self) -> Completed:
@@ -156,7 +162,8 @@ class Command:
 
         run, output = self.run, subprocess.PIPE if self.capture_output else None
         stdin = subprocess.DEVNULL if self.input is None else subprocess.PIPE
-        run.raise_if_cancelled()
+        if not run.valid or run.reporting:
+            raise self._stopped()
         try:
             async with RunDeadline(run) as deadline, GuardedChild(
                 [os.fspath(each) for each in self.args], {}, deadline.kill_at, cwd=self.cwd, text=self.text,
@@ -164,10 +171,11 @@ class Command:
             ) as child:  # fmt: skip
                 self._started = True
                 streams = asyncio.wrap_future(_DaemonThreads().submit(child.communicate, self.input))
-                while not (streams.done() or run.cancelled or run.ended or self._abandoned.is_set()):
+                while not (streams.done() or run.cancelled or run.reporting or run.ended or self._abandoned.is_set()):
                     await asyncio.wait({streams}, timeout=POLL_S)
                 if streams.cancel():
-                    child.stop(deadline.time_to_stop() * SIGTERM_SHARE)
+                    left_s = min(deadline.time_to_stop(), run.remaining() if run.reporting else math.inf)
+                    child.stop(left_s * SIGTERM_SHARE)
                 await child.wait_until_gone()
                 if child.errno:
                     raise NotStarted from OSError(child.errno, os.strerror(child.errno), os.fspath(self.args[0]))

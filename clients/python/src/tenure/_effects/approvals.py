@@ -63,8 +63,8 @@ class Approval:
     def _request(self, key: str, arguments: str) -> None:
         run, call = self._state, self._call
         if acted := next((each for each in call.with_parents() if each.has_written), None):
-            message = f"{call.name} needs an approval, but {acted.name} has already sent a request and would repeat it"
-            raise run.reject(errors.InvalidArgument(f"{message}. Put that request into an effect or a step of its own"))
+            message = f"{call.name} needs an approval, but {acted.name} has already acted, and would repeat that"
+            raise run.reject(errors.InvalidArgument(f"{message}. Put its request or command into an effect or a step of its own"))
         request = job_pb2.ActionRequest(key=key, function=call.name, arguments=arguments)
         if request.ByteSize() > REQUEST_BYTES_MAX:
             message = f"the arguments of {call.name} have {request.ByteSize():,} bytes, and an approver can be shown"

@@ -66,6 +66,7 @@ class Call:
         # Identifies how the key is derived from the arguments. Empty unless this is a decorated effect with a key.
         self.key_definition = ""
         self.numbers = Numbers()
+        self.commands: set[object] = set()  # those that this call has started, or is about to start
         self.loop: LoopScope = LoopScope() if self.parent is None else self.parent.loop
         self.loops: dict[str, Any] = {}  # the numbering of the agent loops directly inside this call
         # True for a tool call of a loop, for an effect whose function was called, and for a tool's deliberate answer.
@@ -106,13 +107,13 @@ class Call:
 
     @property
     def may_have_acted(self) -> bool:
-        """True if one of the call's requests was not clearly rejected."""
-        return self._rejected < self.requests
+        """True if one of the call's requests was not clearly rejected, or if it has started a command."""
+        return self._rejected < self.requests or bool(self.commands)
 
     @property
     def has_written(self) -> bool:
-        """True if one of those requests was more than a read."""
-        return self._writes > 0
+        """True if one of those requests was more than a read, or if the call has started a command."""
+        return self._writes > 0 or bool(self.commands)
 
     @property
     def all_requests_failed(self) -> bool:

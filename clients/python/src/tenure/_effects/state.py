@@ -90,6 +90,8 @@ class RunState:
         self.mutated: set[tuple[str, str]] = set()
         self.running_steps: dict[str, Future[None]] = {}
         self.saved_steps: set[str] = set()
+        self.running_commands: set[object] = set()
+        self.reporting = False  # true once the worker has stopped waiting for the handler's leftovers
         self.unstored_turns: dict[str, list[Any]] = {}
         # The decisions about actions, and the requests that this attempt will file (approvals.py), by their keys.
         self.decisions = {each.key: each for each in message.decisions}

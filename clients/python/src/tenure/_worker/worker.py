@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tenure import errors
+from tenure._commands.command import stop_commands
 from tenure._compat.sidecars import Feature
 from tenure._connection import causes
 from tenure._connection.connection import Connection
@@ -576,6 +577,7 @@ class Worker(Feed):
         try:
             await asyncio.wait({call.outcome})
             left = await running.leftovers.wait(lambda: running.lost)
+            await stop_commands(run)
             running.over.set()
             not_started = _never_started(run, call.outcome)
             if not_started:
