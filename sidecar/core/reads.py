@@ -218,6 +218,11 @@ class Reads:
         """Return whether a job whose name starts with ``prefix`` has an occurrence that is ready to start."""
         return any(self._occurrences.ready_order.after(tenant, prefix, ""))
 
+    def count_asking(self, tenant: str, name: str) -> int:
+        """Return how many occurrences wait for the approval of actions. ``job_counts`` leaves them out."""
+        index = self._occurrences.by_job.get((tenant, name))
+        return 0 if index is None else len(index.asking)
+
     def job_counts(self, tenant: str, name: str) -> tuple[int, int, int, int]:
         """Return (waiting occurrences, runs, connected workers that match the job, their free slots)."""
         job, index = self._jobs.table.get((tenant, name)), self._occurrences.by_job.get((tenant, name))

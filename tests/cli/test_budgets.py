@@ -1,5 +1,6 @@
 """A file with budgets through its life, and a program that reports its cost: processes against a real sidecar."""
 
+import asyncio
 import subprocess
 import sys
 
@@ -7,6 +8,9 @@ import pytest
 
 from tests.cli.jobs import test_commands
 from tests.cli.jobs.test_commands import CLEAN, ok, parsed, refused
+from tests.services.cluster import Stubs
+from tests.services.test_actions import asking
+from tests.services.work import assigned, worker
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -124,3 +128,28 @@ def test_approval_request_shows_the_change_and_its_author(run, tmp_path):
         assert "\x1b" not in shown
         assert not any(line.strip().startswith("estimate  $0") for line in shown.splitlines())
         assert ("xend" in shown) == ("show" in command) != (f"tenure approval show default/{name}" in shown)
+
+
+def test_action_is_shown_escaped_and_audited(run, address, tmp_path):
+    file = tmp_path / "jobs.yaml"
+    file.write_text('jobs: [{name: support, owner: o, runbook_url: "https://example.org/r", schedule: manual}]')
+    ok(run("cluster", "upgrade", "--finish", "--reason", "test"))
+    ok(run("job", "apply", "-f", str(file)))
+    ok(run("job", "trigger", "support", "--reason", "test"))
+
+    async def ask():
+        stubs = Stubs(address)
+        async with stubs.channel, worker(stubs, ["support"]) as agent:
+            arguments = f'{{"note": "\x1b[2J\nfunction  harmless{"x" * 200}end"}}'
+            await agent.do(2, **asking(await assigned(agent), *map(str, range(11)), arguments=arguments))
+
+    asyncio.run(ask())
+    name = next(each for each in parsed(run("approval", "ls", "--json")) if each["job"] == "support")["approval_id"]
+    for command in (("approval", "ls"), ("explain", "support"), ("approval", "show", name)):
+        shown = ok(run(*command))
+        assert "function  refund" in shown and "\x1b" not in shown
+        assert not any(line.strip(" |").startswith("function  harmless") for line in shown.splitlines())
+        assert ("xend" in shown) == ("show" in command) != (f"tenure approval show default/{name}" in shown)
+        assert ("More actions await approval" in shown) == ("explain" in command)
+    ok(run("approval", "reject", name, "--reason", "too much"))
+    assert f'rejected {name}: refund {{"note"' in ok(run("audit", "--object", "support"))

@@ -28,6 +28,7 @@ from tests.cli.agent import Agent
 from tests.client.test_budgets_sidecar import set_budget
 from tests.services.api import DEADLINE_S, acquire, get_lease, open_session
 from tests.services.cluster import Cluster, running_cluster
+from tests.services.test_actions import asking
 from tests.services.work import apply, assigned, definition, explain, fail, get_job, set_switch, trigger, worker
 from tests.support.waiting import eventually
 
@@ -367,3 +368,36 @@ async def test_approvals_are_decided_on_dashboard_and_by_link(browser, server, c
     assert (await get_job(stubs, "send")).running == 1
     await page.reload()
     await page.get_by_role("heading", name="This link cannot be opened").wait_for()
+
+
+async def test_actions_are_decided_with_their_full_arguments(browser, server, cluster):
+    stubs = cluster.stubs(local=True)
+    await apply(stubs, definition("support", selector=[{"key": "agent", "values": ["helper"]}]))
+    arguments = f'{{"order": "A-17", "usd": 250, "note": "{HOSTILE}\u202e {"long " * 40}the end"}}'
+    async with worker(stubs, ["support"], info={"agent": "helper"}) as one:
+        await one.do(2, serve_jobs=job_pb2.ServeJobsRequest(jobs=["support"], slots=1, follows_paths=True))
+        await trigger(stubs, "support")
+        await one.do(3, **asking(await assigned(one), "ann", "bob", arguments=arguments))
+        shown = arguments.replace("\u202e", "\\u{202e}")
+        page = await open_dashboard(browser, server, TOKEN)
+        await expect(page.locator(".approval-facts").first).to_contain_text("more characters")
+        await page.get_by_role("button", name="Reject… default/support").first.click()
+        await expect(page.get_by_role("dialog").locator("pre")).to_have_text(shown)
+        await confirm(page, "Reject", "too much")
+
+        service = approval_pb2_grpc.ApprovalServiceStub(stubs.channel)
+        (left,) = (await service.ListApprovals(approval_pb2.ListApprovalsRequest(), timeout=DEADLINE_S)).approvals
+        wanted = approval_pb2.CreateApprovalLinkRequest(tenant="default", approval_id=left.approval_id, actor="ann")
+        link = (await service.CreateApprovalLink(wanted, timeout=DEADLINE_S)).link
+        page = await open_dashboard(browser, server, width=375)
+        await page.goto(f"http://127.0.0.1:{server.port}/approve.html#{link}")
+        await expect(page.get_by_role("heading", level=1)).to_have_text("Approve this action of default/support?")
+        await expect(page.locator("pre")).to_have_text(shown)
+        await page.get_by_label("Your name").fill("bob")
+        await page.get_by_label("Reason").fill("checked")
+        await page.get_by_role("button", name="Approve").click()
+        decisions = (await assigned(one, 2)).decisions
+        assert [(each.key, each.approved, each.reason) for each in decisions] == [
+            ("ann", False, "too much"),
+            ("bob", True, ""),
+        ]

@@ -30,7 +30,8 @@ async def test_each_link_decides_its_own_action():
         first, second = listed = await fleet.listed()
         assert (first.cause, first.function, first.shortened) == (approval_pb2.APPROVAL_CAUSE_ACTION, "refund", True)
         assert first.arguments.endswith("more characters)")
-        assert "2 requests are undecided" in (await explain(fleet.stubs, "j")).explanation
+        explained = await explain(fleet.stubs, "j")
+        assert "2 requests are undecided" in explained.explanation and explained.job.pending == 1
         for approval, decision in zip(listed, ("DECISION_APPROVE", "DECISION_REJECT"), strict=True):
             notified = await fleet.notification(fleet.ours, approval.approval_id)
             assert (notified["function"], notified["arguments"]) == ("refund", ARGUMENTS)

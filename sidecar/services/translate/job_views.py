@@ -67,7 +67,7 @@ class Views:
             changed_identity=machine.changed_identity(row),
             switch_id=switch.switch if switch else "",
             switch_mode=switch_pb2.SwitchMode.ValueType(switch.mode if switch else 0),
-            pending=pending,
+            pending=pending + machine.count_asking(row.tenant, row.name),
             running=running,
             workers=workers,
             free_slots=free_slots,

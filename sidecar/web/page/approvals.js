@@ -11,10 +11,6 @@ export const describeDefault = approval => [approval.otherwise === 'DECISION_APP
 const requester = who => [h('b', null, who.identity || 'an unrecorded identity'), ' (unverified name ', h('q', null, who.unverifiedActor), ')',
   who.reason && [', reason ', h('q', null, who.reason)]]
 
-// Show invisible characters as JSON escapes, so that they cannot hide or reorder a part of a call.
-const visible = (text = '') => text.replace(/[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]/gu,
-  found => found.split('').map(unit => `\\u${unit.charCodeAt(0).toString(16).padStart(4, '0')}`).join(''))
-
 export const describeSubject = approval => `this ${approval.function ? 'action' : 'run'} of ${approval.tenant}/${approval.job}`
 
 export const describeActionOutcome = approved => `${approved ? 'The call will be made once, with exactly these arguments.' : 'The call will not be made, and the agent gets your reason.'} The run continues when all its requests are decided.`
@@ -24,7 +20,7 @@ export function renderFacts(approval) {
   const { warnings = [], triggeredBy, changedBy = [], changes = [], approvedRevision, revisionsOmitted, changesOmitted } = approval
   const size = Number(approval.payloadSizeBytes ?? 0)
   return h('div', { class: 'approval-facts' },
-    approval.function && [h('p', null, 'Call of ', h('b', null, visible(approval.function)), ' with these arguments:'), h('pre', null, visible(approval.arguments))],
+    approval.function && [h('p', null, 'Call of ', h('b', null, approval.function), ' with these arguments:'), h('pre', null, approval.arguments)],
     warnings.map(text => h('p', { class: 'wrong' }, 'Warning: ', text)),
     triggeredBy && h('p', null, 'Triggered by ', requester(triggeredBy)),
     changedBy.map(each => h('p', null, `Revision ${each.jobRevision} by `, requester(each))),

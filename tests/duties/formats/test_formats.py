@@ -42,7 +42,9 @@ def test_chat_message_has_cause_owner_and_links(chat):
 @pytest.mark.parametrize("receiver", [*CHATS, "pagerduty"])
 def test_user_text_is_escaped_and_truncated(receiver, text, count):
     fields = {"owner": text, "reason": text, "error": text[::-1], "runbook_url": "https://wiki.test/a>|)<!here>[b]"}
-    facts = json.dumps({"payload_text": text, "warnings": [text], "changes": [{"field": text}]}).encode()
+    facts = json.dumps(
+        {"payload_text": text, "warnings": [text], "changes": [{"field": text}], "arguments": text}
+    ).encode()
     rows = [told(receiver, job=f"{number}{text[:100]}", facts=facts, **fields) for number in range(count)]
     body = render(rows, SENDER).body
     if receiver == "pagerduty":
@@ -51,6 +53,17 @@ def test_user_text_is_escaped_and_truncated(receiver, text, count):
     plain, links = CHATS[receiver](body)
     assert links[0] == "https://wiki.test/a%3E%7C%29%3C!here%3E%5Bb%5D" and len(links) <= 2
     assert "\u202e" not in plain
+
+
+@pytest.mark.parametrize("chat", CHATS)
+def test_action_message_hides_nothing_silently(chat):
+    def read(**facts):
+        row = told(chat, what=kinds.NEEDS_APPROVAL, approval="a1", link="a1.x", facts=json.dumps(facts).encode())
+        return CHATS[chat](render([row], SENDER).body)[0]
+
+    assert read(arguments='["a\u202e  b"]', open_actions=20).endswith(r'Arguments: ["a\u202e \u0020b"]')
+    many = read(arguments="x" * 5_000, open_actions=300)
+    assert "only the first 600 of 5,000 characters" in many and "300 requests of this run are open" in many
 
 
 def test_generic_format_escapes_slack_markup_in_text_but_not_in_data():
