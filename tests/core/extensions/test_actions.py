@@ -102,6 +102,14 @@ def test_expiry_rejects_whatever_the_policy_says():
     assert world.decisions == {"ann": (True, "", ""), "bob": (False, "", "")}
 
 
+def test_deploy_can_shorten_the_time_to_decide():
+    world = Asking()
+    world.define(**SCHEDULED, approval=replace(ONLY_ACTIONS, within_ms=1_000))
+    world.ask("ann")
+    world.wait(1_000)
+    assert world.decisions == {"ann": (False, "", "")}
+
+
 def test_retry_asks_again_only_for_expired_requests():
     world = Asking(approval=replace(ONLY_ACTIONS, within_ms=1_000))
     approved, rejected, _ = world.ask("ann", "bob", "cy")

@@ -20,7 +20,7 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.extensions.approvals.policies import explicit_policy
+from sidecar.core.extensions.approvals.policies import within_ms_of
 from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
@@ -121,7 +121,7 @@ class Actions(JobListener):
         )
         row = replace(row, state=OccurrenceState.RETRYING, run="", error="", despite_pause=False, asked=row.asked + 1)
         row = replace(row, ready_ms=context.now_ms)
-        self._occurrences.set_aside(row, Wait(question=questions[0]), context.now_ms + explicit_policy(job).within_ms)
+        self._occurrences.set_aside(row, Wait(question=questions[0]), context.now_ms + within_ms_of(job.spec))
         self._notify(row, questions[:NOTIFIED_MAX])
         return ""
 

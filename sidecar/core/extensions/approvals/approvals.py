@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from sidecar.core.extensions.approvals.actions import Actions
 from sidecar.core.extensions.approvals.changes import JobChanges
 from sidecar.core.extensions.approvals.commands import AddApprovalLink, DecideApproval, TrustApprovalTarget
-from sidecar.core.extensions.approvals.policies import explicit_policy, policy_for_change
+from sidecar.core.extensions.approvals.policies import DEFAULT_POLICY, policy_for_change
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs import reasons
@@ -110,7 +110,9 @@ class Approvals(Part):
         return row.payload not in (None, job.spec.payload) and not row.by_operator
 
     def ask_to_exceed(self, row: Occurrence, job: Job, wait: Wait, text: str) -> None:
-        self._ask(row, job, explicit_policy(job), wait, ApprovalCause.BUDGET, text)
+        policy = replace(job.spec.approval or DEFAULT_POLICY, otherwise=Decision.REJECT)
+        policy = replace(policy, within_ms=max(policy.within_ms, job.within_floor_ms))
+        self._ask(row, job, policy, wait, ApprovalCause.BUDGET, text)
 
     def _ask(
         self, row: Occurrence, job: Job, policy: ApprovalPolicy, wait: Wait, cause: ApprovalCause, text: str

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy, Decision, JobSpec
 
 # The policy that applies to a request about a budget or an action if the job has none.
@@ -13,12 +12,6 @@ DEFAULT_POLICY = ApprovalPolicy(required=ApprovalCondition.OVER_BUDGET)
 
 def within_ms_of(spec: JobSpec) -> int:
     return (spec.approval or DEFAULT_POLICY).within_ms
-
-
-def explicit_policy(job: Job) -> ApprovalPolicy:
-    """Return the policy for a request that only a person can approve. An agent cannot shorten its time."""
-    policy = job.spec.approval or DEFAULT_POLICY
-    return replace(policy, otherwise=Decision.REJECT, within_ms=max(policy.within_ms, job.within_floor_ms))
 
 
 def weakenings(before: ApprovalPolicy, after: ApprovalPolicy | None) -> list[str]:
