@@ -31,6 +31,7 @@ from chaos.sim.world.world import Host, World
 from sidecar.config.settings import Settings
 from sidecar.core.commands import (
     AcknowledgeInterrupt,
+    ActionRequest,
     AttachSession,
     BeginRecord,
     CheckpointRun,
@@ -197,6 +198,8 @@ class Worker(Agent):
         if world.shape.effects:
             rolled_back = not polls and world.now_us > world.shape.duration_us // 3 and world.chance(700)
             self._plain_keys = self._level() >= 2 and not rolled_back
+        elif world.shape.budgets:
+            self._plain_keys = self._level() >= 4  # only such a worker asks for actions
         if not polls:
             yield from self._serve(self._jobs, slots)
         for _ in range(world.between(3, 12)):
@@ -511,6 +514,9 @@ class Worker(Agent):
         if self._level() >= 2 and self._may_act(work) and self._world.chance(80):
             yield from self._defer(work)
             return
+        if self._needs_approval(work):
+            yield from self._ask(work)
+            return
         if work.run.job.startswith("recorded"):
             yield from self._execute_recorded(work)
             return
@@ -715,6 +721,21 @@ class Worker(Agent):
             delay_source=DelaySource(run.token % len(DelaySource) if run.feature_level >= 3 else 0),
         )  # fmt: skip
         yield from self._report_result(work, later)
+
+    def _needs_approval(self, work: Work) -> bool:
+        """Return whether the run asks for actions. Without a job's policy, a request would outlast the simulation."""
+        run = work.run
+        job = self._job_checker.jobs.get((run.tenant, run.job))
+        has_policy = job is not None and job.spec.approval is not None
+        return has_policy and self._follows_paths and len(run.decisions) < 2 and run.due_wall_ms // 1_000 % 2 == 0
+
+    def _ask(self, work: Work) -> Step:
+        run = work.run
+        asking = FailRun(
+            tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, error="asks", retryable=True,
+            spent=work.spent, actions=tuple(ActionRequest(key, "send", "{}") for key in ("ann", "bob")),
+        )  # fmt: skip
+        yield from self._report_result(work, asking)
 
     def _report_result(self, work: Work, command: Command) -> Step:
         """Stop working on the run and report its result.

@@ -7,6 +7,7 @@ job's own budget, never a parent, triggers an approval request.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -101,6 +102,7 @@ class BudgetChecker:
         self._budgets: dict[Key, BudgetModel] = {}
         self._jobs: dict[Key, JobCosts] = {}
         self._due: dict[tuple[str, str, int, int], ApprovalState] = {}
+        self._open_actions: Counter[tuple[str, str, int, int]] = Counter()
         self._payloads: dict[tuple[str, str, int, int], bytes] = {}  # of triggers that no operator has sent
         self._last: dict[tuple[str, str, int, int], LastAttempt] = {}
         self._held: dict[str, Reservation] = {}
@@ -150,6 +152,8 @@ class BudgetChecker:
         self._cover_active_runs()
         self._check_notified(host, events)
         for event in events:
+            if self._follow_actions(host, event, command):
+                continue
             if event.kind is Kind.APPROVAL_ASKED:
                 self._on_approval_requested(event)
             elif event.kind is Kind.APPROVAL_DECIDED:
@@ -328,6 +332,26 @@ class BudgetChecker:
         guarded = job.spec.approval is not None and job.spec.approval.required is not ApprovalCondition.OVER_BUDGET
         job.spec, job.unapproved = spec, event.cause == "changed" and (job.unapproved or guarded)
         self._due = {name: due for name, due in self._due.items() if name[:2] != key}
+
+    def _follow_actions(self, host: str, event: Event, command: c.Command | None) -> bool:
+        """Check an event against the occurrence's open actions. Return whether it asks or decides about one."""
+        key = (event.tenant, event.subject, event.due_ms, event.sequence)
+        if event.kind is Kind.APPROVAL_ASKED and event.cause == "action":
+            self._open_actions[key] += 1
+            return True
+        if not self._open_actions[key]:
+            return False
+        if event.kind is Kind.OCCURRENCE_ENDED:
+            self._reach("action withdrawn")
+            del self._open_actions[key]
+        elif event.kind is Kind.RUN_ASSIGNED:
+            self._violation("unapproved", host, f"{event.run} of {event.subject} starts with undecided actions")
+        elif event.kind is Kind.APPROVAL_DECIDED:
+            self._reach(f"action {event.cause} by {'a person' if event.actor else 'default'}")
+            self._open_actions[key] -= 1
+            if event.cause == "approved" and not (event.actor and isinstance(command, c.DecideApproval)):
+                self._violation("unapproved", host, f"an action of {event.subject} is approved by {command}")
+        return event.kind is Kind.APPROVAL_DECIDED
 
     def _on_approval_requested(self, event: Event) -> None:
         self._reach(f"approval asked: {event.cause}")

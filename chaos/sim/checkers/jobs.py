@@ -110,6 +110,8 @@ class OccurrenceModel:
     idempotency_key: str = ""  # the key that the latest worker received
     one_shot: bool = False
     retried: bool = False  # True if a ``RetryOccurrence`` command has retried this occurrence
+    asked: bool = False  # True if a run has asked for the approval of an action
+    waits_a_day: bool = False  # True if its job had just lost its approval policy when the last run asked
 
     @property
     def exists_once(self) -> bool:
@@ -117,7 +119,7 @@ class OccurrenceModel:
 
         From feature level 3 on, such an occurrence is accepted work, which must never be dropped.
         """
-        return self.origin in ("trigger", "backfill") or self.one_shot or self.retried
+        return self.origin in ("trigger", "backfill") or self.one_shot or self.retried or self.asked
 
 
 @dataclass
@@ -510,7 +512,9 @@ class JobChecker:
         self._open[key] = None
 
     def _on_approval_requested(self, host: str, event: Event) -> None:
-        self.occurrences[_key(event)].gated = True
+        row = self.occurrences[_key(event)]
+        row.gated, row.asked = True, row.asked or event.cause == "action"
+        row.waits_a_day = event.cause == "action" and row.model.spec.approval is None
 
     def _count(self, key: JobKey, outcome: str, count: int) -> None:
         model = self.jobs.get(key)
@@ -618,7 +622,7 @@ class JobChecker:
         row.run, row.state = "", "retrying"
         no_failure = event.cause in ("failed", "not_now") and self._no_failure
         doubted = not run.unacknowledged and self.progress.in_doubt(key)
-        if (event.cause == "lost" and self._level >= 2) or no_failure or doubted:
+        if (event.cause == "lost" and self._level >= 2) or no_failure or doubted or event.cause == "approval":
             row.uncounted += 1
         if no_failure and self._nothing_done:
             row.delivered = False
@@ -744,11 +748,12 @@ class JobChecker:
         ]
 
     def list_unfinished(self) -> list[str]:
-        """Describe each occurrence that is still open, except those that wait for the end of a switch."""
+        """Describe each occurrence that is still open, except those that wait for the end of a switch or a day."""
         return [
             f"{key} is {self.occurrences[key].state}"
             for key in self._open
-            if self.occurrences[key].state == "running" or self.effective(key[:2]) is None
+            if self.occurrences[key].state == "running"
+            or (self.effective(key[:2]) is None and not self.occurrences[key].waits_a_day)
         ]
 
     def compare(self, host: str, machine: Machine) -> None:
