@@ -312,3 +312,38 @@ async def test_failing_tool_lets_its_siblings_finish(address, mail):
     async with triggered(address, handler) as job:
         await job.reaches("FAILED")
     assert mail.received == ["ann"]
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_timed_out_tool_never_acts_unnoticed(address, mail, has_begun):
+    reached, release, tasks, told = asyncio.Event(), asyncio.Event(), [], []
+
+    async def pause():
+        reached.set()
+        await release.wait()
+
+    @tenure.effect
+    async def send():
+        await pause()
+        await asyncio.to_thread(mail.send, "ann")
+
+    async def work():
+        if not has_begun:
+            await pause()
+        await send()
+
+    async def tool(*_):
+        tasks.append(asyncio.create_task(work()))
+        await reached.wait()
+        raise TryAgain("timed out")
+
+    async def handler(run):
+        try:
+            told.append(await Agent(None, as_tool(Sync(), tool)).run())
+        finally:
+            release.set()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async with triggered(address, handler, attempts_max=1) as job:
+        await job.ended()
+    assert (len(told), mail.received) == ((0, ["ann"]) if has_begun else (1, []))

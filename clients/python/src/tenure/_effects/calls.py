@@ -71,6 +71,7 @@ class Call:
         self.loops: dict[str, Any] = {}  # the numbering of the agent loops directly inside this call
         # True for a tool call of a loop, for an effect whose function was called, and for a tool's deliberate answer.
         self.is_tool = self.has_begun = self.has_answered = False
+        self.is_abandoned = False  # True for a tool call whose failure the model is told
         # The exception that the user's own function has raised, as opposed to an error of Tenure about this call.
         self.own_error: BaseException | None = None
         # The errors with which Tenure has rejected calls inside this one, by their keys.

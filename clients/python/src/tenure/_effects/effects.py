@@ -86,6 +86,8 @@ class Effect:
         try:
             await self._check_approval(driver)
             check()
+            if tool := next((each for each in call.with_parents() if each.is_abandoned), None):
+                raise errors.InvalidArgument(f"{call.name} has not started, because the tool {tool} has already failed")
             state.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
         except BaseException:
             state.connection.io_thread.post(attempt.give_up)

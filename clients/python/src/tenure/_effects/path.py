@@ -99,6 +99,10 @@ class Path:
             call.is_open, self._moves = False, self._moves + 1
             self._working.discard(call)
 
+    def find_open_effect(self, inside: Call, besides: Call | None) -> Call | None:
+        effects = (each for each in list(self._working) if each.decorated and each is not besides)
+        return next((each for each in effects if inside in each.with_parents()), None)
+
     def note_replay(self, key: str) -> None:
         self._replayed.add(call_id(key))
 

@@ -93,6 +93,19 @@ class Loop:
         if self._place is not None:
             self._place.is_taken = False
 
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Enclose code of the framework. Raise the error that stops the loop, whatever that code has made of it."""
+        self.check()
+        try:
+            yield
+        except BaseException as error:
+            self.fail(error)
+            if isinstance(error, Exception):
+                self.check()
+            raise
+        self.check()
+
     # ---- model calls -------------------------------------------------------------------------------------------------
 
     async def turn(self, driver: Driver, ask: Callable[[], Any], prompt: str = "") -> Any:

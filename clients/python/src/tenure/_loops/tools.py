@@ -18,7 +18,7 @@ from typing import Any
 from tenure import errors
 from tenure._compat.sidecars import Feature, effects_not_enabled
 from tenure._effects.arguments import summarize
-from tenure._effects.calls import Call
+from tenure._effects.calls import Call, current_call
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver, bind_work, call_either
 from tenure._effects.effects import FINGERPRINT_DIGITS, Effect
@@ -121,6 +121,11 @@ class ToolCall:
     async def _explain(self, error: Exception) -> Any:
         if stop := self._find_stop() or find_stop(error):
             raise stop
+        # After a timeout, the tool's thread may still run. Its effects must not happen next to the model's next try.
+        self._call.is_abandoned = True
+        if running := self._state.path.find_open_effect(self._call, current_call.get()):
+            message = f"the tool {self._call} has failed while {running.name} still runs, so its loop stops"
+            raise self._state.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN")) from error
         refusal = error.message if isinstance(error, errors.TenureError) else None
         return {TOLD: refusal or await call_either(functools.partial(self._tell, error))}
 
