@@ -91,7 +91,7 @@ async def test_deferring_tool_is_not_told(framework, address, world, mode):
 async def test_budget_stops_and_retry_continues(framework, address, world, mode):
     case = world.case("refund", "refund", "refund")
     handler = handler_for(framework, mode, case, [tool(case, "refund")], metered=True)
-    async with triggered(address, handler, max_tokens=2_500) as job:
+    async with triggered(address, handler, max_tokens=3_500) as job:
         assert "over_cap" in (await job.reaches("failed")).reason
         assert case.turns == [1, 2]
         await job.client.apply_job(job.name, owner="a", runbook_url="https://wiki.example/a", max_tokens=9_000)

@@ -168,9 +168,11 @@ async def test_tokens_arrive_live_and_unread_streams_repeat():
                 if run.attempt == 1:
                     raise ValueError(text)
                 seen.set()
-        assert (text, run.attempt) == ("first second", 3)
+        if run.attempt == 2:
+            raise ValueError("a later failure")
+        return text
 
-    assert ((await testing.run(handler, attempts=3)).state, len(streams)) == ("succeeded", 2)
+    assert ((await testing.run(handler, attempts=3)).result, len(streams)) == (b"first second", 2)
 
 
 async def test_conversation_continues_with_its_history(refund):
@@ -178,7 +180,11 @@ async def test_conversation_continues_with_its_history(refund):
 
     async def work():
         first = await agent.run("hello")
-        return (await agent.run(["again", ai.BinaryContent(b"\xff", media_type="image/png")], message_history=first.all_messages())).output
+        return (
+            await agent.run(
+                ["again", ai.BinaryContent(b"\xff", media_type="image/png")], message_history=first.all_messages()
+            )
+        ).output
 
     assert (await twice(work), script.asked) == ("refund 1", 3)
 
@@ -194,21 +200,24 @@ async def test_key_function_separates_customers(refund):
 
 
 async def test_tools_of_one_turn_run_together():
-    barrier = threading.Barrier(2, timeout=60)
-    tools = [ai.Tool(lambda: barrier.wait(), name=name) for name in "ab"]
+    barrier = threading.Barrier(2)
+    tools = [ai.Tool(lambda: barrier.wait(60), name=name) for name in "ab"]
     assert (await once(durable(TestModel(), tools=tools))).state == "succeeded"
 
 
-async def test_explore_finds_no_problem():
-    def refund(order: int) -> str:
-        return "refunded"
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_explore_finds_duplicates_only_without_the_adapter(is_durable):
+    refunds = []
 
-    agent = durable(TestModel(), tools=[refund])
+    async def refund(order: int) -> None:
+        refunds.append(order)
+
+    agent = (durable if is_durable else ai.Agent)(TestModel(), tools=[refund])
 
     async def handler(run):
         return (await agent.run("hello")).output
 
-    assert not (await testing.explore(handler)).problems
+    assert bool(testing.explore(handler, effects={"refund": refunds}).problems) != is_durable
 
 
 # ---- tools -----------------------------------------------------------------------------------------------------------

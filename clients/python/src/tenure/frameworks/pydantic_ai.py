@@ -11,8 +11,8 @@ import asyncio
 import copy
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, fields, replace
 from types import SimpleNamespace
 from typing import Any
@@ -26,7 +26,7 @@ from tenure.effects import find_run
 
 try:
     import pydantic_ai as ai
-    from pydantic import ValidationError
+    from pydantic import TypeAdapter, ValidationError
     from pydantic_ai import capabilities, durable_exec, models
     from pydantic_ai.agent import WrapperAgent
     from pydantic_ai.models.fallback import FallbackModel
@@ -35,9 +35,7 @@ try:
     if not (2, 81) <= tuple(map(int, ai.__version__.split(".")[:2])) < (3,):
         raise ImportError(f"found {ai.__version__}")
 except ImportError as error:
-    raise ImportError(
-        f"{__name__} needs pydantic-ai 2.81 or a later 2.x ({error}). Install tenure[pydantic-ai]"
-    ) from error
+    raise ImportError(f"this adapter needs pydantic-ai>=2.81,<3 ({error}). Install tenure[pydantic-ai]") from error
 
 __all__ = ["TenureDurability"]
 
@@ -53,6 +51,7 @@ INVALID_CALL = (-32600, -32601, -32602)
 # The key under which a result is stored with the calls of ``emit`` and ``enqueue`` that its tool has made.
 NOTES = "$notes"
 RECORDER_ID = "tenure"
+RESPONSE = TypeAdapter(ai.ModelResponse)
 
 
 class TenureDurability(durable_exec.BaseDurabilityCapability):
@@ -63,32 +62,31 @@ class TenureDurability(durable_exec.BaseDurabilityCapability):
     """
 
     engine_spec = durable_exec.DurabilityEngineSpec(
-        engine_name="Tenure",
-        durable_unit_noun="step",
-        durable_container_noun="run",
-        codec=durable_exec.JSON_CODEC,
+        engine_name="Tenure", durable_unit_noun="step", durable_container_noun="run", codec=durable_exec.JSON_CODEC
     )
 
     def __init__(self, *, key: object = None) -> None:
         super().__init__()
-        self._key, self._is_in_run = key, False
+        self._key, self._is_active = key, False
 
     @property
     def in_durable_context(self) -> bool:
-        # The agent's own copy says no, so pydantic-ai still gives each event loop its own HTTP connections.
-        return self._is_in_run
+        # While the agent's own copy is inactive, pydantic-ai gives each event loop its own HTTP connections.
+        return self._is_active and find_run() is not None
 
     def get_durable_operation_backend(self) -> _Operations:
         config = durable_exec.RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None)
         return _Operations(agent_name=self.name, config=config)
 
     def for_agent(self, agent: ai.Agent) -> capabilities.AbstractCapability:
-        recorder = _Recorder(agent.name or "agent", self._key)
-        return capabilities.CombinedCapability([recorder, super().for_agent(_Unregistered(agent))])
+        bound = super().for_agent(_Unregistered(agent))
+        if isinstance(bound, capabilities.CombinedCapability):  # The agent has a workspace, which precedes `for_run`.
+            bound.capabilities[-1]._is_active = True
+        return capabilities.CombinedCapability([_Recorder(agent.name or "agent", self._key), bound])
 
     async def for_run(self, ctx: ai.RunContext) -> TenureDurability:
         mine = copy.copy(self)
-        mine._is_in_run = find_run() is not None
+        mine._is_active = True
         return mine
 
     wrap_model_request = capabilities.AbstractCapability.wrap_model_request
@@ -111,7 +109,8 @@ class _Operations(durable_exec.JournalCallableOperationBackend):
     async def execute(self, *, name: str, body: Callable[[], Awaitable[Any]], cache_key: Any, **_: Any) -> Any:
         ctx, params = cache_key[0].run_context, cache_key[0]
         arguments = plain_values(params.call if hasattr(params, "call") else params.arguments)
-        return await ctx.capabilities[RECORDER_ID].operate(ctx, name.rpartition("__")[2], arguments, body)
+        recorder = ctx.capabilities.get(RECORDER_ID)
+        return await (recorder.operate(ctx, name.rpartition("__")[2], arguments, body) if recorder else body())
 
 
 class _Recorder(capabilities.AbstractCapability):
@@ -120,10 +119,9 @@ class _Recorder(capabilities.AbstractCapability):
     id = RECORDER_ID
 
     def __init__(self, agent: str, key: object) -> None:
-        self._agent, self._key = agent, key
+        self._agent, self._key, self._operations = agent, key, Counter[str]()
         self._loop: Loop | None = None
-        self._setup: Loop | None = None
-        self._operations = Counter[str]()
+        self._setup: Loop | None = None  # has the operations before the first turn
 
     def get_ordering(self) -> capabilities.CapabilityOrdering:
         return capabilities.CapabilityOrdering(position="outermost", wrapped_by=[capabilities.Instrumentation])
@@ -137,16 +135,14 @@ class _Recorder(capabilities.AbstractCapability):
         texts = [*_contents(ctx.messages, ai.UserPromptPart), ctx.prompt, ctx.user_id]
         key = self._key(ctx) if callable(self._key) else self._key
         mine = _Recorder(self._agent, self._key)
-        mine._loop, mine._setup = (
-            Loop.start(framework, name, filter(None, texts), ctx.deps, key)
-            for name in (self._agent, f"{self._agent} (setup)")
-        )
+        mine._loop = Loop.start(framework, self._agent, filter(None, texts), ctx.deps, key)
+        mine._setup = Loop.start(framework, f"{self._agent} (setup)", filter(None, texts), ctx.deps, key)
         return mine
 
     async def wrap_run(self, ctx: ai.RunContext, *, handler: Callable[[], Awaitable[Any]]) -> Any:
         if self._loop is None or self._setup is None:
             return await handler()
-        with _watching(self._loop), _watching(self._setup):
+        with self._loop.watching(), self._setup.watching():
             return await handler()
 
     def get_wrapper_model(self, model: models.Model) -> models.Model | None:
@@ -158,28 +154,14 @@ class _Recorder(capabilities.AbstractCapability):
     async def operate(self, ctx: ai.RunContext, name: str, arguments: object, body: Callable[[], Any]) -> Any:
         """Record a capability's operation as a step."""
         # The first model call must be the one that identifies the loop, because only it knows the system prompt.
-        loop = self._loop if ctx.usage.requests else self._setup
-        assert loop is not None
+        has_turn = any(isinstance(each, ai.ModelResponse) and each.run_id == ctx.run_id for each in ctx.messages)
+        if (loop := self._loop if has_turn else self._setup) is None:
+            return await body()
         self._operations[which := f"{name} {ctx.run_step} {_find_call(ctx)[0]} {arguments}"] += 1
-        index = f"{which} {self._operations[which]}"
-        result = await loop.tool(IN_LOOP, index, name, {}, Kind.STEP, body, _reraise)
+        result = await loop.tool(IN_LOOP, f"{which} {self._operations[which]}", name, {}, Kind.STEP, body, _reraise)
         if isinstance(result, Told):
             raise ai.ToolFailed(result.value)
         return result
-
-
-@contextmanager
-def _watching(loop: Loop) -> Iterator[None]:
-    """Raise the error that stops the loop, whatever the framework has made of it."""
-    loop.check()
-    try:
-        yield
-    except BaseException as error:
-        loop.fail(error)
-        if isinstance(error, Exception):
-            loop.check()
-        raise
-    loop.check()
 
 
 def _contents(messages: list[ai.ModelMessage], kind: Any) -> list[Any]:
@@ -201,12 +183,12 @@ class _Watched(WrapperModel):
         self._loop = loop
 
     async def request(self, *args: Any, **kwargs: Any) -> ai.ModelResponse:
-        with _watching(self._loop):
+        with self._loop.watching():
             return await self._watch_inside(self.wrapped).request(*args, **kwargs)
 
     @asynccontextmanager
     async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncIterator[models.StreamedResponse]:
-        with _watching(self._loop):
+        with self._loop.watching():
             async with self._watch_inside(self.wrapped).request_stream(*args, **kwargs) as stream:
                 yield stream
 
@@ -223,9 +205,10 @@ class _Watched(WrapperModel):
 class _Model(_Watched):
     async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ai.ModelResponse:
         async def ask() -> Any:
-            return _dump(await super(_Model, self).request(messages, model_settings, model_request_parameters))
+            response = await super(_Model, self).request(messages, model_settings, model_request_parameters)
+            return RESPONSE.dump_python(response, mode="json")
 
-        return _load(await self._turn(messages, ask))
+        return RESPONSE.validate_python(await self._turn(messages, ask))
 
     @asynccontextmanager
     async def request_stream(
@@ -245,14 +228,15 @@ class _Model(_Watched):
                 stored = turn.result()
                 parameters = model_request_parameters.with_default_output_mode(stored.get("output_mode", "auto"))
                 _, parameters = self.prepare_request(model_settings, parameters)
-                yield models.CompletedStreamedResponse(
-                    _load(stored), model_request_parameters=parameters, replay_events=True
-                )
+                whole = RESPONSE.validate_python(stored)
+                yield models.CompletedStreamedResponse(whole, model_request_parameters=parameters, replay_events=True)
                 return
             async with super().request_stream(messages, model_settings, model_request_parameters, run_context) as live:
                 yield live
+            # A stream that its reader has left is asked again. Tool calls are stored in any case, because they may run.
             if (response := live.get()).state != "incomplete" or response.tool_calls:
-                answer.set_result(_dump(response) | {"output_mode": live.model_request_parameters.output_mode})
+                mode = live.model_request_parameters.output_mode
+                answer.set_result(RESPONSE.dump_python(response, mode="json") | {"output_mode": mode})
                 await turn
         finally:
             turn.cancel()
@@ -260,14 +244,6 @@ class _Model(_Watched):
     async def _turn(self, messages: list[ai.ModelMessage], ask: Callable[[], Awaitable[Any]]) -> Any:
         prompt = [*_contents(messages, ai.SystemPromptPart), getattr(messages[-1], "instructions", None)]
         return await self._loop.turn(IN_LOOP, ask, "\n".join(filter(None, prompt)))
-
-
-def _dump(response: ai.ModelResponse) -> Any:
-    return durable_exec.JSON_CODEC.dump(ai.ModelResponse, response)
-
-
-def _load(stored: object) -> ai.ModelResponse:
-    return durable_exec.JSON_CODEC.load(ai.ModelResponse, stored)
 
 
 # ---- tool calls ------------------------------------------------------------------------------------------------------
@@ -321,11 +297,10 @@ class _Tools(ai.WrapperToolset):
 
         async def tell(error: Exception) -> Any:
             if not isinstance(error, (*ANSWERS, _Unanswered)):
+                hook, definition = ctx.root_capability.on_tool_execute_error, tool.tool_def
                 try:
-                    hook = ctx.root_capability.on_tool_execute_error
-                    return with_notes(
-                        {"result": await hook(ctx, call=call, tool_def=tool.tool_def, args=tool_args, error=error)}
-                    )
+                    result = await hook(ctx, call=call, tool_def=definition, args=tool_args, error=error)
+                    return with_notes({"result": result})
                 except (*ANSWERS, ValidationError) as answer:
                     error = answer
             kind = next((each for each in ANSWERS if isinstance(error, each)), None)
@@ -341,9 +316,8 @@ class _Tools(ai.WrapperToolset):
             value = value["value"]
         if not isinstance(result, Told) or isinstance(value, str):
             return value
-        for kind in ANSWERS:
-            if kind.__name__ in value:
-                raise kind(**value[kind.__name__])
+        if kind := next((each for each in ANSWERS if each.__name__ in value), None):
+            raise kind(**value[kind.__name__])
         return value["result"]
 
 
@@ -357,9 +331,9 @@ def _find_call(ctx: ai.RunContext) -> tuple[int | None, ai.ToolCallPart | None]:
 
 def _kind(tool: ai.ToolsetTool) -> Kind:
     definition = tool.tool_def
-    if definition.durable is False:
+    if definition.durable is False:  # Like a decorated tool, it runs in every attempt, and its result is not stored.
         return Kind.DECORATED
-    while hasattr(tool, "source_tool"):
+    while hasattr(tool, "source_tool"):  # A combined toolset hides the tool that knows the user's function.
         tool = tool.source_tool
     schema = getattr(getattr(tool, "call_func", None), "__self__", None)
     read_only = definition.annotations is not None and definition.annotations.read_only is True
