@@ -44,7 +44,7 @@ NOT_FREE_TEXT = words("""
 # Fields that the viewers of the same tenant may read.
 NOT_SECRET = words("""
     name job jobs key lease_name actor reason request_id source owner runbook_url description labels label value values
-    agent version host metadata limits budget parent stands_for
+    agent version host metadata limits budget parent stands_for function
 """)
 # The client sends a provider's error as the reason for a hold.
 SECRET_DESPITE_NAME = words("HoldLimitRequest.reason")
@@ -271,6 +271,9 @@ def _plant_runs(p: Planter) -> None:
     session = p.session()
     p.call("CompleteRun", **p.run(p.job(), session), not_kept=None, spent=SPENT)
     p.call("CompleteRun", **p.run(p.job(), session), result=None)
+    asking = p.job(approval={"required": "APPROVAL_REQUIRED_OVER_BUDGET"})
+    p.call("FailRun", **p.run(asking, session), actions=[{}, {}])
+    p.call("DecideApproval", approval_id=p.explain(asking).occurrences[0].approval_id, decision="DECISION_APPROVE")
     run = p.run(p.job(), session)
     p.call("InterruptRun", run_id=run["run_id"])
     p.call("AcknowledgeInterrupt", **run)
