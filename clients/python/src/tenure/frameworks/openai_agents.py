@@ -1,0 +1,293 @@
+"""Durable loops for the OpenAI Agents SDK. Import `Runner` from here in place of the SDK's.
+
+The adapter enters through the run's configuration, because that is all that reaches the agent behind ``as_tool()``. The
+configuration supplies the models. The SDK passes each model the lists of tools and handoffs that it has built for that
+turn, and the model replaces their entries with recording copies. The user's agents are neither copied nor changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import inspect
+import json
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import aclosing, contextmanager, suppress
+from typing import Any
+
+from tenure import errors
+from tenure._effects.drivers import IN_LOOP, call_either
+from tenure._loops.loop import Framework, Loop
+from tenure._loops.tools import Kind, Told, kind_of
+
+try:
+    import agents
+    from agents import tool as sdk_tools
+    from agents.run_internal import guardrails
+    from openai.types import responses
+
+    if not agents.__version__.startswith("0.28."):
+        raise ImportError(f"found version {agents.__version__}")
+except ImportError as error:
+    raise ImportError(f"this adapter needs openai-agents 0.28 ({error}). Install 'tenure[openai-agents]'") from error
+
+__all__ = ["Runner"]
+
+
+class _InvalidArguments(agents.ModelBehaviorError):
+    """The model's arguments were rejected before the tool ran. The SDK has no class for only that."""
+
+
+FRAMEWORK = Framework(answers=(_InvalidArguments,), contexts=(agents.RunContextWrapper,))
+INVALID_ARGUMENTS = re.compile(r"Invalid JSON input for tool |Failed to call tool .*: missing required parameters: ")
+MCP_INVALID_PARAMS = -32602
+BUILT_BY_SDK = "__agents_bind_function_tool__"  # Only such a tool tells the model its errors.
+LOCAL_TOOLS = (agents.ApplyPatchTool, agents.ComputerTool, agents.CustomTool, agents.LocalShellTool)
+REQUEST = inspect.signature(agents.Model.get_response)
+USAGE = ("input_tokens", "output_tokens", "total_tokens", "input_tokens_details", "output_tokens_details")
+
+
+class Runner:
+    """The SDK's `Runner`. ``key`` identifies the loop, in place of the user's messages and the context."""
+
+    @classmethod
+    async def run(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResult:
+        loop, arguments = _start(agents.Runner.run, args, kwargs, key)
+        with _ending(loop):
+            return await agents.Runner.run(**arguments)
+
+    @classmethod
+    def run_sync(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResult:
+        loop, arguments = _start(agents.Runner.run_sync, args, kwargs, key)
+        with _ending(loop):
+            return agents.Runner.run_sync(**arguments)
+
+    @classmethod
+    def run_streamed(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResultStreaming:
+        async def stream_events() -> AsyncIterator[Any]:
+            with _ending(loop):
+                async with aclosing(type(result).stream_events(result)) as events:
+                    async for event in events:
+                        yield event
+
+        loop, arguments = _start(agents.Runner.run_streamed, args, kwargs, key)
+        result = agents.Runner.run_streamed(**arguments)
+        if loop is not None:
+            result.stream_events = stream_events
+        return result
+
+
+def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | None, dict[str, Any]]:
+    """Return the loop, or None outside a run, and the arguments for the SDK's ``method``."""
+    arguments = inspect.signature(method).bind(*args, **kwargs).arguments
+    agent, items, data, config = map(arguments.get, ("starting_agent", "input", "context", "run_config"))
+    messages = [items] if isinstance(items, str) else _contents(items, "user") if isinstance(items, list) else []
+    # Two customers who both answer "yes" differ only in where their conversations are kept.
+    messages += filter(None, map(arguments.get, ("conversation_id", "previous_response_id")))
+    with suppress(KeyError, AttributeError, ValueError):  # A session at OpenAI has no ID before its first use.
+        messages.append(arguments["session"].session_id)
+    data = data.context if isinstance(data, agents.RunContextWrapper) else data
+    key = key(data) if callable(key) else key
+    if (loop := Loop.start(FRAMEWORK, agent.name, messages, data, key)) is None:
+        return None, arguments
+    if isinstance(items, agents.RunState):
+        raise errors.UnsupportedType("the pending tool calls of a RunState cannot be recorded. Pass a list of messages")
+    return loop, arguments | {"run_config": _Config(loop, agent, config or {}, key)}
+
+
+def _contents(items: list[Any], *roles: str) -> list[Any]:
+    return [each.get("content") for each in items if isinstance(each, dict) and each.get("role") in roles]
+
+
+@contextmanager
+def _ending(loop: Loop | None) -> Iterator[None]:
+    """Raise the error that has stopped the loop, in place of a result or of the SDK's wrapper around it."""
+    try:
+        yield
+    except BaseException as error:
+        if loop is not None and not isinstance(error, GeneratorExit):  # A loop continues without its stream's reader.
+            loop.fail(error)
+            if isinstance(error, Exception):
+                loop.check()
+        raise
+    if loop is not None:
+        loop.check()
+
+
+class _Config(agents.RunConfig):
+    """The configuration of one loop: the user's ``given`` one, with recording models. ``agent`` follows handoffs."""
+
+    def __init__(self, loop: Any, agent: Any, given: Any, key: object) -> None:
+        self.given = agents.RunConfig(**given) if isinstance(given, dict) else given
+        vars(self).update(vars(self.given), model_provider=self)
+        self.loop, self.agent, self.key = loop, agent, key
+        self.owns_provider = isinstance(given, dict) and "model_provider" not in given
+        self.positions: dict[str, int] = {}  # of the last turn's calls, by their IDs, which the SDK keeps unique
+
+    @property
+    def model(self) -> object:
+        """Leave a name to `get_model`, because the SDK derives the default settings from it."""
+        model = self.agent.model if self.given.model is None else self.given.model
+        return _Model(self, model) if isinstance(model, agents.Model) else self.given.model
+
+    def get_model(self, model_name: str | None) -> Any:
+        return _Model(self, self.given.model_provider.get_model(model_name))
+
+    async def turn(self, ask: Callable[[], Awaitable[dict[str, Any]]], request: dict[str, Any]) -> Any:
+        """Return the stored response, and make the SDK call the recording copies of the request's tools."""
+        tools = [_record(self, each) for each in request["tools"]]
+        prompt = [request["system_instructions"], request["prompt"], _contents(request["input"], "system", "developer")]
+        stored = await self.loop.turn(IN_LOOP, ask, json.dumps(prompt, default=str))
+        self.positions = {each.get("call_id"): at for at, each in enumerate(stored["output"])}
+        request["tools"][:], request["handoffs"][:] = tools, map(self._follow, request["handoffs"])
+        return responses.Response.model_construct(**stored)
+
+    def _follow(self, handoff: Any) -> Any:
+        async def invoke(*args: Any) -> Any:
+            self.agent = await handoff.on_invoke_handoff(*args)
+            return self.agent
+
+        (followed := copy.copy(handoff)).on_invoke_handoff = invoke
+        return followed
+
+
+@agents.Model.register
+class _Model:
+    """Records the calls of a model. It is no subclass, so that every other method is the model's own."""
+
+    def __init__(self, config: _Config, model: Any) -> None:
+        self._config, self._model = config, model
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._model, name)
+
+    async def _cleanup_on_run_end(self, owner: object) -> None:
+        await self._model._cleanup_on_run_end(owner)
+        if self._config.owns_provider:  # The SDK closes its default provider only if it has built the configuration.
+            await self._config.given.model_provider.aclose()
+
+    async def get_response(self, *args: Any, **kwargs: Any) -> Any:
+        live = []
+
+        async def ask() -> dict[str, Any]:
+            live.append(response := await self._model.get_response(*args, **kwargs))
+            return _store(response.response_id, response.output, response.usage)
+
+        stored = await self._config.turn(ask, REQUEST.bind(self, *args, **kwargs).arguments)
+        usage = agents.Usage(requests=1, **{name: getattr(stored.usage, name) for name in USAGE})
+        return live[0] if live else agents.ModelResponse(stored.output, usage, stored.id)
+
+    async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        events, completed = asyncio.Queue[Any](), list[Any]()
+
+        async def ask() -> dict[str, Any]:
+            items = []
+            async for event in self._model.stream_response(*args, **kwargs):
+                (completed.append if event.type == "response.completed" else events.put_nowait)(event)
+                if event.type == "response.output_item.done":
+                    items.append(event.item)
+            if not completed:
+                raise agents.ModelBehaviorError("The model's stream ended without a completed response")
+            response = completed[-1].response
+            return _store(response.id, response.output or items, response.usage or agents.Usage())
+
+        turn = asyncio.create_task(self._config.turn(ask, REQUEST.bind(self, *args, **kwargs).arguments))
+        turn.add_done_callback(lambda _: events.put_nowait(None))
+        try:
+            while (event := await events.get()) is not None:
+                yield event
+        finally:
+            turn.cancel()
+            await asyncio.gather(turn, return_exceptions=True)
+        stored = turn.result()
+        for event in completed or _replay_events(stored):
+            yield event
+
+
+def _store(response_id: str | None, output: list[Any], usage: object) -> dict[str, Any]:
+    """Return a response in the format of the Responses API, without the parts that repeat the request."""
+    counts = {name: getattr(usage, name) for name in USAGE}
+    response = {"id": response_id, "status": "completed", "output": output, "usage": counts}
+    return dict(json.loads(json.dumps(response, default=lambda part: part.to_dict(mode="json", warnings=False))))
+
+
+def _replay_events(response: Any) -> Iterator[Any]:
+    """Yield each text in one piece, and then the response."""
+    for at, item in enumerate(response.output):
+        for index, part in enumerate(item.content if item.type == "message" else ()):
+            if part.type == "output_text":
+                text = {"output_index": at, "item_id": item.id, "content_index": index, "delta": part.text}
+                yield responses.ResponseTextDeltaEvent.model_construct(type="response.output_text.delta", **text)
+    yield responses.ResponseCompletedEvent.model_construct(type="response.completed", response=response)
+
+
+def _record(config: _Config, tool: Any) -> Any:
+    """Return a copy of ``tool`` that records its calls."""
+    if isinstance(tool, LOCAL_TOOLS) or getattr(tool, "executor", None):
+        raise errors.UnsupportedType(f"the calls of a {type(tool).__name__} cannot be recorded. Use a function tool")
+    if not isinstance(tool, agents.FunctionTool):
+        return tool  # A hosted tool runs within the model call.
+    if tool.needs_approval:
+        message = f"the tool {tool.name!r} has needs_approval, but an interrupted loop cannot be resumed inside a run"
+        raise errors.InvalidArgument(f"{message}. Use @tenure.effect(approval=True) instead")
+    # The SDK has no public way to the agent or the MCP server behind a tool. An agent with its own run_config is out of
+    # reach, so its whole run is one effect.
+    agent = tool._agent_instance if tool._is_agent_tool and tool._resolve_agent_tool_run_config(None) is None else None
+    hints = {} if tool.mcp_annotations is None else tool.mcp_annotations.model_dump(by_alias=True)
+    read_only = agent is not None or hints.get("readOnlyHint") is True
+    kind = kind_of(getattr(tool, "__wrapped__", tool.on_invoke_tool), read_only=read_only)
+    if kind is Kind.EFFECT and tool._mcp_server_ref and getattr(tool._mcp_server_ref(), "max_retry_attempts", 0):
+        raise errors.InvalidArgument(f"the tool {tool.name!r} could act twice. Remove its server's max_retry_attempts")
+
+    async def call(context: Any, text: str) -> Any:
+        # A replayed turn overtakes the guardrails that run beside it, and a tripwire would cancel a running effect.
+        async with guardrails.agent_tool_input_guardrails():
+            with guardrails.input_guardrail_tool_gate_scope():
+                await guardrails.wait_for_parent_input_guardrails()
+        # The SDK repeats this check only for the originals.
+        if callable(tool.is_enabled) and not await call_either(lambda: tool.is_enabled(context, context.agent)):
+            raise agents.ModelBehaviorError(f"The tool {tool.name} was disabled while the model was answering")
+        invoke, arguments = functools.partial(_invoke, config, tool, agent, context, text), text
+        with suppress(ValueError):
+            arguments = json.loads(text)
+        index, tell = config.positions[context.tool_call_id], functools.partial(_tell, tool, context)
+        result = await config.loop.tool(IN_LOOP, index, tool.qualified_name, arguments, kind, invoke, tell)
+        return result.value if isinstance(result, Told) else result
+
+    return _raising(tool, on_invoke_tool=call, timeout_seconds=None)
+
+
+def _raising(tool: Any, **fields: Any) -> Any:
+    """Return a copy that raises its errors. The SDK would turn them into text, and thereby hide a doubt."""
+    vars(changed := copy.copy(tool)).update(fields, timeout_behavior="raise_exception")
+    return sdk_tools.set_function_tool_failure_error_function(changed, None)
+
+
+async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: str) -> Any:
+    loop = None if agent is None else Loop.start(FRAMEWORK, agent.name, [], context.context, config.key)
+    context.run_config = config.given if loop is None else _Config(loop, agent, config.given, config.key)
+    raising = _raising(tool)
+    if not hasattr(tool.on_invoke_tool, BUILT_BY_SDK):  # A subclass's method must see the user's object.
+        raising.on_invoke_tool = tool.on_invoke_tool
+    try:
+        with _ending(loop):
+            return await sdk_tools.invoke_function_tool(function_tool=raising, context=context, arguments=text)
+    except Exception as error:
+        by_server = tool._mcp_server_ref and getattr(error, "code", None) == MCP_INVALID_PARAMS
+        if by_server or (isinstance(error, agents.AgentsException) and INVALID_ARGUMENTS.match(str(error))):
+            raise _InvalidArguments(str(error)) from error
+        raise
+
+
+async def _tell(tool: Any, context: Any, error: Exception) -> Any:
+    told, explain = None, sdk_tools.maybe_invoke_function_tool_failure_error_function
+    if isinstance(error, agents.ToolTimeoutError) and error.tool_name == tool.name:
+        if tool.timeout_behavior == "error_as_result":
+            told = await call_either(lambda: (tool.timeout_error_function or (lambda *_: str(error)))(context, error))
+    elif hasattr(tool.on_invoke_tool, BUILT_BY_SDK):
+        told = await explain(function_tool=tool, context=context, error=error)
+    if told is None:
+        raise error
+    return told

@@ -1,0 +1,406 @@
+"""What is specific to the OpenAI Agents SDK. test_adapters.py has the guarantees that all adapters share."""
+
+import asyncio
+import dataclasses
+import importlib
+import json
+import sys
+import threading
+import uuid
+
+import agents
+import httpx2
+import openai
+import pydantic
+import pytest
+import tenure
+from agents import Agent, function_tool
+from agents.mcp import MCPServerStreamableHttp
+from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
+from tenure import testing
+from tenure.frameworks.openai_agents import Runner
+
+from tests.recipes.loops.jobs import fail_first, triggered
+
+pytestmark = pytest.mark.process
+both_modes = pytest.mark.parametrize("stream", [False, True], ids=["run", "stream"])
+
+
+def call(name, **arguments):
+    return function_call(name, arguments or {"note": uuid.uuid4().hex}, call_id=uuid.uuid4().hex)
+
+
+def script(*turns):
+    """Return a model that gives each answer once, so that a repeated request fails. A string is a final answer."""
+    return ScriptedModel([[assistant_message(each)] if isinstance(each, str) else [each] for each in turns])
+
+
+def outputs(request):
+    return [each["output"] for each in request.input if each.get("type") == "function_call_output"]
+
+
+async def run_agent(agent, stream=False, message="hello", **options):
+    if not stream:
+        return await Runner.run(agent, message, **options)
+    result = Runner.run_streamed(agent, message, **options)
+    async for _ in result.stream_events():
+        pass
+    return result
+
+
+async def run_twice(address, work):
+    """Return the results of ``work`` in an attempt that fails afterwards and in the next, and the effects' names."""
+    results = []
+
+    async def handler(run):
+        results.append(await work())
+        fail_first(run)
+
+    async with triggered(address, handler, attempts_max=2) as job:
+        await job.reaches("succeeded")
+        return *results, await job.effects()
+
+
+async def run_once(address, work, state):
+    async def handler(run):
+        await work()
+
+    async with triggered(address, handler, attempts_max=1) as job:
+        return await job.reaches(state)
+
+
+@pytest.fixture
+def refunds():
+    return []
+
+
+@pytest.fixture
+def refund(refunds):
+    @function_tool
+    def refund(note: str) -> str:
+        refunds.append(note)
+        return "refunded"
+
+    return refund
+
+
+class Verdict(pydantic.BaseModel):
+    refunded: bool
+
+
+class Responses:
+    """A stand-in for the Responses API. It reasons and refunds, and then gives a verdict."""
+
+    def __init__(self):
+        self.requests, self.failures = [], []
+        http_client = httpx2.AsyncClient(transport=httpx2.MockTransport(self.respond))
+        self.client = openai.AsyncOpenAI(
+            base_url="http://127.0.0.1/v1", api_key="test", max_retries=0, http_client=http_client
+        )
+        self.provider = agents.OpenAIProvider(openai_client=self.client)
+
+    def respond(self, request):
+        self.requests.append(body := json.loads(request.content))
+        if any(each.get("type") == "function_call_output" for each in body["input"]):
+            if self.failures:
+                return httpx2.Response(self.failures.pop(), json={})
+            output = [assistant_message('{"refunded": true}').to_dict()]
+        else:
+            output = [
+                {"type": "reasoning", "id": "r", "summary": [], "encrypted_content": "x"},
+                call("refund").to_dict(),
+            ]
+        usage = {"input_tokens": 9, "output_tokens": 1, "total_tokens": 10}
+        usage["input_tokens_details"] = {"cached_tokens": 4}
+        response = {"id": f"response-{len(self.requests)}", "status": "completed", "output": output, "usage": usage}
+        if not body.get("stream"):
+            return httpx2.Response(200, json=response)
+        # Some servers list the items only in their own events.
+        events = [{"type": "response.output_item.done", "item": each} for each in output]
+        events.append({"type": "response.completed", "response": response | {"output": []}})
+        text = "".join(f"data: {json.dumps(each)}\n\n" for each in events)
+        return httpx2.Response(200, text=text, headers={"content-type": "text/event-stream"})
+
+
+@both_modes
+@pytest.mark.parametrize("given", ["default", "name", "object", "configured name", "configured object"])
+async def test_any_model_is_replayed_with_its_defaults(address, refund, refunds, given, stream):
+    api = Responses()
+    model = {"name": "gpt-5", "object": agents.OpenAIResponsesModel("gpt-5", api.client)}.get(given.split()[-1])
+    config = {"model_provider": api.provider, "model": model if "configured" in given else None}
+    agent = Agent("support", model="gpt-4.1" if "configured" in given else model, tools=[refund], output_type=Verdict)
+    await run_agent(agent, stream, run_config=config)
+
+    first, second, _ = await run_twice(address, lambda: run_agent(agent, stream, run_config=config))
+    assert (len(api.requests), len(refunds), second.final_output) == (4, 2, Verdict(refunded=True))
+    assert api.requests[0] == api.requests[2]
+    assert (first.to_input_list(), first.last_response_id) == (second.to_input_list(), second.last_response_id)
+    assert first.context_wrapper.usage == second.context_wrapper.usage
+
+
+@both_modes
+async def test_server_conversation_continues_after_a_failure(address, refund, refunds, stream):
+    api, agent = Responses(), Agent("support", tools=[refund])
+    api.failures.append(500)
+
+    async def handler(run):
+        await run_agent(agent, stream, run_config={"model_provider": api.provider}, auto_previous_response_id=True)
+
+    async with triggered(address, handler) as job:
+        await job.reaches("succeeded")
+    assert [each.get("previous_response_id") for each in api.requests] == [None, "response-1", "response-1"]
+    assert (api.requests[1]["input"], len(refunds)) == (api.requests[2]["input"], 1)
+
+
+async def test_model_retry_repeats_no_tool(address, refund, refunds):
+    model = ScriptedModel([[call("refund")], ModelStep.raise_error(OSError()), [assistant_message("done")]])
+    retry = agents.ModelRetrySettings(max_retries=1, policy=lambda _: agents.RetryDecision(retry=True, delay=0))
+    agent = Agent("support", model=model, tools=[refund], model_settings=agents.ModelSettings(retry=retry))
+    _, second, _ = await run_twice(address, lambda: run_agent(agent))
+    assert (second.final_output, len(model.calls), len(refunds)) == ("done", 3, 1)
+
+
+async def test_tokens_arrive_before_the_turn_ends(address):
+    seen, events = asyncio.Event(), []
+
+    class Waiting(ScriptedModel):
+        async def stream_response(self, *args, **kwargs):
+            async for event in super().stream_response(*args, **kwargs):
+                yield event
+                if event.type == "response.output_text.delta":
+                    await asyncio.wait_for(seen.wait(), 60)
+
+    async def work():
+        result = Runner.run_streamed(Agent("support", model=Waiting([[assistant_message("done")]])), "hello")
+        async for event in result.stream_events():
+            if event.type == "raw_response_event" and event.data.type == "response.output_text.delta":
+                events.append(event.data.delta)
+                seen.set()
+
+    await run_twice(address, work)
+    assert events == ["done", "done"]
+
+
+@both_modes
+async def test_handoffs_return_the_users_own_agents(address, refund, refunds, stream):
+    async def choose(*_):
+        return billing
+
+    dynamic = dataclasses.replace(agents.handoff(Agent("specialist")), on_invoke_handoff=choose)
+    triage = Agent("triage", model=script(*(call("transfer_to_specialist") for _ in range(2))), handoffs=[dynamic])
+    model = script(call("refund"), call("transfer_to_triage"), call("refund"), "done")
+    billing = Agent("billing", model=model, tools=[refund], handoffs=[triage])
+
+    first, second, effects = await run_twice(address, lambda: run_agent(triage, stream))
+    assert first.last_agent is second.last_agent is billing
+    assert (second.final_output, len(refunds), effects) == ("done", 2, ["refund", "refund"])
+    assert (billing.model, billing.tools, triage.handoffs) == (model, [refund], [dynamic])
+
+
+@pytest.mark.parametrize("on_stream", [None, lambda event: None], ids=["run", "stream"])
+async def test_agent_as_tool_continues_its_own_loop(address, refund, refunds, on_stream):
+    model = ScriptedModel([[call("refund")], ModelStep.raise_error(tenure.NotNow("busy")), [assistant_message("paid")]])
+    billing = Agent("billing", model=model, tools=[refund]).as_tool("billing", "Ask billing.", on_stream=on_stream)
+    agent = Agent("support", model=script(call("billing", input="refund it"), "done"), tools=[billing])
+
+    async def handler(run):
+        await run_agent(agent)
+
+    async with triggered(address, handler) as job:
+        assert ((await job.reaches("succeeded")).attempt, await job.effects()) == (2, ["refund"])
+    assert (len(model.calls), len(refunds), outputs(agent.model.last_call)) == (3, 1, ["paid"])
+
+
+async def test_agent_with_own_config_is_one_effect(address, refund, refunds):
+    billing = Agent("billing", model=script(call("refund"), "paid"), tools=[refund])
+    tools = [billing.as_tool("billing", "Ask billing.", run_config=agents.RunConfig())]
+    agent = Agent("support", model=script(call("billing", input="refund it"), "done"), tools=tools)
+    *_, effects = await run_twice(address, lambda: run_agent(agent))
+    assert (effects, len(refunds)) == (["billing"], 1)
+
+
+async def test_tool_gets_the_users_context_and_config(address):
+    seen, config = [], agents.RunConfig(workflow_name="support")
+
+    @function_tool
+    @tenure.effect
+    def refund(context: agents.tool_context.ToolContext[dict], note: str) -> None:
+        seen.append((context.context, context.run_config))
+
+    agent = Agent("support", model=script(call("refund"), "done"), tools=[refund])
+    *_, effects = await run_twice(address, lambda: run_agent(agent, context={"customer": "ann"}, run_config=config))
+    assert (seen, len(effects)) == ([({"customer": "ann"}, config)], 1)
+
+
+def slow_tool(calls, decorate=lambda function: function, **options):
+    async def slow(note: str) -> str:
+        calls.append(note)
+        await asyncio.Event().wait()
+
+    return function_tool(decorate(slow), timeout=0.2, **options)
+
+
+@pytest.mark.parametrize("decorate", [lambda function: function, tenure.effect], ids=["plain", "decorated"])
+async def test_timeout_of_an_effect_holds(address, decorate):
+    agent = Agent("support", model=script(call("slow"), "done"), tools=[slow_tool([], decorate)])
+    assert (await run_once(address, lambda: run_agent(agent), "unknown")).held
+    assert len(agent.model.calls) == 1
+
+
+@pytest.mark.parametrize("explain", [None, lambda *_: "slow timed out"], ids=["default", "custom"])
+async def test_timeout_of_a_step_is_told_once(address, explain):
+    tools = [slow_tool(calls := [], tenure.step, timeout_error_function=explain)]
+    agent = Agent("support", model=script(call("slow"), "done"), tools=tools)
+    first, second, _ = await run_twice(address, lambda: run_agent(agent))
+    assert (first.to_input_list(), len(calls)) == (second.to_input_list(), 1)
+    assert ("slow timed out" if explain else "after 0.2 seconds") in outputs(agent.model.last_call)[0]
+
+
+@pytest.mark.parametrize("handling", ["default", "formatter", "none", "built by hand"])
+async def test_tool_error_follows_the_sdks_policy(address, handling):
+    async def refund(*_):
+        raise tenure.NotDone("no such order")
+
+    async def function(note: str) -> str:
+        return await refund()
+
+    options = {"failure_error_function": None} if handling == "none" else {}
+    tool = function_tool(function, name_override="refund", **options)
+    tool = agents.FunctionTool("refund", "", {}, refund) if handling == "built by hand" else tool
+    config = {"tool_error_formatter": lambda failure: str(failure.error)} if handling == "formatter" else None
+    agent = Agent("support", model=script(call("refund"), "done"), tools=[tool])
+    told = {"default": "An error occurred while running the tool.", "formatter": "no such order"}.get(handling)
+
+    ended = await run_once(address, lambda: run_agent(agent, run_config=config), "succeeded" if told else "failed")
+    assert outputs(agent.model.last_call) == [told] if told else "no such order" in ended.error
+
+
+async def test_tool_disabled_during_the_turn_never_runs(address, refund, refunds):
+    agent = Agent("support", model=script(call("refund"), "done"), tools=[refund])
+    refund.is_enabled = lambda *_: not agent.model.calls
+    assert "disabled" in (await run_once(address, lambda: run_agent(agent), "failed")).error
+    assert not refunds
+
+
+@both_modes
+@pytest.mark.parametrize("trips", [False, True], ids=["passes", "trips"])
+async def test_tools_wait_for_parallel_guardrails(address, refund, refunds, stream, trips):
+    checker, seen = Agent("checker", model=script(*["fine"] * 5)), []
+
+    @agents.input_guardrail
+    async def check(context, agent, message):
+        for _ in range(5):  # The first turn ends long before these.
+            await Runner.run(checker, message)
+        seen.append(len(refunds))
+        return agents.GuardrailFunctionOutput(None, tripwire_triggered=trips)
+
+    async def work():
+        try:
+            return (await run_agent(agent, stream)).final_output
+        except agents.InputGuardrailTripwireTriggered:
+            return "tripped"
+
+    agent = Agent("support", model=script(call("refund"), "done"), tools=[refund], input_guardrails=[check])
+    first, second, effects = await run_twice(address, work)
+    assert (first, effects, seen) == (("tripped", [], [0, 0]) if trips else ("done", ["refund"], [0, 1]))
+    assert second == first
+
+
+async def test_sessions_keep_equal_messages_apart(address, refund, refunds):
+    sessions = {name: agents.SQLiteSession(name) for name in ("ann", "bob")}
+    models, order = {name: script(call("refund"), name) for name in sessions}, list(sessions)
+
+    async def work():
+        order.reverse()
+        each_agent = {name: Agent("support", model=models[name], tools=[refund]) for name in order}
+        return {name: (await run_agent(each_agent[name], session=sessions[name])).final_output for name in order}
+
+    try:
+        first, second, _ = await run_twice(address, work)
+    finally:
+        for session in sessions.values():
+            session.close()
+    assert (first, second, len(refunds)) == ({"ann": "ann", "bob": "bob"}, first, 2)
+
+
+async def test_mcp_timeout_holds(address, world):
+    case, released = world.case(), threading.Event()
+    case.faults["notify"] = [lambda: released.wait(60)]
+
+    async def work():
+        async with MCPServerStreamableHttp({"url": case.mcp_url}, client_session_timeout_seconds=60) as server:
+            send = server.session.call_tool
+            server.session.call_tool = lambda *args, **kwargs: send(*args, **kwargs | {"read_timeout_seconds": 0.2})
+            try:
+                await run_agent(Agent("support", model=model, mcp_servers=[server]))
+            finally:
+                released.set()
+
+    model = script(call("notify", case=case.name, note="hello"), "done")
+    assert (await run_once(address, work, "unknown")).held
+    assert len(model.calls) == 1
+
+
+@pytest.mark.parametrize(("retries", "state"), [(0, "succeeded"), (2, "failed")], ids=["arguments", "retries"])
+async def test_mcp_mistakes_reach_no_tool(address, world, retries, state):
+    case = world.case()
+
+    async def work():
+        options = {"cache_tools_list": True, "max_retry_attempts": retries, "client_session_timeout_seconds": 60}
+        async with MCPServerStreamableHttp({"url": case.mcp_url}, **options) as server:
+            await run_agent(
+                Agent("support", model=script(call("notify", case=case.name), "done"), mcp_servers=[server])
+            )
+
+    ended = await run_once(address, work, state)
+    assert ("max_retry_attempts" in ended.error, case.done) == (bool(retries), [])
+
+
+UNRECORDED = {
+    "ShellTool": agents.ShellTool(executor=print),
+    "LocalShellTool": agents.LocalShellTool(executor=print),
+    "ApplyPatchTool": agents.ApplyPatchTool(editor=object()),
+    "CustomTool": agents.CustomTool("sql", "Run a query.", print),
+    "approval=True": function_tool(lambda: None, name_override="refund", needs_approval=True),
+}
+
+
+@pytest.mark.parametrize("named", UNRECORDED)
+async def test_unrecordable_tool_is_rejected_before_the_model(named):
+    async def handler(run):
+        await run_agent(agent)
+
+    agent = Agent("support", model=script("done"), tools=[agents.WebSearchTool(), UNRECORDED[named]])
+    with pytest.raises(tenure.errors.InvalidArgument, match=named):
+        await testing.run(handler)
+    assert not agent.model.calls
+
+
+async def test_run_state_is_rejected_inside_a_run(address):
+    agent = Agent("support", model=script(call("refund")), tools=[UNRECORDED["approval=True"]])
+    state = (await run_agent(agent)).to_state()
+    assert "RunState" in (await run_once(address, lambda: run_agent(agent, message=state), "failed")).error
+
+
+@both_modes
+def test_explore_finds_no_duplicate(refund, refunds, stream):
+    def is_done(told):
+        return told and "error" not in told[-1]
+
+    def respond(request):
+        return ModelStep([assistant_message("done") if is_done(outputs(request)) else call("refund")])
+
+    async def handler(run):
+        await run_agent(Agent("support", model=ScriptedModel([ModelStep.respond(respond)] * 3), tools=[refund]), stream)
+
+    testing.explore(handler, effects={"refund": refunds}).assert_ok()
+
+
+@pytest.mark.parametrize("problem", ["missing", "version"])
+def test_import_names_the_supported_version(monkeypatch, problem):
+    monkeypatch.delitem(sys.modules, Runner.__module__)
+    monkeypatch.setattr(agents, "__version__", "0.27.0")
+    if problem == "missing":
+        monkeypatch.setitem(sys.modules, "agents", None)
+    with pytest.raises(ImportError, match=r"openai-agents 0.28 .*tenure\[openai-agents\]"):
+        importlib.import_module(Runner.__module__)

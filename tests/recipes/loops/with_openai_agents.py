@@ -1,0 +1,57 @@
+"""The agent of an `AgentSpec` in the OpenAI Agents SDK."""
+
+import asyncio
+import contextlib
+
+import agents
+import openai
+import tenure
+from agents.mcp import MCPServerStreamableHttp
+from tenure import metering
+from tenure.frameworks.openai_agents import Runner
+
+ANSWER = tenure.NotDone
+
+
+def explain(_, error):
+    # The SDK keeps the details of invalid arguments from its errors, unless tool data may be logged.
+    return f"{error}. Pass a case and a note."
+
+
+def build(spec, client, servers=()):
+    return agents.Agent(
+        name=spec.name,
+        instructions=spec.instructions,
+        model=agents.OpenAIChatCompletionsModel("gpt-5", client),
+        model_settings=agents.ModelSettings(max_tokens=100, include_usage=True),
+        tools=[agents.function_tool(each, failure_error_function=explain) for each in spec.tools],
+        mcp_servers=list(servers),
+    )
+
+
+def connect(spec):
+    http_client = metering.async_client() if spec.metered else None
+    return openai.AsyncOpenAI(base_url=spec.base_url, api_key="test", max_retries=0, http_client=http_client)
+
+
+async def run(spec, message, data=None):
+    async with connect(spec) as client, contextlib.AsyncExitStack() as stack:
+        servers = [MCPServerStreamableHttp({"url": spec.mcp_url}, client_session_timeout_seconds=60)]
+        agent = build(spec, client, [await stack.enter_async_context(each) for each in servers if spec.mcp_url])
+        if not spec.stream:
+            return (await Runner.run(agent, message, context=data, key=spec.key)).final_output
+        result = Runner.run_streamed(agent, message, data, key=spec.key)
+        raw = [each.data async for each in result.stream_events() if each.type == "raw_response_event"]
+        assert "".join(each.delta for each in raw if each.type == "response.output_text.delta") == result.final_output
+        return result.final_output
+
+
+def run_sync(spec, message, data=None):
+    # The SDK leaves open the event loop that it creates for a thread.
+    with asyncio.Runner() as runner:
+        runner.get_loop()
+        client = connect(spec)
+        try:
+            return Runner.run_sync(build(spec, client), message, context=data, key=spec.key).final_output
+        finally:
+            runner.run(client.close())
