@@ -201,14 +201,21 @@ async def test_handoffs_return_the_users_own_agents(address, refund, refunds, st
 async def test_agent_as_tool_continues_its_own_loop(address, refund, refunds, on_stream):
     model = ScriptedModel([[call("refund")], ModelStep.raise_error(tenure.NotNow("busy")), [assistant_message("paid")]])
     billing = Agent("billing", model=model, tools=[refund]).as_tool("billing", "Ask billing.", on_stream=on_stream)
-    agent = Agent("support", model=script(call("billing", input="refund it"), "done"), tools=[billing])
+
+    @function_tool
+    def log_in(context: agents.RunContextWrapper[dict], note: str) -> str:
+        context.context["customer"] = "ann"  # A replay does not repeat this.
+        return "ok"
+
+    turns = script(call("log_in"), call("billing", input="refund it"), "done")
+    agent = Agent("support", model=turns, tools=[log_in, billing])
 
     async def handler(run):
-        await run_agent(agent)
+        await run_agent(agent, context={})
 
     async with triggered(address, handler) as job:
-        assert ((await job.reaches("succeeded")).attempt, await job.effects()) == (2, ["refund"])
-    assert (len(model.calls), len(refunds), outputs(agent.model.last_call)) == (3, 1, ["paid"])
+        assert ((await job.reaches("succeeded")).attempt, await job.effects()) == (2, ["log_in", "refund"])
+    assert (len(model.calls), len(refunds), outputs(agent.model.last_call)) == (3, 1, ["ok", "paid"])
 
 
 async def test_agent_with_own_config_is_one_effect(address, refund, refunds):
@@ -371,8 +378,7 @@ async def test_unrecordable_tool_is_rejected_before_the_model(named):
         await run_agent(agent)
 
     agent = Agent("support", model=script("done"), tools=[agents.WebSearchTool(), UNRECORDED[named]])
-    with pytest.raises(tenure.errors.InvalidArgument, match=named):
-        await testing.run(handler)
+    assert named in str((await testing.run(handler)).error)
     assert not agent.model.calls
 
 

@@ -19,6 +19,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._effects.drivers import IN_LOOP, call_either
+from tenure._loops.identity import plain_values
 from tenure._loops.loop import Framework, Loop
 from tenure._loops.tools import Kind, Told, kind_of
 
@@ -50,7 +51,7 @@ USAGE = ("input_tokens", "output_tokens", "total_tokens", "input_tokens_details"
 
 
 class Runner:
-    """The SDK's `Runner`. ``key`` identifies the loop, in place of the user's messages and the context."""
+    """The SDK's `Runner`. ``key``, a value or a function of the context, identifies the loop."""
 
     @classmethod
     async def run(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResult:
@@ -82,8 +83,10 @@ class Runner:
 def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | None, dict[str, Any]]:
     """Return the loop, or None outside a run, and the arguments for the SDK's ``method``."""
     arguments = inspect.signature(method).bind(*args, **kwargs).arguments
-    agent, items, data, config = map(arguments.get, ("starting_agent", "input", "context", "run_config"))
-    messages = [items] if isinstance(items, str) else _contents(items, "user") if isinstance(items, list) else []
+    agent, items, data = arguments["starting_agent"], arguments["input"], arguments.get("context")
+    messages: list[Any] = (
+        [items] if isinstance(items, str) else _contents(items, "user") if isinstance(items, list) else []
+    )
     # Two customers who both answer "yes" differ only in where their conversations are kept.
     messages += filter(None, map(arguments.get, ("conversation_id", "previous_response_id")))
     with suppress(KeyError, AttributeError, ValueError):  # A session at OpenAI has no ID before its first use.
@@ -94,7 +97,8 @@ def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | Non
         return None, arguments
     if isinstance(items, agents.RunState):
         raise errors.UnsupportedType("the pending tool calls of a RunState cannot be recorded. Pass a list of messages")
-    return loop, arguments | {"run_config": _Config(loop, agent, config or {}, key)}
+    key = plain_values(data) if key is None else key  # for inner loops. Tools may change the context before they start.
+    return loop, arguments | {"run_config": _Config(loop, agent, arguments.get("run_config") or {}, key)}
 
 
 def _contents(items: list[Any], *roles: str) -> list[Any]:
@@ -121,7 +125,7 @@ class _Config(agents.RunConfig):
 
     def __init__(self, loop: Any, agent: Any, given: Any, key: object) -> None:
         self.given = agents.RunConfig(**given) if isinstance(given, dict) else given
-        vars(self).update(vars(self.given), model_provider=self)
+        self.__dict__.update(vars(self.given), model_provider=self)
         self.loop, self.agent, self.key = loop, agent, key
         self.owns_provider = isinstance(given, dict) and "model_provider" not in given
         self.positions: dict[str, int] = {}  # of the last turn's calls, by their IDs, which the SDK keeps unique
@@ -266,7 +270,7 @@ def _raising(tool: Any, **fields: Any) -> Any:
 
 
 async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: str) -> Any:
-    loop = None if agent is None else Loop.start(FRAMEWORK, agent.name, [], context.context, config.key)
+    loop = None if agent is None else Loop.start(FRAMEWORK, agent.name, [], key=config.key)
     context.run_config = config.given if loop is None else _Config(loop, agent, config.given, config.key)
     raising = _raising(tool)
     if not hasattr(tool.on_invoke_tool, BUILT_BY_SDK):  # A subclass's method must see the user's object.
