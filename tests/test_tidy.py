@@ -470,7 +470,8 @@ def test_imports_match_declared_dependencies(project: Path, packages: tuple[str,
         "opentelemetry.sdk": ["opentelemetry-sdk"],
         "opentelemetry.exporter": ["opentelemetry-exporter-otlp-proto-http"],
     }
-    providers = {**packages_distributions(), **of_google, **of_otel, "pydantic_ai": ["pydantic-ai-slim"]}
+    of_frameworks = {"agents": ["openai-agents"], "pydantic_ai": ["pydantic-ai-slim"]}
+    providers = {**packages_distributions(), **of_google, **of_otel, **of_frameworks}
     imported: set[str] = set()
     for name, path in modules():
         if project == ROOT and fits(name, "tenure.frameworks"):  # Only the client has extras for the frameworks.

@@ -1,6 +1,7 @@
 """What is specific to the OpenAI Agents SDK. test_adapters.py has the guarantees that all adapters share."""
 
 import asyncio
+import contextlib
 import dataclasses
 import importlib
 import json
@@ -313,21 +314,29 @@ async def test_tools_wait_for_parallel_guardrails(address, refund, refunds, stre
     assert second == first
 
 
-async def test_sessions_keep_equal_messages_apart(address, refund, refunds):
-    sessions = {name: agents.SQLiteSession(name) for name in ("ann", "bob")}
-    models, order = {name: script(call("refund"), name) for name in sessions}, list(sessions)
+@pytest.mark.parametrize("option", ["conversation_id", "previous_response_id", "key"])
+async def test_equal_messages_of_two_customers_stay_apart(address, refund, refunds, option):
+    order = ["ann", "bob"]
+    support = {name: Agent("support", model=script(call("refund"), name), tools=[refund]) for name in order}
+
+    async def serve(name):
+        options = {"key": lambda names: names[0], "context": [name]} if option == "key" else {option: name}
+        return (await run_agent(support[name], **options)).final_output
 
     async def work():
         order.reverse()
-        each_agent = {name: Agent("support", model=models[name], tools=[refund]) for name in order}
-        return {name: (await run_agent(each_agent[name], session=sessions[name])).final_output for name in order}
+        return {name: await serve(name) for name in order}
 
-    try:
-        first, second, _ = await run_twice(address, work)
-    finally:
-        for session in sessions.values():
-            session.close()
+    first, second, _ = await run_twice(address, work)
     assert (first, second, len(refunds)) == ({"ann": "ann", "bob": "bob"}, first, 2)
+
+
+async def test_session_is_rejected_only_inside_a_run(address):
+    agent = Agent("support", model=script("done", "done"))
+    with contextlib.closing(agents.SQLiteSession("ann")) as session:
+        await run_agent(agent, session=session)
+        assert "in a step" in (await run_once(address, lambda: run_agent(agent, session=session), "failed")).error
+        assert len(await session.get_items()) == 2
 
 
 async def test_mcp_timeout_holds(address, world):

@@ -64,7 +64,9 @@ class Approval:
         run, call = self._state, self._call
         if acted := next((each for each in call.with_parents() if each.has_written), None):
             message = f"{call.name} needs an approval, but {acted.name} has already acted, and would repeat that"
-            raise run.reject(errors.InvalidArgument(f"{message}. Put its request or command into an effect or a step of its own"))
+            raise run.reject(
+                errors.InvalidArgument(f"{message}. Put its request or command into an effect or a step of its own")
+            )
         request = job_pb2.ActionRequest(key=key, function=call.name, arguments=arguments)
         if request.ByteSize() > REQUEST_BYTES_MAX:
             message = f"the arguments of {call.name} have {request.ByteSize():,} bytes, and an approver can be shown"

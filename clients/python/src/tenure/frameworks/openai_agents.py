@@ -89,14 +89,15 @@ def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | Non
     )
     # Two customers who both answer "yes" differ only in where their conversations are kept.
     messages += filter(None, map(arguments.get, ("conversation_id", "previous_response_id")))
-    with suppress(KeyError, AttributeError, ValueError):  # A session at OpenAI has no ID before its first use.
-        messages.append(arguments["session"].session_id)
     data = data.context if isinstance(data, agents.RunContextWrapper) else data
     key = key(data) if callable(key) else key
     if (loop := Loop.start(FRAMEWORK, agent.name, messages, data, key)) is None:
         return None, arguments
     if isinstance(items, agents.RunState):
         raise errors.UnsupportedType("the pending tool calls of a RunState cannot be recorded. Pass a list of messages")
+    if arguments.get("session") is not None:
+        message = "a later attempt would add its messages to the session again"
+        raise errors.InvalidArgument(f"{message}. Load the history in a step, and save the new messages in an effect")
     key = plain_values(data) if key is None else key  # for inner loops. Tools may change the context before they start.
     return loop, arguments | {"run_config": _Config(loop, agent, arguments.get("run_config") or {}, key)}
 
