@@ -89,14 +89,35 @@ def test_import_and_require_give_the_same_classes(project: Path) -> None:
     (project / "same.mjs").write_text("""
         import assert from "node:assert/strict";
         import { createRequire } from "node:module";
-        for (const [entry, known] of [["tenure", "Agent"], ["tenure/testing", "runHandler"]]) {
+        const entries = { tenure: "Agent", "tenure/testing": "runHandler", "tenure/ai": "durable" };
+        for (const [entry, known] of Object.entries(entries)) {
           const [imported, required] = [await import(entry), createRequire(import.meta.url)(entry)];
           assert.equal(typeof required[known], "function");
           for (const name of Object.keys(required)) assert.equal(imported[name], required[name], name);
         }
     """)
     run(NODE, "same.mjs", folder=project)
-    assert not (project / "node_modules" / "@opentelemetry").exists()
+    assert not any((project / "node_modules" / peer).exists() for peer in ("@opentelemetry", "ai"))
+
+
+def test_adapter_works_in_both_module_systems(project: Path, tmp_path: Path) -> None:
+    program = """
+        import { generateText } from "ai";
+        import { MockLanguageModelV3 } from "ai/test";
+        import { durable } from "tenure/ai";
+        import { runHandler } from "tenure/testing";
+        const answer = { content: [{ type: "text", text: "hello" }], finishReason: { unified: "stop" } };
+        const usage = { inputTokens: {}, outputTokens: {} };
+        const model = new MockLanguageModelV3({ doGenerate: { ...answer, usage, warnings: [] } as never });
+        const handler = async () => (await durable(generateText)({ model, prompt: "hi" })).text;
+        const ended = runHandler(handler, { crashAfter: 2, attempts: 2 });
+        ended.then(({ result }) => console.log(result, model.doGenerateCalls.length));
+    """
+    folder, names = with_libraries(project, tmp_path), ("loop.mts", "loop.cts")
+    for name in names:
+        (folder / name).write_text(program)
+    run(TSC, "--strict", "--skipLibCheck", "--module", "node16", "--types", "node", *names, folder=folder)
+    assert [run(NODE, name, folder=folder) for name in ("loop.mjs", "loop.cjs")] == ["hello 1\n"] * 2
 
 
 def test_both_module_systems_have_strict_types(project: Path) -> None:
@@ -258,15 +279,14 @@ async def test_an_invoice_is_validated_traced_and_charged_once(
     assert parent and any(f" id: '{parent[1]}'" in span and "tenure.job" in span for span in spans)
 
 
-async def test_ticket_gets_one_reply_despite_throttling_and_repeats(
+async def test_ticket_gets_one_reply_despite_throttling(
     examples: Path, sidecar: sidecars.Process, stubs: Stubs
 ) -> None:
     def call(name: str, **arguments: str) -> dict[str, Any]:
         function = {"name": name, "arguments": json.dumps(arguments)}
         return {"tool_calls": [{"id": name, "type": "function", "function": function}]}
 
-    first_run = [call("findOrder", order="7"), call("reply", text="It has shipped."), None]
-    script = [*first_run, call("reply", text="It is on its way."), {"content": "Replied."}]
+    script = [call("findOrder", order="7"), call("reply", text="It has shipped."), None, {"content": "Replied."}]
     requests = []
 
     async def model(request: web.Request) -> web.Response:
@@ -286,6 +306,7 @@ async def test_ticket_gets_one_reply_despite_throttling_and_repeats(
         answered = await outcome(stubs, "support", {"ticket": "T-1", "text": "Where is order 7?"})
     assert (answered.state, answered.result) == (job_pb2.OCCURRENCE_STATE_SUCCEEDED, b"Replied.")
     assert len(requests) == len(script) and requests[1]["messages"][-1]["content"] == "shipped on Monday"
+    assert requests[3]["messages"] == requests[2]["messages"]
     assert re.findall("^reply to .*", log.read_text(), re.MULTILINE) == ["reply to T-1: It has shipped."]
 
 

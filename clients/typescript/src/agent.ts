@@ -8,6 +8,7 @@ import { type Duration, toMs } from "./durations.js";
 import { finishCalls, type IdempotentOptions, idempotent } from "./effects/idempotent.js";
 import { AgentClosed, InvalidArgument } from "./errors.js";
 import { type Guard, type GuardOptions, openGuard } from "./guards.js";
+import * as approvals from "./jobs/approvals.js";
 import * as calls from "./jobs/calls.js";
 import { toJobSpec } from "./jobs/definitions.js";
 import * as listing from "./jobs/listing.js";
@@ -198,6 +199,16 @@ export class Agent implements AsyncDisposable {
   /** Lists the occurrences of a job or a pattern. Use it with `for await`. */
   occurrences(job: string, filter?: listing.OccurrenceFilter): AsyncGenerator<listing.Occurrence, void> {
     return listing.occurrences(this.#connection, job, filter);
+  }
+
+  /** Returns the open approval requests of the tenant or of one job: the 500 with the earliest deadlines. */
+  listApprovals(job?: string, options?: { signal?: AbortSignal }): Promise<approvals.ApprovalRequest[]> {
+    return approvals.listApprovals(this.#connection, job, options);
+  }
+
+  /** Decides a request, or the one with this ID. It needs the operator role. Rejects with `NotFound` unless it is open. */
+  decideApproval(request: approvals.ApprovalRequest | string, options: approvals.DecideOptions): Promise<void> {
+    return approvals.decideApproval(this.#connection, request, options);
   }
 
   #close(): Promise<void> {

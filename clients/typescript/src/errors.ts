@@ -46,7 +46,7 @@ export class LimitReached extends TenureError {}
 export class AgentClosed extends TenureError {}
 /** The session has ended, and its leases and runs are lost. */
 export class SessionLost extends TenureError {}
-/** The run was interrupted or lost, so its handler must stop. */
+/** The run was interrupted or lost, or waits for an approval, so its handler must stop. */
 export class RunEnded extends TenureError {}
 /** Another holder has the lease, even after any wait. */
 export class LeaseHeld extends TenureError {}
@@ -54,6 +54,8 @@ export class LeaseHeld extends TenureError {}
 export class LeaseLost extends TenureError {}
 /** A kill switch or a pause forbids the work. */
 export class SwitchedOff extends TenureError {}
+/** The effect was not performed. `facts` has the `actor` who rejected it and an `explanation`, or "" if it expired. */
+export class ApprovalRejected extends TenureError {}
 /** A budget is exhausted, or the occurrence has reached its job's own cap. */
 export class OverBudget extends TenureError {}
 /** The effect is in doubt: an earlier try may have happened. */

@@ -17,6 +17,7 @@ export type { OnceOptions } from "./effects/once.js";
 export type { StepOptions } from "./effects/steps.js";
 export * from "./errors.js";
 export type { Guard, GuardOptions } from "./guards.js";
+export type { ApprovalRequest, DecideOptions } from "./jobs/approvals.js";
 export type { ApplyOptions, ChangeOptions, RetryOptions as RetryJobOptions, TriggerOptions } from "./jobs/calls.js";
 export type { JobInfo, Occurrence, OccurrenceFilter, OccurrenceState } from "./jobs/listing.js";
 export type { JobOptions } from "./jobs/options.js";

@@ -1,6 +1,6 @@
 /** `step` and `effect`, which wrap an ordinary function. See docs/guide/steps-and-effects.md. */
 
-import { checkOptions, invalid } from "../arguments.js";
+import { checkOptions, invalid, wrongValue } from "../arguments.js";
 import { TenureError } from "../errors.js";
 import { warnOnce } from "../log.js";
 import { Run } from "../run.js";
@@ -16,6 +16,11 @@ import { performNumberedStep } from "./steps.js";
 
 /** Matches the start of a function without default or rest parameters. */
 const FIXED_PARAMETERS = /^[\w\s$]*(\([\w\s$,:{}[\]]*\)|=>)/;
+
+/** The functions that `step` and `effect` have returned. An adapter does not wrap them again. */
+export const wrappers = new WeakSet<object>();
+/** For each context that a framework has passed to a tool, the key of its loop, which stands for it in a call. */
+export const toolContexts = new WeakMap<object, string>();
 
 type Property<A extends unknown[]> = A[0] extends object | undefined ? keyof NonNullable<A[0]> & string : never;
 
@@ -35,6 +40,11 @@ export interface EffectOptions<A extends unknown[] = never, T = unknown, This = 
    * again. A function is called before each further try, and returns the result, or nothing if there was no effect.
    */
   inDoubt?: "throw" | "repeat" | ((this: This, ...args: A) => T | null | undefined | PromiseLike<T | null | undefined>);
+  /**
+   * Whether a person must approve a call with its exact arguments first. The attempt then ends, and another one follows
+   * the decision. A rejection or an expiry throws `ApprovalRejected`.
+   */
+  approval?: boolean | ((this: This, ...args: A) => boolean | PromiseLike<boolean>);
 }
 
 /**
@@ -63,14 +73,21 @@ export function effect<A extends unknown[], T, This = unknown>(
   fn: (this: This, ...args: A) => T,
   options: NoInference<EffectOptions<A, Awaited<T>, This>> = {},
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
-  checkOptions(options, "effect", { key: "any", inDoubt: "any" });
+  checkOptions(options, "effect", { key: "any", inDoubt: "any", approval: "any" });
+  const { approval = false } = options;
+  if (typeof approval !== "boolean" && typeof approval !== "function") {
+    throw wrongValue("approval", "true, false or a function of the effect's arguments", approval);
+  }
   const inDoubt = checkInDoubt(options.inDoubt);
   const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
   const definition = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
-  const wrapped = wrap("effect", name, fn, options, (journal, call, { key, values, self, args }) =>
+  const wrapped = wrap("effect", name, fn, options, (journal, call, { key, values, shown, self, args }) =>
     performEffect(journal, call, decoratedEffectSuffix(name, values, key), {
       policy: { decorated: true, repeat: inDoubt !== "throw" },
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
+      approval: approval
+        ? { isNeeded: () => approval === true || approval.apply(self, args), values, shown }
+        : undefined,
       arguments: key === undefined ? "" : looseFingerprint(values),
       keyDefinition: definition + shapeOf(key),
     }),
@@ -87,6 +104,8 @@ interface Invocation<A, This> {
   args: A;
   /** The arguments that identify the call, unless it has a key. */
   values: unknown[];
+  /** The arguments for people to read. */
+  shown: unknown;
   key: unknown;
 }
 
@@ -109,10 +128,10 @@ function wrap<A extends unknown[], T, This>(
   const visible = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source) ? fn.length : undefined;
 
   async function start(journal: Journal, self: This, args: A): Promise<Awaited<T>> {
-    const shown = args
-      .slice(0, visible)
-      .map((each) => (each instanceof Run || each instanceof AbortSignal ? RUN : each));
-    const values = shown.slice(0, shown.findLastIndex((each) => each !== undefined) + 1);
+    const seen = args.slice(0, args.slice(0, visible).findLastIndex((each) => each !== undefined) + 1);
+    const values = seen.map(standIn);
+    const listed = values.filter((_, index) => !toolContexts.has(seen[index] as object));
+    const shown = listed.length === 1 ? listed[0] : listed;
     let key: unknown;
     try {
       key = keyOf?.(self, args);
@@ -122,7 +141,7 @@ function wrap<A extends unknown[], T, This>(
       journal.reject(Symbol(), error);
       throw error;
     }
-    const description = describeCall(name, values.length === 1 ? values[0] : values, key);
+    const description = describeCall(name, shown, key);
     // `fn` starts later than the call, and sees the live arguments. An effect may also change them itself.
     const current = () => `${name}/${looseFingerprint(keyOf ? [keyOf(self, args)] : values)}`;
     const identity = current();
@@ -147,7 +166,7 @@ function wrap<A extends unknown[], T, This>(
     // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
     const maker: Maker = kind === "step" && keyOf ? [source] : [fn, self];
     const call = { name, description, decorated: true, maker, work, check };
-    return perform(journal, call, { self, args, values, key });
+    return perform(journal, call, { self, args, values, shown, key });
   }
 
   async function outsideRun(self: This, args: A): Promise<Awaited<T>> {
@@ -169,11 +188,15 @@ function wrap<A extends unknown[], T, This>(
     if (!run) return outsideRun(this, args);
     return run.calls.start(`${kind}(${name})`, () => run.account.saving(() => start(run.journal, this, args)), kind);
   }
+  wrappers.add(wrapped);
   return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });
 }
 
-/** Stands for a run or a signal among the arguments. */
-const RUN = { $name: "Run" };
+/** Returns the value that stands for an argument in the identity of a call. */
+function standIn(argument: unknown): unknown {
+  if (argument instanceof Run || argument instanceof AbortSignal) return { $name: "Run" };
+  return toolContexts.has(argument as object) ? { $loop: toolContexts.get(argument as object) } : argument;
+}
 
 function keyFunction<A extends unknown[], This>(label: string, key: KeyOptions<A, This>["key"]) {
   if (key === undefined) return undefined;

@@ -2,9 +2,10 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { invalid } from "../arguments.js";
-import { InvalidArgument, RecordFailed } from "../errors.js";
+import { ApprovalRejected, InvalidArgument, RecordFailed } from "../errors.js";
 import { warnOnce } from "../log.js";
 import type { RunContext } from "../worker/context.js";
+import { Approvals } from "./approvals.js";
 import { quoted } from "./descriptions.js";
 import { callId } from "./keys.js";
 import { Path } from "./path.js";
@@ -25,13 +26,17 @@ export interface Call<T> {
   readonly work: () => T | PromiseLike<T>;
   /** Throws if the call must not start after all. */
   readonly check?: () => void;
+  /** Called when a step has no stored result. `lostMs` is when a result that is gone was saved, or 0. */
+  readonly onMissing?: (lostMs: bigint) => Promise<void>;
+  /** Chooses the results that a step stores. */
+  readonly keeps?: (value: unknown) => boolean;
 }
 
 /** Runs the user's code. Its errors are the handler's business while the run is valid. */
 export type Own = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
 
 /** The handler, or one invocation of a step's or an effect's function. */
-interface Scope {
+export interface Scope {
   readonly journal: Journal;
   /** The ids of the enclosing calls, outermost first. */
   readonly inside: readonly string[];
@@ -39,10 +44,19 @@ interface Scope {
   readonly taken: Map<string, Set<number>>;
 }
 
+/** The error of a call, and the ids of the calls that enclose it. */
+interface Failure {
+  readonly error: unknown;
+  readonly inside: readonly string[];
+}
+
 const scopes = new AsyncLocalStorage<Scope>();
 
 export class Journal {
   readonly path: Path;
+  readonly approvals: Approvals;
+  /** The effects that have failed and may have happened, by their keys. An agent loop around one must stop. */
+  readonly doubts = new Map<string, Failure>();
   /** For each step, the end of its latest call, and who has stored or replayed it. Calls of one step take turns. */
   readonly steps = new Map<string, { turn: Promise<unknown>; first?: Maker }>();
   /** For each effect, the fingerprint of the arguments that it was done with. */
@@ -52,10 +66,11 @@ export class Journal {
   #worked = false;
   readonly #root: Scope = { journal: this, inside: [], taken: new Map() };
   readonly #makers = new Map<string, Maker>();
-  readonly #rejected = new Map<unknown, { error: unknown; inside: readonly string[] }>();
+  readonly #rejected = new Map<unknown, Failure>();
 
   constructor(readonly context: RunContext) {
     this.path = new Path(context);
+    this.approvals = new Approvals(context, this.path);
   }
 
   /** True if steps were replayed, and the function of no step or effect was called. */
@@ -73,6 +88,11 @@ export class Journal {
     this.#worked = true;
     const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
     return scopes.run({ journal: this, inside, taken: new Map() }, work);
+  }
+
+  /** Calls `work` in an earlier scope. A framework's callbacks may run in the context of another task. */
+  resume<T>(scope: Scope, work: () => T): T {
+    return scopes.run(scope, work);
   }
 
   /** Objects if another function or object has made the same call in this attempt. */
@@ -107,14 +127,14 @@ export class Journal {
         throw error;
       }
     };
-    this.#rejected.delete(key);
+    this.forget(key);
     try {
       this.context.throwIfEnded();
       return await this.path.during(key, () => work(own));
     } catch (error) {
       // A stored failure is the call's answer, and a handler may catch its own errors with the methods of a run.
-      const answered =
-        errors.has(error) || error instanceof RecordFailed || (!decorated && error instanceof InvalidArgument);
+      const isAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
+      const answered = errors.has(error) || isAnswer || (!decorated && error instanceof InvalidArgument);
       try {
         this.context.throwIfEnded();
         if (!answered) this.reject(key, error);
@@ -127,6 +147,12 @@ export class Journal {
 
   reject(key: unknown, error: unknown): void {
     this.#rejected.set(key, { error, inside: this.scope.inside });
+  }
+
+  /** Drops what an earlier call with this key has left behind, because the call is made again. */
+  forget(key: string): void {
+    this.#rejected.delete(key);
+    this.doubts.delete(key);
   }
 
   /** Throws the first rejection that still stands: of the whole attempt, or of the calls inside the one with `key`. */

@@ -41,6 +41,11 @@ export function fingerprint(value: unknown, what = "input"): Buffer {
   return Buffer.from(blake2b(text, { dkLen: 32, personalization: "tenure-payload-1" }));
 }
 
+/** Returns a fingerprint as text, for use in a key. */
+export function digest(value: unknown): string {
+  return fingerprint(value).toString("hex", 0, 16);
+}
+
 /** Returns the fingerprint of `value`, or throws an error that ends with `remedy`. */
 export function identify(value: unknown, remedy: string, what?: string): Buffer {
   try {
@@ -56,7 +61,7 @@ export function stepSuffix(name: string, input: unknown, key: unknown): string {
   const remedy = `pass { key } to identify the step ${JSON.stringify(name)}`;
   const call = [name, given ?? ["arguments", [input === undefined ? [] : [input], {}]]];
   try {
-    return `step-${fingerprint(call).toString("hex", 0, 16)}`;
+    return `step-${digest(call)}`;
   } catch (error) {
     identify(given ? key : input, remedy); // names the faulty part as the user knows it
     throw error;
@@ -69,7 +74,7 @@ export function effectSuffix(name: string, input: unknown, key: string | undefin
 }
 
 export function numberedStepSuffix(name: string, identity: unknown, enclosingId: string, number: number): string {
-  return `step-${fingerprint([name, identity, enclosingId, number]).toString("hex", 0, 16)}`;
+  return `step-${digest([name, identity, enclosingId, number])}`;
 }
 
 export function decoratedEffectSuffix(name: string, args: unknown[], key: unknown): string {

@@ -5,11 +5,12 @@ import { effectsNotEnabled, supports } from "../compat/sidecars.js";
 import { BeginOutcome, type BeginRecordResponse, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
 import { warnOnce } from "../log.js";
 import { throwAsRunEnded } from "../worker/context.js";
+import type { Approval } from "./approvals.js";
 import { checkFunction, checkName, ERROR_RULES } from "./checks.js";
 import { describeCall, quoted } from "./descriptions.js";
 import type { Call, Journal, Own } from "./journal.js";
 import { callId, effectSuffix, looseFingerprint, runKey } from "./keys.js";
-import { holdError } from "./path.js";
+import { type Admission, holdError } from "./path.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, type Policy, replay } from "./records.js";
 import { RequestLog } from "./requests.js";
 
@@ -29,7 +30,10 @@ export interface OnceOptions<I = never, T = unknown> extends ErrorRules {
 
 interface Rules<T> {
   policy: Policy;
-  lookup: (() => T | null | undefined | PromiseLike<T | null | undefined>) | undefined;
+  lookup?: (() => T | null | undefined | PromiseLike<T | null | undefined>) | undefined;
+  approval?: Approval | undefined;
+  /** A hold that the caller has already decided on. */
+  admission?: Admission;
   /** The fingerprint of the arguments, if a key identifies the effect. */
   arguments: string;
   keyDefinition: string;
@@ -64,12 +68,13 @@ export async function runOnce<I, T>(
 }
 
 export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
-  const { context, path } = journal;
+  const { context, path, approvals } = journal;
   const { session, message, log } = context;
   const { policy, lookup } = rules;
   const key = runKey(message, suffix);
   const { inside } = journal.scope;
   const hasPaths = supports(message, "paths");
+  const site = { name: call.name, key, inside };
 
   async function begin(key: string, standsFor = ""): Promise<BeginRecordResponse> {
     const keyDefinition = path.stepNotStored ? "" : rules.keyDefinition;
@@ -98,8 +103,15 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
       );
     }
     journal.claim(call, key);
-    const { keyDefinition } = rules;
-    const admitted = await path.admit({ ...call.description, decorated: call.decorated, key, inside, keyDefinition });
+    const { keyDefinition, approval } = rules;
+    const mustWait = () =>
+      approvals.mustWait(site, approval && { ...approval, isNeeded: () => own(approval.isNeeded) });
+    // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
+    if ((approval || approvals.requests.size) && (await path.isNew(key)) && (await mustWait()))
+      await approvals.wait(site);
+    const admitted =
+      rules.admission ??
+      (await path.admit({ ...call.description, decorated: call.decorated, key, inside, keyDefinition }));
     const begun = await path.begin(admitted.key, begin(admitted.key, admitted.standsFor));
     const { record } = begun;
     if (begun.outcome !== BeginOutcome.NEW || !record) return replayed(admitted.key, begun);
@@ -115,6 +127,7 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
     journal.arguments.set(key, rules.arguments);
     const mayHaveHappened = policy.repeat && (record.attempt > 1 || message.restored);
     attempt.untried = hasPaths && !mayHaveHappened;
+    let waits: boolean;
     try {
       if (lookup && mayHaveHappened) {
         // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
@@ -126,13 +139,21 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
         }
         attempt.untried = hasPaths;
       }
+      waits = await mustWait();
       call.check?.();
       context.throwIfEnded(); // the process may have been frozen while it waited
     } catch (error) {
       await attempt.fail("the caller gave up before it began", "notDone");
       throw error;
     }
-    return own(() => attempt.perform(() => journal.enter(key, call.work), policy));
+    if (waits) await attempt.fail("the run waits for an approval", "notDone").then(() => approvals.wait(site));
+    try {
+      const work = () => approvals.enclose(site, attempt.requests, () => journal.enter(key, call.work));
+      return await own(() => attempt.perform(work, policy));
+    } catch (error) {
+      if (attempt.isUncertain) journal.doubts.set(key, { error, inside });
+      throw error;
+    }
   }
 
   function replayed(recordKey: string, begun: BeginRecordResponse): T {

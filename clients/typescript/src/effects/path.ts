@@ -14,7 +14,11 @@ import { ReplayOrder } from "./replays.js";
 
 /** JavaScript does not show whether other tasks can still make progress, so a new effect waits this long for them. */
 const QUIET_MS = 15_000;
+/** The time after which tasks that were started together have made their first calls. */
+export const TOGETHER_MS = 250;
 const POLL_MS = 50;
+/** The time that a run keeps for reporting that it waits for an approval. */
+const REPORT_MS = 5_000;
 
 /** "SOURCE/NAME" for each effect with a key that this process has defined. A key's definition starts with its source. */
 export const definitions = new Set<string>();
@@ -29,7 +33,7 @@ interface Effect extends Described {
 }
 
 /** The record that a call may begin. With `hold`, it is put in doubt with that text, and the effect is not tried. */
-type Admission = { key: string; hold?: string; standsFor?: string };
+export type Admission = { key: string; hold?: string; standsFor?: string };
 
 const ANY_EFFECT: Effect = { key: "", name: "", detail: "", decorated: true, inside: [], keyDefinition: "" };
 
@@ -89,6 +93,40 @@ export class Path {
     return this.#order.load(beginning, () => [record.endedMs, record.endedRevision]);
   }
 
+  /** Returns whether the effect has certainly not happened, as far as the earlier attempts have recorded. */
+  async isNew(key: string): Promise<boolean> {
+    if (this.context.message.hasEffects) await this.#order.load(this.#list(), () => undefined);
+    const record = this.#earlier.get(key);
+    return !this.#reached.has(key) && (!record || (record.state === RecordState.RETRYABLE && !mayHaveHappened(record)));
+  }
+
+  /** Waits until the calls other than `ids` have finished or wait too. A step that does not move is given up. */
+  windDown(ids: string[], isActing: () => boolean): Promise<void> {
+    const remainingMs = this.context.remainingMs();
+    return this.#block(ids, Math.max(remainingMs / 2, remainingMs - REPORT_MS), isActing, (quietMs) => {
+      return quietMs >= (this.#isWorking() ? this.#quietMs : TOGETHER_MS);
+    });
+  }
+
+  /** Returns a hold if a turn that has no stored response was followed by effects. `lostMs` is 0 if it is unknown. */
+  async findLostTurn(
+    turn: Described & { key: string },
+    loopKey: string,
+    lostMs: bigint,
+  ): Promise<Admission | undefined> {
+    if (!this.context.message.hasPath) return undefined;
+    await this.#list();
+    const own = this.#earlier.get(turn.key);
+    if (own && own.state !== RecordState.UNKNOWN) return undefined; // An operator has settled this hold.
+    const follows = ({ placement, begunMs }: Record) =>
+      placement?.inside.includes(callId(loopKey)) || (lostMs > 0n && lostMs <= begunMs);
+    const effect = this.#listPossible().find((each) => follows(each) && !this.#isReached(each));
+    if (!effect) return undefined;
+    const problem = `the model's response in ${show(turn)} is no longer stored, although the effect ${show(effect)} followed it`;
+    this.#hold = `${problem}. The model was not asked again, because it may choose the same work in another form`;
+    return { key: turn.key, hold: this.#hold, standsFor: effect.key };
+  }
+
   /** Reaches an effect. If it is new, waits until it may start, or decides to hold the occurrence. */
   async admit(effect: Effect): Promise<Admission> {
     const { key } = effect;
@@ -128,20 +166,38 @@ export class Path {
   }
 
   async #waitForReplays(effect: Effect): Promise<void> {
-    const { context } = this;
-    const quietMs = context.connection.quietMs ?? QUIET_MS;
-    // Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
-    let [left, quiet, moves] = [context.remainingMs() / 2, 0, this.#moves];
+    const isOver = (quietMs: number) =>
+      quietMs >= this.#quietMs || !!this.#hold || !!this.#unreached(effect).next().done;
     const ids = [...effect.inside, callId(effect.key)];
+    await this.#block(ids, this.context.remainingMs() / 2, () => this.#isWorking(), isOver);
+    this.context.throwIfEnded();
+  }
+
+  /** Blocks the calls with `ids` until `isOver`, which gets the time for which no call has ended or been busy. */
+  async #block(
+    ids: string[],
+    mostMs: number,
+    isBusy: () => boolean,
+    isOver: (quietMs: number) => boolean,
+  ): Promise<void> {
+    // Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
+    let [left, quiet, moves] = [mostMs, 0, this.#moves];
     count(this.#blocked, ids, 1);
-    for (; left > 0 && quiet < quietMs && context.valid; left -= POLL_MS) {
-      if (this.#hold || this.#unreached(effect).next().done) break;
+    for (; left > 0 && this.context.valid && !isOver(quiet); left -= POLL_MS) {
       await delay(POLL_MS);
-      quiet = moves !== this.#moves || this.#open.size > this.#blocked.size ? 0 : quiet + POLL_MS;
+      quiet = moves !== this.#moves || isBusy() ? 0 : quiet + POLL_MS;
       moves = this.#moves;
     }
     count(this.#blocked, ids, -1);
-    context.throwIfEnded();
+  }
+
+  #isWorking(): boolean {
+    for (const id of this.#open.keys()) if (!this.#blocked.has(id)) return true;
+    return false;
+  }
+
+  get #quietMs(): number {
+    return this.context.connection.quietMs ?? QUIET_MS;
   }
 
   #keepsOrder(): boolean {
@@ -162,10 +218,15 @@ export class Path {
   }
 
   #listBlockers(effect: Effect): Set<Record> {
+    return new Set(this.#listPossible().filter((each) => !this.#isKnownByKey(each, effect)));
+  }
+
+  /** Returns the effects that may have happened, and that no operator has cleared. */
+  #listPossible(): Record[] {
     const records = [...this.#earlier.values()];
     const cleared = records.filter((each) => each.cleared);
     const later = records.filter((each) => cleared.every(({ runToken }) => each.runToken >= runToken));
-    return new Set(later.filter((each) => mayHaveHappened(each) && !this.#isKnownByKey(each, effect)));
+    return later.filter(mayHaveHappened);
   }
 
   /** Returns whether the present code would give the record's work the same key, so that it cannot be repeated. */

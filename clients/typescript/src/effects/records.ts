@@ -23,7 +23,7 @@ import { ERROR_BYTES_MAX, errorText, quoted, shorten } from "./descriptions.js";
 import type { ErrorOutcome } from "./outcomes.js";
 import { RequestLog } from "./requests.js";
 import { isResponse, readResult, storeResult } from "./results.js";
-import { failureIn, lenientOutcome, provesNotDone, ResponseError } from "./verdicts.js";
+import { failureIn, isTurnedBack, lenientOutcome, provesNotDone, ResponseError } from "./verdicts.js";
 
 const RETRY_DELAY_MS = 200;
 /** The time that a waiting `beginRecord` gets for its answer, in addition to the wait. */
@@ -39,6 +39,8 @@ export interface ErrorRules {
 export interface Policy extends ErrorRules {
   /** True for `effect()`: an error without proof leaves the effect in doubt, and an error response is thrown. */
   decorated?: boolean;
+  /** True for a tool of an agent loop that is not wrapped in `effect()`. */
+  isTool?: boolean;
   /** Frees the key after every error, so that nothing is ever in doubt. */
   repeat: boolean;
   isFinal?: (error: unknown) => boolean;
@@ -104,6 +106,9 @@ export function replay(key: string, { outcome, record }: BeginRecordResponse): u
 export class Attempt {
   /** True if no earlier try can have happened, and the cluster can record that. */
   untried = false;
+  /** True if the attempt has failed, and the work may have happened. */
+  isUncertain = false;
+  readonly requests = new RequestLog();
 
   constructor(
     private readonly session: Session,
@@ -113,14 +118,14 @@ export class Attempt {
 
   /** Calls `work` and records its outcome. Returns or throws what `work` did, even if the recording fails. */
   async perform<T>(work: () => T | PromiseLike<T>, policy: Policy): Promise<T> {
-    const requests = new RequestLog();
+    const { requests } = this;
     const end = (error: unknown): Promise<void> =>
       this.fail(errorText(error), ...this.classify(error, policy, requests));
     let value: T;
     let failure: ResponseError | undefined;
     try {
       value = await requests.observe(work);
-      failure = failureIn(value, requests);
+      failure = failureIn(value, requests, policy.isTool);
       if (failure && policy.decorated) throw failure;
     } catch (error) {
       await end(error);
@@ -167,8 +172,10 @@ export class Attempt {
     const error = shorten(outcome === "inDoubt" ? markAsDoubt(text) : text, ERROR_BYTES_MAX);
     const request = { ...this.id, error, retryable: outcome === "notDone" };
     const send = (fields: object) => persist(this.session, () => this.session.call("failRecord", fields));
+    const rejected = request.retryable && certain && this.untried;
+    this.isUncertain = inDoubt || (request.retryable && !rejected);
     try {
-      await sendWithFallback(send, request, { inDoubt, rejected: request.retryable && certain && this.untried });
+      await sendWithFallback(send, request, { inDoubt, rejected });
     } catch (failure) {
       this.log.warn(`${this} could not be ended: ${failure}`);
     }
@@ -177,6 +184,7 @@ export class Attempt {
   /** Returns the outcome, and whether "notDone" is a finding about this try rather than the policy. */
   private classify(error: unknown, policy: Policy, requests: RequestLog): [ErrorOutcome | "final", boolean?] {
     try {
+      if (isTurnedBack(error, requests, policy.isTool)) return ["notDone"];
       const thrown = !(error instanceof ResponseError); // the caller's own rules know only the function's errors
       if (thrown && policy.isFinal?.(error) === true) return ["final"];
       const proven = provesNotDone(error, requests);

@@ -36,6 +36,7 @@ export class RequestLog {
   readonly all: Request[] = [];
   /** The errors of nested effects. */
   readonly foreign = new Set<unknown>();
+  #hasCommand = false;
   readonly #outer = current.getStore();
   readonly #inner: RequestLog[] = [];
 
@@ -45,8 +46,13 @@ export class RequestLog {
     return this.all.some((each) => each.redirected || !settled(each)) || this.#inner.some((log) => log.hasDoubt);
   }
 
+  /** True if a request that is more than a read was not clearly rejected, or if a command was started. */
+  get hasWritten(): boolean {
+    return this.#hasCommand || this.all.some((each) => each.writes && (!each.rejected || each.redirected));
+  }
+
   get allRejected(): boolean {
-    return this.all.every((each) => each.rejected && !each.redirected);
+    return !this.#hasCommand && this.all.every((each) => each.rejected && !each.redirected);
   }
 
   /** The last request that was to change something, if no request has succeeded. */
@@ -65,6 +71,12 @@ export class RequestLog {
   /** Tells the enclosing effects that `error` makes no statement about them. */
   disown(error: unknown): void {
     for (let log = this.#outer; log; log = log.#outer) log.foreign.add(error);
+  }
+
+  /** Notes that the innermost call starts a command, which may do anything. */
+  static noteCommand(): void {
+    const log = current.getStore();
+    if (log) log.#hasCommand = true;
   }
 
   private static subscribe(): void {

@@ -65,7 +65,7 @@ export async function performNumberedStep<T>(journal: Journal, call: Call<T>, id
 }
 
 /** `check` gets the maker of the call that has stored or replayed this step earlier in the attempt, and may throw. */
-function performStep<T>(journal: Journal, call: Call<T>, key: string, check: (first?: Maker) => void) {
+export function performStep<T>(journal: Journal, call: Call<T>, key: string, check?: (first?: Maker) => void) {
   const { context, path, steps } = journal;
   const { message, log } = context;
   const name = quoted(call.name);
@@ -73,7 +73,7 @@ function performStep<T>(journal: Journal, call: Call<T>, key: string, check: (fi
   steps.set(key, step);
 
   async function loadOrCall(own: Own): Promise<T> {
-    check(step.first);
+    check?.(step.first);
     const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || step.first;
     const { result, savedMs } = mayBeStored
       ? await path.loadStep(() => persistInRun(context, () => load(context, key)))
@@ -88,10 +88,12 @@ function performStep<T>(journal: Journal, call: Call<T>, key: string, check: (fi
       log.warn(`the result of step ${name} cannot be read, so it runs again: ${quoted(errorText(error))}`);
     }
     if (savedMs) path.noteStepLost(savedMs);
+    await call.onMissing?.(savedMs ?? 0n);
     context.throwIfEnded();
     const started = performance.now();
     const value = await own(() => new RequestLog().observe(() => journal.enter(key, call.work)));
     journal.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
+    if (call.keeps?.(value) === false) return value;
     const stored = storeResult(value, "step", call.decorated);
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(performance.now() - started)) };
     let whyNot = stored.bytes ? "" : stored.whyNot;

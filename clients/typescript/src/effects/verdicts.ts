@@ -1,6 +1,8 @@
 /** Decides what the error or the result of an effect's function means for its record. */
 
-import { NotDone } from "../errors.js";
+import { ApprovalRejected, NotDone } from "../errors.js";
+import { NotNow } from "../worker/outcomes.js";
+import { isWaiting } from "./approvals.js";
 import { errorText } from "./descriptions.js";
 import { classifyError, type ErrorOutcome, errorResponse, get, mayHideRetries } from "./outcomes.js";
 import type { RequestLog } from "./requests.js";
@@ -27,9 +29,18 @@ export class ResponseError extends Error {
   }
 }
 
-export function failureIn(result: unknown, requests: RequestLog): ResponseError | undefined {
-  const status = errorResponse(result) ?? requests.failedWrite?.status;
+/** A tool of an agent loop may report a clear rejection to the model as its result. */
+export function failureIn(result: unknown, requests: RequestLog, isTool = false): ResponseError | undefined {
+  const status = errorResponse(result) ?? (isTool && !requests.hasWritten ? undefined : requests.failedWrite?.status);
   return status === undefined ? undefined : new ResponseError(result, status);
+}
+
+/** Returns whether a function that has sent nothing was ended by an approval, or is a tool that defers its run. */
+export function isTurnedBack(error: unknown, requests: RequestLog, isTool = false): boolean {
+  return (
+    !requests.hasWritten &&
+    (isWaiting(error) || error instanceof ApprovalRejected || (isTool && error instanceof NotNow))
+  );
 }
 
 /** Returns whether the call that threw `error` is certain to have had no effect. */

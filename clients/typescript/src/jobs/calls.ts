@@ -43,7 +43,7 @@ export interface RetryOptions extends ChangeOptions {
   nothingSinceBackup?: boolean;
 }
 
-const CHANGE_OPTIONS = { actor: "string", reason: "string", signal: "signal" } as const;
+export const CHANGE_OPTIONS = { actor: "string", reason: "string", signal: "signal" } as const;
 
 function audit(options: ChangeOptions, verb: string): { actor: string; reason: string } {
   return { actor: options.actor ?? defaultActor(), reason: options.reason ?? `${verb} by a program` };

@@ -7,9 +7,12 @@ import { create } from "@bufbuild/protobuf";
 import { checkOptions } from "../arguments.js";
 import { LATEST_LEVEL } from "../compat/sidecars.js";
 import { type Duration, toMs } from "../durations.js";
+import { readJson } from "../effects/json.js";
 import { decodeValue, encodeValue } from "../effects/values.js";
 import { InvalidArgument } from "../errors.js";
 import {
+  type ActionDecision,
+  ActionDecisionSchema,
   Delivery,
   HolderLossPolicy,
   type JobSpec,
@@ -25,6 +28,7 @@ import { type Job, Worker } from "../worker/worker.js";
 import { type Crashes, type End, MemoryCluster } from "./memory.js";
 
 const TIMEOUT_MS = 3_600_000;
+const WAITS_MAX = 100;
 const CRASHES = ["crashAfter", "crashInStep", "crashInEffect"] as const;
 const silent: Logger = { info() {}, warn() {}, error() {} };
 
@@ -32,13 +36,19 @@ const silent: Logger = { info() {}, warn() {}, error() {} };
 export interface RunHandlerOptions<Payload = unknown> extends Crashes {
   payload?: unknown;
   schema?: Schema<Payload>;
-  /** The maximum number of attempts. The next one starts at once after a failure, a deferral or a crash. Defaults to 1. */
+  /**
+   * The maximum number of attempts. The next one starts at once after a failure, a deferral or a crash. One that ends in
+   * an approval request does not count. Defaults to 1.
+   */
   attempts?: number;
   job?: string;
   due?: Date;
   zone?: string;
   timeout?: Duration;
   lastCheckpoint?: unknown;
+  /** The decision about each approval request, or a function of the effect's name and arguments. Defaults to true. */
+  // biome-ignore lint/suspicious/noExplicitAny: the test knows their type
+  approve?: boolean | ((name: string, args: any) => boolean | PromiseLike<boolean>);
   /** By default, nothing is logged. */
   logger?: Logger;
 }
@@ -58,6 +68,8 @@ export interface HandlerResult {
   lastCheckpoint: unknown;
   /** The names of the effects in doubt. */
   inDoubt: string[];
+  /** The effect's name and the arguments of each approval request. */
+  approvalRequests: [string, unknown][];
   spent: { usd: number; tokens: number };
 }
 
@@ -73,7 +85,12 @@ export async function runHandler<Payload>(
   check(handler, options);
   const known = registered.get(handler);
   const spec = known?.definition && toJobSpec(known.name, known.definition);
-  const { attempts = 1, due = new Date(), job = known?.name.replace(/\*$/, "test") ?? "test" } = options;
+  const {
+    attempts = 1,
+    approve = true,
+    due = new Date(),
+    job = known?.name.replace(/\*$/, "test") ?? "test",
+  } = options;
   const timeoutMs =
     options.timeout === undefined ? Number(spec?.timeoutMs || TIMEOUT_MS) : toMs(options.timeout, "timeout");
   const cluster = new MemoryCluster(options, encodeValue(options.lastCheckpoint, "lastCheckpoint"));
@@ -89,7 +106,8 @@ export async function runHandler<Payload>(
     featureLevel: LATEST_LEVEL,
     mayHaveSteps: true,
   };
-  for (let attempt = 1; ; attempt++) {
+  const [approvalRequests, decisions]: [[string, unknown][], ActionDecision[]] = [[], []];
+  for (let [attempt, waits] = [1, 0]; ; attempt++) {
     let thrown: unknown;
     const watched: Handler<Payload> = async (run) => {
       try {
@@ -100,15 +118,26 @@ export async function runHandler<Payload>(
       }
     };
     const ids = { runId: `r${attempt}`, sessionId: `s${attempt}`, token: BigInt(attempt), attempt };
-    const run = create(RunSchema, { ...occurrence, ...ids, ...cluster.progress });
+    const run = create(RunSchema, { ...occurrence, ...ids, ...cluster.progress, decisions });
     const end = await serve(
       cluster,
       run,
       { handler: watched, schema: options.schema ?? known?.schema },
       options.logger,
     );
+    if (end.case === "failRun" && end.value.actions.length && !cluster.inDoubt.length) {
+      if (++waits > WAITS_MAX)
+        throw new InvalidArgument("the handler keeps asking for approvals. Do its arguments change each time?");
+      for (const action of end.value.actions) {
+        const request: [string, unknown] = [action.function, readJson(action.arguments)];
+        approvalRequests.push(request);
+        const approved = typeof approve === "function" ? Boolean(await approve(...request)) : approve;
+        decisions.push(create(ActionDecisionSchema, { key: action.key, approved, actor: approved ? "" : "test" }));
+      }
+      continue;
+    }
     const state = decide(end, cluster.inDoubt.length > 0, spec);
-    if (attempt < attempts && ["retrying", "deferred", "crashed"].includes(state)) continue;
+    if (attempt - waits < attempts && ["retrying", "deferred", "crashed"].includes(state)) continue;
     const missed = CRASHES.find((point) => cluster.counts[point] < (options[point] ?? 0));
     const failure = end.case === "failRun" ? end.value : undefined;
     if (missed) {
@@ -127,6 +156,7 @@ export async function runHandler<Payload>(
       retryAfterMs: Number(failure?.retryAfterMs ?? 0),
       lastCheckpoint: decodeValue(cluster.checkpoint),
       inDoubt: cluster.inDoubt,
+      approvalRequests,
       spent: { usd: Number(spent?.usdMicros ?? 0) / 1e6, tokens: Number(spent?.tokens ?? 0) },
     };
   }
@@ -136,7 +166,12 @@ function check<Payload>(handler: Handler<Payload>, options: RunHandlerOptions<Pa
   if (typeof handler !== "function") throw new InvalidArgument("runHandler needs a function, which agent.job returns");
   checkOptions(options, "runHandler", {
     ...{ payload: "any", schema: "any", job: "string", due: "object", zone: "string", timeout: "any" },
-    ...{ lastCheckpoint: "any", logger: "object", attempts: "number" },
+    ...{
+      lastCheckpoint: "any",
+      logger: "object",
+      attempts: "number",
+      approve: typeof options?.approve === "function" ? "any" : "boolean",
+    },
     ...{ crashAfter: "number", crashInStep: "number", crashInEffect: "number" },
   });
   checkSchema(options.schema);

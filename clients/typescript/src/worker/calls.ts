@@ -1,5 +1,7 @@
 /** Finds the steps and effects that a handler starts and does not await. */
 
+import { WAITING } from "../effects/approvals.js";
+import { RequestLog } from "../effects/requests.js";
 import type { Attempt } from "./attempt.js";
 
 /** A promise that notices `await`, which calls `then` on a subclass but not on a plain promise. */
@@ -52,7 +54,12 @@ export class Calls {
   /** Starts `work`, and delays the run's report for it. Its failure is never an unhandled rejection. */
   start<T>(description: string, work: () => Promise<T>, kind: Started["kind"] = "method"): Promise<T> {
     const call: Started = { description, kind, state: "running" };
-    const watched = new Watched<T>((resolve) => resolve(work()));
+    const watched = new Watched<T>((resolve) => {
+      // A later attempt would continue after this checkpoint, and skip the effect that was approved.
+      if (kind === "checkpoint" && this.attempt.cause === WAITING) this.attempt.throwIfEnded();
+      if (kind === "command") RequestLog.noteCommand();
+      resolve(work());
+    });
     const settled = watched.then(
       () => Object.assign(call, { state: "done" }),
       (error) => Object.assign(call, { state: "failed", error }),

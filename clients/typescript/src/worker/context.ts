@@ -18,6 +18,8 @@ export interface RunContext {
   remainingMs(): number;
   /** Throws `RunEnded` unless the handler may act now. This reads the clock, so it is right after a blocked loop. */
   throwIfEnded(): void;
+  /** Makes the handler stop. */
+  abort(cause: string): void;
   /** Delays the run's report until `work` has settled, so that the next attempt cannot overlap it. */
   track<T>(work: Promise<T>): Promise<T>;
 }

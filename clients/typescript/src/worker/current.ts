@@ -6,13 +6,15 @@ import type { Journal } from "../effects/journal.js";
 import type { Calls } from "./calls.js";
 import type { RunContext } from "./context.js";
 
-/** Set in a handler and in everything that it starts. */
-export const currentRun = new AsyncLocalStorage<{
+export interface CurrentRun {
   context: RunContext;
   account: Account;
   calls: Calls;
   journal: Journal;
-}>();
+}
+
+/** Set in a handler and in everything that it starts. */
+export const currentRun = new AsyncLocalStorage<CurrentRun>();
 
 /** The runs whose handlers are running in this process. */
 export const activeRuns = new Set<RunContext>();

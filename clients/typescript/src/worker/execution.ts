@@ -36,7 +36,8 @@ type Outcome = { value: unknown } | { error: unknown };
 export async function execute(attempt: Attempt, served: Served | undefined): Promise<void> {
   const account = new Account(attempt);
   const report = new Report(attempt, account);
-  const outcome = served && (await callHandler(attempt, account, served));
+  const journal = new Journal(attempt);
+  const outcome = served && (await callHandler(attempt, account, journal, served));
   if (!outcome) account.release({}, { micros: 0, tokens: 0 }); // Otherwise its whole allowance would count as spent.
   if (outcome && "error" in outcome && attempt.expired && !attempt.signal.aborted && !isChosen(outcome.error)) {
     // The local deadline is earlier than the cluster's. Wait for the interrupt, so that this counts as a timeout.
@@ -48,12 +49,19 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
     attempt.log.warn(`${attempt.label} ${how}; it had already been lost: ${attempt.cause}`);
     void account.settleLost();
   } else if (!outcome) await report.notStarted(served !== undefined);
+  else if (journal.approvals.requests.size && !attempt.interrupted)
+    await report.waiting([...journal.approvals.requests.values()]);
   else if ("value" in outcome) await report.success(outcome.value);
   else await report.failure(outcome.error);
 }
 
 /** Returns undefined if the run was no longer valid, so that the handler was not called. */
-async function callHandler(attempt: Attempt, account: Account, served: Served): Promise<Outcome | undefined> {
+async function callHandler(
+  attempt: Attempt,
+  account: Account,
+  journal: Journal,
+  served: Served,
+): Promise<Outcome | undefined> {
   const { message, log, label } = attempt;
   const calls = new Calls(attempt);
   let payload: unknown;
@@ -66,14 +74,14 @@ async function callHandler(attempt: Attempt, account: Account, served: Served): 
   }
   await attempt.confirm();
   if (!attempt.valid) return undefined;
-  const journal = new Journal(attempt);
   const run = new Run(attempt, account, calls, journal, payload as never);
   const work = async (): Promise<unknown> => {
     let value: unknown;
     try {
       value = await served.handler(run);
     } catch (error) {
-      await waitForCalls(attempt, () => error instanceof Permanent && !attempt.interrupted && !calls.hasCommand);
+      const canLeave = () => !attempt.interrupted && !calls.hasCommand && !journal.approvals.requests.size;
+      await waitForCalls(attempt, () => error instanceof Permanent && canLeave());
       if (journal.onlyReplayed && unwrap(error).every((each) => each instanceof NotNow)) {
         const problem = `${label} has only replayed steps, and is deferred again`;
         warnOnce(log, `poll ${run.job}`, `${problem}. A step keeps its first result, so poll with a plain function`);

@@ -10,9 +10,19 @@ import { now } from "../clock.js";
 import { isUnknownField, supports, withoutDetails } from "../compat/sidecars.js";
 import type { Account, CostReport } from "../costs/account.js";
 import { deferralOf } from "../costs/providers.js";
+import type { Action } from "../effects/approvals.js";
 import { ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten } from "../effects/descriptions.js";
 import { encodeValue, VALUE_BYTES_MAX } from "../effects/values.js";
-import { Indefinite, InvalidArgument, OverBudget, RunEnded, SessionLost, TenureError, Unavailable } from "../errors.js";
+import {
+  ApprovalRejected,
+  Indefinite,
+  InvalidArgument,
+  OverBudget,
+  RunEnded,
+  SessionLost,
+  TenureError,
+  Unavailable,
+} from "../errors.js";
 import { DelaySource } from "../generated/tenure/v1/job_pb.js";
 import { holdLimit } from "../limits.js";
 import type { Attempt } from "./attempt.js";
@@ -35,6 +45,7 @@ interface Failure {
   needed?: { usdMicros: bigint; tokens: bigint };
   nothingDone?: boolean;
   delaySource?: DelaySource;
+  actions?: Action[];
 }
 
 interface Fields extends Failure, CostReport {
@@ -71,7 +82,7 @@ export class Report {
     const found = unwrap(error, this.account);
     const blameless = found.every((each) => NOT_THE_HANDLERS_FAULT.some((kind) => each instanceof kind));
     const workerStopped = attempt.cause === undefined ? blameless && !attempt.expired : attempt.cause === "stopped";
-    const permanent = found.find((each) => each instanceof Permanent);
+    const permanent = found.find((each) => each instanceof Permanent || each instanceof ApprovalRejected);
     const delays = found.filter((each) => each instanceof Retry || each instanceof NotNow);
     const longest = delays.toSorted((a, b) => b.afterMs - a.afterMs)[0];
     const retryAfterMs = BigInt(Math.min(longest?.afterMs ?? 0, RETRY_AFTER_MAX_MS));
@@ -86,6 +97,17 @@ export class Report {
     // Every attempt would meet an invalid argument again.
     if (found.some((each) => each instanceof InvalidArgument)) return this.#fail(describe(error), { retryable: false });
     await this.#fail(describe(found.length === 1 ? found[0] : error), { workerStopped });
+  }
+
+  /** Files the run's approval requests, whatever its handler has returned or thrown. */
+  waiting(actions: Action[]): Promise<void> {
+    const names = [...new Set(actions.map((each) => each.function))].join(", ");
+    const error = shorten(`waits for the approval of ${names}`, ERROR_BYTES_MAX);
+    return this.#send(
+      "failRun",
+      { error, retryable: true, actions },
+      `waits for the approval of ${JSON.stringify(names)}`,
+    );
   }
 
   /** Returns a run without using up an attempt. Only a deliberate interrupt cancels its occurrence. */

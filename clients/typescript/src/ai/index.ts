@@ -1,0 +1,152 @@
+/**
+ * Makes the agent loops of the Vercel AI SDK, versions 6 and 7, survive a crash.
+ *
+ * The adapter wraps the SDK's functions instead of their settings. That gives each invocation a state of its own, shows
+ * how it ends, and keeps the types of every version, which a wrapper of settings loses as soon as they have a callback.
+ */
+
+import { isAnyArrayBuffer } from "node:util/types";
+import type { ModelMessage, ToolSet } from "ai";
+import { checkOptions, invalid, wrongValue } from "../arguments.js";
+import { quoted } from "../effects/descriptions.js";
+import { digest } from "../effects/keys.js";
+import { get } from "../effects/outcomes.js";
+import { plainValues } from "../loops/identity.js";
+import { Loop } from "../loops/loop.js";
+import { type CurrentRun, currentRun } from "../worker/current.js";
+import { type Model, recordModel, resolveModel } from "./models.js";
+import { type OpenCalls, recordTool } from "./tools.js";
+
+/** The options of `durable`. */
+export interface DurableOptions {
+  /** The agent's name. Defaults to `id` in the settings, or "agent". */
+  name?: string;
+  /**
+   * Identifies the loop in place of the user's messages and the context. It is plain data, or a function of the call's
+   * settings, which include the `options` of an agent's call.
+   */
+  // biome-ignore lint/suspicious/noExplicitAny: their type differs between versions of the SDK
+  key?: string | number | bigint | readonly unknown[] | Record<string, unknown> | ((settings: any) => unknown);
+}
+
+interface Settings {
+  id?: string;
+  prompt?: string | ModelMessage[];
+  messages?: ModelMessage[];
+  tools?: ToolSet;
+  prepareStep?: (step: { model: Model }) => Promise<{ model?: Model | string } | undefined>;
+  experimental_prepareStep?: Settings["prepareStep"];
+  prepareCall?: (call: Settings) => Promise<Settings | undefined>;
+}
+
+/** Starts a loop, and returns the settings that record it. `call` is what the user has passed to an agent. */
+type Adapt = (settings: Settings, call?: Settings) => Settings;
+type AgentClass = new (settings: Settings) => { generate(call: object): unknown; stream(call: object): unknown };
+
+const CONTEXTS = ["experimental_context", "runtimeContext", "toolsContext"];
+const adapted = new WeakSet<object>();
+
+/**
+ * Wraps `generateText`, `streamText` or the class `ToolLoopAgent`. In a run, each model call is then a step, and each
+ * tool call is an effect. Outside a run, nothing changes.
+ */
+export function durable<T extends ((settings: never) => unknown) | (new (settings: never) => object)>(
+  target: T,
+  options: DurableOptions = {},
+): T {
+  checkOptions(options, "durable", { name: "string", key: "any" });
+  if (typeof target !== "function" || adapted.has(target)) {
+    throw wrongValue("the argument of durable", "the SDK's own generateText, streamText or ToolLoopAgent", target);
+  }
+  const wrapped = get(target, "prototype", "generate")
+    ? wrapAgent(target as AgentClass, options)
+    : (settings: Settings) =>
+        invoke(options, (adapt) => (target as (settings: Settings) => unknown)(adapt?.(settings) ?? settings));
+  adapted.add(wrapped);
+  return wrapped as unknown as T;
+}
+
+function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
+  return class extends Agent {
+    readonly #settings: Settings;
+
+    constructor(settings: Settings) {
+      super(settings);
+      this.#settings = settings;
+    }
+
+    override generate(call: object): unknown {
+      return invoke(options, (adapt) => (adapt ? this.#copy(adapt).generate(call) : super.generate(call)));
+    }
+
+    override stream(call: object): unknown {
+      return invoke(options, (adapt) => (adapt ? this.#copy(adapt).stream(call) : super.stream(call)));
+    }
+
+    #copy(adapt: Adapt) {
+      const prepareCall = async (call: Settings) => adapt((await this.#settings.prepareCall?.(call)) ?? call, call);
+      return new Agent({ ...this.#settings, prepareCall });
+    }
+  };
+}
+
+/** Makes one invocation. Outside a run, `start` gets no function. */
+function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unknown {
+  const run = currentRun.getStore();
+  if (!run) return start();
+  let loop: Loop | undefined;
+  const result = start((settings, call = settings) => {
+    if ("schema" in settings || typeof get(settings, "output") === "string") {
+      throw invalid(
+        "output",
+        "durable does not support generateObject or streamObject. Pass Output.object() to generateText or streamText",
+      );
+    }
+    loop = startLoop(run, options, settings, call);
+    return recordCalls(loop, settings);
+  });
+  if (!(result instanceof Promise)) return result;
+  const fail = (error: unknown): never => {
+    loop?.fail();
+    throw error;
+  };
+  return result.catch(fail).finally(() => loop?.check());
+}
+
+function startLoop(run: CurrentRun, { name, key }: DurableOptions, settings: Settings, call: Settings): Loop {
+  const agent = name || call.id || "agent";
+  if (key !== undefined) {
+    const own = typeof key === "function" ? key(call) : key;
+    if (own == null) throw invalid("key", `the key of agent ${quoted(agent)} has no value in this call`);
+    return new Loop(run, agent, ["key", own], true);
+  }
+  const data = [...CONTEXTS.map((each) => get(settings, each)), get(call, "options")].map((each) => plainValues(each));
+  const { prompt, messages = typeof prompt === "string" ? [{ role: "user", content: prompt }] : prompt } = settings;
+  const replace = (_: string, value: unknown) =>
+    isAnyArrayBuffer(value) ? Buffer.from(value).toString("base64") : value;
+  const texts = (messages ?? [])
+    .filter((each) => each.role === "user")
+    .map((each) => JSON.stringify(each.content, replace));
+  // A repeated message counts once, because the application's memory may have stored it.
+  return new Loop(run, agent, [[...new Set(texts.map(digest))], data], false);
+}
+
+function recordCalls(loop: Loop, settings: Settings): Settings {
+  const { tools, prepareStep: prepare = settings.experimental_prepareStep } = settings;
+  const calls: OpenCalls = new Map();
+  // The SDK runs the calls that its own `needsApproval` has held back before the first turn.
+  const prompt = JSON.stringify(get(settings, "instructions") ?? get(settings, "system") ?? "");
+  const recorded = Object.entries(tools ?? {}).map(([name, tool]) => [
+    name,
+    recordTool(name, tool, loop, calls, prompt),
+  ]);
+  return {
+    ...settings,
+    tools: tools && Object.fromEntries(recorded),
+    async prepareStep(step) {
+      loop.check();
+      const prepared = await prepare?.(step);
+      return { ...prepared, model: recordModel(await resolveModel(prepared?.model ?? step.model), loop, calls) };
+    },
+  };
+}

@@ -1,0 +1,142 @@
+/**
+ * The approval of one call of an effect. Requirement 18 of docs/guide/other-languages.md has the rules.
+ *
+ * A handler can catch any error. So once the other calls of a waiting run have finished, the run is aborted, and the
+ * handler can store nothing that is based on the missing result.
+ */
+
+import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
+import { invalid, wrongValue } from "../arguments.js";
+import { ApprovalRejected, RunEnded } from "../errors.js";
+import type { ActionDecision, ActionRequest } from "../generated/tenure/v1/job_pb.js";
+import type { RunContext } from "../worker/context.js";
+import { quoted, shorten } from "./descriptions.js";
+import { writeJson } from "./json.js";
+import { callId, digest, identify } from "./keys.js";
+import type { Path } from "./path.js";
+import type { RequestLog } from "./requests.js";
+
+/** The limits of one report. A later attempt files the requests beyond them. */
+const REQUESTS_MAX = 1_000;
+const BYTES_MAX = 800_000;
+
+/** The cause with which a waiting run is aborted. */
+export const WAITING = "it waits for an approval";
+
+export type Action = Pick<ActionRequest, "key" | "function" | "arguments">;
+
+export interface Approval {
+  isNeeded: () => unknown;
+  /** The arguments that a decision is about, and their form for the approver. */
+  values: unknown[];
+  shown: unknown;
+}
+
+/** One call of an effect, and the ids of the calls that enclose it. */
+interface Site {
+  name: string;
+  key: string;
+  inside: readonly string[];
+}
+
+export function isWaiting(error: unknown): boolean {
+  return error instanceof RunEnded && error.reason === "AWAITING_APPROVAL";
+}
+
+export class Approvals {
+  /** The requests that this attempt will file, by their keys. */
+  readonly requests = new Map<string, Action>();
+  /** The effects whose functions are running, by their ids. */
+  readonly #begun = new Map<string, { name: string; log: RequestLog }>();
+  /** The ids of the calls that wait, or enclose one that does. */
+  readonly #waiting = new Set<string>();
+  #bytes = 0;
+
+  constructor(
+    private readonly context: RunContext,
+    private readonly path: Path,
+  ) {}
+
+  /** Returns whether a new effect must not start in this attempt. One that has begun may finish, with all its parts. */
+  async mustWait(site: Site, approval: Approval | undefined): Promise<boolean> {
+    if (approval && (await this.#ask(site, approval))) return true;
+    return this.requests.size > 0 && !site.inside.some((id) => this.#isActing(id));
+  }
+
+  /** Ends the attempt, once its other calls have finished or wait too. */
+  async wait({ name, key, inside }: Site): Promise<never> {
+    const ids = [...inside, callId(key)];
+    for (const id of ids) this.#waiting.add(id);
+    await this.path.windDown(ids, () => [...this.#begun.keys()].some((id) => this.#isActing(id)));
+    this.context.abort(WAITING);
+    throw new RunEnded(`${quoted(name)} is not done, because the run waits for an approval`, {
+      reason: "AWAITING_APPROVAL",
+    });
+  }
+
+  /** Calls the function of an effect. If a call inside it waits, it waits too, even if it has caught that error. */
+  async enclose<T>(site: Site, log: RequestLog, work: () => T | PromiseLike<T>): Promise<T> {
+    const id = callId(site.key);
+    this.#begun.set(id, { name: site.name, log });
+    try {
+      return await work();
+    } finally {
+      this.#begun.delete(id);
+      if (this.#waiting.has(id)) await this.wait(site);
+    }
+  }
+
+  #isActing(id: string): boolean {
+    return this.#begun.has(id) && !this.#waiting.has(id);
+  }
+
+  /** Returns true if the call needs a decision, and notes its request. Throws if it was rejected. */
+  async #ask({ name, key, inside }: Site, { isNeeded, values, shown }: Approval): Promise<boolean> {
+    const needed = await isNeeded();
+    if (typeof needed !== "boolean") throw wrongValue("the result of the approval function", "true or false", needed);
+    let action: Action;
+    try {
+      const exact = identify(values, `remove what an approver of ${quoted(name)} cannot be shown`, "arguments");
+      action = {
+        key: digest([key, exact]),
+        function: shorten(name, 128),
+        arguments: writeJson(shown, "arguments", { replace: asJson }),
+      };
+    } catch (error) {
+      if (needed) throw error;
+      return false;
+    }
+    const decision = this.context.message.decisions.find((each) => each.key === action.key);
+    if (decision && !decision.approved) throw rejection(name, decision);
+    if (decision || !needed) return false;
+    const acted = inside.map((id) => this.#begun.get(id)).find((each) => each?.log.hasWritten);
+    if (acted) {
+      const problem = `${quoted(name)} needs an approval, but ${quoted(acted.name)} has already acted, and would repeat that`;
+      throw invalid("approval", `${problem}. Put its request or command into an effect or a step of its own`);
+    }
+    const bytes = Buffer.byteLength(Object.values(action).join("")) + 16; // with the framing of the fields
+    if (bytes > BYTES_MAX) {
+      const problem = `the arguments of ${quoted(name)} have ${bytes} bytes, and an approver can be shown ${BYTES_MAX}`;
+      throw invalid("approval", `${problem}. Pass a reference to the data`);
+    }
+    if (!this.requests.has(action.key) && this.requests.size < REQUESTS_MAX && this.#bytes + bytes <= BYTES_MAX) {
+      this.requests.set(action.key, action);
+      this.#bytes += bytes;
+    }
+    return true;
+  }
+}
+
+/** Converts the plain data that JSON lacks, without shortening or masking any part of it. */
+function asJson(value: unknown): unknown {
+  if (isDate(value)) return value.toJSON();
+  if (isUint8Array(value)) return { $base64: Buffer.from(value).toString("base64") };
+  if (isSet(value) || isMap(value)) return [...value];
+  return typeof value === "number" && !Number.isFinite(value) ? String(value) : value;
+}
+
+function rejection(name: string, { actor, reason }: ActionDecision): ApprovalRejected {
+  const why = actor ? `${actor} rejected it${reason && `: ${reason}`}` : "nobody approved it in time";
+  const details = { reason: actor ? "APPROVAL_REJECTED" : "APPROVAL_EXPIRED", facts: { actor, explanation: reason } };
+  return new ApprovalRejected(`${name} was not performed, because ${why}`, details);
+}

@@ -1,0 +1,65 @@
+/** Listing and deciding approval requests. */
+
+import { checkOptions, flag, jobName, text } from "../arguments.js";
+import type { Connection } from "../connection/types.js";
+import { NotFound } from "../errors.js";
+import { type Approval, ApprovalCause, ApprovalService } from "../generated/tenure/v1/approval_pb.js";
+import { Decision } from "../generated/tenure/v1/job_pb.js";
+import { CHANGE_OPTIONS, type ChangeOptions } from "./calls.js";
+import { defaultActor } from "./definitions.js";
+
+/** A request that waits for a decision. */
+export interface ApprovalRequest {
+  readonly id: string;
+  readonly job: string;
+  readonly due: Date;
+  readonly cause: "action" | "run" | "change" | "budget";
+  readonly explanation: string;
+  /** For an action: the name of the effect, and its exact arguments as JSON. */
+  readonly function: string;
+  readonly arguments: string;
+  readonly deadline: Date;
+}
+
+/** The options of `agent.decideApproval`. */
+export interface DecideOptions extends ChangeOptions {
+  approve: boolean;
+}
+
+export async function listApprovals(
+  connection: Connection,
+  job?: string,
+  options: { signal?: AbortSignal } = {},
+): Promise<ApprovalRequest[]> {
+  checkOptions(options, "listApprovals", { signal: "signal" });
+  const { tenant } = connection;
+  const list = async (which: object): Promise<Approval[]> =>
+    (await connection.unary(ApprovalService.method.listApprovals, { tenant, ...which }, options)).approvals;
+  const found: Approval[] = [];
+  for (const each of await list({ job: job === undefined ? "" : jobName(job, tenant) })) {
+    try {
+      found.push(...(each.shortened ? await list({ approvalId: each.approvalId }) : [each]));
+    } catch (error) {
+      if (!(error instanceof NotFound)) throw error; // Otherwise it was decided in the meantime.
+    }
+  }
+  return found.map((each) => ({
+    ...{ id: each.approvalId, job: each.job, explanation: each.explanation },
+    ...{ function: each.function, arguments: each.arguments },
+    cause: String(ApprovalCause[each.cause] ?? each.cause).toLowerCase() as ApprovalRequest["cause"],
+    due: new Date(Number(each.dueWallMs)),
+    deadline: new Date(Number(each.deadlineWallMs)),
+  }));
+}
+
+export async function decideApproval(
+  connection: Connection,
+  request: ApprovalRequest | string,
+  options: DecideOptions,
+): Promise<void> {
+  checkOptions(options, "decideApproval", { approve: "any", ...CHANGE_OPTIONS });
+  const { approve, actor = defaultActor(), reason, signal } = options;
+  const approvalId = text(typeof request === "string" ? request : request?.id, "request.id");
+  const decision = flag(approve, "approve") ? Decision.APPROVE : Decision.REJECT;
+  await connection.unary(ApprovalService.method.decideApproval, { approvalId, decision, actor, reason }, { signal });
+}

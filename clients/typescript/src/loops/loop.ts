@@ -1,0 +1,112 @@
+/**
+ * One run of an agent, as steps and effects. An adapter passes each model call and each tool call through a `Loop`.
+ *
+ * A model call is a step, identified by its loop and its turn. A turn that is asked again starts a new branch, so the
+ * later turns of the old one are not replayed. A kill, a deferral, a doubt or any other error of Tenure stops the loop:
+ * every later call throws it too, and the run cannot succeed.
+ */
+
+import { toolContexts } from "../effects/decorators.js";
+import { describeCall, quoted } from "../effects/descriptions.js";
+import type { Scope } from "../effects/journal.js";
+import { digest, identify, runKey } from "../effects/keys.js";
+import { performEffect } from "../effects/once.js";
+import { performStep } from "../effects/steps.js";
+import { type CurrentRun, currentRun } from "../worker/current.js";
+import { Numbering, type Place } from "./identity.js";
+import { findStop, performTool, type ToolCall } from "./tools.js";
+
+/** The loops directly inside each call, by their identities. */
+const numberings = new WeakMap<Scope, Map<string, Numbering>>();
+const HOLD = { policy: { repeat: false }, arguments: "", keyDefinition: "" };
+
+export class Loop {
+  readonly #scope: Scope;
+  readonly #numbering: Numbering;
+  #taking: Promise<Place> | undefined;
+  #place: Place | undefined;
+  #turn = 0;
+  #branch = "";
+  #holdsPlace = false;
+  #hasAsked = false;
+  #stop: unknown;
+
+  /** Create this in the context from which the agent was started. `subject` tells its loops apart. */
+  constructor(
+    private readonly run: CurrentRun,
+    private readonly agent: string,
+    subject: unknown,
+    private readonly hasKey: boolean,
+  ) {
+    this.#scope = run.journal.scope;
+    const own = identify(subject, `change the key of agent ${quoted(agent)}`, "key");
+    const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
+    const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();
+    this.#numbering = loops.get(identity) ?? new Numbering(run.journal, identity, agent);
+    numberings.set(this.#scope, loops.set(identity, this.#numbering));
+  }
+
+  /** Throws the error that has stopped the loop. */
+  check(): void {
+    if (this.#stop) throw this.#stop;
+  }
+
+  /** Frees the loop's number, so that trying it again replays it. With `error`, the run cannot succeed until then. */
+  fail(error?: unknown): void {
+    const { journal } = this.run;
+    if (this.#place && this.#holdsPlace) this.#place.isTaken = false;
+    this.#holdsPlace = false;
+    if (error) journal.resume(this.#scope, () => journal.reject(this.#place?.key ?? Symbol(), this.#stop ?? error));
+  }
+
+  /** Returns the next turn's stored response, or calls `ask` and stores its result. */
+  turn<T>(systemPrompt: string, ask: () => Promise<T>): Promise<T> {
+    const { journal, context } = this.run;
+    return this.#enter("step", systemPrompt, async (place) => {
+      const suffix = `turn-${digest([place.key, this.#turn, this.#branch])}`;
+      const key = runKey(context.message, suffix);
+      const description = describeCall(this.agent, undefined, `turn ${this.#turn + 1}`);
+      const work = async () => (place.unstored.get(key) ?? [String(context.message.token), await ask()]) as [string, T];
+      const call = { name: this.agent, description, decorated: true, maker: [Loop], work } as const;
+      const onMissing = async (lostMs: bigint): Promise<void> => {
+        if (place.unstored.has(key)) return;
+        const admission =
+          !this.#hasAsked && (await journal.path.findLostTurn({ ...description, key }, place.key, lostMs));
+        if (admission) await performEffect(journal, call, suffix, { ...HOLD, admission });
+        this.#hasAsked = true;
+      };
+      journal.forget(place.key);
+      const recorded = await performStep(journal, { ...call, onMissing }, key);
+      if (!journal.steps.get(key)?.first) place.unstored.set(key, recorded);
+      [this.#turn, this.#branch] = [this.#turn + 1, recorded[0]];
+      return recorded[1];
+    });
+  }
+
+  /** Returns the result of a tool call of the last turn, or a `Told`. */
+  tool(systemPrompt: string, call: ToolCall): Promise<unknown> {
+    return this.#enter("effect", systemPrompt, ({ key }) => {
+      toolContexts.set(call.context, key);
+      return performTool(this.run.journal, digest([key, this.#turn, call.index, call.name, call.input]), call);
+    });
+  }
+
+  async #enter<T>(kind: "step" | "effect", systemPrompt: string, work: (place: Place) => Promise<T>): Promise<T> {
+    const { journal, calls, account } = this.run;
+    const inLoop = async (): Promise<T> => {
+      this.#taking ??= this.#numbering.take(this.hasKey ? "" : systemPrompt);
+      const place = await this.#taking;
+      [this.#place, this.#holdsPlace, place.isTaken] = [place, true, true];
+      return journal.enter(place.key, () => account.saving(() => work(place)));
+    };
+    this.check();
+    try {
+      const start = () => calls.start(`the loop of ${this.agent}`, inLoop, kind);
+      return await currentRun.run(this.run, () => journal.resume(this.#scope, start));
+    } catch (error) {
+      this.#stop ??= kind === "effect" ? error : findStop(error);
+      this.fail(this.#stop);
+      throw this.#stop ?? error;
+    }
+  }
+}

@@ -1,0 +1,108 @@
+/**
+ * One tool call of an agent loop. It is an effect, unless the tool only reads or has a wrapper of its own.
+ *
+ * An error that the model is told is stored as a step, so a replay tells the same without running the tool. The model
+ * is never told of an effect in doubt, even if the tool has caught the error. It would try the same work in other words.
+ */
+
+import { describeCall, errorText, quoted } from "../effects/descriptions.js";
+import type { Journal } from "../effects/journal.js";
+import { isPlainObject } from "../effects/json.js";
+import { callId, runKey } from "../effects/keys.js";
+import { performEffect } from "../effects/once.js";
+import { storeResult } from "../effects/results.js";
+import { performStep } from "../effects/steps.js";
+import { ApprovalRejected, RecordFailed, RecordUnknown, ResultNotKept, TenureError } from "../errors.js";
+import { describe, unwrap } from "../worker/failures.js";
+import { NotNow, Permanent, Retry } from "../worker/outcomes.js";
+
+export interface ToolCall {
+  /** The call's position in the model's response. */
+  index: number | string;
+  name: string;
+  /** The arguments as the model has written them. */
+  input: unknown;
+  /** A "wrapped" tool stores its own result. */
+  kind: "effect" | "step" | "wrapped";
+  invoke: () => Promise<unknown>;
+  /** The second argument that the framework passes to the tool. */
+  context: object;
+}
+
+/** The stored form of an error for the model. A result is stored as it is, so that an operator can supply one. */
+export interface Told {
+  $told: { name: string; message: string };
+}
+
+const RULES = { policy: { decorated: true, isTool: true, repeat: false }, arguments: "", keyDefinition: "" };
+
+export function isTold(value: unknown): value is Told {
+  return isPlainObject(value) && isPlainObject(value.$told);
+}
+
+/** Returns the part of `error` that must end the loop, and that the model must not see. */
+export function findStop(error: unknown): unknown {
+  const isOurs = (each: unknown) => [TenureError, Retry, NotNow, Permanent].some((kind) => each instanceof kind);
+  return unwrap(error).find((each) => isOurs(each) && !isRefusal(each));
+}
+
+/** Returns the tool's result or a `Told`. Whatever it throws must end the loop. */
+export function performTool(
+  journal: Journal,
+  which: string,
+  { name, input, kind, invoke }: ToolCall,
+): Promise<unknown> {
+  const key = runKey(journal.context.message, `tool-${which}`);
+  const call = {
+    name,
+    description: describeCall(name, input, undefined),
+    decorated: true,
+    maker: [performTool],
+  } as const;
+
+  function throwIfStopped(): void {
+    journal.throwIfRejected(key);
+    for (const { error, inside } of journal.doubts.values()) {
+      if (!inside.includes(callId(key))) continue;
+      const message = `the tool ${quoted(name)} may have acted, so its loop stops: ${errorText(error)}`;
+      throw findStop(error) ?? new RecordUnknown(message, { reason: "RECORD_UNKNOWN", cause: error });
+    }
+  }
+
+  function tell(error: unknown): Told {
+    throwIfStopped();
+    journal.context.throwIfEnded(); // The error may only say that the run's signal has aborted.
+    const stop = findStop(error);
+    if (stop) throw stop;
+    return {
+      $told:
+        error instanceof Error
+          ? { name: error.name, message: error.message }
+          : { name: "Error", message: describe(error) },
+    };
+  }
+
+  async function act(): Promise<unknown> {
+    const value = await invoke().catch((error) => (isRefusal(error) ? tell(error) : Promise.reject(error)));
+    throwIfStopped(); // A replay of this result would hide the doubt.
+    return kind === "wrapped" ? value : storable(value);
+  }
+
+  const work = () =>
+    (kind === "effect" ? performEffect(journal, { ...call, work: act }, `${name}/${which}`, RULES) : act()).catch(tell);
+  return performStep(journal, { ...call, work, keeps: (value) => kind === "step" || isTold(value) }, key);
+}
+
+/** Returns whether `error` is an effect's final answer: a person has rejected it, or it has failed for good. */
+function isRefusal(error: unknown): boolean {
+  return error instanceof ApprovalRejected || (error instanceof RecordFailed && !(error instanceof ResultNotKept));
+}
+
+/** Replaces a result that cannot be stored, such as the row of an ORM, with the JSON that the model would get. */
+function storable(value: unknown): unknown {
+  try {
+    return storeResult(value, "effect", true).bytes ? value : JSON.parse(JSON.stringify(value));
+  } catch {
+    return value;
+  }
+}
