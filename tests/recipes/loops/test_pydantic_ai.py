@@ -4,6 +4,7 @@ import asyncio
 import importlib
 import sys
 import threading
+import uuid
 
 import pydantic
 import pydantic_ai as ai
@@ -11,7 +12,7 @@ import pytest
 import tenure
 from fastmcp import FastMCP
 from fastmcp.exceptions import ToolError
-from pydantic_ai import capabilities
+from pydantic_ai import capabilities, external_events
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
@@ -425,3 +426,35 @@ def test_unsupported_version_names_the_remedy(monkeypatch):
     monkeypatch.delitem(sys.modules, TenureDurability.__module__)
     with pytest.raises(ImportError, match=r"found 1\.9\.0.*tenure\[pydantic-ai\]"):
         importlib.import_module(TenureDurability.__module__)
+
+
+@pytest.mark.parametrize("way", ["cancellation token", "external event"])
+async def test_unrecorded_input_is_rejected(way):
+    async def wait(ctx):
+        await external_events.wait_for_external_event("answer", ask=print)
+
+    agent = durable(Script(), capabilities.Hooks(before_run=wait if way == "external event" else None))
+
+    async def handler(run):
+        await agent.run("hello", cancellation_token=ai.CancellationToken() if way == "cancellation token" else None)
+
+    assert isinstance((await testing.run(handler)).exception, ai.UserError)
+
+
+def test_sync_stream_is_replayed(refund):
+    agent, answers = durable(TestModel(), tools=[refund]), []
+
+    def handler(run):
+        with agent.run_stream_sync("hello") as result:
+            answers.append(result.get_output())
+        fail_first(run)
+
+    assert testing.run(handler, attempts=2).state == "succeeded"
+    assert answers == ['{"refund":"refund 1"}'] * 2
+
+
+async def test_invalid_data_in_a_step_is_told():
+    def look_up() -> Verdict:
+        return Verdict(amount=uuid.uuid4().hex + "x")
+
+    assert "amount" in await answer_twice(durable(Script("look_up"), tools=[ai.Tool(look_up, annotations=READ_ONLY)]))

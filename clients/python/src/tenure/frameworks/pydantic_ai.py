@@ -32,10 +32,10 @@ try:
     from pydantic_ai.models.fallback import FallbackModel
     from pydantic_ai.models.wrapper import WrapperModel
 
-    if not (2, 81) <= tuple(map(int, ai.__version__.split(".")[:2])) < (3,):
+    if not (2, 82) <= tuple(map(int, ai.__version__.split(".")[:2])) < (3,):
         raise ImportError(f"found {ai.__version__}")
 except ImportError as error:
-    raise ImportError(f"this adapter needs pydantic-ai>=2.81,<3 ({error}). Install tenure[pydantic-ai]") from error
+    raise ImportError(f"this adapter needs pydantic-ai>=2.82,<3 ({error}). Install tenure[pydantic-ai]") from error
 
 __all__ = ["TenureDurability"]
 
