@@ -41,7 +41,7 @@ const FORMS: Record<string, Form> = {
   streamText: (settings, options) => read(durable(streamText, options)(call(settings))),
   "agent.generate": async (...args) => (await agent(...args).generate({ prompt })).text,
   "agent.stream": async (settings, options) =>
-    read(await agent({ ...settings, onError() {} }, options).stream({ prompt })),
+    (await agent({ ...settings, onError() {} }, options).stream({ prompt })).text,
 };
 const { generateText: generate, streamText: streamed } = FORMS as Record<"generateText" | "streamText", Form>;
 
