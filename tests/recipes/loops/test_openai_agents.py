@@ -331,12 +331,48 @@ async def test_equal_messages_of_two_customers_stay_apart(address, refund, refun
     assert (first, second, len(refunds)) == ({"ann": "ann", "bob": "bob"}, first, 2)
 
 
-async def test_session_is_rejected_only_inside_a_run(address):
-    agent = Agent("support", model=script("done", "done"))
-    with contextlib.closing(agents.SQLiteSession("ann")) as session:
-        await run_agent(agent, session=session)
-        assert "in a step" in (await run_once(address, lambda: run_agent(agent, session=session), "failed")).error
-        assert len(await session.get_items()) == 2
+@both_modes
+@pytest.mark.parametrize("fails_at", range(4))
+async def test_session_gets_each_message_once(address, refunds, stream, fails_at):
+    @function_tool
+    def refund(note: str) -> str:
+        refunds.append(note)
+        return "refunded"
+
+    async def talk(session, *failure):
+        steps = [[call("refund")], [assistant_message("done")], [assistant_message("you are welcome")]]
+        steps[fails_at:fails_at] = failure
+        agent = Agent("support", model=ScriptedModel(steps), tools=[refund])
+
+        async def work():
+            for message in ("hello", "thanks"):
+                await run_agent(agent, stream, message, session=session)
+
+        return work
+
+    def shape(items):
+        return [(each.get("role") or each["type"], each.get("output")) for each in items]
+
+    with contextlib.closing(agents.SQLiteSession("a")) as plain, contextlib.closing(agents.SQLiteSession("a")) as kept:
+        await (await talk(plain))()
+        work = await talk(kept, ModelStep(error=ValueError("the model is down")))
+
+        async def handler(run):
+            await work()
+            fail_first(run)
+
+        async with triggered(address, handler, attempts_max=2) as job:
+            assert (await job.reaches("succeeded")).attempt == 2
+        assert shape(await kept.get_items()) == shape(await plain.get_items())
+    assert len(refunds) == 2
+
+
+async def test_session_of_the_provider_is_rejected(address):
+    session = agents.OpenAIConversationsSession(
+        openai_client=openai.AsyncOpenAI(api_key="none", base_url="http://127.0.0.1:9")
+    )
+    ended = await run_once(address, lambda: run_agent(Agent("support", model=script()), session=session), "failed")
+    assert "your own database" in ended.error
 
 
 async def test_mcp_timeout_holds(address, world):

@@ -13,6 +13,7 @@ import functools
 import inspect
 import json
 import re
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from typing import Any
@@ -89,15 +90,16 @@ def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | Non
     )
     # Two customers who both answer "yes" differ only in where their conversations are kept.
     messages += filter(None, map(arguments.get, ("conversation_id", "previous_response_id")))
+    if (session := arguments.get("session")) is not None and not isinstance(session, agents.OpenAIConversationsSession):
+        messages.append(session.session_id)
     data = data.context if isinstance(data, agents.RunContextWrapper) else data
     key = key(data) if callable(key) else key
     if (loop := Loop.start(FRAMEWORK, agent.name, messages, data, key)) is None:
         return None, arguments
     if isinstance(items, agents.RunState):
         raise errors.UnsupportedType("the pending tool calls of a RunState cannot be recorded. Pass a list of messages")
-    if arguments.get("session") is not None:
-        message = "a later attempt would add its messages to the session again"
-        raise errors.InvalidArgument(f"{message}. Load the history in a step, and save the new messages in an effect")
+    if session is not None:
+        arguments["session"] = _Session(loop, session)
     key = plain_values(data) if key is None else key  # for inner loops. Tools may change the context before they start.
     return loop, arguments | {"run_config": _Config(loop, agent, arguments.get("run_config") or {}, key)}
 
@@ -119,6 +121,35 @@ def _ending(loop: Loop | None) -> Iterator[None]:
         raise
     if loop is not None:
         loop.check()
+
+
+class _Session:
+    """Records a session, so that a later attempt gets the same history and adds no message twice."""
+
+    def __init__(self, loop: Loop, session: Any) -> None:
+        special = isinstance(session, agents.OpenAIConversationsSession) or hasattr(session, "run_compaction")
+        if special or "wrapper" in inspect.signature(session.get_items).parameters:
+            message = f"the calls of a {type(session).__name__} cannot be recorded"
+            raise errors.UnsupportedType(f"{message}. Use a plain session in your own database")
+        self._loop, self._session, self._calls = loop, session, Counter[str]()
+        self.session_id, self.session_settings = session.session_id, getattr(session, "session_settings", None)
+
+    async def get_items(self, limit: int | None = None) -> Any:
+        return await self._record("get_items", Kind.STEP, limit, limit)
+
+    async def add_items(self, items: list[Any]) -> None:
+        await self._record("add_items", Kind.EFFECT, [each.get("role") or each.get("type") for each in items], items)
+
+    async def pop_item(self) -> Any:
+        return await self._record("pop_item", Kind.EFFECT, None)
+
+    async def _record(self, method: str, kind: Kind, shown: object, *args: object) -> Any:
+        def tell(error: Exception) -> None:
+            raise error
+
+        self._calls[which := f"{method} {shown}"] += 1
+        invoke = functools.partial(getattr(self._session, method), *args)
+        return await self._loop.tool(IN_LOOP, self._calls[which], f"session.{method}", shown, kind, invoke, tell)
 
 
 class _Config(agents.RunConfig):
