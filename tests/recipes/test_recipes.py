@@ -22,8 +22,13 @@ from tenure.usage import Price, read_usage
 
 from tests.support.waiting import eventually, wait_until
 
-PAGE = (Path(__file__).parents[2] / "docs/guide/frameworks.md").read_text()
-PROGRAMS = dict(re.findall(r"^##+ ([^\n]+)\n(?:(?!^##).)*?```python\n(.*?)```", PAGE, re.DOTALL | re.MULTILINE))
+
+def read_programs(name: str) -> dict[str, str]:
+    page = (Path(__file__).parents[2] / "docs/guide" / name).read_text()
+    return dict(re.findall(r"^##+ ([^\n]+)\n(?:(?!^##).)*?```python\n(.*?)```", page, re.DOTALL | re.MULTILINE))
+
+
+PROGRAMS = read_programs("frameworks.md")
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The refund tools of docs/guide/frameworks.md, in each framework's own loop, against a bank that counts."""
+"""The refund tools of docs/guide/agent-loops.md, in each framework's own loop, against a bank that counts."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ from typing import Any
 import pytest
 from tenure import testing
 
-from tests.recipes.test_recipes import PROGRAMS
+from tests.recipes.test_recipes import read_programs
 
-FRAMEWORKS = {"OpenAI Agents SDK": "agents", "pydantic-ai": "pydantic_ai", "LangGraph tools": "langgraph"}
+PROGRAMS = read_programs("agent-loops.md")
+FRAMEWORKS = {"OpenAI Agents SDK": "agents", "pydantic-ai": "pydantic_ai", "LangChain and LangGraph": "langchain"}
 
 
 class Server(ThreadingHTTPServer):
-    """A bank, and a model that asks for the same refund twice before it answers."""
+    """A bank, and a model that asks for a refund before it answers."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -62,7 +63,7 @@ def tool_results(chat: dict[str, Any]) -> list[str]:
 
 def completion(turn: int) -> dict[str, Any]:
     call = {"id": f"call-{turn}", "type": "function", "function": {"name": "refund", "arguments": '{"order": 7}'}}
-    message, reason = ({"tool_calls": [call]}, "tool_calls") if turn < 2 else ({"content": "done"}, "stop")
+    message, reason = ({"tool_calls": [call]}, "tool_calls") if turn < 1 else ({"content": "done"}, "stop")
     choice = {"index": 0, "message": {"role": "assistant", **message}, "finish_reason": reason}
     return {
         "id": f"chat-{turn}",
@@ -109,7 +110,7 @@ async def handler(title: str, source: str, monkeypatch: pytest.MonkeyPatch) -> A
     monkeypatch.setitem(sys.modules, "recipe", program)
     async with AsyncExitStack() as stack:
         stack.enter_context(testing.cluster())
-        exec(compile(source, f"frameworks.md, {title}", "exec", dont_inherit=True), program.__dict__)
+        exec(compile(source, f"agent-loops.md, {title}", "exec", dont_inherit=True), program.__dict__)
         openai = await stack.enter_async_context(AsyncOpenAI())
         if title == "OpenAI Agents SDK":
             import agents
@@ -125,13 +126,13 @@ async def handler(title: str, source: str, monkeypatch: pytest.MonkeyPatch) -> A
             stack.push_async_callback(program.bank.aclose)
         else:
             stack.callback(program.bank.close)
-        yield program.answer_mails
+        yield program.answer
 
 
-async def test_decorated_tool_keeps_its_schema_and_refunds_only_once(handler: Any, server: Server) -> None:
-    ended = await testing.run(handler, payload="refund order 7")
-    assert (ended.state, ended.result, server.refunds) == ("succeeded", b"done", [7]), ended
-    assert tool_results(server.chats[-1]) == ["refunded", "refunded"]
+async def test_crash_repeats_no_turn_and_no_refund(handler: Any, server: Server) -> None:
+    ended = await testing.run(handler, payload="refund order 7", crash_after=3, attempts=2)
+    assert (ended.state, ended.result, server.refunds, len(server.chats)) == ("succeeded", b"done", [7], 2), ended
+    assert tool_results(server.chats[-1]) == ["refunded"]
     (tool,) = (each["function"] for each in server.chats[0]["tools"])
     assert (tool["name"], tool["description"]) == ("refund", "Refund an order.")
     assert {name: each["type"] for name, each in tool["parameters"]["properties"].items()} == {"order": "integer"}

@@ -33,7 +33,7 @@ try:
     if not agents.__version__.startswith("0.28."):
         raise ImportError(f"found version {agents.__version__}")
 except ImportError as error:
-    raise ImportError(f"this adapter needs openai-agents 0.28 ({error}). Install 'tenure[openai-agents]'") from error
+    raise ImportError(f"{__name__} cannot load ({error}): pip install 'openai-agents==0.28.*'") from error
 
 __all__ = ["Runner"]
 

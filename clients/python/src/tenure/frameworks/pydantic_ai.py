@@ -35,7 +35,7 @@ try:
     if not (2, 82) <= tuple(map(int, ai.__version__.split(".")[:2])) < (3,):
         raise ImportError(f"found {ai.__version__}")
 except ImportError as error:
-    raise ImportError(f"this adapter needs pydantic-ai>=2.82,<3 ({error}). Install tenure[pydantic-ai]") from error
+    raise ImportError(f"{__name__} cannot load ({error}): pip install 'pydantic-ai-slim>=2.82,<3'") from error
 
 __all__ = ["TenureDurability"]
 
