@@ -22,13 +22,15 @@ from tenure.usage import Price, read_usage
 
 from tests.support.waiting import eventually, wait_until
 
+GUIDE = Path(__file__).parents[2] / "docs/guide"
 
-def read_programs(name: str) -> dict[str, str]:
-    page = (Path(__file__).parents[2] / "docs/guide" / name).read_text()
+
+def read_programs(page: str) -> dict[str, str]:
     return dict(re.findall(r"^##+ ([^\n]+)\n(?:(?!^##).)*?```python\n(.*?)```", page, re.DOTALL | re.MULTILINE))
 
 
-PROGRAMS = read_programs("frameworks.md")
+PAGE = (GUIDE / "frameworks.md").read_text()
+PROGRAMS = read_programs(PAGE)
 
 
 @pytest.fixture

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 from tenure import testing
 
-from tests.recipes.test_recipes import read_programs
+from tests.recipes.test_recipes import GUIDE, read_programs
 
-PROGRAMS = read_programs("agent-loops.md")
+PROGRAMS = read_programs((GUIDE / "agent-loops.md").read_text())
 FRAMEWORKS = {"OpenAI Agents SDK": "agents", "pydantic-ai": "pydantic_ai", "LangChain and LangGraph": "langchain"}
 
 
