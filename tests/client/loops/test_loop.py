@@ -347,3 +347,41 @@ async def test_timed_out_tool_never_acts_unnoticed(address, mail, has_begun):
     async with triggered(address, handler, attempts_max=1) as job:
         await job.ended()
     assert (len(told), mail.received) == ((0, ["ann"]) if has_begun else (1, []))
+
+
+async def test_restored_conversation_skips_its_turns(address, mail):
+    asked = []
+
+    async def ask():
+        asked.append(len(asked) + 1)
+        return asked[-1]
+
+    async def handler(run):
+        loop = Loop.start(FRAMEWORK, "support", [])
+        if run.attempt == 2:
+            loop.restored = lambda response: [(0, "send", 1)] if response == 1 else None
+        words = await loop.turn(IN_LOOP, ask)
+        await loop.tool(IN_LOOP, 0, "send", words, kind_of(None), lambda: mail.send(str(words)), repr)
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert (asked, mail.received) == ([1, 2], ["1", "2"])
+
+
+async def test_parallel_first_tools_take_one_number(address, mail):
+    def send(loop, index):
+        return loop.tool(IN_LOOP, index, "send", {}, kind_of(None), lambda: mail.send(str(index)), repr)
+
+    async def handler(run):
+        loop = Loop.start(FRAMEWORK, "support", [])
+        if run.attempt == 1:
+            await asyncio.gather(send(loop, 0), send(loop, 1))
+        else:
+            await send(loop, 0), await send(loop, 1)
+        await send(Loop.start(FRAMEWORK, "support", []), 2)
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert sorted(mail.received) == ["0", "1", "2"]

@@ -101,6 +101,10 @@ class Numbering:
             raise
         return place
 
+    async def list_free(self, run: RunState, driver: Driver) -> list[Place]:
+        await self._load(run, driver)
+        return [each for each in list(self._places) if not each.is_taken]
+
     def _find_changed_prompt(self) -> str:
         """Return the only recorded prompt, if this attempt has only one other prompt."""
         recorded, present = {each.prompt for each in list(self._places)}, set(self._prompts.values())

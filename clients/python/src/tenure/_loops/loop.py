@@ -14,6 +14,7 @@ each method in `run_blocking`.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -27,9 +28,9 @@ from tenure._effects.drivers import Driver, bind_work, call_either
 from tenure._effects.effects import FINGERPRINT_DIGITS
 from tenure._effects.records import begin_record
 from tenure._effects.state import RunState
-from tenure._effects.steps import Step
+from tenure._effects.steps import MISSING, Step
 from tenure._loops.identity import Numbering, Place, digest_prompt, plain_values, user_texts
-from tenure._loops.tools import Kind, ToolCall, find_stop
+from tenure._loops.tools import Kind, ToolCall, find_stop, tool_key
 from tenure.effects import find_run
 
 __all__ = ["Framework", "Loop"]
@@ -79,6 +80,11 @@ class Loop:
         self._turn, self._branch, self._has_asked = 0, 0, False
         self._tools: set[Future[None]] = set()
         self._stop: BaseException | None = None
+        self._entering: dict[None, Future[None]] = {}
+        # An adapter sets this if its framework has restored the conversation from a checkpoint. It gets a stored
+        # response, and returns None if the conversation lacks it. Otherwise it returns the index, the name and the
+        # arguments of each tool call that the framework may not make again.
+        self.restored: Callable[[Any], Iterable[tuple[int, str, object]] | None] | None = None
 
     def check(self) -> None:
         """Raise the error that has stopped the loop. An adapter calls this before the framework returns a result."""
@@ -122,13 +128,16 @@ class Loop:
         with self._inside(self._call):
             assert self._place is not None
             self._place.is_taken = True
-            which = digest([self._call.key, self._turn, self._branch])[:32]
-            call = Call(run.key(f"turn-{which}"), self._agent, f"turn {self._turn + 1}")
+            call = self._next_turn()
             self._branch, response = recorded = await (step := Step(run, call, bind_work(driver, decide))).run(driver)
         if step.is_dropped:  # The handler may try the loop again in this attempt.
             run.unstored_turns[call.key] = recorded
         self._turn += 1
         return response
+
+    def _next_turn(self) -> Call:
+        which = digest([self._call.key, self._turn, self._branch])[:32]
+        return Call(self._run.key(f"turn-{which}"), self._agent, f"turn {self._turn + 1}")
 
     async def _hold_if_lost(self, driver: Driver, call: Call, lost_ms: int) -> None:
         run = self._run
@@ -177,13 +186,46 @@ class Loop:
 
     async def _enter(self, driver: Driver, prompt: str) -> None:
         self.check()
-        if self._place is None:
-            with self._inside(self._call.parent):
-                place = await self._numbering.take(self._run, driver, "" if self._has_key else digest_prompt(prompt))
-            self._place = self._place or place  # Parallel tools can come first, if the loop continues a conversation.
-            self._call.key = digest([self._identity, self._place.number, self._place.prompt])[:32]
-            shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "data": self._shown}
-            self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown)
+        # Parallel tools can come first, if the loop continues a conversation. Only one of them may take a place.
+        while self._place is None:
+            if (first := self._entering.setdefault(None, mine := Future[None]())) is not mine:
+                await driver.wait(first, POLL_S)
+                continue
+            try:
+                with self._inside(self._call.parent):
+                    self._place = self._place or await self._resume(driver) or await self._take(driver, prompt)
+            finally:
+                self._entering.clear()
+                mine.set_result(None)
+
+    async def _take(self, driver: Driver, prompt: str) -> Place:
+        self._name(
+            place := await self._numbering.take(self._run, driver, "" if self._has_key else digest_prompt(prompt))
+        )
+        return place
+
+    async def _resume(self, driver: Driver) -> Place | None:
+        """Return the recorded loop whose first turns the conversation already has, and skip those turns."""
+        if self.restored is None:
+            return None
+        run, self._turn, self._branch = self._run, 0, 0
+        for place in await self._numbering.list_free(run, driver):
+            self._name(place)
+            while (recorded := await Step(run, self._next_turn(), functools.partial(str)).load(driver)) is not MISSING:
+                if (calls := self.restored(recorded[1])) is None:
+                    break
+                self._branch, self._turn = recorded[0], self._turn + 1
+                for each in calls:
+                    run.path.note_replay(tool_key(run, digest([self._call.key, self._turn, *each])))
+            if self._turn:
+                place.is_taken = True
+                return place
+        return None
+
+    def _name(self, place: Place) -> None:
+        self._call.key = digest([self._identity, place.number, place.prompt])[:32]
+        shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "data": self._shown}
+        self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown)
 
     @contextmanager
     def _inside(self, call: Call | None) -> Iterator[None]:

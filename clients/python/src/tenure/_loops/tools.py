@@ -28,7 +28,7 @@ from tenure._effects.steps import Step
 from tenure._worker.handler_errors import unwrap
 from tenure.run import Permanent, Retry
 
-__all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of"]
+__all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "tool_key"]
 
 # The key under which a `Told` is stored. A plain result is stored as it is, so that an operator can supply one.
 TOLD = "$told"
@@ -63,6 +63,15 @@ def find_stop(error: BaseException) -> BaseException | None:
     return next((each for each in found if isinstance(each, ours) or not isinstance(each, Exception)), None)
 
 
+def may_repeat(error: BaseException) -> bool:
+    """Return whether a framework may run the present effect's tool again, because ``error`` shows it has not acted."""
+    return TOOL_OPTIONS.failure(error, None, current_call.get()).retryable
+
+
+def tool_key(run: RunState, which: str) -> str:
+    return run.key(f"tool-{which[:FINGERPRINT_DIGITS]}")
+
+
 class ToolCall:
     """`Loop.tool` describes the arguments."""
 
@@ -76,7 +85,7 @@ class ToolCall:
         tell: Callable[[Exception], Any],
     ) -> None:
         self._state, self._which, self._invoke, self._tell = run, which[:FINGERPRINT_DIGITS], invoke, tell
-        self._call = Call(run.key(f"tool-{self._which}"), name, summarize(arguments))
+        self._call = Call(tool_key(run, which), name, summarize(arguments))
         self._call.is_tool = True
 
     async def run(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None]) -> Any:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from tenure import errors
 from tenure._marks import Mark
 
-__all__ = ["carried", "rejection_in"]
+__all__ = ["add_base", "carried", "rejection_in"]
 
 WRAPPERS_MAX = 20
 
@@ -24,13 +24,20 @@ def carried(*, through_anthropic: bool) -> Iterator[None]:
         Mark.STOPPED_A_REQUEST.put_on(error)
         # Anthropic's SDK wraps every other exception in APIConnectionError, and retries the request.
         base = getattr(sys.modules.get("anthropic"), "AnthropicError", None)
-        if through_anthropic and base is not None and not isinstance(error, base):
-            error.__class__ = _combine(type(error), base)  # type: ignore[arg-type]
+        if through_anthropic and base is not None:
+            add_base(error, base)
         raise
 
 
+def add_base(error: BaseException, base: type[Exception]) -> None:
+    """Make ``error`` an instance of ``base`` too, so that a library lets it pass. A built-in error stays as it is."""
+    if not isinstance(error, base):
+        with suppress(TypeError):
+            error.__class__ = _combine(type(error), base)  # type: ignore[arg-type]
+
+
 @functools.cache
-def _combine(ours: type[errors.TenureError], theirs: type[Exception]) -> type[errors.TenureError]:
+def _combine(ours: type[BaseException], theirs: type[Exception]) -> type[BaseException]:
     members = {"__module__": ours.__module__, "__reduce__": lambda self: (ours, self.args, self.__dict__)}
     return type(ours.__name__, (ours, theirs), members)
 
