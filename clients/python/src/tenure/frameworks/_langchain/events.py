@@ -1,0 +1,146 @@
+"""A callback handler that sees what a middleware cannot: where a graph ends, and the errors that become text."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.tools import BaseTool, ToolException
+from langchain_core.tracers.context import register_configure_hook
+from langgraph.config import get_config
+from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
+
+from tenure import errors
+from tenure._effects.drivers import call_either
+from tenure._loops.loop import Loop
+from tenure._loops.tools import find_stop, may_repeat
+from tenure._metering.rejections import add_base
+from tenure._providers.error_outcomes import IN_DOUBT, outcome_of
+from tenure.effects import find_run
+
+__all__ = ["Answer", "Chain", "Watch", "find_graph", "let_stop_pass"]
+
+# The error handlers of a tool, and the texts that LangChain uses if they are True.
+HANDLERS = {"handle_tool_error": "Tool execution error", "handle_validation_error": "Tool input validation error"}
+
+_watch: ContextVar[Watch | None] = ContextVar("tenure_langchain_watch", default=None)
+_chains: dict[UUID | None, Chain] = {}
+
+
+@dataclass
+class Chain:
+    """One invocation of a graph or a node. The first call of an agent gives its graph a loop."""
+
+    parent: UUID | None
+    inputs: Any
+    loop: Loop | None = None
+    # The tool calls of the last turn that have raised, by their index.
+    raised: dict[int | str, Any] = field(default_factory=dict)
+
+
+def find_graph() -> Chain:
+    """Return the graph of the present node."""
+    return _chains[_chains[get_config()["callbacks"].parent_run_id].parent]
+
+
+def let_stop_pass(error: BaseException) -> None:
+    """Give an error that stops the loop the only class that LangChain's retries and error handlers let pass."""
+    if isinstance(find_stop(error), Exception):
+        add_base(error, GraphBubbleUp)
+
+
+def _unwrap(error: BaseException) -> BaseException:
+    """Return the stop, the timeout or the failure of MCP that a ToolException wraps, or else ``error``."""
+    cause = (error.__cause__ or error.__context__) if isinstance(error, ToolException) else None
+    by_mcp = type(error).__module__.startswith("langchain.mcp") and error.__cause__
+    return cause if cause and (by_mcp or find_stop(cause) or outcome_of(cause) == IN_DOUBT) else error
+
+
+class _Answers(type):
+    def __instancecheck__(cls, error: object) -> bool:
+        return isinstance(error, ToolException) and _unwrap(error) is error
+
+
+class Answer(Exception, metaclass=_Answers):
+    """Matches a ToolException that is the tool's own answer. LangChain's tools wrap failures in that class too."""
+
+
+@dataclass
+class Watch:
+    """One model call or tool call, with the middleware after Tenure's."""
+
+    loop: Loop
+    call_id: str | None = None
+    is_effect: bool = False
+    has_started: bool = False
+    error: BaseException | None = None
+
+    async def call(self, handler: Callable[[Any], Any], request: Any) -> Any:
+        token = _watch.set(self)
+        try:
+            return await call_either(lambda: handler(request))
+        finally:
+            _watch.reset(token)
+
+    def start_tool(self) -> None:
+        if self.is_effect and self.has_started and not (self.error and may_repeat(self.error)):
+            message = "a middleware has called a finished tool again. Put TenureMiddleware last in the list"
+            raise self.error or errors.InvalidArgument(message)
+        self.has_started, self.error = True, None
+
+    def copy(self, tool: BaseTool | None) -> BaseTool | None:
+        """Return the tool with error handlers that note what they get, because no callback sees that."""
+
+        def noting(name: str, flag: Any) -> Callable[[Exception], Any]:
+            def handle(error: Exception) -> Any:
+                self.error = _unwrap(error)
+                if flag is True:
+                    return error.args[0] if isinstance(error, ToolException) and error.args else HANDLERS[name]
+                return flag(error) if callable(flag) else flag
+
+            return handle
+
+        handlers = {name: noting(name, flag) for name in HANDLERS if (flag := getattr(tool, name, None))}
+        return tool.model_copy(update=handlers) if tool and handlers else tool
+
+
+class _Observer(BaseCallbackHandler):
+    """Gets the events of all LangChain code in the process, and ignores those from outside a run."""
+
+    run_inline = raise_error = ignore_chat_model = True
+
+    def on_chain_start(self, _: Any, inputs: Any, *, run_id: UUID, parent_run_id: UUID | None, **__: Any) -> None:
+        if find_run() is not None:
+            _chains[run_id] = Chain(parent_run_id, inputs)
+
+    def on_chain_end(self, _: Any, *, run_id: UUID, **__: Any) -> None:
+        if (chain := _chains.pop(run_id, None)) and chain.loop:
+            chain.loop.check()
+
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        chain = _chains.pop(run_id, None)
+        if chain and not chain.loop and isinstance(error, GraphInterrupt):  # The graph will end without an error.
+            chain = _chains.get(chain.parent)
+        if chain and chain.loop and not isinstance(error, ParentCommand):  # A handoff is a normal end.
+            chain.loop.fail(error)
+
+    def on_llm_error(self, error: BaseException, **_: Any) -> None:
+        if (watch := _watch.get()) and watch.call_id is None and find_stop(error):
+            let_stop_pass(error)
+            watch.loop.fail(error)
+
+    def on_tool_start(self, *_: Any, tool_call_id: str | None = None, **__: Any) -> None:
+        if (watch := _watch.get()) and watch.call_id == tool_call_id:
+            watch.start_tool()
+
+    def on_tool_error(self, error: BaseException, *, tool_call_id: str | None = None, **_: Any) -> None:
+        if (watch := _watch.get()) and watch.call_id == tool_call_id:
+            let_stop_pass(error)
+            watch.error = _unwrap(error)
+
+
+register_configure_hook(ContextVar("tenure_langchain_observer", default=_Observer()), True)  # noqa: B039

@@ -1,0 +1,202 @@
+"""The adapter for LangChain and LangGraph agents: ``create_agent(..., middleware=[TenureMiddleware()])``.
+
+It adds no node and no value to the graph, so streams, results and checkpoints stay as they are.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import json
+import threading
+import traceback
+from collections.abc import Callable
+from typing import Annotated, Any
+from uuid import uuid4
+
+from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, bind_work, call_either, run_blocking
+from tenure._loops.identity import plain_values
+from tenure._loops.loop import Framework, Loop
+from tenure._loops.tools import Kind, Told, kind_of
+from tenure.effects import find_run
+
+try:
+    from langchain import __version__
+    from langchain.agents.middleware import AgentMiddleware, AgentState, ModelRequest, ModelResponse, ToolCallRequest
+    from langchain.agents.middleware.types import PrivateStateAttr
+    from langchain.tools import BaseTool, ToolException, ToolRuntime
+    from langchain_core.messages import BaseMessage, ToolMessage, convert_to_messages
+    from langgraph.config import get_config
+    from langgraph.errors import GraphInterrupt, ParentCommand
+    from langgraph.types import Command
+
+    from tenure.frameworks._langchain.events import Answer, Chain, Watch, find_graph, let_stop_pass
+    from tenure.frameworks._langchain.messages import list_user_contents, restore, store
+
+    if not (1, 7) <= tuple(map(int, __version__.split(".")[:2])) < (2,):
+        raise ImportError(f"found {__version__}")
+except ImportError as error:
+    raise ImportError("this adapter needs langchain>=1.7,<2. Run: pip install 'tenure[langchain]'") from error
+
+__all__ = ["TenureMiddleware"]
+
+FRAMEWORK = Framework(answers=(Answer, GraphInterrupt, ParentCommand), contexts=(ToolRuntime,))
+# The configurable values that are LangGraph's own, or may be new in every attempt.
+IGNORED = ("_", "thread_id", "checkpoint_", "run_id")
+
+Handler = Callable[[Any], Any]
+_starting = threading.Lock()
+
+
+class _State(AgentState):
+    # Never set. Its channel shows that a compiled graph has this middleware.
+    tenure_marker: Annotated[None, PrivateStateAttr]
+
+
+class TenureMiddleware(AgentMiddleware):
+    """Records each model call of an agent as a step, and each tool call as an effect.
+
+    ``key`` identifies the loop in place of its user messages and its context. It is a value, or a function of the
+    agent's state and its runtime.
+    """
+
+    state_schema = _State
+
+    def __init__(self, *, key: object = None) -> None:
+        self._key = key
+
+    def wrap_model_call(self, request: ModelRequest, handler: Handler) -> Any:
+        return run_blocking(self._wrap(IN_THREAD, request, handler))
+
+    async def awrap_model_call(self, request: ModelRequest, handler: Handler) -> Any:
+        return await self._wrap(IN_LOOP, request, handler)
+
+    wrap_tool_call, awrap_tool_call = wrap_model_call, awrap_model_call
+
+    async def _wrap(self, driver: Driver, request: Any, handler: Handler) -> Any:
+        if find_run() is None:
+            return await call_either(lambda: handler(request))
+        graph, call = find_graph(), _call_model if isinstance(request, ModelRequest) else _call_tool
+        loop = graph.loop or self._start(graph.inputs, request)
+        with _starting:  # Parallel tools come first if the graph resumes from a checkpoint.
+            graph.loop = graph.loop or loop
+        try:
+            return await call(graph.loop, graph, driver, request, handler)
+        except Exception as error:
+            let_stop_pass(error)
+            raise
+
+    def _start(self, inputs: Any, request: Any) -> Loop:
+        state, runtime = request.state, request.runtime
+        config, given = get_config(), inputs.get("messages") if isinstance(inputs, dict) else None
+        # A summary may already have replaced the given messages.
+        messages = [*state["messages"], *convert_to_messages(given if isinstance(given, list) else [])]
+        passed = {
+            f"config.{name}": each for name, each in config["configurable"].items() if not name.startswith(IGNORED)
+        }
+        data = {**passed, **state, "structured_response": None, "runtime.context": plain_values(runtime.context)}
+        key = self._key(state, runtime) if callable(self._key) else self._key
+        name = config["metadata"].get("lc_agent_name", "")
+        loop = Loop.start(FRAMEWORK, name, list_user_contents(messages), data, key)
+        assert loop is not None
+        if any(each.type == "ai" for each in state["messages"]):
+            loop.restored = functools.partial(_list_restored_calls, request)
+        return loop
+
+
+def _list_restored_calls(request: Any, response: Any) -> list[tuple[int, str, object]] | None:
+    """Return the finished calls of a turn that the user's own checkpointer has restored. A final answer is replayed."""
+    message, messages = restore(response[0])[0], request.state["messages"]
+    if not message.tool_calls or all(each.id != message.id for each in messages):
+        return None
+    answered = {each.tool_call_id for each in messages if each.type == "tool"}
+    in_tools, calls = isinstance(request, ToolCallRequest), enumerate(message.tool_calls)
+    return [(index, each["name"], each["args"]) for index, each in calls if in_tools or each["id"] in answered]
+
+
+async def _call_model(loop: Loop, graph: Chain, driver: Driver, request: ModelRequest, handler: Handler) -> Any:
+    async def ask() -> list[Any]:
+        response = await Watch(loop).call(handler, request)
+        loop.check()
+        return [store(response.result), response.structured_response]
+
+    messages = request.state["messages"]
+    while graph.raised:  # An outer middleware has turned these errors into text, so a replay must tell the same.
+        index, call = graph.raised.popitem()
+        told = [each for each in messages if each.type == "tool" and each.tool_call_id == call["id"]]
+        answer = functools.partial(Told, store(told[-1]) if told else "The tool has failed.")
+        await loop.tool(driver, index, call["name"], call["args"], Kind.STEP, answer, repr)
+    prompt = f"{request.system_prompt or ''} {get_config()['configurable'].get('thread_id', '')}"
+    stored, structured = await loop.turn(driver, bind_work(driver, ask), prompt)
+    # LangGraph would overwrite an older message with the same ID, and not append this one.
+    known = {each.id for each in messages}
+    result = [each.model_copy(update={"id": str(uuid4())}) if each.id in known else each for each in restore(stored)]
+    return ModelResponse(result, structured)
+
+
+async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCallRequest, handler: Handler) -> Any:
+    call, messages, kind = request.tool_call, request.state["messages"], _kind(request.tool, driver)
+    watch, index, told = Watch(loop, call["id"], kind is Kind.EFFECT), _find_index(call, messages), []
+
+    async def invoke() -> Any:
+        try:
+            result = await watch.call(handler, request.override(tool=watch.copy(request.tool)))
+        except ToolException:
+            if watch.error is None:
+                raise
+        else:
+            if watch.error is None:
+                plain = isinstance(result, ToolMessage) and result == _reply(call, result.text)
+                return result.content if plain else store(result, messages)
+            told.append(store(result, messages))
+        if told and _is_invalid_call(watch.error):
+            return Told(told[0])
+        raise watch.error
+
+    def tell(error: Exception) -> Any:
+        if not told:
+            raise error
+        return told[0]
+
+    graph.raised[index] = call
+    value = await loop.tool(driver, index, call["name"], call["args"], kind, bind_work(driver, invoke), tell)
+    graph.raised.pop(index, None)
+    result = restore(value.value if isinstance(value, Told) else value, messages)
+    if isinstance(result[0] if isinstance(result, list) and result else result, ToolMessage | Command):
+        return result
+    text = result if isinstance(result, str) else json.dumps(result, ensure_ascii=False)
+    return _reply(call, text, "error" if isinstance(value, Told) else "success")
+
+
+def _kind(tool: Any, driver: Driver) -> Kind:
+    names = ("coroutine", "func", "_arun", "_run") if driver is IN_LOOP else ("func", "_run")
+    found = (getattr(tool, name, None) for name in names)
+    function = next((each for each in found if each and inspect.getmodule(each) != inspect.getmodule(BaseTool)), None)
+    metadata = getattr(tool, "metadata", None) or {}
+    hints = metadata | metadata.get("mcp", {}).get("tool", {}).get("annotations", {})
+    reads = hints.get("readOnlyHint") is True or hints.get("read_only_hint") is True
+    return kind_of(function, read_only=reads or _is_durable_agent(function) or "__handoff_destination" in metadata)
+
+
+def _is_durable_agent(function: Any) -> bool:
+    """Return whether ``function`` is from ``agent.as_tool()``. Only an agent with this middleware is safe to repeat."""
+    is_wrapper = getattr(function, "__module__", "") == "langchain_core.tools.convert"
+    wrapped = inspect.getclosurevars(function).nonlocals.values() if is_wrapper else ()
+    return any("tenure_marker" in getattr(each, "channels", ()) for each in wrapped)
+
+
+def _is_invalid_call(error: BaseException) -> bool:
+    """Return whether the arguments were invalid. LangChain says so too if the tool's own code fails to validate."""
+    frames = {frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)}
+    return "_parse_input" in frames and not frames & {"_run", "_arun"}
+
+
+def _find_index(call: Any, messages: list[BaseMessage]) -> int | str:
+    """Return the position of a call in the last response. IDs may repeat, and an outer middleware may edit the call."""
+    calls: list[Any] = next((each.tool_calls for each in reversed(messages) if each.type == "ai"), [])
+    same = [(each is not call, each != call, index) for index, each in enumerate(calls) if each["id"] == call["id"]]
+    return min(same)[2] if same else str(call["id"])
+
+
+def _reply(call: Any, text: str, status: str = "success") -> ToolMessage:
+    return ToolMessage(str(text), tool_call_id=call["id"], name=call["name"], status=status)
