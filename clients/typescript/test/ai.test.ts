@@ -266,6 +266,33 @@ describe("tools", { concurrency: true }, () => {
     });
   }
 
+  test("a tool that gives up on a running effect stops the loop", async (t) => {
+    const { shop, settings } = await setUp(t, [["act"], ["act"]]);
+    const seen = new Set<string>();
+    const post = effect("post", (_: Words) =>
+      eventually(() => seen.add("begun").has("ended")).then(() => callShop(shop.url, "act")),
+    );
+    const act = (input: Words) => Promise.race([post(input), eventually(() => seen.has("begun") && "timed out")]);
+    const ended = await runHandler(() => generate({ ...settings, tools: only(act) }).finally(() => seen.add("ended")));
+    assert.match(ended.error, /"post" still runs/);
+    assert.deepEqual([shop.paid, shop.done], [[0], ["act"]]);
+  });
+
+  test("a failed tool starts no effect afterwards", async (t) => {
+    const { shop, settings } = await setUp(t, [["act"]]);
+    const post = effect("post", () => callShop(shop.url, "act"));
+    let late: Promise<unknown> | undefined;
+    function act(): never {
+      late = eventually(() => shop.told.length)
+        .then(() => post())
+        .catch(String);
+      throw new NotDone("timed out");
+    }
+    const ended = await runHandler(() => generate({ ...settings, tools: only(act) }).then(() => late));
+    assert.match(ended.error, /its tool has already failed/);
+    assert.deepEqual(shop.done, []);
+  });
+
   test("a loop continues after a doubt is settled without a result", async (t) => {
     const { shop, settings } = await setUp(t, [["ticket"]], { ticket: ["reset"] });
     const job = await start(t, sidecar, () => generate(settings));

@@ -55,7 +55,9 @@ const scopes = new AsyncLocalStorage<Scope>();
 export class Journal {
   readonly path: Path;
   readonly approvals: Approvals;
-  /** The effects that have failed and may have happened, by their keys. An agent loop around one must stop. */
+  /** The ids of the tool calls whose errors the model was told. It may try their work again. */
+  readonly abandoned = new Set<string>();
+  /** The effects that still run, or have failed and may have happened. A tool that ends around one stops its loop. */
   readonly doubts = new Map<string, Failure>();
   /** For each step, the end of its latest call, and who has stored or replayed it. Calls of one step take turns. */
   readonly steps = new Map<string, { turn: Promise<unknown>; first?: Maker }>();

@@ -167,5 +167,16 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
     return result;
   }
 
-  return journal.watch(call, key, happen);
+  return journal.watch(call, key, async (own) => {
+    if (inside.some((id) => journal.abandoned.has(id))) {
+      throw invalid("fn", `effect ${quoted(call.name)} has not started, because its tool has already failed`);
+    }
+    const running = { error: `${quoted(call.name)} still runs`, inside };
+    journal.doubts.set(key, running);
+    try {
+      return await happen(own);
+    } finally {
+      if (journal.doubts.get(key) === running) journal.doubts.delete(key);
+    }
+  });
 }

@@ -60,10 +60,11 @@ export function performTool(
     maker: [performTool],
   } as const;
 
+  /** The tool's own effect is the only one that may still run, and only around the caller. */
   function throwIfStopped(): void {
     journal.throwIfRejected(key);
-    for (const { error, inside } of journal.doubts.values()) {
-      if (!inside.includes(callId(key))) continue;
+    for (const [other, { error, inside }] of journal.doubts) {
+      if (!inside.includes(callId(key)) || journal.scope.inside.includes(callId(other))) continue;
       const message = `the tool ${quoted(name)} may have acted, so its loop stops: ${errorText(error)}`;
       throw findStop(error) ?? new RecordUnknown(message, { reason: "RECORD_UNKNOWN", cause: error });
     }
@@ -74,6 +75,7 @@ export function performTool(
     journal.context.throwIfEnded(); // The error may only say that the run's signal has aborted.
     const stop = findStop(error);
     if (stop) throw stop;
+    journal.abandoned.add(callId(key));
     return {
       $told:
         error instanceof Error
