@@ -55,17 +55,19 @@ def render() -> str:
     with TemporaryDirectory() as directory:
         subprocess.run([HERE / "node_modules/.bin/typedoc", "--out", directory], cwd=HERE, check=True, timeout=300)
         main = list(read_exports(Path(directory, "index.md").read_text(), ""))
+        ai = list(read_exports(Path(directory, "ai.md").read_text(), "ai."))
         testing = list(read_exports(Path(directory, "testing.md").read_text(), "testing."))
     sections: dict[str, list[str]] = {"Agents and runs": [], "Functions": [], "Interfaces": [], "Type aliases": []}
     for kind, name, blocks in main:
         title = "Agents and runs" if name in FIRST else "Errors" if kind == "Classes" else kind.capitalize()
         sections.setdefault(title, []).extend(blocks)
+    sections["tenure/ai"] = [block for _, _, blocks in ai for block in blocks]
     sections["tenure/testing"] = [block for _, _, blocks in testing for block in blocks]
     contents = "\n".join(f"* {link(title)}" for title in sections)
     body = join(block for title, blocks in sections.items() for block in (f"## {title}", *blocks))
 
     # TypeDoc's links point to its own headings. Redirect those to exports, and turn the others into plain code.
-    names = {name.removeprefix("testing."): name for _, name, _ in testing + main}
+    names = {name.rpartition(".")[2]: name for _, name, _ in ai + testing + main}
     body = re.sub(
         r"\[(`([^`]+)`)\]\([^)]*\)",
         lambda found: link(names[found[2]], found[1]) if found[2] in names else found[1],

@@ -249,6 +249,27 @@ async def test_doubt_stops_the_loop(start, style, mail, form):
     assert (len(agent.asked), mail.received) == (1, ["ann"])
 
 
+@pytest.mark.parametrize("decorated", [False, True], ids=["plain", "effect"])
+@pytest.mark.parametrize(("fault", "state"), [(429, "SUCCEEDED"), ("reset", "UNKNOWN"), (500, "UNKNOWN")])
+async def test_answer_hides_no_unknown_outcome(start, style, mail, decorated, fault, state):
+    mail.faults["ann"] = [fault]
+
+    def tool(context, words):
+        try:
+            return mail.send("ann")
+        except OSError:
+            raise TryAgain("that did not work") from None
+
+    agent = Agent(style, as_tool(style, style.effect(tool)) if decorated else tool, turns=2)
+
+    async def handler(run):
+        await agent.run()
+
+    async with start(handler) as job:
+        await job.reaches(state)
+    assert mail.received == ["ann"]
+
+
 async def test_tool_may_report_a_clear_rejection(start, style, mail):
     mail.faults["ann"] = [429]
     agent = Agent(style, lambda *_: f"status {mail.post('ann').status_code}", turns=2)

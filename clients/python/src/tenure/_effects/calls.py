@@ -69,8 +69,8 @@ class Call:
         self.commands: set[object] = set()  # those that this call has started, or is about to start
         self.loop: LoopScope = LoopScope() if self.parent is None else self.parent.loop
         self.loops: dict[str, Any] = {}  # the numbering of the agent loops directly inside this call
-        # True for a tool call of a loop, for an effect whose function was called, and for a tool's deliberate answer.
-        self.is_tool = self.has_begun = self.has_answered = False
+        # True for a tool call of a loop, and for an effect whose function was called.
+        self.is_tool = self.has_begun = False
         self.is_abandoned = False  # True for a tool call whose failure the model is told
         # The exception that the user's own function has raised, as opposed to an error of Tenure about this call.
         self.own_error: BaseException | None = None

@@ -164,7 +164,7 @@ class Idempotency:
             return Failure(text)
         if self._is_turned_back(error, call) and not (call is not None and call.has_written):
             return Failure(text, retryable=True, rejected=True)
-        if call is not None and isinstance(error, call.loop.answers):
+        if call is not None and isinstance(error, call.loop.answers) and not call.all_requests_failed:
             return Failure(text)  # The function has acted, and this error is its result.
         proved = _is_proof(error, handled, call if self.strict else None)
         if self.owner_loss == "retry":
@@ -197,7 +197,7 @@ class Idempotency:
             return call.rejection
         if self.strict and (status >= 400 or status in (307, 308)):
             return error_for(value)
-        reported = call is not None and (call.has_answered or (self.is_tool and not call.has_written))
+        reported = call is not None and self.is_tool and not call.has_written
         if self.strict and call is not None and call.all_requests_failed and not reported:
             message = f"{call.name} returned although none of its HTTP requests succeeded, so it is in doubt"
             return errors.Indefinite(f"{message}. Return the response, or raise an error for its status")

@@ -117,13 +117,13 @@ class ToolCall:
 
         async def act() -> Any:
             try:
-                value = _pack(await call_either(self._invoke))
+                return _pack(await call_either(self._invoke))
             except Exception as error:
-                if not (isinstance(error, effect.loop.answers) or _is_refusal(error)):
+                # An answer cannot vouch for a request whose outcome is unknown.
+                is_unknown = effect.has_written and effect.all_requests_failed
+                if is_unknown or not (isinstance(error, effect.loop.answers) or _is_refusal(error)):
                     raise
-                value = await self._explain(error)
-            effect.has_answered = _is_told(value)
-            return value
+                return await self._explain(error)
 
         return await Effect(run, effect, Caller(None), TOOL_OPTIONS, bind_work(driver, act), None).run(driver)
 

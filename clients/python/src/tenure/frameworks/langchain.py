@@ -36,7 +36,7 @@ try:
     if not (1, 7) <= tuple(map(int, __version__.split(".")[:2])) < (2,):
         raise ImportError(f"found {__version__}")
 except ImportError as error:
-    raise ImportError("this adapter needs langchain>=1.7,<2. Run: pip install 'tenure[langchain]'") from error
+    raise ImportError(f"{__name__} cannot load ({error}): pip install 'langchain>=1.7,<2'") from error
 
 __all__ = ["TenureMiddleware"]
 
