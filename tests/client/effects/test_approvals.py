@@ -143,6 +143,24 @@ async def test_handler_cannot_swallow_the_wait(start, style, mail, then):
     assert mail.received == ["ann"]
 
 
+@pytest.mark.parametrize("progress", ["checkpoint", "step"])
+async def test_nothing_is_stored_after_a_swallowed_wait(start, style, mail, progress):
+    refund, results = style.effect(mail.send, name="refund", approval=True), []
+    summarize = style.step(lambda: list(results), name="summarize")
+
+    async def handler(run):
+        if run.last_checkpoint is None:
+            with contextlib.suppress(BaseException):
+                results.append(await refund("ann"))
+        if progress == "checkpoint":
+            await style.done(run.checkpoint("refunded"))
+        return await summarize()
+
+    async with start(handler) as job:
+        await approve_all(job)
+        assert (await job.reaches("SUCCEEDED")).result == b'["to ann"]'
+
+
 @pytest.mark.parametrize("approve", [True, False])
 @pytest.mark.parametrize("swallows", [True, False])
 async def test_enclosing_effect_is_not_in_doubt(start, style, mail, approve, swallows):

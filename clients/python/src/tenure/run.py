@@ -26,6 +26,7 @@ from tenure._compat.forwarding import forward_old_names
 from tenure._connection.connection import Connection
 from tenure._connection.session import CHECKPOINT, Session
 from tenure._effects.arguments import captured_by
+from tenure._effects.calls import Call
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.effects import Effect
@@ -403,6 +404,8 @@ class Run:
         connection.owner.check()
         if self._state.ended:
             raise errors.RunEnded(f"run {self.run_id} of {self.job} has ended", reason="RUN_NOT_FOUND")
+        if self._state.has_raised_wait:
+            self._state.check_not_waiting(Call("", "run.checkpoint"))
         data = encode_value(state, "state")
         if len(data) > CHECKPOINT_BYTES_MAX:
             message = f"the state has {len(data)} bytes; at most {CHECKPOINT_BYTES_MAX} are stored"

@@ -5,6 +5,7 @@ Rules (requirement 18 of docs/guide/other-languages.md)
   * A call without a decision makes its run *wait*: no new effect starts, and the run's report files all requests,
     whatever the handler returns or raises.
   * A waiting call raises only once the run's other calls have finished, because the exception may cancel them.
+    After that, no step starts and no checkpoint is saved, because it might rest on the missing result.
   * An effect that encloses a waiting call runs again from its start, so it must not have acted yet.
 """
 
@@ -20,7 +21,7 @@ from tenure._effects.drivers import Driver
 from tenure._effects.state import RunState
 from tenure.v1 import job_pb2
 
-__all__ = ["Approval", "check_not_waiting"]
+__all__ = ["Approval"]
 
 # The limits of one report. A later attempt files the requests beyond them.
 REQUESTS_MAX, REQUEST_BYTES_MAX = 1_000, 800_000
@@ -76,12 +77,6 @@ class Approval:
             if size + request.ByteSize() <= REQUEST_BYTES_MAX:
                 run.requests[key] = request
         raise run.reject(errors.AwaitingApproval(f"{call.name} waits for an approval"))
-
-
-def check_not_waiting(run: RunState, call: Call) -> None:
-    """Keep a new effect from starting while the run waits. An effect that has begun may finish, with all its parts."""
-    if run.requests and not any(each.has_begun and not each.blocked for each in call.with_parents()):
-        raise run.reject(errors.AwaitingApproval(f"{call.name} has not started, because the run waits for an approval"))
 
 
 def _rejection(call: Call, decision: job_pb2.ActionDecision) -> errors.ApprovalRejected:

@@ -19,7 +19,7 @@ from typing import Any
 from tenure import errors
 from tenure._compat.sidecars import Feature
 from tenure._effects import records
-from tenure._effects.approvals import Approval, check_not_waiting
+from tenure._effects.approvals import Approval
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
 from tenure._effects.attempts import AttemptState, current_owner
 from tenure._effects.calls import Call, current_call
@@ -65,6 +65,7 @@ class Effect:
                 return await self._replay_or_perform(driver, check)
             except errors.AwaitingApproval:
                 await state.path.wind_down(driver, call, state.time_left)
+                state.has_raised_wait = True
                 raise
 
     async def _replay_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
@@ -103,7 +104,7 @@ class Effect:
     async def _check_approval(self, driver: Driver) -> None:
         if self._approval is not None:
             await self._approval.check(driver)
-        check_not_waiting(self._state, self._call)
+        self._state.check_not_waiting(self._call)
 
     async def _begin(self, admission: Admission) -> BeginResult:
         """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""

@@ -98,6 +98,7 @@ class RunState:
         self.requests: dict[str, job_pb2.ActionRequest] = {}
         # The attempts at effects whose outcome the cluster may not know yet.
         self.open_effects: set[Any] = set()
+        self.has_raised_wait = False  # true once the handler may have caught AwaitingApproval
         self.replayed_step = self.did_work = self.ended = False
 
     # ---- the right to act ------------------------------------------------------------------------------------------
@@ -192,6 +193,11 @@ class RunState:
         for each in self._enclosing(current_call.get()):
             each.rejections.setdefault("", error)
         return error
+
+    def check_not_waiting(self, call: Call) -> None:
+        """Keep a call from starting while the run waits for approvals. An effect that has begun may finish."""
+        if self.requests and not any(each.has_begun and not each.blocked for each in call.with_parents()):
+            raise self.reject(errors.AwaitingApproval(f"{call.name} has not started, because the run waits"))
 
     def _enclosing(self, innermost: Call | None) -> list[Call]:
         return [self.root, *(() if innermost is None else innermost.with_parents())]

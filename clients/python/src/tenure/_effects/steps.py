@@ -90,6 +90,8 @@ class Step:
 
     async def _perform(self, driver: Driver) -> Any:
         self._state.raise_if_cancelled()
+        if self._state.has_raised_wait:
+            self._state.check_not_waiting(self._call)
         self._state.did_work, started = True, time.monotonic()
         value, self._call.own_error, cancelled = await driver.call(self._function)
         if failure := self._call.own_error or self._call.rejection:
