@@ -12,6 +12,9 @@ from sidecar.cli.terminal.options import Limit, duration
 from sidecar.cli.terminal.stubs import audit_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
+from sidecar.text.wrapping import shorten
+
+ARGUMENT_COLUMNS = 60  # --json has more
 
 
 @calling
@@ -46,7 +49,7 @@ async def audit(
 
 def _format_row(change: audit_pb2.Change) -> tuple[str, ...]:
     names = ", ".join(change.objects[:3]) + (f" and {len(change.objects) - 3} more" if len(change.objects) > 3 else "")
-    detail = f"{change.detail} {change.arguments}".strip()
+    detail = f"{change.detail} {shorten(change.arguments, ARGUMENT_COLUMNS)}".strip()
     return (
         display.wall(change.wall_ms)[:19],
         change.identity,

@@ -224,7 +224,7 @@ describe("turns", { concurrency: true }, () => {
       generate({ ...settings, model }).then(() => Promise.reject(new Error("again"))),
     );
     assert.ok((await job.ended()).held);
-    assert.match(job.lines.join(), /agent \(turn 1\) is no longer stored/);
+    assert.match(job.lines.join(), /agent \(turn 1\) has no stored response/);
     assert.deepEqual([shop.paid, shop.done], [[0, 1], ["email"]]);
   });
 });
@@ -378,10 +378,24 @@ describe("identity", { concurrency: true }, () => {
     context: (name) => [{ experimental_context: { name, now: Date.now() }, runtimeContext: { name, now: Date.now() } }],
     key: (name) => [{ prompt: String(Math.random()) }, { key: name }],
     name: (name) => [{}, { name }],
+    history: (name) => [
+      {
+        prompt: [
+          { role: "assistant", content: name },
+          { role: "user", content: "yes" },
+        ],
+      },
+    ],
+    list: (name) => [{ experimental_context: { ids: [name] }, runtimeContext: { ids: [name] } }],
+    instance: (name) => {
+      const context = { customer: Object.assign(new (class {})(), { id: name, sent: String(Math.random()) }) };
+      return [{ experimental_context: context, runtimeContext: context }];
+    },
   };
   for (const [how, customer] of Object.entries(CUSTOMERS)) {
     test(`the ${how} keeps concurrent customers apart`, async (t) => {
-      const { shop, settings } = await setUp(t, [["act"]]);
+      // The model takes the assistant's message for its first turn.
+      const { shop, settings } = await setUp(t, how === "history" ? [["act"], ["act"]] : [["act"]]);
       const results = await twice(async (run) => {
         const serve = async (name: string) => {
           const [own, options] = customer(name);

@@ -105,6 +105,13 @@ describe("in memory", { concurrency: true }, () => {
     assert.deepEqual([ended.approvalRequests.map(([, input]) => input), mail.accepted], [["10", "99"], ["99"]]);
   });
 
+  test("a rejection outlasts the option", async (t) => {
+    const { mail } = await setUp(t);
+    const handler = (run: Run) => effect("pay", mail.send, { approval: run.attempt === 1 })("ann");
+    const ended = await runHandler(handler, { approve: false });
+    assert.deepEqual([ended.state, mail.accepted], ["failed", []]);
+  });
+
   test("a done effect is replayed without a new request", async (t) => {
     const { mail } = await setUp(t);
     const pay = effect("pay", mail.send, { approval: true, key: () => "order" });

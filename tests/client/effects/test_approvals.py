@@ -252,6 +252,33 @@ async def test_waiting_frees_the_slot_and_survives_a_deploy(address, mail):
         await eventually(lambda: mail.received == ["bob", "ann"], 60)
 
 
+async def test_rejection_outlasts_the_option(start, style, mail):
+    async def handler(run):
+        await style.effect(mail.send, name="refund", approval=run.attempt == 1)("ann")
+
+    async with start(handler) as job:
+        await job.client.decide_approval(*await asked(job), approve=False)
+        assert "rejected it" in (await job.reaches("FAILED")).error
+    assert mail.received == []
+
+
+async def test_waiting_frees_a_reservation(start, style, mail):
+    refund = style.effect(lambda data: mail.send("ann"), name="refund", approval=True)
+
+    async def handler(run):
+        with contextlib.ExitStack() as stack:
+            async with contextlib.AsyncExitStack() as asynchronous:
+                block = run.reserve(usd=0.6)
+                is_sync = isinstance(run, tenure.SyncRun)
+                call = stack.enter_context(block) if is_sync else await asynchronous.enter_async_context(block)
+                await refund(b"DELETE")
+                call.settle(usd=0.6)
+
+    async with start(handler, max_cost_micros=1_000_000) as job:
+        assert await approve_all(job) == [{"data": "b'DELETE'"}]
+        assert (await job.reaches("SUCCEEDED")).cost.usd_micros == 600_000
+
+
 async def test_finished_effect_needs_no_approval_after_a_deploy(start, style, mail):
     async def handler(run):
         await style.effect(mail.send, name="refund", approval=run.attempt > 1)("ann")

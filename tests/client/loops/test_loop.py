@@ -13,6 +13,7 @@ from tenure._loops.loop import Framework, Loop
 from tenure._loops.tools import Told, kind_of
 
 from tests.client.effects.support import Sync, fail_first, triggered
+from tests.client.effects.test_approvals import approve_all
 
 pytestmark = pytest.mark.process
 
@@ -121,7 +122,7 @@ class Customer:
     def __init__(self, name):
         self.name, self.visits = name, [uuid.uuid4()]
 
-    def __str__(self):
+    def __repr__(self):
         return self.name
 
 
@@ -129,6 +130,8 @@ CUSTOMERS = {
     "message": lambda name, now: {"message": name, "prompt": name},
     "prompt": lambda name, now: {"prompt": f"{name} at 2027-01-01T10:{now:02}:00"},
     "data": lambda name, now: {"data": {"customer": name}},
+    "list": lambda name, now: {"data": {"orders": [name]}},
+    "nested object": lambda name, now: {"data": Context(Customer(name))},
     "plain object": lambda name, now: {"data": Customer(name)},
     "key": lambda name, now: {"message": str(now), "prompt": name, "key": name},
 }
@@ -179,7 +182,8 @@ async def test_mistaken_prompt_fails_the_run(start, style):
         assert "Pass key=" in (await job.reaches("FAILED")).error
 
 
-async def test_lost_turn_before_an_effect_holds(start, style, mail):
+@pytest.mark.parametrize("skips_first", [False, True])
+async def test_lost_turn_before_an_effect_holds(start, style, mail, skips_first):
     agent = Agent(style, lambda _, words: mail.send(words), padding=1_000_000)
 
     async def handler(run):
@@ -187,8 +191,13 @@ async def test_lost_turn_before_an_effect_holds(start, style, mail):
         fail_first(run)
 
     async with start(handler) as job:
-        assert "support (turn 1) is no longer stored" in (await job.doubt()).error
+        assert "support (turn 1) has no stored response" in (await job.doubt()).error
         assert (len(agent.asked), len(mail.received)) == (2, 1)
+        if skips_first:
+            await job.settle(happened=True)
+            assert (await job.doubt()).name == "tool"
+            assert len(mail.received) == 1
+            return
         await job.accept_new_path()
         await job.reaches("SUCCEEDED")
     assert (len(agent.asked), len(mail.received)) == (4, 2)
@@ -311,6 +320,23 @@ async def test_context_stands_for_its_loop(start, style, mail):
     async with start(handler) as job:
         await job.reaches("SUCCEEDED")
     assert mail.received == ["ann", "bob"]
+
+
+async def test_plain_tools_file_their_requests_together(address, mail):
+    @tenure.effect(approval=True)
+    async def pay(to):
+        return await asyncio.to_thread(mail.send, to)
+
+    async def handler(run):
+        loop = Loop.start(FRAMEWORK, "support", [])
+        await loop.turn(IN_LOOP, dict)
+        calls = (loop.tool(IN_LOOP, n, "tool", n, kind_of(None), lambda n=n: pay(str(n)), repr) for n in range(3))
+        await asyncio.gather(*calls)
+
+    async with triggered(address, handler) as job:
+        assert len(await approve_all(job)) == 3
+        await job.reaches("SUCCEEDED")
+    assert sorted(mail.received) == ["0", "1", "2"]
 
 
 async def test_failing_tool_lets_its_siblings_finish(address, mail):

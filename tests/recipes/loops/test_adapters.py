@@ -162,9 +162,10 @@ async def test_read_only_mcp_tool_is_a_step(framework, address, world):
     assert case.done == ["notify", "stock"]
 
 
-@pytest.mark.parametrize("named_by", ["message", "instructions", "data", "key"])
+@pytest.mark.parametrize("named_by", ["message", "instructions", "data", "key", "question"])
 async def test_concurrent_customers_keep_their_own_turns(framework, address, world, named_by):
-    case, answers = world.case("refund"), {"ann": [], "bob": []}
+    # The model takes a question for its first turn.
+    case, answers = world.case(*["refund"] * (1 + (named_by == "question"))), {"ann": [], "bob": []}
 
     async def serve(name):
         def refund(case: str, note: str) -> str:
@@ -173,6 +174,7 @@ async def test_concurrent_customers_keep_their_own_turns(framework, address, wor
 
         shop_url, spec = case.shop_url, AgentSpec(case.base_url, [refund], key=name if named_by == "key" else None)
         spec.instructions = name if named_by == "instructions" else spec.instructions
+        spec.question = name if named_by == "question" else ""
         message = {"message": name, "key": uuid.uuid4().hex}.get(named_by, "hello")
         answers[name].append(await framework.run(spec, message, {"customer": name} if named_by == "data" else None))
 
@@ -183,7 +185,7 @@ async def test_concurrent_customers_keep_their_own_turns(framework, address, wor
     async with triggered(address, handler) as job:
         await job.reaches("succeeded")
     assert all(first == second and first.endswith(name) for name, (first, second) in answers.items())
-    assert (sorted(case.turns), case.done) == ([1, 1, 2, 2], ["refund"] * 2)
+    assert (len(case.turns), case.done) == (4, ["refund"] * 2)
 
 
 @pytest.mark.parametrize("decorate", [lambda function: function, tenure.step], ids=["effect", "step"])

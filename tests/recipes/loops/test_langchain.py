@@ -507,6 +507,21 @@ async def test_later_attempt_resumes_from_the_checkpoint(address, world, fault):
     assert (case.turns, case.done) == ([1, 2, 3], ["refund"] * 3)
 
 
+async def test_repeated_input_reaches_the_model_once(address, world):
+    case, prompts = world.case("refund", "refund", turn_2=[RESET, RESET]), []
+    respond = case.respond
+    case.respond = lambda chat: prompts.append([each["role"] for each in chat["messages"]]) or respond(chat)
+    agent = shop_agent(case).copy({"checkpointer": InMemorySaver()})
+
+    async def handler(run):
+        await agent.ainvoke(HELLO, THREAD)
+
+    async with triggered(address, handler) as job:
+        assert (await job.reaches("succeeded")).attempt == 3
+    assert [roles.count("user") for roles in prompts] == [1] * 5
+    assert (case.turns, case.done) == ([1, 2, 3], ["refund"] * 2)
+
+
 async def test_repeated_input_replays_the_saved_answer(address, refund, done):
     agent = durable(model := Model(plan=["refund"]), [refund], checkpointer=InMemorySaver())
     assert await replayed(address, lambda: texts(agent.invoke(HELLO, THREAD))[-1]) == ("ai", f"refunded {done[0]}")

@@ -39,7 +39,8 @@ def build(spec, more_tools=()):
 async def run(spec, message, data=None):
     agent = build(spec, await MCPAdapter(spec.mcp_url).list_tools() if spec.mcp_url else ())
     if not spec.stream:
-        return (await agent.ainvoke({"messages": [message]}, context=data))["messages"][-1].text
+        history = [("ai", spec.question)] if spec.question else []
+        return (await agent.ainvoke({"messages": [*history, message]}, context=data))["messages"][-1].text
     stream = agent.astream({"messages": [message]}, context=data, stream_mode="messages")
     return "".join([each.text async for each, about in stream if about["langgraph_node"] == "model"])
 

@@ -39,6 +39,8 @@ async def run(spec, message, data=None):
         servers = [MCPServerStreamableHttp({"url": spec.mcp_url}, client_session_timeout_seconds=60)]
         agent = build(spec, client, [await stack.enter_async_context(each) for each in servers if spec.mcp_url])
         if not spec.stream:
+            if spec.question:
+                message = [{"role": "assistant", "content": spec.question}, {"role": "user", "content": message}]
             return (await Runner.run(agent, message, context=data, key=spec.key)).final_output
         result = Runner.run_streamed(agent, message, data, key=spec.key)
         raw = [each.data async for each in result.stream_events() if each.type == "raw_response_event"]

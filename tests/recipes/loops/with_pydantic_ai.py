@@ -1,7 +1,7 @@
 """An `AgentSpec` in pydantic-ai."""
 
 import openai
-from pydantic_ai import Agent, ModelRetry
+from pydantic_ai import Agent, ModelResponse, ModelRetry, TextPart
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
@@ -32,7 +32,8 @@ async def run(spec, message, data=None):
     agent = build(spec)
     async with agent.model.client:
         if not spec.stream:
-            return (await agent.run(message, deps=data)).output
+            history = [ModelResponse([TextPart(spec.question)])] if spec.question else None
+            return (await agent.run(message, deps=data, message_history=history)).output
         async with agent.run_stream(message, deps=data) as result:
             return "".join([text async for text in result.stream_text(delta=True, debounce_by=None)])
 

@@ -149,10 +149,17 @@ def effect(
                 raise _changed_arguments(run, call, "another task has changed them since the call")
 
         lookup = functools.partial(in_doubt, *args, **kwargs) if callable(in_doubt) else None
-        is_needed = functools.partial(approval, *args, **kwargs) if callable(approval) else None
+        is_needed = functools.partial(approval, *args, **kwargs) if callable(approval) else approval
         asked = Approval(run, call, is_needed, functools.partial(definition.list_arguments, args, kwargs))
+        # A rejection still counts after a deploy has removed the option.
         made = Effect(
-            run, call, identity.caller, adapted(), bind(function, args, kwargs), lookup, asked if approval else None
+            run,
+            call,
+            identity.caller,
+            adapted(),
+            bind(function, args, kwargs),
+            lookup,
+            asked if approval or run.decisions else None,
         )
         try:
             return await made.run(driver, check)

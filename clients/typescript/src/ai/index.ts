@@ -22,7 +22,7 @@ export interface DurableOptions {
   /** The agent's name. Defaults to `id` in the settings, or "agent". */
   name?: string;
   /**
-   * Identifies the loop in place of the user's messages and the context. It is plain data, or a function of the call's
+   * Identifies the loop in place of its messages and the context. It is plain data, or a function of the call's
    * settings, which include the `options` of an agent's call.
    */
   // biome-ignore lint/suspicious/noExplicitAny: their type differs between versions of the SDK
@@ -125,10 +125,16 @@ function startLoop(run: CurrentRun, { name, key }: DurableOptions, settings: Set
   const replace = (_: string, value: unknown) =>
     isAnyArrayBuffer(value) ? Buffer.from(value).toString("base64") : value;
   const texts = (messages ?? [])
-    .filter((each) => each.role === "user")
-    .map((each) => JSON.stringify(each.content, replace));
+    .filter((each) => each.role === "user" || each.role === "assistant")
+    .map(({ role, content }) => JSON.stringify(role === "user" ? content : textOf(content), replace));
   // A repeated message counts once, because the application's memory may have stored it.
   return new Loop(run, agent, [[...new Set(texts.map(digest))], data], false);
+}
+
+function textOf(content: ModelMessage["content"]): string {
+  return typeof content === "string"
+    ? content
+    : content.map((each) => (each.type === "text" ? each.text : "")).join("");
 }
 
 function recordCalls(loop: Loop, settings: Settings): Settings {

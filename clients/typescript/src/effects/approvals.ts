@@ -58,9 +58,9 @@ export class Approvals {
   ) {}
 
   /** Returns whether a new effect must not start in this attempt. One that has begun may finish, with all its parts. */
-  async mustWait(site: Site, approval: Approval | undefined): Promise<boolean> {
+  async mustWait(site: Site, approval: Approval | undefined, isLate: boolean): Promise<boolean> {
     if (approval && (await this.#ask(site, approval))) return true;
-    return this.requests.size > 0 && !site.inside.some((id) => this.#isActing(id));
+    return isLate && this.requests.size > 0 && !site.inside.some((id) => this.#isActing(id));
   }
 
   /** Ends the attempt, once its other calls have finished or wait too. */

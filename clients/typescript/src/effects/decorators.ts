@@ -85,9 +85,11 @@ export function effect<A extends unknown[], T, This = unknown>(
     performEffect(journal, call, decoratedEffectSuffix(name, values, key), {
       policy: { decorated: true, repeat: inDoubt !== "throw" },
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
-      approval: approval
-        ? { isNeeded: () => approval === true || approval.apply(self, args), values, shown }
-        : undefined,
+      // A rejection still counts after a deploy has removed the option.
+      approval:
+        approval || journal.context.message.decisions.length
+          ? { isNeeded: () => (typeof approval === "boolean" ? approval : approval.apply(self, args)), values, shown }
+          : undefined,
       arguments: key === undefined ? "" : looseFingerprint(values),
       keyDefinition: definition + shapeOf(key),
     }),

@@ -104,14 +104,15 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
     }
     journal.claim(call, key);
     const { keyDefinition, approval } = rules;
-    const mustWait = () =>
-      approvals.mustWait(site, approval && { ...approval, isNeeded: () => own(approval.isNeeded) });
+    const mustWait = (isLate = true) =>
+      approvals.mustWait(site, approval && { ...approval, isNeeded: () => own(approval.isNeeded) }, isLate);
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
     if ((approval || approvals.requests.size) && (await path.isNew(key)) && (await mustWait()))
       await approvals.wait(site);
     const admitted =
       rules.admission ??
       (await path.admit({ ...call.description, decorated: call.decorated, key, inside, keyDefinition }));
+    const isLate = approvals.requests.size > 0; // An effect that is begun before the first request may continue.
     const begun = await path.begin(admitted.key, begin(admitted.key, admitted.standsFor));
     const { record } = begun;
     if (begun.outcome !== BeginOutcome.NEW || !record) return replayed(admitted.key, begun);
@@ -139,7 +140,7 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
         }
         attempt.untried = hasPaths;
       }
-      waits = await mustWait();
+      waits = await mustWait(isLate);
       call.check?.();
       context.throwIfEnded(); // the process may have been frozen while it waited
     } catch (error) {

@@ -122,8 +122,8 @@ export class Path {
       placement?.inside.includes(callId(loopKey)) || (lostMs > 0n && lostMs <= begunMs);
     const effect = this.#listPossible().find((each) => follows(each) && !this.#isReached(each));
     if (!effect) return undefined;
-    const problem = `the model's response in ${show(turn)} is no longer stored, although the effect ${show(effect)} followed it`;
-    this.#hold = `${problem}. The model was not asked again, because it may choose the same work in another form`;
+    const problem = `${show(turn)} has no stored response, and this attempt has not reached the effect ${show(effect)}`;
+    this.#hold = `${problem}. The model was not asked, because it may choose the same work in another form. Accept the new path to ask it`;
     return { key: turn.key, hold: this.#hold, standsFor: effect.key };
   }
 

@@ -13,18 +13,23 @@ import { isPlainObject } from "../effects/json.js";
 import { digest, runKey } from "../effects/keys.js";
 import { TOGETHER_MS } from "../effects/path.js";
 import { performStep } from "../effects/steps.js";
+import { Run } from "../run.js";
 
 const DEPTH_MAX = 4;
+/** The properties that count in a nested instance, which may as well be a customer as a connection. */
+const NAMES = /^(_?id|uuid|name|email)$|(Id|_id)$/;
 const TIMES = /\b\d{4}-\d\d-\d\dT?|\d{1,2}:\d\d(:\d\d(\.\d+)?)?|\b\d{13}\b/g;
 
-/** Returns the names, numbers and IDs in `data`. Omits clocks, clients and lists, which vary between attempts. */
+/** Returns the names, numbers and IDs in `data`. Omits clocks, and the changing state of clients and fakes. */
 export function plainValues(data: unknown, depth = DEPTH_MAX): unknown {
   if (typeof data === "number") return Number.isInteger(data) && !(data > 1.5e12 && data < 4e12) ? data : undefined;
   if (typeof data === "string" || typeof data === "bigint" || typeof data === "boolean") return data;
-  const isContext = depth === DEPTH_MAX && typeof data === "object" && data !== null;
-  if (!depth || !(isContext || isPlainObject(data))) return undefined;
-  const fields = Object.entries(data as object).filter(([name]) => !name.startsWith("_") || name === "_id");
-  const found = fields
+  if (!depth || typeof data !== "object" || data === null || ArrayBuffer.isView(data)) return undefined;
+  if (data instanceof Run) return undefined; // Its ID is new in every attempt.
+  const isData = isPlainObject(data) || Array.isArray(data);
+  const found = Object.entries(data)
+    .filter(([name]) => name === "_id" || !name.startsWith("_"))
+    .filter(([name, each]) => isData || (!Array.isArray(each) && (depth === DEPTH_MAX || NAMES.test(name))))
     .map(([name, each]) => [name, plainValues(each, depth - 1)])
     .filter(([, each]) => each !== undefined);
   return found.length ? Object.fromEntries(found) : undefined;

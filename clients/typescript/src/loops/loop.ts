@@ -70,9 +70,10 @@ export class Loop {
       const call = { name: this.agent, description, decorated: true, maker: [Loop], work } as const;
       const onMissing = async (lostMs: bigint): Promise<void> => {
         if (place.unstored.has(key)) return;
-        const admission =
-          !this.#hasAsked && (await journal.path.findLostTurn({ ...description, key }, place.key, lostMs));
-        if (admission) await performEffect(journal, call, suffix, { ...HOLD, admission });
+        // The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
+        const hold = { ...description, key: runKey(context.message, `${suffix}-lost`) };
+        const admission = !this.#hasAsked && (await journal.path.findLostTurn(hold, place.key, lostMs));
+        if (admission) await performEffect(journal, call, `${suffix}-lost`, { ...HOLD, admission });
         this.#hasAsked = true;
       };
       journal.forget(place.key);

@@ -34,16 +34,16 @@ class Approval:
         self,
         run: RunState,
         call: Call,
-        is_needed: Callable[[], object] | None,
+        is_needed: Callable[[], object] | bool,
         arguments: Callable[[], Mapping[str, object]],
     ) -> None:
         self._state, self._call, self._is_needed, self._arguments = run, call, is_needed, arguments
 
     async def check(self, driver: Driver) -> None:
         """Return if the call may start with its present arguments. Raises ApprovalRejected or AwaitingApproval."""
-        run, call, needed = self._state, self._call, True
-        if self._is_needed is not None:
-            needed, error, cancelled = await driver.call(self._is_needed)
+        run, call, needed = self._state, self._call, self._is_needed
+        if callable(needed):
+            needed, error, cancelled = await driver.call(needed)
             if failure := cancelled or error:
                 raise failure
         if not needed and not run.decisions:

@@ -70,7 +70,7 @@ def exactly(value: object) -> object:
         return {str(name): exactly(each) for name, each in fields.items()}
     if isinstance(value, Set | Sequence) and not isinstance(value, str | bytes | bytearray | memoryview):
         return [exactly(each) for each in (sorted(value, key=repr) if isinstance(value, Set) else value)]
-    value = _comparable(value)
+    value = repr(bytes(value)) if isinstance(value, bytes | bytearray | memoryview) else _comparable(value)
     return value if isinstance(value, str | int | float | dict | None) else str(value)
 
 

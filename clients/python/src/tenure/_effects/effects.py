@@ -72,8 +72,9 @@ class Effect:
         state, call = self._state, self._call
         # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
         if (self._approval is not None or state.requests) and await state.path.is_new(driver, call):
-            await self._check_approval(driver)
+            await self._check_approval(driver, is_late=True)
         admission = await state.admit(driver, call)
+        is_late = bool(state.requests)  # An effect whose record is begun before the first request may continue.
         beginning = driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
         begun = await state.path.begin(driver, admission.key, beginning)
         if not isinstance(begun, Attempt):
@@ -85,7 +86,7 @@ class Effect:
             state.path.note_replay(call.key)
             return await keep(driver, self._idempotency, attempt, found)
         try:
-            await self._check_approval(driver)
+            await self._check_approval(driver, is_late)
             check()
             if tool := next((each for each in call.with_parents() if each.is_abandoned), None):
                 raise errors.InvalidArgument(f"{call.name} has not started, because the tool {tool} has already failed")
@@ -101,10 +102,11 @@ class Effect:
         call.has_begun = True
         return await perform(driver, self._idempotency, attempt, self._function, call)
 
-    async def _check_approval(self, driver: Driver) -> None:
+    async def _check_approval(self, driver: Driver, is_late: bool) -> None:
         if self._approval is not None:
             await self._approval.check(driver)
-        self._state.check_not_waiting(self._call)
+        if is_late:
+            self._state.check_not_waiting(self._call)
 
     async def _begin(self, admission: Admission) -> BeginResult:
         """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""

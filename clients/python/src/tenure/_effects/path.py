@@ -263,8 +263,8 @@ class Path:
             if followed and not self._is_reached(record):
                 effect = Call(record.key, record.name, record.detail)
                 self._hold = (
-                    f"the model's response in {turn} is no longer stored, although the effect {effect} followed it. "
-                    "The model was not asked again, because it may choose the same work in another form"
+                    f"{turn} has no stored response, and this attempt has not reached the effect {effect}. The model "
+                    "was not asked, because it may choose the same work in another form. Accept the new path to ask it"
                 )
                 return Admission(turn.key, dedup_pb2.Placement(decorated=True, stands_for=record.key), self._hold)
         return None

@@ -1,8 +1,8 @@
 """Decides which recorded loop an agent loop continues. No loop may get the turns of another customer's.
 
 Rules
-  * The enclosing call, the agent's name and the key identify a loop. Without a key, its *subject* does: what the user
-    has written, and the plain values among the data that the application passes along, such as a customer's ID.
+  * The enclosing call, the agent's name and the key identify a loop. Without a key, its *subject* does: the texts of
+    its conversation, and the plain values among the data that the application passes along, such as a customer's ID.
   * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
   * The system prompt, without the times in it, only decides which of several such loops gets which number.
   * A loop whose prompt has changed continues the recorded one, unless that identity has other prompts too. It is then
@@ -20,6 +20,7 @@ from concurrent.futures import Future
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
+from types import ModuleType
 from uuid import UUID
 
 from tenure import errors
@@ -29,27 +30,33 @@ from tenure._effects.drivers import Driver
 from tenure._effects.state import RunState
 from tenure._effects.steps import MISSING, Step
 
-__all__ = ["Numbering", "Place", "digest_prompt", "plain_values", "user_texts"]
+__all__ = ["Numbering", "Place", "digest_prompt", "digest_texts", "plain_values"]
 
-DEPTH_MAX = 3
+DEPTH_MAX, COLLECTIONS = 4, (list, tuple, set, frozenset)
+# The attributes that count in a nested object, which may as well be a customer as a connection.
+_NAMES = re.compile(r"(^|_)(id|uuid|name|email)$")
 _TIMES = re.compile(r"\b\d{4}-\d\d-\d\dT?|\d{1,2}:\d\d(:\d\d(\.\d+)?)?|\b\d{10}\.\d+")
 
 
-def user_texts(messages: Iterable[object]) -> list[str]:
-    """Hash the user's messages. A repeated one counts once, because a framework's memory may have stored it."""
+def digest_texts(messages: Iterable[object]) -> list[str]:
+    """Hash each message. A repeated one counts once, because a framework's memory may have stored it."""
     return list(dict.fromkeys(map(digest, messages)))
 
 
 def plain_values(data: object, depth: int = DEPTH_MAX) -> object:
-    """Return the names, numbers and IDs in ``data``. Omit clocks, clients and lists, which vary between attempts."""
+    """Return the names, numbers and IDs in ``data``. Omit clocks, and the changing state of clients and fakes."""
     if isinstance(data, str | int | UUID | Decimal | Enum | date):
         return None if isinstance(data, datetime) else data
-    fields = data if isinstance(data, Mapping) else fields_of(data)
-    if fields is None and depth == DEPTH_MAX:
-        if isinstance(data, tuple):
-            return [plain_values(each, depth - 1) for each in data]
-        fields = getattr(data, "__dict__", None)
-    public = (each for each in (fields or {}).items() if depth and not str(each[0]).startswith("_"))
+    if not depth or isinstance(data, type | ModuleType):
+        return None
+    if isinstance(data, COLLECTIONS):
+        items = [found for each in data if (found := plain_values(each, depth - 1)) is not None]
+        return (sorted(items, key=repr) if isinstance(data, set | frozenset) else items) or None
+    if (fields := data if isinstance(data, Mapping) else fields_of(data)) is None:
+        attributes = getattr(data, "__dict__", {}).items()
+        is_kept = _NAMES.search if depth < DEPTH_MAX else bool
+        fields = {name: each for name, each in attributes if is_kept(name) and not isinstance(each, list | set)}
+    public = (each for each in fields.items() if each[0] == "_id" or not str(each[0]).startswith("_"))
     return {str(name): found for name, each in public if (found := plain_values(each, depth - 1)) is not None} or None
 
 

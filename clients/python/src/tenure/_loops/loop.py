@@ -29,7 +29,7 @@ from tenure._effects.effects import FINGERPRINT_DIGITS
 from tenure._effects.records import begin_record
 from tenure._effects.state import RunState
 from tenure._effects.steps import MISSING, Step
-from tenure._loops.identity import Numbering, Place, digest_prompt, plain_values, user_texts
+from tenure._loops.identity import Numbering, Place, digest_prompt, digest_texts, plain_values
 from tenure._loops.tools import Kind, ToolCall, find_stop, tool_key
 from tenure.effects import find_run
 
@@ -53,23 +53,20 @@ class Loop:
     ) -> Loop | None:
         """Return a loop, or None outside a run. Call this in the context from which the agent was started.
 
-        ``messages`` has the contents of the user's messages, as plain data without times or generated IDs. ``data`` is
-        what the application passes to the tools. ``key`` stands for both.
+        ``messages`` has the user's and the model's messages so far, as plain data without times or generated IDs.
+        ``data`` is what the application passes to the tools. ``key`` stands for both.
         """
         if (run := find_run()) is None:
             return None
-        values = plain_values(data)
         try:
-            subject = digest([user_texts(messages), values] if key is None else ["key", key])
+            subject = digest([digest_texts(messages), plain_values(data)] if key is None else ["key", key])
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the loop of agent {agent!r} cannot be identified ({error}). Pass a key= that returns plain data"
             raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
-        return cls(run, framework, agent or "agent", subject, values if key is None else key, key is not None)
+        return cls(run, framework, agent or "agent", subject, key)
 
-    def __init__(
-        self, run: RunState, framework: Framework, agent: str, subject: str, shown: object, has_key: bool
-    ) -> None:
-        self._run, self._framework, self._agent, self._shown, self._has_key = run, framework, agent, shown, has_key
+    def __init__(self, run: RunState, framework: Framework, agent: str, subject: str, key: object) -> None:
+        self._run, self._framework, self._agent, self._key = run, framework, agent, key
         self._call = Call("", agent)
         self._call.is_open, parent = False, self._call.parent
         self._identity = digest([agent, subject, "" if parent is None else call_id(parent.key)])[:32]
@@ -141,6 +138,8 @@ class Loop:
 
     async def _hold_if_lost(self, driver: Driver, call: Call, lost_ms: int) -> None:
         run = self._run
+        # The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
+        call = Call(f"{call.key}-lost", call.name, call.detail)
         if not self._has_asked and (admission := await run.path.find_lost_turn(driver, call, self._call, lost_ms)):
             await driver.io(
                 run.connection.io_thread,
@@ -200,7 +199,9 @@ class Loop:
 
     async def _take(self, driver: Driver, prompt: str) -> Place:
         self._name(
-            place := await self._numbering.take(self._run, driver, "" if self._has_key else digest_prompt(prompt))
+            place := await self._numbering.take(
+                self._run, driver, "" if self._key is not None else digest_prompt(prompt)
+            )
         )
         return place
 
@@ -224,7 +225,7 @@ class Loop:
 
     def _name(self, place: Place) -> None:
         self._call.key = digest([self._identity, place.number, place.prompt])[:32]
-        shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "data": self._shown}
+        shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "key": self._key}
         self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown)
 
     @contextmanager

@@ -57,6 +57,8 @@ def _record_request(_method: str) -> OnRequestEnd | None:
 
 def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:
     """Return whether the call that raised ``error`` never reached the provider, or was rejected by it."""
+    if isinstance(error, errors.AwaitingApproval | errors.ApprovalRejected):
+        return True
     outcome = outcome_of(error, retries_known=retries_known)
     if outcome is not None:
         return outcome != IN_DOUBT

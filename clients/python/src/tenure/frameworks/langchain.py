@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import itertools
 import json
 import threading
 import traceback
@@ -56,7 +57,7 @@ class _State(AgentState):
 class TenureMiddleware(AgentMiddleware):
     """Records each model call of an agent as a step, and each tool call as an effect.
 
-    ``key`` identifies the loop in place of its user messages and its context. It is a value, or a function of the
+    ``key`` identifies the loop in place of its messages and its context. It is a value, or a function of the
     agent's state and its runtime.
     """
 
@@ -77,7 +78,7 @@ class TenureMiddleware(AgentMiddleware):
         if find_run() is None:
             return await call_either(lambda: handler(request))
         graph, call = find_graph(), _call_model if isinstance(request, ModelRequest) else _call_tool
-        loop = graph.loop or self._start(graph.inputs, request)
+        loop = graph.loop or self._start(graph, request)
         with _starting:  # Parallel tools come first if the graph resumes from a checkpoint.
             graph.loop = graph.loop or loop
         try:
@@ -86,29 +87,40 @@ class TenureMiddleware(AgentMiddleware):
             let_stop_pass(error)
             raise
 
-    def _start(self, inputs: Any, request: Any) -> Loop:
-        state, runtime = request.state, request.runtime
+    def _start(self, graph: Chain, request: Any) -> Loop:
+        state, runtime, inputs = request.state, request.runtime, graph.inputs
         config, given = get_config(), inputs.get("messages") if isinstance(inputs, dict) else None
         # A summary may already have replaced the given messages.
-        messages = [*state["messages"], *convert_to_messages(given if isinstance(given, list) else [])]
+        given = convert_to_messages(given if isinstance(given, list) else [])
+        texts = [*list_user_contents([*state["messages"], *given]), *(each.text for each in given if each.type == "ai")]
         passed = {
             f"config.{name}": each for name, each in config["configurable"].items() if not name.startswith(IGNORED)
         }
-        data = {**passed, **state, "structured_response": None, "runtime.context": plain_values(runtime.context)}
+        data = {
+            **passed,
+            **state,
+            "messages": None,
+            "structured_response": None,
+            "runtime.context": plain_values(runtime.context),
+        }
         key = self._key(state, runtime) if callable(self._key) else self._key
         name = config["metadata"].get("lc_agent_name", "")
-        loop = Loop.start(FRAMEWORK, name, list_user_contents(messages), data, key)
+        loop = Loop.start(FRAMEWORK, name, texts, data, key)
         assert loop is not None
         if any(each.type == "ai" for each in state["messages"]):
-            loop.restored = functools.partial(_list_restored_calls, request)
+            loop.restored = functools.partial(_list_restored_calls, graph, request, [each.content for each in given])
         return loop
 
 
-def _list_restored_calls(request: Any, response: Any) -> list[tuple[int, str, object]] | None:
+def _list_restored_calls(
+    graph: Chain, request: Any, given: list[Any], response: Any
+) -> list[tuple[int, str, object]] | None:
     """Return the finished calls of a turn that the user's own checkpointer has restored. A final answer is replayed."""
     message, messages = restore(response[0])[0], request.state["messages"]
     if not message.tool_calls or all(each.id != message.id for each in messages):
         return None
+    later = itertools.dropwhile(lambda each: each.id != message.id, messages)
+    graph.repeated |= {each.id for each in later if each.type == "human" and each.content in given}
     answered = {each.tool_call_id for each in messages if each.type == "tool"}
     in_tools, calls = isinstance(request, ToolCallRequest), enumerate(message.tool_calls)
     return [(index, each["name"], each["args"]) for index, each in calls if in_tools or each["id"] in answered]
@@ -116,7 +128,8 @@ def _list_restored_calls(request: Any, response: Any) -> list[tuple[int, str, ob
 
 async def _call_model(loop: Loop, graph: Chain, driver: Driver, request: ModelRequest, handler: Handler) -> Any:
     async def ask() -> list[Any]:
-        response = await Watch(loop).call(handler, request)
+        kept = [each for each in request.messages if each.id not in graph.repeated]
+        response = await Watch(loop).call(handler, request.override(messages=kept))
         loop.check()
         return [store(response.result), response.structured_response]
 

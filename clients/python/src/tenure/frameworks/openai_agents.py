@@ -88,7 +88,9 @@ def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | Non
     messages: list[Any] = (
         [items] if isinstance(items, str) else _contents(items, "user") if isinstance(items, list) else []
     )
-    # Two customers who both answer "yes" differ only in where their conversations are kept.
+    # Two customers who both answer "yes" differ only in what they were asked, or in where that is kept.
+    for answer in _contents(items, "assistant") if isinstance(items, list) else ():
+        messages.append(answer if isinstance(answer, str) else [part.get("text") for part in answer or ()])
     messages += filter(None, map(arguments.get, ("conversation_id", "previous_response_id")))
     if (session := arguments.get("session")) is not None and not isinstance(session, agents.OpenAIConversationsSession):
         messages.append(session.session_id)

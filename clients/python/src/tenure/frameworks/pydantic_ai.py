@@ -57,7 +57,7 @@ RESPONSE = TypeAdapter(ai.ModelResponse)
 class TenureDurability(durable_exec.BaseDurabilityCapability):
     """Records each model call as a step and each tool call as an effect. Outside a run, it does nothing.
 
-    ``key`` identifies a run of the agent in place of its user messages and ``deps``. It is plain data, or a function
+    ``key`` identifies a run of the agent in place of its messages and ``deps``. It is plain data, or a function
     of the `RunContext` that returns such data.
     """
 
@@ -132,7 +132,7 @@ class _Recorder(capabilities.AbstractCapability):
         # With ``tool_error_behavior="error"``, this exception stands for MCP's ``isError``.
         mcp = sys.modules.get("fastmcp.exceptions")
         framework = Framework((*ANSWERS, *([mcp.ToolError] if mcp else [])), (ai.RunContext,))
-        texts = [*_contents(ctx.messages, ai.UserPromptPart), ctx.prompt, ctx.user_id]
+        texts = [*_contents(ctx.messages, ai.UserPromptPart | ai.TextPart), ctx.prompt, ctx.user_id]
         key = self._key(ctx) if callable(self._key) else self._key
         mine = _Recorder(self._agent, self._key)
         mine._loop = Loop.start(framework, self._agent, filter(None, texts), ctx.deps, key)

@@ -38,6 +38,8 @@ class Chain:
     parent: UUID | None
     inputs: Any
     loop: Loop | None = None
+    # The IDs of the messages that a later attempt has added to a checkpoint again. The model would act on them twice.
+    repeated: set[str | None] = field(default_factory=set)
     # The tool calls of the last turn that have raised, by their index.
     raised: dict[int | str, Any] = field(default_factory=dict)
 
