@@ -46,14 +46,14 @@ def scripted_model(request: httpx2.Request) -> httpx2.Response:
         call = {"id": name, "type": "function", "function": {"name": name, "arguments": json.dumps(arguments)}}
         message = {"role": "assistant", "tool_calls": [call]}
     usage = {"prompt_tokens": 900, "completion_tokens": 100, "total_tokens": 1_000}
-    head = {"id": "scripted", "object": "chat.completion", "created": 1, "model": "gpt-6.1-sol", "usage": usage}
+    head = {"id": "scripted", "object": "chat.completion", "created": 1, "model": "gpt-5.5", "usage": usage}
     return httpx2.Response(200, json=head | {"choices": [{"index": 0, "message": message, "finish_reason": "stop"}]})
 
 
 api_key = os.environ.get("OPENAI_API_KEY")
 http = tenure.metering.async_client(transport=None if api_key else httpx2.MockTransport(scripted_model))
 support = Agent(
-    OpenAIChatModel("gpt-6.1-sol", provider=OpenAIProvider(api_key=api_key or "none", http_client=http)),
+    OpenAIChatModel("gpt-5.5", provider=OpenAIProvider(api_key=api_key or "none", http_client=http)),
     name="support",
     instructions="Resolve the customer's ticket, and then reply to the customer.",
     model_settings={"max_tokens": 2_000},

@@ -245,7 +245,7 @@ async def test_agent_runs_on_the_fake_cluster(refund, done):
 def test_unusable_framework_names_the_extra(monkeypatch, found):
     monkeypatch.setitem(sys.modules, "langchain", found)
     monkeypatch.delitem(sys.modules, TenureMiddleware.__module__)
-    with pytest.raises(ImportError, match=r"tenure\[langchain\]"):
+    with pytest.raises(ImportError, match=r"pip install .langchain>="):
         importlib.import_module(TenureMiddleware.__module__)
 
 

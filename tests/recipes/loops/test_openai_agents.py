@@ -453,5 +453,5 @@ def test_import_names_the_supported_version(monkeypatch, problem):
     monkeypatch.setattr(agents, "__version__", "0.27.0")
     if problem == "missing":
         monkeypatch.setitem(sys.modules, "agents", None)
-    with pytest.raises(ImportError, match=r"openai-agents 0.28 .*tenure\[openai-agents\]"):
+    with pytest.raises(ImportError, match=r"pip install .openai-agents==0\.28"):
         importlib.import_module(Runner.__module__)

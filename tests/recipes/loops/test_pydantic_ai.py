@@ -424,7 +424,7 @@ async def test_fallback_covers_outages_but_no_budget(address, world, way, fault,
 def test_unsupported_version_names_the_remedy(monkeypatch):
     monkeypatch.setattr(ai, "__version__", "1.9.0")
     monkeypatch.delitem(sys.modules, TenureDurability.__module__)
-    with pytest.raises(ImportError, match=r"found 1\.9\.0.*tenure\[pydantic-ai\]"):
+    with pytest.raises(ImportError, match=r"found 1\.9\.0.*pip install .pydantic-ai-slim>="):
         importlib.import_module(TenureDurability.__module__)
 
 
