@@ -147,7 +147,7 @@ test-oldest-deps: $(VENV)/.dev  ## the client with the lowest versions of its de
 test-newest-python: $(VENV)/.run  ## import every module, and try the client and a sidecar, on conda-forge's newest Python (NEWEST=--python=PATH)
 	@$(BIN)/python scripts/check_newest.py $(NEWEST)
 
-test-frameworks: $(VENV)/.dev $(VENV)/recipes/.installed  ## docs/guide/frameworks.md and the metering of model calls, with the real packages
+test-frameworks: $(VENV)/.dev $(VENV)/recipes/.installed  ## the adapters for agent loops, the recipes and the metering of model calls, with the real packages
 	@PATH="$(abspath $(BIN)):$$PATH" $(VENV)/recipes/bin/python -m pytest -q -W default -n 2 --dist worksteal tests/recipes
 
 types: $(VENV)/.dev  ## mypy --strict

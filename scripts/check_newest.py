@@ -111,7 +111,9 @@ def import_all(package: str) -> int:
     directory = Path(importlib.import_module(package).__path__[0])
     files = [path.relative_to(directory.parent).with_suffix("") for path in sorted(directory.rglob("*.py"))]
     # The packaged examples are programs that import each other as ``examples``.
-    names = [".".join(path.parts).removesuffix(".__init__") for path in files if path.parts[1] != "packaged"]
+    # The adapters import frameworks that need not support this Python yet. `make test-frameworks` covers them.
+    files = [path for path in files if path.parts[1] not in ("packaged", "frameworks")]
+    names = [".".join(path.parts).removesuffix(".__init__") for path in files]
     for name in names:
         importlib.import_module(name)
     return len(names)
