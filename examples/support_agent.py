@@ -13,6 +13,8 @@ from typing import Any
 
 import httpx2
 import tenure
+import tenure.metering
+import tenure.providers
 from pydantic_ai import Agent
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
@@ -71,7 +73,7 @@ agent = tenure.Agent("support", slots=8)
 )
 @tenure.providers.patient  # a 429 defers the run
 async def resolve(run: tenure.Run) -> str:
-    return (await support.run(run.payload.decode())).output
+    return str((await support.run(run.payload.decode())).output)
 
 
 if __name__ == "__main__":
