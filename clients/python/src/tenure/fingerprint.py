@@ -14,8 +14,6 @@ from pathlib import PurePath
 from typing import Any, get_origin
 from uuid import UUID
 
-from tenure._effects.serialization import type_hints
-
 __all__ = ["fingerprint"]
 
 _EXACT_FLOAT_MAX = 2**53
@@ -47,6 +45,9 @@ def fingerprint(payload: object, exclude: Iterable[str] = ()) -> bytes:
 
 def incomparable(function: Callable[..., Any]) -> list[str]:
     """Return the required parameters whose annotated type cannot be fingerprinted, each as "ctx (Context)"."""
+    # Imported here, because `import tenure` loads this module, and must not load gRPC.
+    from tenure._effects.serialization import type_hints
+
     hints = type_hints(function)
     found = []
     for name, parameter in inspect.signature(function).parameters.items():
