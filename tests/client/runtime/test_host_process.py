@@ -37,7 +37,15 @@ print(threading.Thread.start is not start, ThreadPoolExecutor.submit is not subm
 def test_only_one_module_patches_the_host_process() -> None:
     intrusive = re.compile(r"\bctypes\b|_current_frames|get_referents|os\._exit|\.submit = |\.start = ")
     files = Path(host_process.__file__).parents[1].rglob("*.py")
-    assert [path.name for path in files if intrusive.search(path.read_text())] == ["host_process.py"]
+    found = sorted(path.name for path in files if intrusive.search(path.read_text()))
+    assert found == ["guard.py", "host_process.py"]  # the guard is a program with its own process
+
+
+def test_client_never_makes_its_host_adopt_orphans() -> None:
+    """This is the guard's one function that changes the calling process, and only the CLI may ask for it."""
+    files = Path(host_process.__file__).parents[1].rglob("*.py")
+    calls = [(path.name, call) for path in files for call in re.findall(r"(\w+)\.adopt_orphans\(", path.read_text())]
+    assert calls == [("child.py", "guard")]
 
 
 @pytest.mark.process

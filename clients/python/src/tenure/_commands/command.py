@@ -156,7 +156,7 @@ class Command:
         return completed
 
     async def _supervise(self) -> Completed:
-        # Imported here, because the guard needs ctypes and POSIX signals.
+        # Imported here, because the guard needs POSIX signals and a C library.
         from tenure._commands.child import GuardedChild, NotStarted
         from tenure._commands.guard import MARGIN_S
 

@@ -12,6 +12,8 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
   inherited gRPC objects from being finalized.
 * ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time.
+
+``_commands/guard.py`` also calls ctypes and exits, but in a process of its own, or on behalf of the CLI.
 """
 
 from __future__ import annotations
