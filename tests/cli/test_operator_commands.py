@@ -24,6 +24,7 @@ from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.dev.ports import free_ports
 from sidecar.tls.issue import write_certificates
 from tests.support import sidecars
+from tests.support.processes import alive
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.process
@@ -278,38 +279,38 @@ def test_lock_forwards_signals(address: str) -> None:
 
 
 def test_lost_lock_stops_the_command(run: Run, address: str, tmp_path: Path) -> None:
-    alive = tmp_path / "pid"
-    lock = start_lock(address, "cli/lost", f"echo $$ > {alive}; echo started; exec sleep 600")
+    pid_file = tmp_path / "pid"
+    lock = start_lock(address, "cli/lost", f"echo $$ > {pid_file}; echo started; exec sleep 600")
     assert lock.stdout is not None
     assert lock.stdout.readline() == "started\n"
     token = parsed(run("lease", "get", "cli/lost", "--json"))["lease"]["holders"][0]["token"]
     assert run("lease", "release", "cli/lost", "--token", str(token), "--reason", "test").returncode == 0
     _, said = lock.communicate(timeout=30)
     assert lock.returncode == 76, said
-    assert not Path(f"/proc/{alive.read_text().strip()}").exists()
+    assert not Path(f"/proc/{pid_file.read_text().strip()}").exists()
 
 
 def test_the_command_does_not_outlive_a_killed_lock(run: Run, address: str, tmp_path: Path) -> None:
-    alive = tmp_path / "pids"
-    script = f"sleep 600 & echo $! $$ > {alive}; echo started; wait"
+    pid_file = tmp_path / "pids"
+    script = f"sleep 600 & echo $! $$ > {pid_file}; echo started; wait"
     lock = start_lock(address, "cli/killed", script)
     assert lock.stdout is not None
     assert lock.stdout.readline() == "started\n"
     lock.kill()
     lock.communicate(timeout=30)
-    for pid in alive.read_text().split():
-        wait_until(lambda: not running(pid), 10)  # noqa: B023
+    for pid in pid_file.read_text().split():
+        wait_until(lambda: not alive(pid), 10)  # noqa: B023
     # The next one gets it after the grace, with a larger token.
     assert run("lock", "cli/killed", "--wait", "20", "--", "true").returncode == 0
 
 
 def test_command_of_frozen_lock_dies_before_next_holder_starts(run: Run, address: str, tmp_path: Path) -> None:
-    alive = tmp_path / "pids"
-    script = f"sleep 600 & echo $! $$ > {alive}; echo started; wait"
+    pid_file = tmp_path / "pids"
+    script = f"sleep 600 & echo $! $$ > {pid_file}; echo started; wait"
     lock = start_lock(address, "cli/stopped", script, "--ttl", "2", "--grace", "0.5")
     assert lock.stdout is not None
     assert lock.stdout.readline() == "started\n"
-    pids = alive.read_text().split()
+    pids = pid_file.read_text().split()
     lock.send_signal(signal.SIGSTOP)
     still = f"for pid in {' '.join(pids)}; do grep -s '^State:.[^Z]' /proc/$pid/status; done; true"
     looked = run("lock", "cli/stopped", "--wait", "20", "--", "sh", "-c", still)
@@ -317,12 +318,6 @@ def test_command_of_frozen_lock_dies_before_next_holder_starts(run: Run, address
     _, said = lock.communicate(timeout=30)
     assert (looked.returncode, looked.stdout) == (0, "")
     assert lock.returncode == 76, said
-
-
-def running(pid: str) -> bool:
-    """Not gone, and no zombie that nobody has looked at yet."""
-    status = Path(f"/proc/{pid}/status")
-    return status.exists() and "State:\tZ" not in status.read_text()
 
 
 def test_json_output_has_numeric_ints_and_default_fields() -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from sidecar.dev.processes import Process, last_error
+from tests.support.processes import alive
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
@@ -25,14 +26,6 @@ STUBBORN = [
 
 def process(folder: Path, command: list[str], ended: list[str]) -> Process:
     return Process("child", command, {}, folder / "child.log", lambda each: ended.append(each.name))
-
-
-def gone(pid: int) -> bool:
-    """Whether a process has ended; its parent, or who inherited it, need not have taken notice."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except OSError:
-        return True
 
 
 async def test_process_can_be_killed_and_restarted(tmp_path: Path) -> None:
@@ -50,7 +43,7 @@ async def test_process_can_be_killed_and_restarted(tmp_path: Path) -> None:
     assert child.running
     assert not child.killed
     await child.stop(grace_s=5)
-    assert gone(child.pid)
+    assert not alive(child.pid)
     assert child.exit_status == -signal.SIGTERM
 
 
@@ -77,7 +70,7 @@ async def test_descendants_end_with_the_process(tmp_path: Path, own: str) -> Non
     child = process(tmp_path, ["/bin/sh", "-c", f"{own} sleep 600 & echo $!"], ended)
     await child.start()
     await eventually(lambda: ended == ["child"])
-    await eventually(lambda: gone(int(child.log_tail())))
+    await eventually(lambda: not alive(int(child.log_tail())))
 
 
 async def test_settings_of_the_user_do_not_reach_the_children(tmp_path: Path) -> None:
@@ -115,11 +108,11 @@ asyncio.run(main())
     supervisor = start(script)
     assert supervisor.stdout is not None
     pid = int(await asyncio.to_thread(supervisor.stdout.readline))
-    assert not gone(pid)
+    assert alive(pid)
     supervisor.kill()
     supervisor.wait()
     supervisor.stdout.close()
-    await eventually(lambda: gone(pid))
+    await eventually(lambda: not alive(pid))
 
 
 def test_last_error_is_extracted_from_log() -> None:

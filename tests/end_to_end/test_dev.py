@@ -19,6 +19,7 @@ import tenure
 from sidecar.dev import control
 from sidecar.dev.errors import DevError
 from sidecar.dev.state_dir import StateDir
+from tests.support.processes import alive
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
@@ -78,14 +79,7 @@ class Dev:
             await eventually(lambda: self.process.poll() is not None, 20)
         except AssertionError:
             raise AssertionError(f"it did not end: {self.output.read_text()}") from None
-        await eventually(lambda: not any(map(running, self.children)))
-
-
-def running(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
+        await eventually(lambda: not any(map(alive, self.children)))
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from chaos.live.observe import Observer
 from sidecar.dev.errors import DevError
 from sidecar.dev.links import LinkConditions
 from sidecar.dev.state_dir import StateDir
-from tests.dev.test_processes import gone
+from tests.support.processes import alive
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.process
@@ -82,6 +82,6 @@ def test_killed_runner_leaves_no_processes(tmp_path: Path) -> None:
     runner.kill()
     runner.wait()
     assert len(pids) == 3
-    wait_until(lambda: all(gone(pid) for pid in pids))
+    wait_until(lambda: not any(map(alive, pids)))
     folder.open(keep=False)
     folder.close(keep=False)

@@ -19,6 +19,7 @@ import tenure
 from sidecar.cli.programs.run_process import Outcome, RunDetails, RunProcess
 from sidecar.cli.programs.worker import failure
 from sidecar.cli.terminal.outlet import FULL_BYTES, NonBlockingOutput, standard_error
+from tests.support.processes import alive
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.process
@@ -41,11 +42,6 @@ def process(script: str, details: RunDetails = DETAILS, onward: NonBlockingOutpu
 async def ended(script: str, details: RunDetails = DETAILS) -> Outcome:
     async with process(script, details) as run:
         return await run.wait()
-
-
-def alive(pid: int) -> bool:
-    status = Path(f"/proc/{pid}/status")
-    return status.exists() and "State:\tZ" not in status.read_text()
 
 
 def exists(named_in: Path) -> bool:

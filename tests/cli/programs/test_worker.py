@@ -28,6 +28,7 @@ from sidecar.cli.terminal.signals import CLEANUP_S
 from tests.cli.containers import Container
 from tests.client.commands.test_child import NO_KILL
 from tests.support import sidecars
+from tests.support.processes import alive
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -107,11 +108,6 @@ def triggered(run: Callable[..., Done], name: str, *options: str) -> dict[str, A
 def explained(run: Callable[..., Done], name: str) -> dict[str, Any]:
     found: dict[str, Any] = json.loads(run("explain", f"acme/{name}", "--json").stdout)
     return found
-
-
-def alive(pid: str) -> bool:
-    status = Path(f"/proc/{pid}/status")
-    return status.exists() and "State:\tZ" not in status.read_text()
 
 
 def test_script_serves_a_job(run: Callable[..., Done], address: str, tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ import tenure
 from tenure._commands import child, guard
 from tenure._commands.child import GuardedChild, NotStarted
 
+from tests.support.processes import alive
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.process
@@ -60,11 +61,6 @@ def safe() -> float:
 
 def start_child(script: str, safe_until: Callable[[], float] = safe, *, keep_background: bool = False) -> GuardedChild:
     return GuardedChild(["/bin/sh", "-c", script], {}, safe_until, keep_background=keep_background)
-
-
-def alive(pid: int) -> bool:
-    status = Path(f"/proc/{pid}/status")
-    return status.exists() and "State:\tZ" not in status.read_text()
 
 
 def there(name: str) -> bool:

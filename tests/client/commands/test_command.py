@@ -13,7 +13,7 @@ import tenure
 import tenure.testing
 from tenure._commands import command
 
-from tests.client.commands.test_child import alive
+from tests.support.processes import alive
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process

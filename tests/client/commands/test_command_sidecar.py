@@ -16,8 +16,8 @@ import pytest
 import tenure
 from tenure._commands import guard
 
-from tests.client.commands.test_child import alive
 from tests.client.sidecar_helpers import options, until_ended, until_served, working
+from tests.support.processes import alive
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.process
