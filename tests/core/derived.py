@@ -65,6 +65,7 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
     lines = {
         key: (
             line.order,
+            line.scheduled,
             line.history,
             {state: places for state, places in line.of_outcome.items() if places},
             {state: places for state, places in line.counted.items() if places},

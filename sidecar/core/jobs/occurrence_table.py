@@ -16,8 +16,7 @@ Rules
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from bisect import bisect_left, insort
-from itertools import islice
+from bisect import bisect_left, bisect_right, insort
 
 from msgspec.structs import replace
 
@@ -63,12 +62,14 @@ class JobIndex:
     """The indexes over the occurrences of one job. They are derived from the table."""
 
     __slots__ = (
-        "asking", "counted", "history", "key", "of_outcome", "order", "ready", "retrying", "running", "unfinished",
+        "asking", "counted", "history", "key", "of_outcome", "order", "ready", "retrying", "running",
+        "scheduled", "unfinished",
     )  # fmt: skip
 
     def __init__(self, key: Key) -> None:
         self.key = key
         self.order: list[tuple[int, int]] = []  # (due_ms, sequence) of every row, sorted
+        self.scheduled: list[int] = []  # due_ms of the rows with sequence 0, sorted
         self.history: list[tuple[int, int, int]] = []  # (ended_ms, due_ms, sequence) of finished rows, except held ones
         self.of_outcome: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # ``history``, split by outcome
         self.counted: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the rows that ``history_count`` limits
@@ -183,19 +184,14 @@ class OccurrenceTable(Part, ABC):
         index = self.by_job.get((tenant, job))
         if index is None:
             return []
-        start = bisect_left(index.order, (due_ms, 0))
-        found = []
-        for position in islice(index.order, start, None):
-            row = self.table[(tenant, job, *position)]
-            if row.due_ms != due_ms and (row.sequence or row.first_due_ms > due_ms):
-                # This row does not cover ``due_ms``, but a later row may be a range of missed due times that does.
-                # Triggers and backfills can lie inside such a range, so skip them. Any other row ends the search.
-                if row.sequence:
-                    continue
-                break
-            found.append(row)
-            if row.due_ms != due_ms:
-                break
+        start, end = bisect_left(index.order, (due_ms, 0)), bisect_left(index.order, (due_ms + 1, 0))
+        found = [self.table[(tenant, job, *position)] for position in index.order[start:end]]
+        # Triggers and backfills can lie inside a range, so only the next scheduled row can be the range's own.
+        after = bisect_right(index.scheduled, due_ms)
+        if after < len(index.scheduled):
+            row = self.table[(tenant, job, index.scheduled[after], 0)]
+            if row.first_due_ms <= due_ms:
+                found.append(row)
         return found
 
     def page(self, tenant: str, job: str, before: tuple[int, int] | None, limit: int) -> list[Occurrence]:
@@ -217,7 +213,9 @@ class OccurrenceTable(Part, ABC):
 
     def sharing_progress(self, occurrence: ProgressKey) -> list[Occurrence]:
         """Return the rows that share steps and effects: one trigger, or a scheduled occurrence and its backfills."""
-        return [row for row in self.at(*occurrence[:3]) if progress_key(row) == occurrence]
+        # A whole batch of triggers has one due time, so a trigger is looked up by its own key.
+        rows = [self.table.get(occurrence)] if occurrence[3] else self.at(*occurrence[:3])
+        return [row for row in rows if row is not None and progress_key(row) == occurrence]
 
     def jobs_with_unfinished(self, tenant: str, job: str) -> list[Key]:
         """Return the sorted keys of the jobs that have unfinished occurrences.
@@ -241,6 +239,8 @@ class OccurrenceTable(Part, ABC):
         if before is None:
             self._rows.add(row.tenant, 1)
             insort(index.order, key[2:])
+            if not row.sequence:
+                insort(index.scheduled, row.due_ms)
         else:
             self._remove_from_indexes(index, key, before)
         self.table[key] = row
@@ -344,6 +344,8 @@ class OccurrenceTable(Part, ABC):
         self._rows.add(row.tenant, -1)
         del self.table[key]
         del index.order[bisect_left(index.order, key[2:])]
+        if not row.sequence:
+            del index.scheduled[bisect_left(index.scheduled, row.due_ms)]
         if not index.order:
             del self.by_job[index.key]
             self.job_order.remove(index.key)
