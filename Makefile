@@ -76,8 +76,8 @@ $(VENV)/.with-%: $(VENV)/.dev
 # Separate environments, so that their packages neither constrain the project's versions nor add plugins to pytest.
 $(VENV)/docs/.installed: scripts/docs/requirements.txt
 $(VENV)/chart/.installed: tests/deploy/chart/requirements.txt
-$(VENV)/peers/.installed: bench/programs/requirements.txt
-$(VENV)/peers/.installed: options := --compile
+$(VENV)/peers/.installed: bench/programs/requirements.txt clients/python/pyproject.toml
+$(VENV)/peers/.installed: options := --compile --editable clients/python
 $(VENV)/recipes/.installed: tests/recipes/requirements.txt clients/python/pyproject.toml
 $(VENV)/recipes/.installed: options := --compile --editable 'clients/python[prices]'
 # pip needs more than half an hour to resolve these packages.

@@ -7,6 +7,9 @@ burst     Many daily jobs are due in the same second. Lateness is the time from 
           line. CPU time and memory (PSS, at rest, with the jobs defined) cover all servers and workers.
 steps     The median time of a recorded step that does nothing, on one worker.
 takeover  The time from kill -9 of a busy worker until its run starts again on another worker.
+loops     Concurrent agent loops. A turn is one step, which takes the conversation so far and returns 2 kB.
+pydantic-ai
+          The same loops in pydantic-ai, with a fake model. A turn is a model call and a tool call.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from bench import peer_jobs
+from bench import loops, peer_jobs
 from bench.clients import describe_error
 from bench.command import (
     EXIT_FAILED,
@@ -37,10 +40,11 @@ from bench.command import (
 )
 from bench.figures import format_markdown
 from bench.programs import work
+from bench.programs.loops import PLAIN, PYDANTIC, PYDANTIC_EFFECTS, Plan
 from bench.schedulers import WORKERS, NotMeasured, Scheduler, run_scheduler
 from bench.tenure_jobs import AT_FOLLOWER, AT_LEADER, Tenure
 
-CASES = ("burst", "steps", "takeover")
+CASES = ("burst", "steps", "takeover", PLAIN, PYDANTIC)
 PRODUCTS = ("tenure", "dbos", "celery", "temporal")
 REFERENCE = peer_jobs.Dbos.name
 COUNTS = ("missing", "duplicates")
@@ -91,6 +95,7 @@ class Comparison:
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
+        self.python = str(options.peers.absolute() / "bin/python")
         self.figures: dict[str, dict[str, dict[str, list[float]]]] = {}  # by case, row and measure
         self.versions: dict[str, str] = {}
         self.notes: list[str] = []
@@ -104,10 +109,13 @@ class Comparison:
                 if case == "takeover":
                     await self.takeovers()
                     continue
-                for name, make in self.contenders(case):
+                for name, make in self.loop_contenders(case) if case in (PLAIN, PYDANTIC) else self.contenders(case):
                     with self.note_failure(name):
                         async with self.running(make) as scheduler:
-                            await (self.burst if case == "burst" else self.steps)(name, scheduler)
+                            if isinstance(scheduler, loops.Looping):
+                                self.add(case, name, await scheduler.measure())
+                            else:
+                                await (self.burst if case == "burst" else self.steps)(name, scheduler)
 
     def contenders(self, case: str) -> Iterator[Contender]:
         variants = {
@@ -116,8 +124,7 @@ class Comparison:
             "takeover": [("", WORKERS, 1)],
         }
         for suffix, workers, slots in variants[case] if "tenure" in self.options.products else ():
-            for folder in (None, *self.options.beside):
-                name = f"Tenure ({folder.name})" if folder else "Tenure"
+            for name, folder in self.checkouts():
                 yield name + suffix, partial(Tenure, workers=workers, slots=slots, checkout=folder)
         peers: list[tuple[str, type[peer_jobs.Peer], tuple[str, ...]]] = [
             ("dbos", peer_jobs.Dbos, CASES),
@@ -126,10 +133,27 @@ class Comparison:
             ("temporal", peer_jobs.Temporal, ("burst", "takeover")),
             ("temporal", peer_jobs.TemporalWithHeartbeat, ("takeover",)),
         ]
-        python = str(self.options.peers.absolute() / "bin/python")
         for key, kind, cases in peers:
             if key in self.options.products and case in cases:
-                yield kind.name, partial(kind, workers=WORKERS[:1] if case == "steps" else WORKERS, python=python)
+                yield kind.name, partial(kind, workers=WORKERS[:1] if case == "steps" else WORKERS, python=self.python)
+
+    def loop_contenders(self, case: str) -> Iterator[Contender]:
+        def planned(make: Callable[..., loops.Looping], kind: str = case) -> Callable[[Path], Scheduler]:
+            plan = Plan(kind, self.options.loops // len(WORKERS), self.options.turns)
+            return lambda folder: make(folder).planned(plan)
+
+        for name, folder in self.checkouts() if "tenure" in self.options.products else ():
+            tenure = partial(loops.Tenure, checkout=folder, python=sys.executable if case == PLAIN else self.python)
+            yield name, planned(tenure)
+            if case == PYDANTIC:
+                yield f"{name}, the tool as an effect", planned(tenure, PYDANTIC_EFFECTS)
+        if "dbos" in self.options.products:
+            yield loops.Dbos.name, planned(partial(loops.Dbos, python=self.python))
+        if case == PYDANTIC:
+            yield loops.Alone.name, planned(partial(loops.Alone, python=self.python))
+
+    def checkouts(self) -> list[tuple[str, Path | None]]:
+        return [("Tenure", None), *((f"Tenure ({folder.name})", folder) for folder in self.options.beside)]
 
     @contextlib.asynccontextmanager
     async def running(self, make: Callable[[Path], Scheduler]) -> AsyncIterator[Scheduler]:
@@ -259,6 +283,8 @@ def main(arguments: Sequence[str]) -> int:
     add("--products", type=comma_separated(PRODUCTS), default=PRODUCTS, metavar="A,B", help=", ".join(PRODUCTS))
     add("--rounds", type=at_least(1), default=3, help="rounds of each case [3]")
     add("--jobs", type=at_least(1), default=1_000, help="jobs in the burst [1000]")
+    add("--loops", type=at_least(len(WORKERS)), default=96, help="concurrent loops, a multiple of the 3 workers [96]")
+    add("--turns", type=at_least(1), default=30, help="turns of each loop [30]")
     add("--cron", action="store_true", help="wait for a whole minute, so Tenure and Celery use cron, not intervals")
     add("--within", type=at_least(1), default=30, metavar="SECONDS", help="the longest wait for a takeover [30]")
     add("--lead", type=at_least(0), default=0, metavar="SECONDS", help="extra time to define jobs on a slow machine")
@@ -267,6 +293,8 @@ def main(arguments: Sequence[str]) -> int:
     options = parse_options(parser, arguments)
     if unknown := [case for case in options.cases if case not in CASES]:
         parser.error(f"unknown case {', '.join(unknown)}: choose from {', '.join(CASES)}")
+    if options.loops % len(WORKERS):
+        parser.error(f"{options.loops} loops cannot be spread evenly: pass a multiple of {len(WORKERS)} to --loops")
     options.cases = list(dict.fromkeys(options.cases or CASES))
     comparison = Comparison(options)
     signalled = run_until_signal(comparison.run())

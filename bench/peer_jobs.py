@@ -39,10 +39,7 @@ class Peer(Scheduler):
         """Start the servers, wait until they respond, and return the address for the programs."""
 
     async def start(self, cleanup: contextlib.AsyncExitStack) -> None:
-        try:
-            await self.run(self.python, "-c", f"import importlib.metadata as m; m.version({self.package!r})")
-        except (NotMeasured, OSError):
-            raise NotInstalled(f"{self.python} has no {self.package}: make bench-jobs installs it") from None
+        await require_package(self.python, self.package)
         self.variables[work.ADDRESS] = await self.start_servers(cleanup)
         for worker in self.worker_names:
             await self.start_worker(cleanup, worker)
@@ -159,6 +156,15 @@ class Temporal(Peer):
 class TemporalWithHeartbeat(Temporal):
     heartbeat_s = 5
     name = f"Temporal (development server), heartbeat timeout {heartbeat_s} s"
+
+
+async def require_package(python: str, package: str) -> None:
+    with contextlib.suppress(OSError):
+        code = f"import importlib.metadata as m; m.version({package!r})"
+        child = await asyncio.create_subprocess_exec(python, "-c", code, stderr=subprocess.DEVNULL)
+        if await child.wait() == 0:
+            return
+    raise NotInstalled(f"{python} has no {package}: make bench-jobs installs it")
 
 
 def find_postgres() -> Path:

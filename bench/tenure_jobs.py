@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -30,9 +31,14 @@ class Tenure(Scheduler):
     lead_per_job_s = 0.002
 
     def __init__(
-        self, folder: Path, workers: Sequence[str] = WORKERS, slots: int = 64, checkout: Path | None = None
+        self,
+        folder: Path,
+        workers: Sequence[str] = WORKERS,
+        slots: int = 64,
+        checkout: Path | None = None,
+        python: str = sys.executable,
     ) -> None:
-        super().__init__(folder, workers)
+        super().__init__(folder, workers, python)
         self.slots, self.checkout = slots, checkout
         self.settings: dict[str, str] = {}  # environment variables for the sidecars
 
@@ -42,7 +48,7 @@ class Tenure(Scheduler):
         cleanup.callback(folder.close, keep=False)
         cluster = self.cluster = clusters.Tenure(folder, settings=self.settings, checkout=self.checkout)
         self.name, self.servers = cluster.name, list(cluster.nodes.values())
-        self.variables = {**cluster.client_variables, work.OPTION: str(self.slots)}
+        self.variables |= {**cluster.client_variables, work.OPTION: str(self.slots)}
         cleanup.push_async_callback(cluster.stop)
         await cluster.start()
         leader = await cluster.wait_until_healthy()

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from bench import jobs, tenure_jobs
+from bench import jobs, loops, tenure_jobs
 from bench.figures import percentile
 from bench.programs import work
+from bench.programs.loops import PLAIN, Plan
 from bench.schedulers import NotMeasured, Scheduler, run_scheduler
 
 WAIT_S = 60.0
@@ -67,6 +68,7 @@ def test_table_cells_are_formatted(measure: str, values: list[float], reference:
     [
         ("--products=nosuch", "unknown name nosuch: choose from tenure, dbos"),
         ("--jobs=0", "0 is not an integer of at least 1"),
+        ("--loops=4", "pass a multiple of 3 to --loops"),
         ("nosuch", "unknown case nosuch: choose from burst, steps, takeover"),
     ],
 )
@@ -100,3 +102,13 @@ async def test_tenure_benchmark_runs_each_job_once_and_times_steps(tmp_path: Pat
         assert await tenure.wait_for(lambda: tenure.notes("start").keys() == names, WAIT_S)
         assert tenure.cpu_s() > 0 and tenure.memory_mb() > 0
     assert tenure.notes("step").keys() == {"step sync", "once sync"}
+
+
+@pytest.mark.process
+async def test_loops_count_only_if_every_turn_is_stored(tmp_path: Path, monkeypatch) -> None:
+    tenure = loops.Tenure(tmp_path, tenure_jobs.AT_FOLLOWER).planned(Plan(PLAIN, per_worker=2, turns=4))
+    async with run_scheduler(tenure):
+        assert (await tenure.measure())["turns per second"] > 0
+        monkeypatch.setattr(Plan, "results_per_loop", 8)
+        with pytest.raises(NotMeasured, match="14 results are stored instead of 16"):
+            await tenure.measure()
