@@ -13,7 +13,7 @@ from tenure._compat.effects import once_effect
 from tenure._compat.forwarding import forward_old_names
 from tenure._compat.sidecars import Feature, effects_not_enabled
 from tenure._effects.approvals import Approval
-from tenure._effects.arguments import captured_by, digest
+from tenure._effects.arguments import captured_by, digest_step
 from tenure._effects.calls import Call, call_id, current_call
 from tenure._effects.definitions import Caller, Definition, Identity, Key
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
@@ -62,16 +62,16 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
                 )
             return function(*args, **kwargs) if driver is IN_THREAD else await function(*args, **kwargs)
         identity, parent = _identify(run, definition, args, kwargs), current_call.get()
-        which = [definition.name, ["key" if definition.has_key else "arguments", identity.which]]
-        which.append("" if parent is None else call_id(parent.key))
-        same = f"{definition.name}/{identity.digest}/{which[-1]}"
+        source, inside = "key" if definition.has_key else "arguments", "" if parent is None else call_id(parent.key)
+        same = f"{definition.name}/{identity.digest}/{inside}"
         if difference := run.callers.setdefault(same, identity.caller).difference(identity.caller, is_step=True):
             message = f"step {definition.name!r} was not called, because {difference}"
             raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
         numbers = (parent or run.root).numbers
         number = numbers.take(same)
         try:
-            call = Call(run.key(f"step-{digest([*which, number])[:32]}"), definition.name, identity.detail)
+            which = digest_step(definition.name, source, identity.serialized, inside, number)
+            call = Call(run.key(f"step-{which[:32]}"), definition.name, identity.detail)
             return await Step(run, call, functools.partial(function, *args, **kwargs)).run(driver)
         except BaseException:
             numbers.release(same, number)

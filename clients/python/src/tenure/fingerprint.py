@@ -38,8 +38,15 @@ def fingerprint(payload: object, exclude: Iterable[str] = ()) -> bytes:
     """
     if isinstance(exclude, str):
         raise TypeError("exclude takes a list of field names, not one string")
+    return hash_text(canonical_text(payload, exclude))
+
+
+def canonical_text(payload: object, exclude: Iterable[str] = ()) -> str:
     canonical = _canonical(payload, frozenset(exclude), "")
-    text = json.dumps(canonical, sort_keys=True, separators=(",", ":"), allow_nan=False)
+    return json.dumps(canonical, sort_keys=True, separators=(",", ":"), allow_nan=False)
+
+
+def hash_text(text: str) -> bytes:
     return hashlib.blake2b(text.encode(), digest_size=32, person=b"tenure-payload-1").digest()
 
 

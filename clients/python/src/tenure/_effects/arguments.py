@@ -15,15 +15,17 @@ from enum import Enum
 from typing import Any
 
 from tenure import errors
-from tenure.fingerprint import fingerprint
+from tenure.fingerprint import canonical_text, fingerprint, hash_text
 
 __all__ = [
     "NAME_BYTES_MAX",
     "captured_by",
     "comparable_fields",
     "digest",
+    "digest_step",
     "exactly",
     "fields_of",
+    "serialize",
     "shorten",
     "summarize",
 ]
@@ -100,6 +102,16 @@ def comparable_fields(instance: object) -> dict[str, object]:
 def digest(value: object) -> str:
     """Return a hash that is equal for equal values in every process. Raises TypeError for other values."""
     return fingerprint(_comparable(value)).hex()
+
+
+def serialize(value: object) -> str:
+    """Return the text that `digest` hashes."""
+    return canonical_text(_comparable(value))
+
+
+def digest_step(name: str, source: str, serialized: str, parent: str, number: int) -> str:
+    """Return ``digest([name, [source, value], parent, number])``, without serializing a long value again."""
+    return hash_text(f"[{serialize(name)},[{serialize(source)},{serialized}],{serialize(parent)},{number}]").hex()
 
 
 def step_identity(name: str, arguments: object, key: object) -> str:

@@ -13,9 +13,18 @@ from types import CodeType
 from typing import Any
 
 from tenure import errors
-from tenure._effects.arguments import NAME_BYTES_MAX, captured_by, comparable_fields, digest, fields_of, summarize
+from tenure._effects.arguments import (
+    NAME_BYTES_MAX,
+    captured_by,
+    comparable_fields,
+    digest,
+    fields_of,
+    serialize,
+    summarize,
+)
 from tenure._effects.calls import current_call
 from tenure._effects.serialization import yields
+from tenure.fingerprint import hash_text
 
 __all__ = ["Caller", "Definition", "Key", "is_current"]
 
@@ -57,6 +66,7 @@ class Caller:
 @dataclass(frozen=True, slots=True)
 class Identity:
     which: object  # the key's value, or else the comparable arguments
+    serialized: str
     digest: str
     detail: str
     caller: Caller
@@ -154,14 +164,14 @@ class Definition:
                 raise errors.InvalidArgument(message, facts={"field": "key"})
             detail, arguments = summarize(None, which) if isinstance(which, str) else summarize(which), _loosely(values)
         try:
-            hashed = digest(which)
+            hashed = hash_text(text := serialize(which)).hex()
         except (TypeError, ValueError, RecursionError) as error:
             source, remedy = ("key", "Return plain data") if self.has_key else ("arguments", "Pass key=")
             message = f"the {source} of {self._kind} {self.name!r} cannot identify it ({error}). {remedy} that does"
             raise errors.UnsupportedType(message, facts={"field": "key"}) from None
         if self.has_key and self._kind == "step":
-            return Identity(which, hashed, detail, Caller(self._inner))
-        return Identity(which, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
+            return Identity(which, text, hashed, detail, Caller(self._inner))
+        return Identity(which, text, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
 
     def _captured(self) -> list[object]:
         return captured_by(self._inner, self._assigned)
