@@ -11,7 +11,7 @@ from sidecar.core.coordination.leases import Lease, Leases
 from sidecar.core.coordination.records import Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions
-from sidecar.core.coordination.steps import Steps, StoredStep
+from sidecar.core.coordination.steps import Eviction, Steps, StoredStep
 from sidecar.core.coordination.switches import Switch, Switches
 from sidecar.core.coordination.tenants import Quotas, Tenants, Usage
 from sidecar.core.extensions.access.audit import Audit, AuditEntry, Partition
@@ -321,6 +321,9 @@ class Reads:
 
     def steps_of(self, row: Occurrence | Run) -> Mapping[str, StoredStep]:
         return self._steps.of(progress_key(row))
+
+    def eviction_of(self, row: Occurrence) -> Eviction | None:
+        return self._steps.evictions.get(progress_key(row))
 
     def effects_of(self, row: Occurrence) -> list[Record]:
         return self._records.effects(progress_key(row))

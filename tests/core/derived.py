@@ -20,7 +20,7 @@ def check_derived(machine: Machine) -> None:
 
 
 def derived(machine: Machine) -> dict[str, object]:
-    sessions, leases = machine._sessions, machine._leases
+    sessions, leases, space = machine._sessions, machine._leases, machine._steps._space
     records, requests, switches = machine._records, machine._requests, machine._switches
     return {
         "session order": list(sessions._order),
@@ -43,7 +43,8 @@ def derived(machine: Machine) -> dict[str, object]:
             {key: sorted(found) for key, found in each.items()}
             for each in (records._effects, records._doubts, records._decorated)
         ],
-        "evictable steps": {tenant: list(found) for tenant, found in machine._steps._evictable.items() if found},
+        "step space": (space._groups, space._sizes, space._unfinished.used),
+        "evictable steps": [{key: list(each[key]) for key in each} for each in (space._by_age, space._by_size)],
         "agenda": sorted(machine._context.agenda._deadlines._armed),
         "expiries": sorted(records.expiries._armed),
         "request queue": list(requests._queue),

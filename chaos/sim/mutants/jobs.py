@@ -187,7 +187,6 @@ def drop_steps_at_a_retry() -> Patches:
 
     def drop_and_continue(self: Occurrences, row: Any, wait_ms: int, **named: Any) -> Any:
         self._steps.release(progress_key(row))
-        self._steps.retain(progress_key(row))
         return retry(self, row, wait_ms, **named)
 
     yield Occurrences, "retry", drop_and_continue

@@ -409,6 +409,13 @@ class Records(Part):
         """Return whether an occurrence has a decorated effect."""
         return occurrence in self._decorated
 
+    def require_path(self, occurrence: ProgressKey) -> None:
+        """Make later attempts reach each effect of an occurrence, as if it were decorated and had no key."""
+        for record in self.effects(occurrence):
+            assert record.effect is not None
+            placement = replace(record.effect.placement, decorated=True, key_definition="")
+            self._put(replace(record, effect=replace(record.effect, placement=placement)))
+
     def stood_for(self, record: Record) -> Record | None:
         """Return the earlier effect that a record stands for. It must belong to the same occurrence."""
         if record.effect is None:

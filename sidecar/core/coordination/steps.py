@@ -4,7 +4,10 @@ Rules
   * A stored result is never overwritten.
   * Results are kept while the occurrence can continue. After that, only names and durations remain, until the
     occurrence leaves the history or new steps need the space.
-  * Steps have their own size limit, so they never take space from records. At the limit, new results are rejected.
+  * Steps have their own size limit, so they never take space from records. At the limit, the steps of occurrences that
+    have ended are evicted (step_space.py). If that is not enough, new results are rejected.
+  * A step that runs again may return something else, so the same work may become another effect. After an eviction, a
+    later attempt must therefore reach every earlier effect before it starts a new one (``Records.require_path``).
 """
 
 from __future__ import annotations
@@ -14,17 +17,17 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.records import ProgressKey
-from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.coordination.records import ProgressKey, Records
+from sidecar.core.coordination.step_space import Need, StepSpace
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature, Since
-from sidecar.core.kernel.ordering import Sorted
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # Each step counts this many bytes against ``step_bytes_max``, in addition to its texts and result.
 STEP_OVERHEAD_BYTES = 256
+EVICTED_NAMES_MAX = 5
 
 
 class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -42,72 +45,82 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     position: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
 
 
+class Eviction(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The results that an occurrence has lost in its last eviction. The limit on occurrences bounds these rows."""
+
+    occurrence: ProgressKey
+    count: int
+    names: tuple[str, ...]  # the first distinct names
+    named: int  # how many of the results had one of these names
+
+
 STEPS = Table(29, list[StoredStep], since=Feature.EFFECTS)
+EVICTIONS = Table(37, list[Eviction], since=Feature.STEP_EVICTION)
 
 
 class Steps(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
+        self._records, self._space = context.part(Records), StepSpace(context)
         self._table: dict[ProgressKey, dict[str, StoredStep]] = {}
-        self._bytes = context.part(Tenants).usage["step_bytes"]
-        # Derived: for each tenant, the occurrences whose steps may be evicted, sorted by due time. After a snapshot is
-        # loaded, every occurrence is listed here until ``retain`` is called for it.
-        self._evictable: dict[str, Sorted[tuple[int, ProgressKey]]] = {}
+        self.evictions = {row.occurrence: row for row in context.stored.rows(EVICTIONS)}
         for step in context.stored.rows(STEPS):
             self._put(step)
-        for occurrence in self._table:
-            self._mark_evictable(occurrence)
 
     def collect_state(self) -> Saved:
-        return {STEPS: [step for steps in self._table.values() for step in steps.values()]}
+        steps = [step for steps in self._table.values() for step in steps.values()]
+        return {STEPS: steps, EVICTIONS: list(self.evictions.values())}
 
     def of(self, occurrence: ProgressKey) -> dict[str, StoredStep]:
         """Return the steps of an occurrence by key. The caller must not change them."""
         return self._table.get(occurrence, {})
 
     def save(self, step: StoredStep) -> Rejected | None:
-        """Store a step of an occurrence that is running or may run again."""
+        """Store a step of a running occurrence."""
         before = self.of(step.occurrence).get(step.key)
         if before is not None and before.result is not None:
             return None
         if self._context.has(Feature.RECORDED_PATHS):
             step = replace(step, position=len(self.of(step.occurrence)) if before is None else before.position)
-        tenant, growth = step.occurrence[0], _size(step) - (0 if before is None else _size(before))
-        while largest_user := self._bytes.tenant_to_evict(tenant, growth):
-            evictable = self._evictable.get(largest_user) or self._evictable.get(tenant)
-            if not evictable:
-                break
-            self.forget(next(iter(evictable))[1])
-        refusal = self._bytes.refusal(tenant, growth)
+        (tenant, job, _, _), growth = step.occurrence, _size(step) - (0 if before is None else _size(before))
+        refusal = self._space.check_job(tenant, job, growth)
+        while refusal is None and (other := self._space.next_to_evict(tenant, growth)):
+            self._evict(other)
+        refusal = refusal or self._space.bytes.refusal(tenant, growth)
         if refusal is None:
             self._put(step)
         return refusal
 
-    def retain(self, occurrence: ProgressKey) -> None:
-        """Protect an occurrence's steps from eviction, because the occurrence may run again."""
-        if occurrence in self._table:
-            self._evictable[occurrence[0]].remove((occurrence[2], occurrence))
+    def set_need(self, occurrence: ProgressKey, need: Need) -> None:
+        """Set how much an occurrence that has steps needs them. Until this is called, it counts as unfinished."""
+        size = sum(map(_size, self._table[occurrence].values()))
+        self._space.remove(occurrence, size)
+        self._space.add(occurrence, need, size)
 
     def release(self, occurrence: ProgressKey) -> None:
         """Drop the step results of an occurrence that will not run again."""
-        if occurrence in self._table:
-            for step in list(self._table[occurrence].values()):
-                self._put(replace(step, result=None))
-            self._mark_evictable(occurrence)
+        self.evictions.pop(occurrence, None)
+        for step in list(self.of(occurrence).values()):
+            self._put(replace(step, result=None))
 
     def forget(self, occurrence: ProgressKey) -> None:
-        """Remove all steps of an occurrence. ``release`` must have been called for it."""
-        if occurrence in self._table:
-            self._evictable[occurrence[0]].remove((occurrence[2], occurrence))
-            self._bytes.add(occurrence[0], -sum(map(_size, self._table.pop(occurrence).values())))
+        """Remove all steps of an occurrence that has some."""
+        self._space.remove(occurrence, sum(map(_size, self._table.pop(occurrence).values())))
 
-    def _mark_evictable(self, occurrence: ProgressKey) -> None:
-        self._evictable.setdefault(occurrence[0], Sorted()).add((occurrence[2], occurrence))
+    def _evict(self, occurrence: ProgressKey) -> None:
+        if occurrence in self._records.retained:
+            self._records.require_path(occurrence)
+            if names := [step.name or step.key for step in self._table[occurrence].values() if step.result is not None]:
+                shown = tuple(dict.fromkeys(names))[:EVICTED_NAMES_MAX]
+                self.evictions[occurrence] = Eviction(occurrence, len(names), shown, sum(map(names.count, shown)))
+        self.forget(occurrence)
 
     def _put(self, step: StoredStep) -> None:
+        if step.occurrence not in self._table:
+            self._space.add(step.occurrence, Need.RUN, 0)
         steps = self._table.setdefault(step.occurrence, {})
         before = steps.get(step.key)
-        self._bytes.add(step.occurrence[0], _size(step) - (0 if before is None else _size(before)))
+        self._space.grow(step.occurrence, _size(step) - (0 if before is None else _size(before)))
         steps[step.key] = step
 
 

@@ -10,7 +10,8 @@ Rules
   * When the byte limit is reached, large results and the inputs of finished occurrences are dropped, oldest first.
     Their rows stay, but an occurrence without its payload and checkpoint can no longer be retried.
   * The outcome of a run can always be stored.
-  * The steps and effects of an occurrence are kept until it has succeeded or left the history.
+  * The steps and effects of an occurrence are kept until it has succeeded or left the history. Once it has ended,
+    its steps can also be evicted (step_space.py).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from bisect import bisect_left, bisect_right, insort
 from msgspec.structs import replace
 
 from sidecar.core.coordination.records import ProgressKey, Records
+from sidecar.core.coordination.step_space import Need
 from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs import reasons
@@ -249,6 +251,16 @@ class OccurrenceTable(Part, ABC):
         change = row.can_continue - (before is not None and before.can_continue)
         if change:
             self._retain(progress_key(row), change)
+        if before is None or _need_of(row) is not _need_of(before):
+            self._update_steps(progress_key(row))
+
+    def _update_steps(self, occurrence: ProgressKey) -> None:
+        """Keep an occurrence's steps for the row that needs them most. Remove them if no row is left."""
+        if self._steps.of(occurrence):
+            if rows := self.sharing_progress(occurrence):
+                self._steps.set_need(occurrence, max(map(_need_of, rows)))
+            else:
+                self._steps.forget(occurrence)
 
     def _retain(self, occurrence: ProgressKey, change: int) -> None:
         """Add ``change`` to the number of rows that still need an occurrence's steps and effects.
@@ -260,8 +272,6 @@ class OccurrenceTable(Part, ABC):
         if not count:
             del retained[occurrence]
             self._steps.release(occurrence)
-        elif count == change:
-            self._steps.retain(occurrence)
 
     def _add_to_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         self._bytes.add(row.tenant, _size_of(row))
@@ -353,8 +363,7 @@ class OccurrenceTable(Part, ABC):
         occurrence = progress_key(row)
         if row.can_continue:
             self._retain(occurrence, -1)
-        if self._steps.of(occurrence) and not self.sharing_progress(occurrence):
-            self._steps.forget(occurrence)
+        self._update_steps(occurrence)
         self._on_removed(key)
 
     def _add_ready(self, index: JobIndex, row: Occurrence) -> None:
@@ -494,6 +503,12 @@ def history_age_ms(spec: JobSpec) -> int:
     run twice if a program created it again within that window.
     """
     return max(spec.history_age_ms, spec.catch_up_window_ms) if spec.remove_when_over else spec.history_age_ms
+
+
+def _need_of(row: Occurrence) -> Need:
+    if row.state in UNFINISHED:
+        return Need.RUN
+    return Need.NONE if not row.can_continue else Need.REVIEW if row.held else Need.RETRY
 
 
 def _has_droppable_bytes(row: Occurrence) -> bool:

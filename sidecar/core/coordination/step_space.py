@@ -1,0 +1,98 @@
+"""The space of stored steps: who may use it, and whose steps give way when it is full.
+
+Rules
+  * The steps of unfinished occurrences are never evicted. So that one job cannot crowd out the others with those, it
+    may take only three quarters of the space that other unfinished work leaves.
+  * Within a tenant, the names of finished steps give way first, then the results of ended occurrences, and those of
+    held occurrences last. Results are taken from the job that has the most of that kind, oldest due time first.
+  * Steps are taken from the largest tenant that has any to give, but never from a tenant smaller than the one in need.
+  * Everything here is derived from the steps and their occurrences.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.coordination.tenants import Tenants, Usage
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Sorted
+from sidecar.core.kernel.results import Rejected
+
+# A job must leave this part of what its unfinished occurrences use to other jobs.
+HEADROOM_PART = 3
+
+
+class Need(IntEnum):
+    """How much an occurrence needs its steps. The lowest need gives way first."""
+
+    NONE = 0  # it will not run again
+    RETRY = 1  # it has ended without success
+    REVIEW = 2  # it is held
+    RUN = 3  # it is unfinished
+
+
+Group = tuple[str, Need, str]  # tenant, need, job. The job is "" for Need.NONE.
+
+
+class StepSpace:
+    def __init__(self, context: Context) -> None:
+        self._context, tenants = context, context.part(Tenants)
+        self.bytes, self._unfinished = tenants.usage["step_bytes"], Usage(tenants, "step_bytes")
+        self._groups: dict[ProgressKey, Group] = {}
+        self._sizes: dict[Group, int] = {}
+        self._by_age: dict[Group, Sorted[tuple[int, ProgressKey]]] = {}
+        # For each tenant, its groups that may be evicted: need, negated size, job.
+        self._by_size: dict[str, Sorted[tuple[Need, int, str]]] = {}
+
+    def add(self, occurrence: ProgressKey, need: Need, size: int) -> None:
+        group = self._groups[occurrence] = (occurrence[0], need, occurrence[1] if need else "")
+        self._by_age.setdefault(group, Sorted()).add((occurrence[2], occurrence))
+        self.grow(occurrence, size)
+
+    def remove(self, occurrence: ProgressKey, size: int) -> None:
+        self.grow(occurrence, -size)
+        group = self._groups.pop(occurrence)
+        self._by_age[group].remove((occurrence[2], occurrence))
+        if not self._by_age[group]:
+            del self._by_age[group], self._sizes[group]
+
+    def grow(self, occurrence: ProgressKey, growth: int) -> None:
+        tenant, need, job = group = self._groups[occurrence]
+        before = self._sizes.get(group, 0)
+        after = self._sizes[group] = before + growth
+        self.bytes.add(tenant, growth)
+        if need is Need.RUN:
+            self._unfinished.add(tenant, growth)
+            return
+        ranking = self._by_size.setdefault(tenant, Sorted())
+        if before:
+            ranking.remove((need, -before, job))
+        if after:
+            ranking.add((need, -after, job))
+        if not ranking:
+            del self._by_size[tenant]
+
+    def check_job(self, tenant: str, job: str, growth: int) -> Rejected | None:
+        """Return a rejection if a job may not grow, whatever is evicted."""
+        if growth <= 0 or not self._context.has(Feature.STEP_EVICTION):
+            return None
+        used = self._sizes.get((tenant, Need.RUN, job), 0)
+        what = f"the job's unfinished occurrences have {used} bytes of steps, and other jobs need space" if used else ""
+        return self._unfinished.refusal(tenant, growth + used // HEADROOM_PART, what)
+
+    def next_to_evict(self, tenant: str, growth: int) -> ProgressKey | None:
+        """Return the occurrence whose steps give way next, or None if ``growth`` fits or no steps may be evicted."""
+        largest, used = self.bytes.tenant_to_evict(tenant, growth), self.bytes.used
+        if not largest:
+            return None
+        evicts_results = self._context.has(Feature.STEP_EVICTION)
+        if evicts_results and largest != tenant:
+            largest = max(self._by_size, key=lambda each: (used[each], each), default=tenant)
+        for owner in (largest, tenant):
+            if owner in self._by_size and used[owner] >= used.get(tenant, 0):
+                need, _, job = next(iter(self._by_size[owner]))
+                if evicts_results or need is Need.NONE:
+                    return next(iter(self._by_age[owner, need, job]))[1]
+        return None
