@@ -9,6 +9,7 @@ from sidecar.consensus.messages import Admit, Hello
 from sidecar.consensus.ports import Entry
 from tests.consensus.harness import Cluster, ManualClock, MemoryStore
 from tests.consensus.test_raft import give
+from tests.consensus.test_restored import empty_cluster, restore
 
 ELECTION_S = 1.0
 WAIT_S = EMPTY_WAIT_ELECTIONS * ELECTION_S
@@ -47,6 +48,17 @@ def test_one_nonempty_peer_log_prevents_bootstrap(bootstrapper: Bootstrap, clock
     bootstrapper.on_hello("n3", 1, Hello(2, False))
     assert not bootstrapper.poll()
     assert not bootstrapper.is_voter()
+
+
+def test_restored_node_asks_a_reconnected_peer_again():
+    node = restore(empty_cluster(), "n1").raft._bootstrap
+    same = Hello(17, False, node._store.origin.checksum)
+    node.on_hello("n2", 3, same)
+    node.on_connected("n2")  # It may have been restored from another backup in the meantime.
+    node.on_hello("n3", 3, same)
+    assert not node.poll()
+    node.on_hello("n2", 3, same)
+    assert node.poll()
 
 
 def test_bootstrap_waits_until_votes_on_lost_disk_have_expired(bootstrapper: Bootstrap, clock: ManualClock) -> None:

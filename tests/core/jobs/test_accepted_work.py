@@ -6,10 +6,12 @@ from msgspec.structs import replace
 from sidecar.core import commands as c
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.jobs.occurrence_rows import OccurrenceState as State
+from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.specification import (
     ApprovalCondition,
     ApprovalPolicy,
     Decision,
+    HolderLoss,
     Overlap,
     Retry,
     Schedule,
@@ -197,6 +199,18 @@ def test_upgrade_queues_overlapping_one_shot():
     assert world.row.state is State.RUNNING
 
 
+def test_upgrade_accepts_one_shot_with_unknown_outcome():
+    world = World(level=2, schedule=ONE_SHOT, on_holder_loss=HolderLoss.HOLD_FOR_PERSON, starting_deadline_ms=5_000)
+    settle_one_shot(world)
+    world.leave()
+    assert world.row.state is State.UNKNOWN
+    world.upgrade()
+    world.resume()
+    world.wait(30 * DAY_MS)
+    world.join()
+    assert world.row.state is State.RUNNING and world.row.one_shot
+
+
 def test_full_occurrence_table_still_accepts_one_shot():
     world = World(c.Limits(occurrences_max=2), schedule=ONE_SHOT)
     world.leave()
@@ -329,3 +343,25 @@ def test_queued_one_shot_keeps_payload_when_rescheduled():
     assert isinstance(applied, results.JobsApplied)
     world.join()
     assert (world.row.state, world.row.payload) == (State.RUNNING, b"first")
+
+
+def test_steps_stay_until_their_last_row_is_removed():
+    world = World(history_age_ms=DAY_MS)
+
+    def backfill():
+        ((due_ms, sequence, _),) = world.do(c.BackfillJob(tenant="t", name="j", revision=1, due_ms=(5,), **WHO)).due
+        world.created = results.OccurrenceCreated(due_ms=due_ms, sequence=sequence, revision=0)
+
+    backfill()
+    first, shared = world.created, progress_key(world.row)
+    world.step("draft", b"paid for")
+    world.fail(retryable=False)
+    world.leave()
+    backfill()
+    world.wait(DAY_MS)
+    assert world.machine.occurrence("t", "j", first.due_ms, first.sequence) is None
+    assert world.machine._steps.of(shared)["draft"].result == b"paid for"
+    world.join()
+    world.fail(retryable=False)
+    world.wait(DAY_MS)
+    assert world.machine.counts()["occurrences"] == 0 and not world.machine._steps.of(shared)

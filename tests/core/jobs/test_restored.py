@@ -7,11 +7,12 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.core.jobs.restored import Restored, next_safe_value
+from sidecar.core.kernel.results import BeginOutcome
 from sidecar.core.machine import Machine
 from tests.core.derived import check_derived, restored
 from tests.core.history import random_history, random_job_history
-
-DAY_MS = 86_400_000
+from tests.core.job_world import DAY_MS, World
+from tests.core.jobs.test_accepted_work import ONE_SHOT, settle_one_shot
 
 
 @pytest.mark.slow
@@ -65,3 +66,30 @@ def test_cluster_identity_changes_only_on_restore() -> None:
     machine.mark_restored(Restored("ann", "restored"))
     assert restored(machine).cluster_identity == ""
     assert [identify("c"), identify("d")] == ["c", "c"]
+
+
+def resume_fleet(world):
+    world.clear(world.machine.effective_switch("t", "j").switch, tenant="")
+
+
+def test_effect_rejected_before_the_backup_is_in_doubt():
+    world = World()
+    world.trigger()
+    about = {"tenant": "t", "key": world.key("ann"), "session": world.session}
+    world.do(c.FailRecord(**about, attempt=world.begin("ann").attempt, retryable=True))
+    world.restore()  # The old cluster may have tried it again.
+    world.retry()
+    resume_fleet(world)
+    assert world.begin("ann").outcome is BeginOutcome.UNKNOWN
+    world.settle("ann")
+    assert world.begin("ann").outcome is BeginOutcome.NEW
+
+
+def test_occurrence_due_between_backup_and_restore_has_doubts():
+    world = World(schedule=ONE_SHOT)
+    world.wait(20_000)
+    world.restore()
+    resume_fleet(world)
+    settle_one_shot(world)
+    assert world.row.due_ms < world.machine._restoration.wall_ms < world.row.created_wall_ms
+    assert world.begin("ann").outcome is BeginOutcome.UNKNOWN
