@@ -8,7 +8,7 @@ from tenure.v1 import dedup_pb2, lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import BeginRecord, FailRecord, RequestKey
-from sidecar.core.coordination.records import Record, RecordState
+from sidecar.core.coordination.records import Record, RecordState, outcome_of
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.levels import Feature
@@ -399,15 +399,10 @@ def _outcome_of(row: Record | None, command: BeginRecord, revision: int) -> Reco
     """Return the record's final outcome, or None if the record has none and needs a new attempt."""
     if row is None or row.fingerprint != command.fingerprint:
         return None
-    outcomes = {
-        RecordState.COMPLETED: BeginOutcome.COMPLETED,
-        RecordState.FAILED: BeginOutcome.FAILED,
-        RecordState.UNKNOWN: BeginOutcome.UNKNOWN,
-    }
-    if row.state not in outcomes:
+    if row.state in (RecordState.IN_PROGRESS, RecordState.RETRYABLE):
         return None
     return RecordBegun(
-        outcome=outcomes[row.state],
+        outcome=outcome_of(row),
         attempt=row.attempt,
         owner=row.owner,
         result=row.result,

@@ -480,6 +480,19 @@ async def test_waiting_begin_returns_completed_result(shared: Cluster) -> None:
     assert (done.outcome, done.record.result) == (dedup_pb2.BEGIN_OUTCOME_COMPLETED, b"the result")
 
 
+async def test_waiting_begin_reports_a_lost_result(shared: Cluster) -> None:
+    stubs = shared.stubs()
+    one, two = await open_session(stubs), await open_session(stubs)
+    await begin(stubs, one, "lost")
+    waiting = asyncio.ensure_future(begin(stubs, two, "lost", 10, wait_ms=9_000))
+    await eventually(lambda: len(_notices(shared).records))
+    request = dedup_pb2.FailRecordRequest(
+        tenant="default", key="lost", session_id=one, attempt=1, took_effect=True, error="too large"
+    )
+    await stubs.dedup.FailRecord(request, timeout=DEADLINE_S)
+    assert (await waiting).outcome == (await begin(stubs, two, "lost")).outcome == dedup_pb2.BEGIN_OUTCOME_FAILED
+
+
 async def test_waiting_begin_takes_over_after_failure(shared: Cluster) -> None:
     stubs = shared.stubs()
     one, two = await open_session(stubs), await open_session(stubs)

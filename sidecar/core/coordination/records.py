@@ -333,7 +333,7 @@ class Records(Part):
     def refill(self, command: BeginRecord, begun: RecordBegun) -> Result:
         """Rebuild the result of a retried ``begin`` from the record, because the cached result omits the payload."""
         record = self.find(command.tenant, command.key)
-        if record is not None and record.attempt == begun.attempt and _outcome_of(record) is begun.outcome:
+        if record is not None and record.attempt == begun.attempt and outcome_of(record) is begun.outcome:
             return self._begin_result(record)
         message = "the record was known when the request was first answered, and has been forgotten since"
         return reject(Reason.RECORD_NOT_FOUND, message)
@@ -462,7 +462,7 @@ class Records(Part):
 
     def _begin_result(self, record: Record) -> RecordBegun:
         return RecordBegun(
-            outcome=_outcome_of(record),
+            outcome=outcome_of(record),
             attempt=record.attempt,
             owner=record.owner,
             result=record.result,
@@ -548,7 +548,8 @@ class Records(Part):
         )
 
 
-def _outcome_of(record: Record) -> BeginOutcome:
+def outcome_of(record: Record) -> BeginOutcome:
+    """Return what a caller learns who begins this record, unless it is retryable."""
     if record.state is RecordState.COMPLETED and record.error:
         # The work was done, but its result could not be stored. The caller receives the error that explains why.
         return BeginOutcome.FAILED
