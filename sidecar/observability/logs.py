@@ -93,6 +93,12 @@ def _format_timestamp(record: logging.LogRecord) -> str:
     return datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
+def _is_actionable(record: logging.LogRecord) -> bool:
+    """Return False for gRPC's report that it could not respond, which only means that the call had just ended."""
+    error = record.exc_info[1] if record.exc_info else None
+    return not (record.name.startswith("grpc.") and type(error).__name__ == "ExecuteBatchError")
+
+
 def configure(level: str, form: str, stream: TextIO | None = None) -> None:
     """Set up logging, replacing any earlier configuration.
 
@@ -100,6 +106,7 @@ def configure(level: str, form: str, stream: TextIO | None = None) -> None:
     """
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(_Json() if form == "json" else _Console(colours=handler.stream.isatty()))
+    handler.addFilter(_is_actionable)
     handler.addFilter(RateLimit())
     root = logging.getLogger()
     root.handlers[:] = [handler]

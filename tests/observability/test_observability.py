@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 import aiohttp
+import grpc
 import pytest
 from prometheus_client import Counter, Histogram
 from prometheus_client.parser import text_string_to_metric_families
@@ -107,6 +108,15 @@ def test_both_logger_kinds_write_json_lines() -> None:
     assert (second["event"], second["level"]) == ("n2 is slow", "warning")
     assert "ValueError: broken" in third["exception"]
     assert first["timestamp"].endswith("Z")
+
+
+@pytest.mark.usefixtures("restore_logging")
+def test_response_after_the_deadline_logs_no_error() -> None:
+    stream = io.StringIO()
+    logs.configure("info", "json", stream)
+    for error in (grpc._cython.cygrpc.ExecuteBatchError("too late"), ValueError("a bug")):
+        logging.getLogger("grpc._cython.cygrpc").error(str(error), exc_info=error)
+    assert [json.loads(line)["event"] for line in stream.getvalue().splitlines()] == ["a bug"]
 
 
 @pytest.mark.usefixtures("restore_logging")
