@@ -14,7 +14,7 @@ from typing import Any
 import grpc
 import pytest
 import tenure
-from tenure.v1 import session_pb2
+from tenure.v1 import cluster_pb2, session_pb2
 
 from chaos.sim import releases
 from chaos.sim.nodes.versions import level_of
@@ -23,7 +23,7 @@ from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.processes import tie_to_parent
 from tests.support.sidecars import sessions
 from tests.support.waiting import eventually
-from tests.upgrade.cluster import NOW, STOP_S, cluster, program_environment
+from tests.upgrade.cluster import NOW, STOP_S, Cluster, cluster, program_environment
 
 pytestmark = pytest.mark.process
 
@@ -75,8 +75,8 @@ class Worker:
 class Fleet:
     """One sidecar, an operator's client and the workers that a test starts."""
 
-    def __init__(self, address: str, client: tenure.Client, stack: AsyncExitStack) -> None:
-        self.address, self.client, self._stack = address, client, stack
+    def __init__(self, nodes: Cluster, client: tenure.Client, stack: AsyncExitStack) -> None:
+        self.nodes, self.address, self.client, self._stack = nodes, nodes.address("n1"), client, stack
 
     async def worker(self, release: Release) -> Worker:
         process = await asyncio.create_subprocess_exec(
@@ -105,18 +105,28 @@ class Fleet:
         return (await self.client.occurrences(JOB))[0]
 
 
+async def start(nodes: Cluster, sidecar: Release) -> None:
+    await nodes.start("n1", sidecar)
+
+    async def has_its_level() -> bool:
+        status = await nodes.status("n1")
+        level = status.feature_level.level or 1
+        if sidecar is NOW and 1 < level < LEVEL:  # An upgraded cluster would wait, to allow a rollback.
+            request = cluster_pb2.RaiseFeatureLevelRequest(level=LEVEL, actor="ann", reason="test")
+            async with nodes.asking("n1") as stub:
+                with suppress(grpc.aio.AioRpcError):  # The node may not lead yet.
+                    await stub.RaiseFeatureLevel(request, timeout=STOP_S)
+        return level == (LEVEL if sidecar is NOW else level_of(sidecar.name))
+
+    await eventually(has_its_level, STOP_S)
+
+
 @asynccontextmanager
 async def fleet_of(sidecar: Release, folder: Path) -> AsyncIterator[Fleet]:
     async with cluster(folder / "c", ["n1"]) as nodes, AsyncExitStack() as stack:
-        await nodes.start("n1", sidecar)
-
-        async def has_its_level() -> bool:
-            status = await nodes.status("n1")
-            return (status.feature_level.level or 1) == (LEVEL if sidecar is NOW else level_of(sidecar.name))
-
-        await eventually(has_its_level, STOP_S)
+        await start(nodes, sidecar)
         client = await stack.enter_async_context(tenure.connect(nodes.address("n1")))
-        yield Fleet(nodes.address("n1"), client, stack)
+        yield Fleet(nodes, client, stack)
 
 
 async def test_current_client_keeps_idempotency_key_from_release_0_1(tmp_path: Path) -> None:
@@ -185,6 +195,20 @@ async def test_steps_are_durable_on_a_sidecar_of_release_0_2(tmp_path: Path) -> 
             for name, result in RESULTS.items():
                 assert await worker.do(f"step {name}") == {"result": result, "calls": calls}
             await worker.kill()
+
+
+async def test_steps_stored_on_release_0_2_survive_the_upgrade(tmp_path: Path) -> None:
+    async with fleet_of(releases.get("0.2.0"), tmp_path) as fleet:
+        await fleet.trigger()
+        for calls in (1, 0):
+            worker = await fleet.worker(NOW)
+            await worker.report()
+            for name, result in RESULTS.items():
+                assert await worker.do(f"step {name}") == {"result": result, "calls": calls}
+            await worker.kill()
+            if calls:
+                await fleet.nodes.stop("n1")
+                await start(fleet.nodes, NOW)
 
 
 async def test_timed_out_effect_is_sent_once_on_release_0_2(tmp_path: Path) -> None:
