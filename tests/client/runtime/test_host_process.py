@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import contextvars
 import multiprocessing
@@ -39,6 +40,9 @@ def test_only_one_module_patches_the_host_process() -> None:
     files = Path(host_process.__file__).parents[1].rglob("*.py")
     found = sorted(path.name for path in files if intrusive.search(path.read_text()))
     assert found == ["guard.py", "host_process.py"]  # the guard is a program with its own process
+    guard = ast.parse((Path(host_process.__file__).parents[1] / "_commands/guard.py").read_text())
+    functions = [each for each in ast.walk(guard) if isinstance(each, ast.FunctionDef)]
+    assert {each.name for each in functions if intrusive.search(ast.unparse(each))} == {"adopt_orphans", "fork_program"}
 
 
 def test_client_never_makes_its_host_adopt_orphans() -> None:
