@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping
-from itertools import islice, takewhile
+import heapq
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from itertools import takewhile
 
 from sidecar.core import dry_runs
 from sidecar.core.commands import ApplyJobs, Command, Limits, Stamp
@@ -29,7 +30,7 @@ from sidecar.core.jobs.definitions import Definitions
 from sidecar.core.jobs.jobs import Growth, Job, JobRevision, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimit, SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
-from sidecar.core.jobs.occurrence_rows import WAITING, Occurrence, OccurrenceState, progress_key, row_key
+from sidecar.core.jobs.occurrence_rows import WAITING, Occurrence, OccurrenceKey, OccurrenceState, progress_key, row_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.jobs.restored import Restoration
@@ -285,9 +286,11 @@ class Reads:
         """
         return self._occurrences.at(tenant, job, due_ms)
 
-    def occurrences(self, tenant: str, job: str, before: tuple[int, int] | None, limit: int) -> list[Occurrence]:
+    def occurrences(
+        self, tenant: str, job: str, before: tuple[int, int] | None, limit: int, *, held: bool = False
+    ) -> list[Occurrence]:
         """Return a page of occurrences, latest due time first. ``before`` is an exclusive (due_ms, sequence) cursor."""
-        return self._occurrences.page(tenant, job, before, limit)
+        return self._occurrences.page(tenant, job, before, limit, held=held)
 
     def ended_since(self, tenant: str, job: str, state: OccurrenceState, since_ms: int) -> list[Occurrence]:
         """Return the job's history rows of one outcome that ended at or after a cluster time, newest first."""
@@ -296,10 +299,10 @@ class Reads:
         recent = takewhile(lambda position: position[0] >= since_ms, reversed(positions))
         return [self._occurrences.table[(tenant, job, due_ms, sequence)] for _, due_ms, sequence in recent]
 
-    def jobs_with_history(self, tenant: str, prefix: str, after: str, limit: int) -> list[str]:
-        """Return a page of the sorted names of jobs that have occurrences, including deleted jobs."""
-        keys = islice(self._occurrences.job_order.after(tenant, prefix, after), limit)
-        return [name for _, name in keys]
+    def jobs_with_history(self, tenant: str, prefix: str, after: str, *, held: bool = False) -> Iterator[str]:
+        """Yield the sorted names of the jobs that have occurrences, or ``held`` ones, including deleted jobs."""
+        order = self._occurrences.held_order if held else self._occurrences.job_order
+        return (name for _, name in order.after(tenant, prefix, after))
 
     def held(self, tenant: str, limit: int) -> list[Occurrence]:
         """Return the tenant's occurrences that are held for review, longest held first."""
@@ -374,13 +377,25 @@ class Reads:
         """Return the notification target that gets the link and the payload of the occurrence's approval request."""
         return self._approvals.trusted_target(row)
 
-    def approvals(self, tenants: Container[str]) -> list[Occurrence]:
-        """Return the occurrences that are waiting for an approval, once for each request, nearest deadline first."""
-        rows = [self._occurrences.table[key] for key in self._occurrences.by_approval.values() if key[0] in tenants]
-        rows += (
-            self._actions.view(each) for each in self._actions.by_approval.values() if each.occurrence[0] in tenants
-        )
-        return sorted(rows, key=lambda row: (row.start_by_ms, row.tenant, row.job, row.due_ms, row.sequence))
+    def approvals(
+        self, tenants: Iterable[str], job: str = "", start: tuple[int, OccurrenceKey] | tuple[()] = (), after: int = 0
+    ) -> Iterator[Occurrence]:
+        """Yield the occurrences that are waiting for an approval, once for each request, nearest deadline first.
+
+        ``start`` is the (deadline, key) of the first occurrence. Its requests up to the number ``after`` are left out.
+        """
+        orders = (self._occurrences.approval_order.get((tenant, job)) for tenant in tenants)
+        for position in heapq.merge(*(order.starting_at(start) for order in orders if order)):
+            row = self._occurrences.table[position[1]]
+            for question in self._actions.open_requests(row).values() or [row.approval_request()[1]]:
+                if position != start or question.number > after:
+                    yield (
+                        self._actions.view(self._actions.by_approval[question.approval]) if row.awaits_actions else row
+                    )
+
+    def count_approvals(self, tenants: Collection[str], job: str = "") -> int:
+        waiting = sum(len(self._occurrences.approval_order.get((tenant, job), ())) for tenant in tenants)
+        return waiting + self._actions.count_further_requests(tenants, job)
 
     def count_budget_waiters(self, budget: tuple[str, str]) -> int:
         """Return how many occurrences are waiting for this budget."""
@@ -413,6 +428,11 @@ class Reads:
     def worker(self, session: str) -> Worker | None:
         """Return the jobs and slots that a session serves, or None if the session is not a worker."""
         return self._workers.table.get(session)
+
+    def workers_serving(self, job: Job) -> list[Worker]:
+        """Return the workers that serve the job, whether or not they are eligible, sorted by session."""
+        groups = self._workers.assignment.groups.serving(job.tenant, job.name)
+        return [self._workers.table[each] for each in sorted(member for group in groups for member in group.members)]
 
     def workers_stopping(self) -> bool:
         """Return whether a worker that accepts no new runs is still executing a run."""
@@ -516,9 +536,9 @@ class Reads:
         """Return the size of a partition of the audit log."""
         return self._audit.used(partition)
 
-    def audit_entries(self, since_wall_ms: int, before: int) -> Iterator[AuditEntry]:
+    def audit_entries(self, before: int = 0) -> Iterator[AuditEntry]:
         """Iterate over the audit log, newest first. If ``before`` is not 0, start below that entry number."""
-        return self._audit.since(since_wall_ms, before)
+        return self._audit.older_than(before)
 
     # ---- the change stream ---------------------------------------------------------------------------------------
 

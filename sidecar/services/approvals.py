@@ -33,7 +33,7 @@ class Approvals(Resource):
         only = request.approval_id and check.identifier(request.approval_id, "approval_id", ID_BYTES_MAX)
 
         def produce(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
-            found = [self._machine.approval(only)] if only else self._machine.approvals(caller.tenants)
+            found = [self._machine.approval(only)] if only else list(self._machine.approvals(caller.tenants))
             rows = [row for row in found if row is not None and row.tenant in caller.tenants and job in ("", row.job)]
             if only and not rows:
                 message = f"there is no open approval {only}: it was decided or has expired, or the job has changed"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from tenure.v1 import access_pb2, audit_pb2, lease_pb2
 
 from sidecar.core.extensions.access.audit import AuditEntry
@@ -30,6 +28,8 @@ class Audit(Resource):
         def fits(row: AuditEntry) -> bool:
             return (
                 row.tenant in seen
+                # The log is not sorted by wall time, because a leader's clock can be set back.
+                and row.wall_ms >= since_ms
                 # Below feature level 3, a rejected ApplyJobs is recorded without a tenant, but names a tenant's jobs.
                 and not (row.tenant == FLEET and row.call == "ApplyJobs" and caller.peer.access.tenant)
                 and wanted["object"] in ("", *row.objects)
@@ -37,11 +37,9 @@ class Audit(Resource):
                 and wanted["person"] in ("", row.identity, row.note)
             )
 
-        def rows() -> Iterator[AuditEntry]:
-            return self._machine.audit_entries(since_ms, int(page.after or 0))
-
         def produce(info: lease_pb2.ReadInfo) -> audit_pb2.ListChangesResponse:
-            changes = page.scan(rows(), lambda row: str(row.number), fits, change_message)
+            rows = self._machine.audit_entries(int(page.after or 0))
+            changes = page.scan(rows, lambda row: str(row.number), fits, change_message)
             return audit_pb2.ListChangesResponse(changes=changes, next_page_token=page.next_token, read=info)
 
         self._read(request, caller, answer, produce)

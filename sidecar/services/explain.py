@@ -5,10 +5,6 @@ Agents' text in an explanation is marked as secret (calls/secret_text.py).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from functools import partial
-from itertools import islice
-
 from sidecar.core.commands import SwitchMode
 from sidecar.core.coordination.records import RecordState
 from sidecar.core.coordination.sessions import Session
@@ -26,14 +22,11 @@ from sidecar.runtime import Runtime
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
 from sidecar.services.calls.access.secret_text import mark_stored, secret
-from sidecar.services.calls.pages import walk
-from sidecar.services.runs import fits
 from sidecar.services.translate import job_specs
 from sidecar.services.translate.reasons import WORDS, describe
 from sidecar.text.durations import duration, shorten, utc
 from sidecar.text.redacted import cut_command
 
-SESSIONS_SCAN_MAX = 5_000
 WORKERS_SHOWN_MAX = 3
 # The number of a job's occurrences to scan when searching for the occurrence that blocks another.
 BEFORE_SCAN_MAX = 200
@@ -291,14 +284,16 @@ class Explainer:
 
     def explain_no_worker(self, job: Job) -> str:
         """Explain why no session can get the job's runs."""
-        serving = list(self._serving(job))
+        serving = self._machine.workers_serving(job)
         if not serving:
             return "no session serves the job"
         shown = [
             f"session {session.session} ({session.agent}): {why}"
-            for session, worker in serving[:WORKERS_SHOWN_MAX]
-            if (why := explain_ineligible(job.spec, session, worker))
+            for worker in serving[:WORKERS_SHOWN_MAX]
+            if (session := self._machine.session(worker.session))
+            and (why := explain_ineligible(job.spec, session, worker))
         ]
+        shown += [f"and {len(serving) - WORKERS_SHOWN_MAX} more"] if len(serving) > WORKERS_SHOWN_MAX else []
         many = len(serving) > 1
         serve = (
             f"{len(serving)} sessions serve the job but none is eligible"
@@ -306,13 +301,6 @@ class Explainer:
             else "1 session serves the job but is not eligible"
         )
         return f"{serve}: {'; '.join(shown)}"
-
-    def _serving(self, job: Job) -> Iterator[tuple[Session, Worker]]:
-        sessions = walk(partial(self._machine.sessions, job.tenant), "", lambda row: row.session)
-        for session in islice(sessions, SESSIONS_SCAN_MAX):
-            worker = self._machine.worker(session.session)
-            if worker is not None and any(fits(job.name, pattern) for pattern in worker.jobs):
-                yield session, worker
 
 
 def explain_ineligible(spec: JobSpec, session: Session, worker: Worker) -> str:

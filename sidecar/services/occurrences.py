@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
 from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
@@ -19,7 +20,7 @@ from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
-from sidecar.services.calls.pages import SCAN_MAX, SCAN_STEP, Page
+from sidecar.services.calls.pages import SCAN_STEP, Page
 from sidecar.services.calls.resource import Resource
 from sidecar.services.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
@@ -146,7 +147,7 @@ class Occurrences(Resource):
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             items = page.scan(
-                (self._walk_held if held else self._walk)(caller.tenant, job, prefix, page.after),
+                self._walk(caller.tenant, job, prefix, page.after, held=held),
                 lambda row: f"{row.due_ms}/{row.sequence}/{row.job}",
                 lambda row: (state is None or row.state is state) and row.ended_wall_ms >= since_ms,
                 lambda row: self._views.occurrence(row, listed=True),
@@ -155,39 +156,21 @@ class Occurrences(Resource):
 
         self._read(request, caller, answer, produce)
 
-    def _walk(self, tenant: str, job: str, prefix: str, after: str) -> Iterator[Occurrence]:
+    def _walk(self, tenant: str, job: str, prefix: str, after: str, *, held: bool) -> Iterator[Occurrence]:
         """Yield the occurrences after the page position ``after``, ordered by job name and then newest first.
 
         An empty ``job`` means all jobs whose names start with ``prefix``.
         """
         reached, before = _parse_position(after)
-        names = iter([job]) if job else self._names(tenant, prefix, reached)
-        for name in names:
+        later = () if job else self._machine.jobs_with_history(tenant, prefix, reached, held=held)
+        for name in chain([job or reached], later):
             position = before if name == reached else None
             while True:
-                rows = self._machine.occurrences(tenant, name, position, SCAN_STEP)
+                rows = self._machine.occurrences(tenant, name, position, SCAN_STEP, held=held)
                 yield from rows
                 if len(rows) < SCAN_STEP:
                     break
                 position = (rows[-1].due_ms, rows[-1].sequence)
-
-    def _names(self, tenant: str, prefix: str, first: str) -> Iterator[str]:
-        if first:
-            yield first
-        after = first
-        while names := self._machine.jobs_with_history(tenant, prefix, after, SCAN_STEP):
-            yield from names
-            after = names[-1]
-
-    def _walk_held(self, tenant: str, job: str, prefix: str, after: str) -> Iterator[Occurrence]:
-        """Yield the occurrences that are held for review, in the same order as ``_walk``."""
-        reached, before = _parse_position(after)
-        place = (reached, -before[0], -before[1]) if before is not None else None
-        rows = self._machine.held(tenant, SCAN_MAX)
-        for row in sorted(rows, key=lambda row: (row.job, -row.due_ms, -row.sequence)):
-            selected = row.job == job if job else row.job.startswith(prefix)
-            if selected and (place is None or (row.job, -row.due_ms, -row.sequence) > place):
-                yield row
 
     def explain_occurrence(self, request: job_pb2.ExplainOccurrenceRequest, caller: Caller, answer: Answer) -> None:
         job = check.job_name(request.job, "job")

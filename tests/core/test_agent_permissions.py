@@ -34,7 +34,7 @@ def override(world, by, for_fleet=False):
 
 
 def rows(world):
-    return list(world.machine.audit_entries(0, 0))
+    return list(world.machine.audit_entries())
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,7 @@ async def test_budget_file_is_applied_atomically(cluster):
         assert (await refused(apply_file(**wrong))).reason == reason
         assert not (state.budgets.table or state.shared_limits("default") or state.job("default", "j"))
     assert not (await apply_file()).apply.jobs[0].warnings
-    audited = [f"{row.call} {row.objects[0]}" for row in state.audit_entries(0, 0)]
+    audited = [f"{row.call} {row.objects[0]}" for row in state.audit_entries()]
     assert audited[:4] == ["ApplyJobs j", "SetBudget b", "SetBudget top", "SetLimit l0"]
 
 
@@ -115,7 +115,7 @@ async def test_approval_link_survives_restart_and_works_only_once(cluster):
         assert (await assigned(agent)).job == "one"
         assert (await refused(redeem(link))).code == Code.NOT_FOUND
         assert [each.approval_id for each in (await overview(cluster)).approvals] == [two]
-    change = next(machine(cluster).audit_entries(0, 0))
+    change = next(machine(cluster).audit_entries())
     assert (change.identity, change.objects) == ("approval link of anybody", ("one",))
 
 

@@ -433,7 +433,7 @@ class Operator(Agent):
 
     def _decide(self) -> Step:
         """Approve or reject up to two pending approvals. The other operator may decide them at the same time."""
-        rows = yield from self._read_state(lambda machine: machine.approvals(TENANTS))
+        rows = yield from self._read_state(lambda machine: list(machine.approvals(TENANTS)))
         for row in (rows or [])[:2]:
             name, decision = row.question.approval, Decision.APPROVE if self._world.chance(750) else Decision.REJECT
             command = DecideApproval(tenant=row.tenant, approval=name, decision=decision, actor=self.name)

@@ -761,7 +761,7 @@ class JobChecker:
         self.accepted.compare(host, machine)
         rows = 0
         for tenant in dict.fromkeys(tenant for tenant, _ in (*self.jobs, *self._settled_before)):
-            for job in machine.jobs_with_history(tenant, "", "", 1_000):
+            for job in machine.jobs_with_history(tenant, "", ""):
                 for row in machine.occurrences(tenant, job, None, 100_000):
                     rows += 1
                     known = self.occurrences.get((tenant, job, row.due_ms, row.sequence))

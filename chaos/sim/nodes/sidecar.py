@@ -228,7 +228,7 @@ class CoreProcess(NodeProcess):
         return sum(
             row.parked
             for tenant in TENANTS
-            for job in machine.jobs_with_history(tenant, "", "", 1_000)
+            for job in machine.jobs_with_history(tenant, "", "")
             if machine.effective_switch(tenant, job) is not None
             for row in machine.occurrences(tenant, job, None, 100_000)
         )

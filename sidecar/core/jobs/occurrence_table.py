@@ -64,7 +64,7 @@ class JobIndex:
     """The indexes over the occurrences of one job. They are derived from the table."""
 
     __slots__ = (
-        "asking", "counted", "history", "key", "of_outcome", "order", "ready", "retrying", "running",
+        "asking", "counted", "held", "history", "key", "of_outcome", "order", "ready", "retrying", "running",
         "scheduled", "unfinished",
     )  # fmt: skip
 
@@ -72,6 +72,7 @@ class JobIndex:
         self.key = key
         self.order: list[tuple[int, int]] = []  # (due_ms, sequence) of every row, sorted
         self.scheduled: list[int] = []  # due_ms of the rows with sequence 0, sorted
+        self.held: list[tuple[int, int]] = []  # like ``order``, for the rows that are held for review
         self.history: list[tuple[int, int, int]] = []  # (ended_ms, due_ms, sequence) of finished rows, except held ones
         self.of_outcome: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # ``history``, split by outcome
         self.counted: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the rows that ``history_count`` limits
@@ -104,11 +105,13 @@ class OccurrenceTable(Part, ABC):
         self.job_order = SortedKeys()
         self.ready_order = SortedKeys()  # jobs that have a ready occurrence
         self.open: dict[Key, None] = {}  # jobs that have an unfinished occurrence
-        self._held: dict[str, dict[OccurrenceKey, None]] = {}
+        self.held_order = SortedKeys()  # jobs that have a held occurrence
         # Rows that wait for an approval or a budget. ``by_approval`` is keyed by approval id. ``budget_waiters`` is
         # keyed by budget, and then by (negated priority, due_ms, key).
         self.by_approval: dict[str, OccurrenceKey] = {}
         self.budget_waiters: dict[Key, dict[tuple[int, int, OccurrenceKey], Wait]] = {}
+        # The rows with an open approval request, as (start_by_ms, key). Each is listed under its job and (tenant, "").
+        self.approval_order: dict[Key, Sorted[tuple[int, OccurrenceKey]]] = {}
         self.expiries: Deadlines[Key] = Deadlines(self._expires_ms)
         self._expiries_of: dict[str, Deadlines[Key]] = {}  # like ``expiries``, per tenant
         # Jobs to recheck at the end of the apply, because a change may let one of their occurrences start.
@@ -196,22 +199,24 @@ class OccurrenceTable(Part, ABC):
                 found.append(row)
         return found
 
-    def page(self, tenant: str, job: str, before: tuple[int, int] | None, limit: int) -> list[Occurrence]:
+    def page(
+        self, tenant: str, job: str, before: tuple[int, int] | None, limit: int, *, held: bool = False
+    ) -> list[Occurrence]:
         """Return a page of occurrences, latest due time first. ``before`` is an exclusive (due_ms, sequence) cursor."""
         index = self.by_job.get((tenant, job))
-        if index is None:
-            return []
-        end = len(index.order) if before is None else bisect_left(index.order, before)
-        return [self.table[(tenant, job, *index.order[at])] for at in range(end - 1, max(-1, end - 1 - limit), -1)]
+        order = [] if index is None else index.held if held else index.order
+        end = len(order) if before is None else bisect_left(order, before)
+        return [self.table[(tenant, job, *position)] for position in reversed(order[max(0, end - limit) : end])]
 
     def held(self, tenant: str, limit: int) -> list[Occurrence]:
         """Return the tenant's occurrences that are held for review, longest held first."""
-        rows = [self.table[key] for key in self._held.get(tenant, ())]
+        jobs = self.held_order.after(tenant, "", "")
+        rows = [self.table[(*job, *position)] for job in jobs for position in self.by_job[job].held]
         return sorted(rows, key=lambda row: (row.ended_ms, row.job, row.due_ms, row.sequence))[:limit]
 
     def held_keys(self) -> list[OccurrenceKey]:
         """Return the keys of all held occurrences, sorted."""
-        return sorted(key for keys in self._held.values() for key in keys)
+        return [(*job, *position) for job in self.held_order for position in self.by_job[job].held]
 
     def sharing_progress(self, occurrence: ProgressKey) -> list[Occurrence]:
         """Return the rows that share steps and effects: one trigger, or a scheduled occurrence and its backfills."""
@@ -277,7 +282,9 @@ class OccurrenceTable(Part, ABC):
         self._bytes.add(row.tenant, _size_of(row))
         if row.state not in UNFINISHED:
             if row.held:
-                self._held.setdefault(row.tenant, {})[key] = None
+                if not index.held:
+                    self.held_order.add(index.key)
+                insort(index.held, key[2:])
             else:
                 self._history += 1
                 position = (row.ended_ms, *key[2:])
@@ -309,7 +316,9 @@ class OccurrenceTable(Part, ABC):
         self._bytes.add(row.tenant, -_size_of(row))
         if row.state not in UNFINISHED:
             if row.held:
-                unindex(self._held, row.tenant, key)
+                del index.held[bisect_left(index.held, key[2:])]
+                if not index.held:
+                    self.held_order.remove(index.key)
             else:
                 self._history -= 1
                 position = (row.ended_ms, *key[2:])
@@ -338,12 +347,18 @@ class OccurrenceTable(Part, ABC):
     def _add_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
         if wait.question is not None and not row.awaits_actions:
             self.by_approval[wait.question.approval] = key
+        for scope in (key[:2], (row.tenant, "")) if wait.question is not None else ():
+            self.approval_order.setdefault(scope, Sorted()).add((row.start_by_ms, key))
         if wait.budget is not None:
             self.budget_waiters.setdefault(wait.budget, {})[(-row.priority, row.due_ms, key)] = wait
 
     def _remove_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
         if wait.question is not None and not row.awaits_actions:
             del self.by_approval[wait.question.approval]
+        for scope in (key[:2], (row.tenant, "")) if wait.question is not None else ():
+            self.approval_order[scope].remove((row.start_by_ms, key))
+            if not self.approval_order[scope]:
+                del self.approval_order[scope]
         if wait.budget is not None:
             unindex(self.budget_waiters, wait.budget, (-row.priority, row.due_ms, key))
 

@@ -30,6 +30,10 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True
     # The hash and the creator of each approval link.
     links: tuple[tuple[bytes, str], ...] = ()
 
+    @property
+    def number(self) -> int:
+        return int(self.approval[1:])
+
 
 class Wait(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     budget: Key | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, Generic, TypeVar
@@ -33,6 +33,12 @@ class Sorted(Generic[Entry]):
 
     def __iter__(self) -> Iterator[Entry]:
         return chain.from_iterable(self._chunks)
+
+    def starting_at(self, start: tuple[Any, ...]) -> Iterator[Entry]:
+        """Yield, in order, the keys that are at least ``start``, which may be a key's first fields."""
+        index = bisect_left(self._lasts, start)
+        for chunk in self._chunks[index:]:
+            yield from chunk[bisect_left(chunk, start) :]
 
     def add(self, key: Entry) -> None:
         if not self._chunks:
@@ -76,19 +82,11 @@ class SortedKeys(Sorted[Key]):
 
     def after(self, tenant: str, prefix: str, after: str) -> Iterator[Key]:
         """Yield, in order, a tenant's keys whose name starts with ``prefix`` and sorts after ``after``."""
-        start, position_in = (
-            ((tenant, after), bisect_right) if after >= prefix and after else ((tenant, prefix), bisect_left)
-        )
-        index = position_in(self._lasts, start)
-        if index == len(self._lasts):
-            return
-        position = position_in(self._chunks[index], start)
-        for chunk in self._chunks[index:]:
-            for key in chunk[position:]:
-                if key[0] != tenant or not key[1].startswith(prefix):
-                    return
+        for key in self.starting_at((tenant, max(prefix, after))):
+            if key[0] != tenant or not key[1].startswith(prefix):
+                return
+            if not after or key[1] != after:
                 yield key
-            position = 0
 
 
 def unindex(index: dict[K, dict[Item, Any]], key: K, member: Item) -> None:

@@ -141,13 +141,11 @@ class Overviews(Resource):
         switches = [row for row in self._machine.switches(None, False, "", sys.maxsize) if row.tenant in ("", *tenants)]
         postponed = [health for health in scan if health.postponed]
         causes = Counter(health.cause for health in troubled)
-        changes = (
-            row for row in self._machine.audit_entries(0, 0) if row.tenant in (FLEET, *tenants) and not row.refusal
-        )
+        changes = (row for row in self._machine.audit_entries() if row.tenant in (FLEET, *tenants) and not row.refusal)
         budgets = budget_views.budgets(self._machine, tenants, self._views.wall_ms())
         budget_views.hide_targets(budgets)
         shared = (each for each in self._machine.shared_limits(None) if each[0].tenant in (FLEET, *tenants))
-        approvals = self._machine.approvals(tenants)
+        approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
         return overview_pb2.GetOverviewResponse(
             troubled=[self._summary(health) for health in troubled[: 0 if request.omit_troubled else SHOWN_MAX]],
             troubled_total=len(troubled),
@@ -171,8 +169,8 @@ class Overviews(Resource):
             postponed=[self._summary(health) for health in postponed[:SHOWN_MAX]],
             postponed_total=len(postponed),
             budgets=sorted(budgets, key=budget_views.fullness, reverse=True)[:SHOWN_MAX],
-            approvals=[approval_views.approval(self._machine, row, listed=True) for row in approvals[:SHOWN_MAX]],
-            approvals_total=len(approvals),
+            approvals=[approval_views.approval(self._machine, row, listed=True) for row in approvals],
+            approvals_total=self._machine.count_approvals(tenants),
             shared_limits=[self._limits.limit_message(*each) for each in islice(shared, SHOWN_MAX)],
             costliest=[self._summary(health) for health in self._costliest(scan)],
             groups=[

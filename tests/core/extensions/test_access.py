@@ -62,7 +62,7 @@ class Life:
 
     def changes(self) -> list[AuditEntry]:
         check_derived(self.machine)
-        return list(self.machine.audit_entries(0, 0))
+        return list(self.machine.audit_entries())
 
 
 # ---- switches --------------------------------------------------------------------------------------------------------
@@ -122,8 +122,8 @@ def test_audit_entry_records_the_caller() -> None:
     assert (deleted.identity, deleted.role, deleted.note, deleted.reason) == ("bot", AGENT, "ann", "old")
     assert (deleted.call, deleted.tenant, deleted.objects, deleted.refusal) == ("DeleteJob", "t", ("thing",), "")
     assert refused.refusal == "JOB_NOT_FOUND"
-    assert [row.number for row in life.machine.audit_entries(deleted.wall_ms, 0)] == [refused.number, deleted.number]
-    assert [row.number for row in life.machine.audit_entries(0, deleted.number)] == [applied.number, first.number]
+    assert [row.number for row in life.machine.audit_entries()][:2] == [refused.number, deleted.number]
+    assert [row.number for row in life.machine.audit_entries(deleted.number)] == [applied.number, first.number]
 
 
 def test_internal_retry_is_audited_once() -> None:

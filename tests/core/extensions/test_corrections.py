@@ -196,7 +196,7 @@ def test_an_agent_cannot_undo_a_correction(world):
 def test_the_audit_log_has_the_old_and_the_new_amounts(world):
     run = world.spend(usd(5_000, 70))
     world.correct(run, 2, by=Author(identity="ann", role=Role.OPERATOR, address="", call="SettleRun", object=run))
-    assert next(world.machine.audit_entries(0, 0)).detail == "j: $5,000 -> $2, 70 tokens"
+    assert next(world.machine.audit_entries()).detail == "j: $5,000 -> $2, 70 tokens"
 
 
 def test_only_lost_runs_from_before_upgrade_can_be_corrected():

@@ -77,7 +77,7 @@ def test_approved_revision_survives_revision_limit():
     for number in range(5):
         life.apply("j", by=AGENT, approval=ApprovalPolicy(), description=str(number))
     life.do(c.TriggerJob(tenant="t", name="j", actor="ann", reason="now"), AGENT)
-    facts = life.machine.approval_facts(life.machine.approvals({"t"})[0])
+    facts = life.machine.approval_facts(next(life.machine.approvals({"t"})))
     assert (facts.changes, facts.revisions_omitted) == ((("description", "0", "4"),), 2)
     check_derived(life.machine)
 

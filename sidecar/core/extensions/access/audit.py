@@ -13,6 +13,7 @@ Rules
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator
 from enum import IntEnum, unique
@@ -136,6 +137,7 @@ class Audit(Part):
         self._used: dict[Partition, int] = {}
         self._by_size: Sorted[tuple[int, str, Section]] = Sorted()
         self._total = 0
+        self._numbers: list[int] = []  # of all rows, sorted
         for row in self.table.values():
             self._count(row)
 
@@ -160,14 +162,10 @@ class Audit(Part):
     def used(self, partition: Partition) -> int:
         return self._used.get(partition, 0)
 
-    def since(self, wall_ms: int, before: int) -> Iterator[AuditEntry]:
-        """Yield the changes since ``wall_ms``, newest first. If ``before`` is not 0, start below that row number."""
-        for number in reversed(self.table):
-            row = self.table[number]
-            if row.wall_ms < wall_ms:
-                return
-            if not before or number < before:
-                yield row
+    def older_than(self, before: int) -> Iterator[AuditEntry]:
+        """Yield the changes, newest first. If ``before`` is not 0, start below that row number."""
+        end = bisect_left(self._numbers, before) if before else len(self._numbers)
+        return (self.table[self._numbers[at]] for at in reversed(range(end)))
 
     def _add(self, by: Author, command: Any, result: Result, tenant: str, objects: tuple[str, ...]) -> None:
         refusal = result.reason.name if isinstance(result, Rejected) else ""
@@ -200,6 +198,7 @@ class Audit(Part):
             self._evict(partition)
 
     def _count(self, row: AuditEntry) -> None:
+        self._numbers.append(row.number)
         self._partitions.setdefault(row.partition, deque()).append(row.number)
         self._resize(row.partition, len(row.objects))
 
@@ -211,6 +210,7 @@ class Audit(Part):
             earlier = islice(numbers, len(numbers) - 1)  # the newest row stays, because row numbers continue from it
             number = min(earlier, key=lambda each: self.table[each].job_age_ms, default=number)
         numbers.remove(number)
+        del self._numbers[bisect_left(self._numbers, number)]
         self._resize(partition, -len(self.table.pop(number).objects))
         if not numbers:
             del self._partitions[partition], self._used[partition]

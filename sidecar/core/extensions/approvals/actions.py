@@ -14,7 +14,7 @@ Rules
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from itertools import islice
 
 import msgspec
@@ -79,6 +79,10 @@ class Actions(JobListener):
 
     def open_requests(self, row: Occurrence) -> Mapping[str, ApprovalRequest]:
         return self._open.get(row_key(row), {})
+
+    def count_further_requests(self, tenants: Container[str], job: str) -> int:
+        """Count the open requests beyond each occurrence's first one. Job "" means all jobs."""
+        return sum(len(each) - 1 for key, each in self._open.items() if key[0] in tenants and job in ("", key[1]))
 
     def view(self, action: Action) -> Occurrence:
         """Return the action's occurrence as if it waited only for this request. The result must not be stored."""
