@@ -9,7 +9,7 @@ from itertools import takewhile
 from sidecar.core import dry_runs
 from sidecar.core.commands import ApplyJobs, Command, Limits, Stamp
 from sidecar.core.coordination.leases import Lease, Leases
-from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.records import ProgressKey, Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.steps import Eviction, Steps, StoredStep
@@ -325,8 +325,8 @@ class Reads:
     def steps_of(self, row: Occurrence | Run) -> Mapping[str, StoredStep]:
         return self._steps.of(progress_key(row))
 
-    def eviction_of(self, row: Occurrence) -> Eviction | None:
-        return self._steps.evictions.get(progress_key(row))
+    def eviction_of(self, occurrence: ProgressKey) -> Eviction | None:
+        return self._steps.evictions.get(occurrence)
 
     def effects_of(self, row: Occurrence) -> list[Record]:
         return self._records.effects(progress_key(row))

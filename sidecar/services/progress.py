@@ -8,8 +8,8 @@ from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core import commands
-from sidecar.core.coordination.records import Record, RecordState
-from sidecar.core.coordination.steps import StoredStep
+from sidecar.core.coordination.records import ProgressKey, Record, RecordState
+from sidecar.core.coordination.steps import EVICTED_NAMES_MAX, StoredStep
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.runs.table import run_not_found
 from sidecar.core.kernel import field_bounds
@@ -18,6 +18,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_rejection
 from sidecar.services.calls.resource import Resource, revision_response
+from sidecar.text.display import pluralize
 from sidecar.text.durations import shorten
 
 ENTRIES_MAX = 1_000
@@ -69,6 +70,14 @@ def count_progress(machine: Machine, row: Occurrence) -> job_pb2.Progress | None
     """Return the numbers of steps and effects, or None if the occurrence has neither."""
     steps, (effects, in_doubt) = len(machine.steps_of(row)), machine.effect_counts(row)
     return job_pb2.Progress(steps=steps, effects=effects, effects_in_doubt=in_doubt) if steps or effects else None
+
+
+def describe_eviction(machine: Machine, occurrence: ProgressKey) -> str:
+    """Name the step results that an occurrence has lost to a full store. Return "" if it has lost none."""
+    if (eviction := machine.eviction_of(occurrence)) is None:
+        return ""
+    others = " and others" if len(eviction.names) > EVICTED_NAMES_MAX else ""
+    return f"{pluralize(eviction.count, 'step result')} ({', '.join(eviction.names[:EVICTED_NAMES_MAX])}{others})"
 
 
 def list_progress(machine: Machine, row: Occurrence, now_ms: int) -> list[job_pb2.ProgressEntry]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.job_helpers import label
@@ -32,6 +33,18 @@ def progress_lines(progress: job_pb2.Progress, *, complete: bool = False) -> lis
         entries = [entry for at, entry in enumerate(entries) if at in kept or _state(entry) == "in doubt"]
         lines.append(f"  {len(entries)} of them follow; -o wide lists all")
     return lines + _align_rows([_format_row(entry) for entry in entries])
+
+
+def eviction_lines(items: Iterable[job_pb2.Occurrence | job_pb2.BackfilledDueTime]) -> list[str]:
+    """Return a warning if any of these occurrences has lost step results to a full store."""
+    evicted = [display.one_line(each.evicted_steps) for each in items if each.evicted_steps]
+    if not evicted:
+        return []
+    what = evicted[0] if len(evicted) == 1 else f"results of {len(evicted)} occurrences, such as {evicted[0]}"
+    return [
+        f"The step store was full and evicted {what}.",
+        "Those steps run again. If an effect changes as a result, it is held for review and not repeated.",
+    ]
 
 
 def describe(name: str, detail: str) -> str:

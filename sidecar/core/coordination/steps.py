@@ -50,8 +50,7 @@ class Eviction(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     occurrence: ProgressKey
     count: int
-    names: tuple[str, ...]  # the first distinct names
-    named: int  # how many of the results had one of these names
+    names: tuple[str, ...]  # the first distinct names; one more than EVICTED_NAMES_MAX shows that there were others
 
 
 STEPS = Table(29, list[StoredStep], since=Feature.EFFECTS)
@@ -110,9 +109,9 @@ class Steps(Part):
     def _evict(self, occurrence: ProgressKey) -> None:
         if occurrence in self._records.retained:
             self._records.require_path(occurrence)
-            if names := [step.name or step.key for step in self._table[occurrence].values() if step.result is not None]:
-                shown = tuple(dict.fromkeys(names))[:EVICTED_NAMES_MAX]
-                self.evictions[occurrence] = Eviction(occurrence, len(names), shown, sum(map(names.count, shown)))
+            if names := [step.name or "unnamed" for step in self.of(occurrence).values() if step.result is not None]:
+                distinct = tuple(dict.fromkeys(names))
+                self.evictions[occurrence] = Eviction(occurrence, len(names), distinct[: EVICTED_NAMES_MAX + 1])
         self.forget(occurrence)
 
     def _put(self, step: StoredStep) -> None:

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from sidecar.core import commands as c
+from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.specification import JobSpec, Overlap, Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.results import Done, Reason
@@ -62,7 +63,7 @@ def test_held_results_go_last_and_effects_stay():
     held, failed, running = store.failed("a", 4, held=True), store.failed("b", 2), store.start("c", 3)
     assert store.kept(held, failed, running, store.start("d", 3)) == [4, 0, 3, 3]
     assert store.kept(held, running, store.start("e", 2)) == [0, 3, 2]
-    assert (store.machine.eviction_of(held).count, store.machine.effect_counts(held)) == (4, (1, 1))
+    assert (store.machine.eviction_of(progress_key(held)).count, store.machine.effect_counts(held)) == (4, (1, 1))
 
 
 @pytest.mark.parametrize(("occurrences", "steps"), [(1, 9), (9, 1)])
@@ -119,4 +120,4 @@ def test_evicted_occurrence_waits_for_path_following_client():
     assert world.row.needs_paths and not world.row.run
     world.serve(world.session, plain_keys=True, follows_paths=True)
     world.complete()
-    assert world.machine.eviction_of(world.row) is None
+    assert world.machine.eviction_of(progress_key(world.row)) is None

@@ -32,6 +32,8 @@ export interface Occurrence {
   /** True if the occurrence may have run after the backup from which the cluster was restored. */
   readonly restored: boolean;
   readonly retries: number;
+  /** The step results that a full step store has evicted, if any. A retry runs those steps again. */
+  readonly evictedSteps: string;
 }
 
 /** The current state of a job. */
@@ -71,6 +73,7 @@ export function toOccurrence(message: pb.Occurrence): Occurrence {
   const { job, reason, attempt, runId, error, held, approvalId, canRetry, whyNoRetry, restored, retries } = message;
   return {
     ...{ job, reason, attempt, runId, error, held, approvalId, canRetry, whyNoRetry, restored, retries },
+    evictedSteps: message.evictedSteps,
     due: new Date(Number(message.dueWallMs)),
     sequence: Number(message.sequence),
     state: (STATES[message.state] ?? String(message.state)) as OccurrenceState,
