@@ -23,18 +23,16 @@ Approval = Annotated[str, Argument("APPROVAL", help="ID or TENANT/ID, from 'tenu
 async def list_(target: Target, everywhere: AllTenants = False) -> None:
     """List the occurrences and actions that await approval, nearest deadline first."""
     request = approval_pb2.ListApprovalsRequest(tenant="" if everywhere else target.tenant)
-    response: approval_pb2.ListApprovalsResponse = await calls.send(target, request)
+    found = await calls.fetch_all(target, request, "approvals")
     if target.json:
-        target.print([calls.as_dict(each) for each in response.approvals])
-    elif response.approvals:
-        print_approvals(target, response.approvals, everywhere=everywhere)
-        for each in response.approvals:
+        target.print([calls.as_dict(each) for each in found])
+    elif found:
+        print_approvals(target, found, everywhere=everywhere)
+        for each in found:
             name = display.qualified_name(each, each.approval_id, everywhere=everywhere)
             output.lines(["", f"{label('approval')}{name} of {each.job}", *fact_lines(each, target.connection_flags)])
     else:
         output.line("no approvals are pending")
-    if more := response.total - len(response.approvals):
-        target.print_notice(f"and {more} more")
 
 
 def print_approvals(target: Target, approvals: Sequence[approval_pb2.Approval], *, everywhere: bool) -> None:

@@ -116,6 +116,8 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
         yield "in doubt", f"{format_cost(run.in_doubt)} of run {run.run_id} of {run.job}"
         yield "do", "Look up the run's real total in the provider's bill. If it is only the reported cost, run:"
         yield "", _settle_command(run.run_id, run.tenant, run.reported, run.in_doubt, flags)
+    if (more := budget.unsettled_total - len(budget.unsettled)) > 0:
+        yield "in doubt", f"and {more} more, which are listed once these are settled"
     for each in budget.revisions:
         yield (
             "revision",

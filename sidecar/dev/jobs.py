@@ -6,7 +6,7 @@ import uuid
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
@@ -62,6 +62,17 @@ class JobsSnapshot:
         return next((each for each in self.switches if each.job == job), None)
 
 
+async def list_all(call: Any, request: Any, items: str, timeout: float = POLL_TIMEOUT_S) -> list[Any]:
+    """Return the field ``items`` of all pages of a list RPC."""
+    found: list[Any] = []
+    while True:
+        page = await call(request, timeout=timeout)
+        found += getattr(page, items)
+        if not page.next_page_token:
+            return found
+        request.page_token = page.next_page_token
+
+
 class Jobs:
     """A job API client on one channel. A rejected command raises DevError with the sidecar's message."""
 
@@ -71,15 +82,13 @@ class Jobs:
 
     async def poll(self) -> JobsSnapshot:
         """Fetch all jobs and switches from this node's local state. Raise AioRpcError on failure."""
-        listed = await self._jobs.ListJobs(
-            job_pb2.ListJobsRequest(tenant=TENANT, consistency=LOCAL), timeout=POLL_TIMEOUT_S
-        )
         seen = JobsSnapshot()
-        for job in listed.jobs:
+        listing = job_pb2.ListJobsRequest(tenant=TENANT, consistency=LOCAL)
+        for job in await list_all(self._jobs.ListJobs, listing, "jobs"):
             request = job_pb2.GetJobRequest(tenant=TENANT, name=job.name, consistency=LOCAL)
             seen.jobs[job.name] = (await self._jobs.GetJob(request, timeout=POLL_TIMEOUT_S)).job
         wanted = switch_pb2.ListSwitchesRequest(tenant=TENANT, consistency=LOCAL)
-        seen.switches = list((await self._switches.ListSwitches(wanted, timeout=POLL_TIMEOUT_S)).switches)
+        seen.switches = await list_all(self._switches.ListSwitches, wanted, "switches")
         return seen
 
     async def apply(self, definitions: Iterable[job_pb2.JobDefinition]) -> list[job_pb2.AppliedJob]:

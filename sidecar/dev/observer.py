@@ -23,7 +23,7 @@ from tenure.v1 import (
 from sidecar.dev.cluster import JOBS, NODES, DevCluster, agent_of
 from sidecar.dev.effects import EffectChecker, Effects, Tally
 from sidecar.dev.errors import DevError
-from sidecar.dev.jobs import TENANT, Jobs, JobsSnapshot, definitions_of
+from sidecar.dev.jobs import TENANT, Jobs, JobsSnapshot, definitions_of, list_all
 from sidecar.dev.sidecars import CHANNEL_OPTIONS
 from sidecar.text import display
 
@@ -194,7 +194,7 @@ class Observer:
         request = session_pb2.ListSessionsRequest(tenant=TENANT)
         with contextlib.suppress(grpc.aio.AioRpcError):
             stub = session_pb2_grpc.SessionServiceStub(self._channels[node])
-            self.seen.sessions = list((await stub.ListSessions(request, timeout=CALL_TIMEOUT_S)).sessions)
+            self.seen.sessions = await list_all(stub.ListSessions, request, "sessions", CALL_TIMEOUT_S)
 
     async def _watch(self) -> None:
         """Follow the change stream. When a watch ends, continue from the same revision on the next node."""

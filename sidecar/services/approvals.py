@@ -10,7 +10,7 @@ from tenure.v1 import approval_pb2 as pb
 from tenure.v1 import lease_pb2
 
 from sidecar.core import commands
-from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey
 from sidecar.core.jobs.specification import URL_BYTES_MAX, Decision
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.identity import Role
@@ -19,11 +19,13 @@ from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Access, Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import rejection
+from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.translate import approval_views
 
 LISTED_MAX = 500
 ID_BYTES_MAX, LINK_BYTES_MAX = 64, 256
+_POSITION_FORM = r"(\d{1,19}/){4}[^/]+/.+"
 
 
 class Approvals(Resource):
@@ -31,17 +33,23 @@ class Approvals(Resource):
     def list_approvals(self, request: pb.ListApprovalsRequest, caller: Caller, answer: Answer) -> None:
         job = request.job and check.job_name(request.job, "job")
         only = request.approval_id and check.identifier(request.approval_id, "approval_id", ID_BYTES_MAX)
+        page = Page(("approvals", caller.tenant, job), LISTED_MAX, request.page_token, _POSITION_FORM)
 
-        def produce(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
-            found = [self._machine.approval(only)] if only else list(self._machine.approvals(caller.tenants))
-            rows = [row for row in found if row is not None and row.tenant in caller.tenants and job in ("", row.job)]
-            if only and not rows:
+        def produce_one(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
+            row = self._machine.approval(only)
+            if row is None or row.tenant not in caller.tenants or job not in ("", row.job):
                 message = f"there is no open approval {only}: it was decided or has expired, or the job has changed"
                 raise rejection(Reason.APPROVAL_NOT_FOUND, message)
-            shown = [approval_views.approval(self._machine, row, listed=not only) for row in rows[:LISTED_MAX]]
-            return pb.ListApprovalsResponse(approvals=shown, total=len(rows), read=info)
+            shown = approval_views.approval(self._machine, row, listed=False)
+            return pb.ListApprovalsResponse(approvals=[shown], total=1, read=info)
 
-        self._read(request, caller, answer, produce)
+        def produce_page(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
+            rows = self._machine.approvals(caller.tenants, job, *_parse_position(page.after))
+            shown = page.fill(rows, _position, lambda row: approval_views.approval(self._machine, row, listed=True))
+            total = self._machine.count_approvals(caller.tenants, job)
+            return pb.ListApprovalsResponse(approvals=shown, total=total, next_page_token=page.next_token, read=info)
+
+        self._read(request, caller, answer, produce_one if only else produce_page)
 
     def decide_approval(self, request: pb.DecideApprovalRequest, caller: Caller, answer: Answer) -> None:
         command = commands.DecideApproval(
@@ -113,3 +121,14 @@ class Approvals(Resource):
             message = "this link is not valid: the approval was decided or has expired, or the job has changed"
             raise rejection(Reason.APPROVAL_NOT_FOUND, message)
         return row, maker
+
+
+def _position(row: Occurrence) -> str:
+    return f"{row.start_by_ms}/{row.due_ms}/{row.sequence}/{row.approval_request()[1].number}/{row.tenant}/{row.job}"
+
+
+def _parse_position(position: str) -> tuple[tuple[int, OccurrenceKey] | tuple[()], int]:
+    if not position:
+        return (), 0
+    deadline_ms, due_ms, sequence, number, tenant, job = position.split("/", 5)
+    return (int(deadline_ms), (tenant, job, int(due_ms), int(sequence))), int(number)

@@ -150,6 +150,6 @@ def test_action_is_shown_escaped_and_audited(run, address, tmp_path):
         assert "function  refund" in shown and "\x1b" not in shown
         assert not any(line.strip(" |").startswith("function  harmless") for line in shown.splitlines())
         assert ("xend" in shown) == ("show" in command) != (f"tenure approval show default/{name}" in shown)
-        assert ("More actions await approval" in shown) == ("explain" in command)
+        assert (" more. To list them:" in shown) == ("explain" in command)
     ok(run("approval", "reject", name, "--reason", "too much"))
     assert f'rejected {name}: refund {{"note"' in ok(run("audit", "--object", "support"))

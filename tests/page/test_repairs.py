@@ -4,14 +4,30 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from playwright.async_api import Browser, Page, expect
-from tenure.v1 import job_pb2
+from tenure.v1 import job_pb2, session_pb2
 
+from sidecar.core import commands
+from sidecar.services.calls import pages
 from sidecar.web.server import DashboardServer
 from tests.page.test_dashboard import TOKEN, browser, cluster, confirm, open_dashboard, server
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, overview_with, provider_errors
-from tests.services.work import apply, definition, explain, get_job, last, machine, trigger, wall_ms
+from tests.services.work import (
+    BY,
+    apply,
+    assigned,
+    definition,
+    explain,
+    get_job,
+    last,
+    machine,
+    propose_all,
+    trigger,
+    wall_ms,
+    worker,
+)
 
 __all__ = ["browser", "cluster", "server"]
 
@@ -146,3 +162,28 @@ async def test_automatically_paused_jobs_are_resumed_together(
     await confirm(page, "Resume all", "the provider is back")
     await expect(page.locator("#notice")).to_contain_text("7 jobs resumed.")
     assert not (await get_job(stubs, "digest-0006", "other")).switch_id
+
+
+async def test_job_view_reads_all_pages_of_runs_and_holds(
+    browser: Browser, server: DashboardServer, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pages, "SCAN_MAX", 2)
+    stubs, work = cluster.stubs(local=True), [commands.TriggerJob(tenant="default", name="pay", payload=b"1", **BY)] * 3
+    await apply(
+        stubs,
+        definition("pay", delivery="DELIVERY_AT_MOST_ONCE", overlap_policy="OVERLAP_POLICY_ALLOW", concurrent_max=9),
+    )
+    await propose_all(cluster, work)
+    async with worker(stubs, ["pay"], slots=3) as lost:
+        await assigned(lost, 3)
+        await stubs.session.CloseSession(session_pb2.CloseSessionRequest(tenant="default", session_id=lost.session))
+    async with worker(stubs, ["pay"], slots=3, ttl_ms=600_000) as one:
+        await propose_all(cluster, work)
+        await assigned(one, 3)
+        await overview_with(cluster, failed=1, held=1, no_worker=1)
+        page = await open_dashboard(browser, server, TOKEN)
+        await page.get_by_role("link", name="default/pay").first.click()
+        await expect(page.get_by_role("button", name="Interrupt…")).to_have_count(3)
+        await expect(page.get_by_text("Older occurrences are not shown")).to_be_visible()
+        await page.locator(".job-head").get_by_role("button", name="Settle…").click()
+        await expect(page.get_by_role("dialog")).to_contain_text("This job has 3 held occurrences")

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
+from itertools import islice
 from typing import Any
 
 from tenure.v1 import job_pb2, switch_pb2
 
+from sidecar.core.commands import Command
+from sidecar.core.kernel.results import Rejected
+from sidecar.proposer import Failed
 from tests.services.api import DEADLINE_S, Agent, agent
 from tests.services.cluster import Cluster, Stubs
 from tests.support.waiting import eventually
@@ -117,3 +121,10 @@ def machine(cluster: Cluster) -> Any:
 
 async def together(*calls: Any) -> list[Any]:
     return list(await asyncio.gather(*calls, return_exceptions=True))
+
+
+async def propose_all(cluster: Cluster, commands: Iterable[Command]) -> None:
+    """Commit many commands without the cost of one call for each."""
+    proposer, left = cluster[0].runtime.proposer, iter(commands)
+    while batch := [proposer.propose(each, timeout_ms=int(DEADLINE_S * 1_000)) for each in islice(left, 250)]:
+        assert not [each for each in await asyncio.gather(*batch) if isinstance(each, Failed | Rejected)]

@@ -203,7 +203,7 @@ export class Agent implements AsyncDisposable {
 
   /** Returns the open approval requests of the tenant or of one job: the 500 with the earliest deadlines. */
   listApprovals(job?: string, options?: { signal?: AbortSignal }): Promise<approvals.ApprovalRequest[]> {
-    return approvals.listApprovals(this.#connection, job, options);
+    return approvals.listApprovals(this.#connection, this.#log, job, options);
   }
 
   /** Decides a request, or the one with this ID. It needs the operator role. Rejects with `NotFound` unless it is open. */

@@ -53,6 +53,13 @@ describe("on a sidecar", { concurrency: true }, () => {
     assert.equal(results[1].facts.explanation, "too much");
   });
 
+  test("requests beyond the first page are listed", async (t) => {
+    const { pay } = await setUp(t);
+    const names = Array.from({ length: 501 }, (_, index) => `customer ${index}`);
+    const job = await start(t, sidecar, () => Promise.all(names.map((name) => pay(name))));
+    assert.equal(new Set((await requestsOf(job.name)).map((each) => each.id)).size, names.length);
+  });
+
   test("waiting lets begun effects finish, and causes no doubt", async (t) => {
     const { mail, send } = await setUp(t);
     const seen = new Set<string>();

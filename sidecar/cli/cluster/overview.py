@@ -29,13 +29,13 @@ async def show_all(target: Target) -> None:
 
 
 def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
-    status = now.status
+    status, flags = now.status, target.connection_flags
     if not status.ready:
         output.line(f"{status.node_id} is NOT READY: {status.not_ready_reason}")
     needs = "needs" if 1 in (now.troubled_total, now.jobs_total) else "need"
     headline = f"{now.troubled_total or 'none'} of {display.pluralize(now.jobs_total, 'job')} {needs} attention"
     print(headline)
-    print_attention(now, target.connection_flags)
+    print_attention(now, flags)
     if now.postponed:
         print("\ndeferred")
         waits = ((f"{job.tenant}/{job.name}", display.wall(job.postponed_until_wall_ms), job.postponed_by)
@@ -45,9 +45,12 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     if now.approvals:
         print("\nawaiting approval")
         print_approvals(target, now.approvals, everywhere=True)
+        _print_rest(now.approvals_total, f": tenure approval ls --all-tenants{flags}", len(now.approvals))
     if short := [budget for budget in now.budgets if budget.waiting or not all(use.left for use in budget.uses)]:
         print("\nexhausted budgets")
         print_budgets(target, short)
+        if len(short) == len(now.budgets):  # These sort first, so otherwise none was left out.
+            _print_rest(now.budgets_total, f" to check: tenure budget ls --all-tenants{flags}", len(short))
     if now.switches:
         print("\nactive switches")
         rows = (
@@ -56,7 +59,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
             for each in now.switches[:ROWS_MAX]
         )  # fmt: skip
         target.print_table(("switch", "mode", "scope", "by", "why", "since", "skipped"), rows, extra=("skipped",))
-        _print_rest(now.switches_total or len(now.switches), f": tenure switch ls{target.connection_flags}")
+        _print_rest(now.switches_total or len(now.switches), f": tenure switch ls{flags}")
     if now.changes or now.notes:
         print("\nrecent changes")
         target.print_table(("when (UTC)", "who", "what", "why"), _recent_rows(now), extra=("who",))
@@ -93,9 +96,9 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
         print(f"\n{headline}; see above")
 
 
-def _print_rest(total: int, hint: str = "") -> None:
-    if total > ROWS_MAX:
-        output.line(f"and {total - ROWS_MAX} more{hint}")
+def _print_rest(total: int, hint: str = "", shown: int = ROWS_MAX) -> None:
+    if total > shown:
+        output.line(f"and {total - shown} more{hint}")
 
 
 def _recent_rows(now: overview_pb2.GetOverviewResponse) -> list[tuple[str, ...]]:

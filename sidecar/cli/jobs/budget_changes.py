@@ -79,6 +79,8 @@ async def warn_of_unconfirmed_runs(target: Target, channel: Channel) -> None:
             break
         await asyncio.sleep(CONFIRM_POLL_S)
     listed = ", ".join(f"{run} of {job}" for run, job in runs.items())
+    # Several budgets can count the same run, so the number of omitted runs is unknown.
+    listed += " and more" if any(each.unconfirmed_total > len(each.unconfirmed) for each in found.values()) else ""
     target.print_notice(
         f"tenure: warning: these active runs may exceed their budgets: {listed}. Their agents have not confirmed the "
         "change, because they are disconnected or use a client older than 0.3.0. Their cost is charged when they "

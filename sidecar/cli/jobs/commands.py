@@ -227,7 +227,7 @@ async def fetch_listed(
     jobs = [job for job in jobs if job.name.startswith(selection.name) or selection.matches(job.name)]
     if not jobs and selection.is_pattern:
         raise job_groups.no_match_error(selection)
-    yield (await filters.apply(target, channel, selection, jobs))[: limit or None]
+    yield calls.apply_limit(target, await filters.apply(target, channel, selection, jobs), limit)
 
 
 def format_row(job: job_pb2.Job, *, everywhere: bool = False) -> tuple[object, ...]:

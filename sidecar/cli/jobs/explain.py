@@ -78,18 +78,12 @@ async def fetch_approvals(
     target: Target, channel: Channel, response: job_pb2.ExplainOccurrenceResponse
 ) -> list[approval_pb2.Approval]:
     """Return the approval requests that the explained occurrences are waiting for."""
-    wanted = {each.approval_id for each in response.occurrences if each.approval_id}
-    if not wanted:
+    if not any(each.approval_id for each in response.occurrences):
         return []
     request = approval_pb2.ListApprovalsRequest(tenant=response.job.tenant, job=response.job.name)
-    listed: approval_pb2.ListApprovalsResponse = await calls.send(target, request, channel)
+    listed = await calls.fetch_all(target, request, "approvals", channel)
     explained = {(each.due_wall_ms, each.sequence) for each in response.occurrences}
-    found = [each for each in listed.approvals if (each.due_wall_ms, each.sequence) in explained]
-    # The list has a limited length, so request the remaining approvals by id.
-    for name in sorted(wanted - {each.approval_id for each in found}) if listed.total > len(listed.approvals) else ():
-        request.approval_id = name
-        found += (await calls.send(target, request, channel)).approvals
-    return found
+    return [each for each in listed if (each.due_wall_ms, each.sequence) in explained]
 
 
 def as_json(response: job_pb2.ExplainOccurrenceResponse, flags: str) -> dict[str, Any]:
@@ -176,7 +170,7 @@ def explanation_lines(
             lines += [f"{label('approval')}{approval.approval_id}"] if approval.function else []
             lines += fact_lines(approval, flags)
         if len(own) > APPROVALS_SHOWN_MAX:
-            lines += ["  More actions await approval. To list them:"]
+            lines += [f"  And {len(own) - APPROVALS_SHOWN_MAX} more. To list them:"]
             lines += [f"tenure approval ls --tenant {display.quote(occurrence.tenant)}{flags}"]
     # Omit an explanation that only repeats the state, such as "succeeded".
     if response.explanation and response.explanation not in (

@@ -49,8 +49,8 @@ async def find(target: Target, channel: grpc.aio.Channel, tenant: str, jobs: Seq
         each for each in switches if ((each.tenant, each.job) in names if each.job else each.tenant in {"", *tenants})
     ]
     request = approval_pb2.ListApprovalsRequest(tenant=tenant)
-    pending = await unless_unsupported(calls.send(target, request, channel), approval_pb2.ListApprovalsResponse())
-    approvals = sorted({f"{each.tenant}/{each.job}" for each in pending.approvals if (each.tenant, each.job) in names})
+    pending = await unless_unsupported(calls.fetch_all(target, request, "approvals", channel), [])
+    approvals = sorted({f"{each.tenant}/{each.job}" for each in pending if (each.tenant, each.job) in names})
     listing = calls.send(target, tenant_pb2.ListTenantsRequest(), channel)
     listed = await unless_unsupported(listing, tenant_pb2.ListTenantsResponse())
     own = [each for each in listed.tenants if each.tenant in tenants]

@@ -270,8 +270,6 @@ async def occurrences(
             request.ended_since_wall_ms = job_helpers.parse_since(since, zone)
         found = await fetch_occurrences(target, channel, selection, request, limit)
     print_occurrences(target, found, selection, empty="no matching occurrences")
-    if limit and len(found) == limit:
-        target.print_notice(f"there may be more than {limit}; --limit 0 shows all")
     since_flag = f" --since {times.rfc3339(request.ended_since_wall_ms)}" if since else ""
     for line in repairs.list_footer(found, selection, state or "", since_flag + target.connection_flags):
         target.print_notice(line)
@@ -307,15 +305,11 @@ async def fetch_occurrences(
 ) -> list[job_pb2.Occurrence]:
     """Return up to ``limit`` occurrences of the selected jobs that pass the request's filters."""
     retry_selection.restrict(request, jobs)
-    found: list[job_pb2.Occurrence] = []
-    # The sidecar filters only by a pattern's prefix, and the loop below drops the jobs that do not match the rest. So
-    # fetch without a limit in that case, or too few occurrences could remain.
-    page_limit = limit if not jobs.is_pattern or jobs.name == "*" else 0
-    async for page in calls.fetch_pages(target, request, "occurrences", channel, limit=page_limit):
-        found += (each for each in page if jobs.matches(each.job))
-        if limit and len(found) >= limit:
-            return found[:limit]
-    return found
+    # The sidecar filters only by a pattern's prefix.
+    pages = calls.fetch_pages(
+        target, request, "occurrences", channel, limit=limit, wanted=lambda each: jobs.matches(each.job)
+    )
+    return [each async for page in pages for each in page]
 
 
 def print_occurrences(target: Target, found: list[job_pb2.Occurrence], jobs: Selection, *, empty: str) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from sidecar.cli.jobs import review
 from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, has_outcome
@@ -14,9 +14,6 @@ from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-
-# Before a trigger, the command checks this many recent occurrences of each outcome for unfinished work.
-CHECKED_MAX = 10
 
 
 def list_footer(occurrences: Sequence[job_pb2.Occurrence], selection: Selection, state: str, flags: str) -> list[str]:
@@ -56,18 +53,18 @@ async def _find_unrepaired(target: Target, channel: Channel, job: Selection) -> 
     Ignore a scheduled occurrence if a later occurrence has succeeded, unless it is held for review.
     """
 
-    async def fetch(state: str) -> Sequence[job_pb2.Occurrence]:
+    async def find_latest(state: str, wanted: Callable[[job_pb2.Occurrence], bool] | None) -> job_pb2.Occurrence | None:
         number = job_pb2.OccurrenceState.Value(f"OCCURRENCE_STATE_{state}")
-        request = job_pb2.ListOccurrencesRequest(tenant=job.tenant, job=job.name, state=number, page_size=CHECKED_MAX)
-        response: job_pb2.ListOccurrencesResponse = await calls.send(target, request, channel)
-        return response.occurrences
+        request = job_pb2.ListOccurrencesRequest(tenant=job.tenant, job=job.name, state=number)
+        pages = calls.fetch_pages(target, request, "occurrences", channel, wanted=wanted)
+        return await anext((each async for page in pages for each in page), None)
 
-    succeeded, *others = await asyncio.gather(*map(fetch, ("SUCCEEDED", "FAILED", "UNKNOWN", "CANCELLED", "MISSED")))
-    success_ms = succeeded[0].due_wall_ms if succeeded else 0
+    succeeded = await find_latest("SUCCEEDED", None)
+    success_ms = succeeded.due_wall_ms if succeeded else 0
 
     def counts(each: job_pb2.Occurrence) -> bool:
         current = each.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER or each.due_wall_ms > success_ms
         return bool(each.attempt or each.restored) and (each.held or (each.can_retry and current))
 
-    found = (each for page in others for each in page if counts(each))
-    return max(found, key=lambda each: each.due_wall_ms, default=None)
+    found = await asyncio.gather(*(find_latest(each, counts) for each in ("FAILED", "UNKNOWN", "CANCELLED", "MISSED")))
+    return max(filter(None, found), key=lambda each: each.due_wall_ms, default=None)

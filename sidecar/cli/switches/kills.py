@@ -16,8 +16,6 @@ from sidecar.text import display
 from sidecar.text.durations import rounded_duration
 
 POLL_S = 0.1
-# Maximum number of interrupted runs that 'tenure kill' checks for a missing acknowledgement.
-ACK_CHECKS_MAX = 50
 
 
 @dataclass
@@ -73,12 +71,9 @@ async def observe(
 async def fetch_interrupted_runs(
     target: Target, channel: Channel, switches: Sequence[switch_pb2.Switch]
 ) -> list[job_pb2.Run]:
-    """Return the runs that the switches have interrupted. All switches must belong to one tenant.
-
-    For a fleet switch, return only the runs in the tenant of ``target``.
-    """
+    """Return the runs that the switches have interrupted. All must belong to one tenant, or to the fleet."""
     first, jobs = switches[0], {each.job for each in switches}
-    found = await fetch_runs(target, channel, first.tenant or target.tenant, first.job if len(jobs) == 1 else "")
+    found = await fetch_runs(target, channel, first.tenant, first.job if len(jobs) == 1 else "")
     return [run for run in found if run.interrupted and jobs & {"", run.job}]
 
 
@@ -94,7 +89,7 @@ def format_stop_deadline(runs: list[job_pb2.Run]) -> str:
 async def find_unacknowledged(target: Target, channel: Channel, interrupted: list[job_pb2.Run]) -> list[job_pb2.Run]:
     """Return the runs that have not acknowledged their interrupt, judging by the state of their occurrences."""
     unacknowledged = []
-    for run in interrupted[:ACK_CHECKS_MAX]:
+    for run in interrupted:
         response = await job_helpers.explain_at(target, channel, run.tenant, run.job, run.due_wall_ms)
         for occurrence in response.occurrences:
             unknown = occurrence.state == job_pb2.OCCURRENCE_STATE_UNKNOWN or occurrence.run_id == run.run_id

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import sys
 import uuid
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 import click
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
 P = ParamSpec("P")
+T = TypeVar("T")
 FIRST_PAGE_SIZE, PAGE_SIZE = 200, 1_000
 # Names of the options that every command accepts if it calls a sidecar.
 SHARED_OPTIONS = tuple(inspect.signature(Target).parameters)
@@ -103,18 +105,49 @@ async def fetch_all(
 
 
 async def fetch_pages(
-    target: Target, request: Any, field: str, channel: grpc.aio.Channel, *, limit: int = 0
+    target: Target,
+    request: Any,
+    field: str,
+    channel: grpc.aio.Channel,
+    *,
+    limit: int = 0,
+    wanted: Callable[[Any], bool] | None = None,
 ) -> AsyncIterator[Sequence[Any]]:
-    """Yield the items of a list RPC page by page. The first page is small, so that output starts quickly."""
-    size, seen = FIRST_PAGE_SIZE, 0
+    """Yield the ``wanted`` items of a list RPC page by page, and tell the user if any are left out.
+
+    The first page is small, so that output starts quickly. One item beyond ``limit`` reveals that there are more.
+    """
+    size, found = min(FIRST_PAGE_SIZE, limit + 1) if limit else FIRST_PAGE_SIZE, 0
     while True:
-        request.page_size = min(size, limit - seen) if limit else size
+        if hasattr(request, "page_size"):
+            request.page_size = size
         response = await send(target, request, channel)
-        page = getattr(response, field)
-        yield page
-        request.page_token, size, seen = response.next_page_token, PAGE_SIZE, seen + len(page)
-        if not request.page_token or (limit and seen >= limit):
-            return
+        page = list(filter(wanted, getattr(response, field)))
+        yield apply_limit(target, page, limit, found)
+        size, found = PAGE_SIZE, found + len(page)
+        if not response.next_page_token or 0 < limit < found:
+            break
+        request.page_token = response.next_page_token
+    # A sidecar older than 0.4.0 cuts the list of approvals without a page token.
+    if not request.page_token and (more := getattr(response, "total", 0) - len(getattr(response, field))) > 0:
+        _report_cut(target, f"and {more} more {field}, which this sidecar is too old to list; upgrade it")
+
+
+def apply_limit(target: Target, items: Sequence[T], limit: int, before: int = 0) -> Sequence[T]:
+    """Return the items that fit in ``--limit`` after ``before`` others, and tell the user if any are left out."""
+    if not limit or before + len(items) <= limit:
+        return items
+    _report_cut(target, f"there are more than {limit}; --limit 0 shows all")
+    return items[: limit - before]
+
+
+def _report_cut(target: Target, notice: str) -> None:
+    """Print a notice to standard error when the command ends, so that it appears below the list."""
+
+    @click.get_current_context().call_on_close
+    def report() -> None:
+        sys.stdout.flush()
+        output.line(display.as_json({"truncated": notice}, ascii_only=True) if target.json else notice, sys.stderr)
 
 
 def print_result(target: Target, message: Message, *lines: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -11,7 +12,13 @@ from google.protobuf.message import Message
 
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import ApiError
-from sidecar.services.calls.pages import ITEM_BYTES_MAX, SIZE_DEFAULT, decode_page_token, encode_page_token
+from sidecar.services.calls.pages import (
+    ITEM_BYTES_MAX,
+    SIZE_DEFAULT,
+    decode_page_token,
+    encode_page_token,
+    invalid_token,
+)
 
 Listing = Callable[[Any, Any, Caller, Answer], None]
 
@@ -28,7 +35,7 @@ def list_across_tenants(field: str) -> Callable[[Listing], Listing]:
             if caller.tenant:
                 list_page(self, request, caller, answer)
             else:
-                _TenantPager(functools.partial(list_page, self), field, request, caller, answer).advance()
+                _TenantPager(functools.partial(list_page, self), field, request, caller, answer).query_tenant()
 
         return allows_empty_tenant(serve)
 
@@ -46,26 +53,15 @@ class _TenantPager:
     ) -> None:
         self._list_page, self._field, self._caller, self._answer = list_page, field, caller, answer
         self._request, self._size = request, request.page_size or SIZE_DEFAULT
-        self._scope = (field, *caller.tenants)
+        self._scope = (field,)
         position = decode_page_token(request.page_token, self._scope) if request.page_token else ""
         tenant, _, self._token = position.partition("\n")
+        if tenant and tenant not in caller.tenants:
+            raise invalid_token(request.page_token)
         self._tenants = [each for each in sorted(caller.tenants) if each >= tenant]
         self._found: Any = None
-        self._looping = self._again = False
 
-    def advance(self) -> None:
-        """Query one tenant after another, until the page is full or a query does not respond immediately.
-
-        The response callback does not start the next query itself. Responses can arrive synchronously, so with hundreds
-        of tenants that recursion would overflow the stack.
-        """
-        self._looping = self._again = True
-        while self._again:
-            self._again = False
-            self._query_tenant()
-        self._looping = False
-
-    def _query_tenant(self) -> None:
+    def query_tenant(self) -> None:
         request = type(self._request)()
         request.CopyFrom(self._request)
         request.tenant, request.page_token = self._tenants[0], self._token
@@ -85,9 +81,8 @@ class _TenantPager:
         if not self._token:
             self._tenants.pop(0)
             if self._tenants and len(getattr(found, self._field)) < self._size and found.ByteSize() < ITEM_BYTES_MAX:
-                self._again = True
-                if not self._looping:
-                    self.advance()
+                # A local read responds at once. Without this, the scans of all tenants would block the event loop.
+                asyncio.get_running_loop().call_soon(self.query_tenant)
                 return
         found.next_page_token = (
             encode_page_token(self._scope, f"{self._tenants[0]}\n{self._token}") if self._tenants else ""

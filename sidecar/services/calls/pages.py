@@ -20,7 +20,8 @@ R = TypeVar("R")
 M = TypeVar("M", bound=Message)
 
 SIZE_DEFAULT, SIZE_MAX = 100, 1_000
-TOKEN_BYTES_MAX = 2_048
+# A token for all tenants wraps a tenant's token, which can hold a record's key and a prefix of the same length.
+TOKEN_BYTES_MAX = 4_096
 # The total size of a page's items. The rest of the 1 MiB is left for the other response fields.
 ITEM_BYTES_MAX = 900 * 1024
 # A filtered list scans at most SCAN_MAX rows per page, and fetches them SCAN_STEP at a time. Otherwise a filter that
@@ -46,7 +47,7 @@ class Page:
         self._size = check.number(size, "page_size", 0, SIZE_MAX) or SIZE_DEFAULT
         self.after = decode_page_token(token, scope) if token else ""
         if self.after and form and not re.fullmatch(form, self.after, re.ASCII | re.DOTALL):
-            raise _invalid_token(token)
+            raise invalid_token(token)
         self._bytes = self._count = 0
         self._finished = False
 
@@ -60,7 +61,7 @@ class Page:
         """The token for the next page, or "" on the last page."""
         return "" if self._finished else encode_page_token(self._scope, self.after)
 
-    def fill(self, rows: Sequence[R], name_of: Callable[[R], str], convert: Callable[[R], M]) -> list[M]:
+    def fill(self, rows: Iterable[R], name_of: Callable[[R], str], convert: Callable[[R], M]) -> list[M]:
         """Convert as many rows as fit on the page. Fetch ``rows`` with this page's ``after`` and ``limit``."""
         return self.scan(rows, name_of, lambda _: True, convert)
 
@@ -125,12 +126,12 @@ def decode_page_token(token: str, scope: tuple[str, ...]) -> str:
             raw = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
             found = msgspec.msgpack.decode(raw, type=_Token)
         except (ValueError, msgspec.MsgspecError):
-            raise _invalid_token(token) from None
+            raise invalid_token(token) from None
     if found is None or found.version != 1 or found.scope != scope or not found.after:
-        raise _invalid_token(token)
+        raise invalid_token(token)
     return found.after
 
 
-def _invalid_token(token: str) -> ApiError:
+def invalid_token(token: str) -> ApiError:
     allowed = "empty, or the next_page_token from the previous page of the same list"
     return check.invalid(Problem.PAGE_TOKEN_INVALID, "page_token", token, allowed)

@@ -134,7 +134,7 @@ class Overviews(Resource):
         wanted = list(
             _matching(selected if request.group_id else scan, request.search.casefold(), set(request.conditions))
         )
-        scope = ("overview", *tenants, request.search, request.group_id, *map(str, sorted(request.conditions)))
+        scope = ("overview", caller.tenant, request.search, request.group_id, *map(str, sorted(request.conditions)))
         page = Page(scope, request.page_size, request.page_token)
         after = tuple(page.after.split("/", 1))
         rest = [health for health in wanted if (health.job.tenant, health.job.name) > after] if page.after else wanted
@@ -144,7 +144,7 @@ class Overviews(Resource):
         changes = (row for row in self._machine.audit_entries() if row.tenant in (FLEET, *tenants) and not row.refusal)
         budgets = budget_views.budgets(self._machine, tenants, self._views.wall_ms())
         budget_views.hide_targets(budgets)
-        shared = (each for each in self._machine.shared_limits(None) if each[0].tenant in (FLEET, *tenants))
+        shared = [each for each in self._machine.shared_limits(None) if each[0].tenant in (FLEET, *tenants)]
         approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
         return overview_pb2.GetOverviewResponse(
             troubled=[self._summary(health) for health in troubled[: 0 if request.omit_troubled else SHOWN_MAX]],
@@ -168,10 +168,12 @@ class Overviews(Resource):
             lost=self._agent_history.last_lost(tenants, LOST_MAX),
             postponed=[self._summary(health) for health in postponed[:SHOWN_MAX]],
             postponed_total=len(postponed),
-            budgets=sorted(budgets, key=budget_views.fullness, reverse=True)[:SHOWN_MAX],
+            budgets=sorted(budgets, key=budget_views.urgency, reverse=True)[:SHOWN_MAX],
+            budgets_total=len(budgets),
             approvals=[approval_views.approval(self._machine, row, listed=True) for row in approvals],
             approvals_total=self._machine.count_approvals(tenants),
-            shared_limits=[self._limits.limit_message(*each) for each in islice(shared, SHOWN_MAX)],
+            shared_limits=[self._limits.limit_message(*each) for each in shared[:SHOWN_MAX]],
+            shared_limits_total=len(shared),
             costliest=[self._summary(health) for health in self._costliest(scan)],
             groups=[
                 group.message(self._summary(group.members[0]), self._health[group.tenant])

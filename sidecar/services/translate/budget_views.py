@@ -80,15 +80,17 @@ def _costliest_runs(row: Budget, runs: Collection[RunCost]) -> Iterator[budget_p
         )
 
 
-def fullness(budget: budget_pb2.Budget) -> float:
-    return max(1 - use.left / max(1, use.cap.amount + use.raised) for use in budget.uses)
+def urgency(budget: budget_pb2.Budget) -> tuple[bool, float]:
+    """Return whether the budget blocks work, and the fraction of it that is used."""
+    used = max(1 - use.left / max(1, use.cap.amount + use.raised) for use in budget.uses)
+    return used >= 1 or budget.waiting > 0, used
 
 
 def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Iterable[RunCost]) -> budget_pb2.Budget:
     first, opened = row.spec.caps[0], min(row.account(cap).opened for cap in row.spec.caps)
     spenders = machine.budgets.spenders[row.key].values() if row.account(first).spent else ()
     seen = (each for each in spenders if each.job[0] in tenants)
-    counted = (each for each in lost if each.revision > opened)
+    counted = [each for each in lost if each.revision > opened]
     return budget_pb2.Budget(
         tenant=row.tenant,
         name=row.name,
@@ -101,6 +103,7 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
         waiting=machine.count_budget_waiters(row.key),
         skipped_total=row.skipped,
         unsettled=map(_unsettled_message, heapq.nlargest(UNSETTLED_SHOWN_MAX, counted, key=lambda each: each.revision)),
+        unsettled_total=len(counted),
         spenders=[
             budget_pb2.BudgetSpender(tenant=each.job[0], job=each.job[1], spent=cost_message(each.spent))
             for each in heapq.nlargest(SPENDERS_SHOWN_MAX, seen, key=lambda each: each.spent.of(first.unit))
@@ -179,11 +182,13 @@ def _fallback(machine: Machine, run: Run) -> Cost:
 
 def add_unconfirmed(machine: Machine, found: Iterable[budget_pb2.Budget], tenants: Collection[str]) -> None:
     """List in each budget the runs of ``tenants`` that may not know yet that their allowance was withdrawn."""
-    lists = {(budget.tenant, budget.name): budget.unconfirmed for budget in found}
+    by_key = {(budget.tenant, budget.name): budget for budget in found}
     for run in machine.unconfirmed_runs():
         for key in run.share.budgets if run.tenant in tenants else ():
-            if key in lists and len(lists[key]) < UNCONFIRMED_SHOWN_MAX:
-                lists[key].add(tenant=run.tenant, job=run.job, run_id=run.run)
+            if budget := by_key.get(key):
+                budget.unconfirmed_total += 1
+                if len(budget.unconfirmed) < UNCONFIRMED_SHOWN_MAX:
+                    budget.unconfirmed.add(tenant=run.tenant, job=run.job, run_id=run.run)
 
 
 def job_cost(machine: Machine, job: Job) -> job_pb2.JobCost | None:

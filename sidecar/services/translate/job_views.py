@@ -22,9 +22,9 @@ RECENT_MAX = 5
 # The number of occurrences to scan for a job's recent results. Unfinished occurrences are skipped.
 RECENT_SCAN_MAX = 20
 RUNS_SHOWN_MAX, RUNS_LISTED_MAX = 1_000, 20
-# An agent receives at most SWITCHES_SENT_MAX switches, to bound the size of the message. Only SWITCHES_SENT_IN_FULL_MAX
-# of them include their actor and reason.
-SWITCHES_SENT_MAX, SWITCHES_SENT_IN_FULL_MAX = 5_000, 500
+# An agent receives SWITCHES_SENT_IN_FULL_MAX switches in full, and only the essentials of the others. SWITCH_BYTES_MAX
+# holds the default limit of 10,000 switches, even with the longest names and reasons.
+SWITCH_BYTES_MAX, SWITCHES_SENT_IN_FULL_MAX = 2_500_000, 500
 
 
 class Views:
@@ -251,14 +251,20 @@ class Views:
     # ---- switches ---------------------------------------------------------------------------------------------------
 
     def switches_changed(self, tenant: str) -> session_pb2.SwitchesChanged:
-        """List the active switches that affect a tenant, widest scope and strongest mode first, up to a limit."""
+        """List the active switches that affect a tenant, widest scope and strongest mode first.
+
+        A client considers a job active unless a switch covers it. So if some switches do not fit, the strongest of them
+        is sent with the scope of the whole tenant.
+        """
         rows = sorted(self._machine.switches_concerning(tenant), key=lambda row: (bool(row.job), -row.mode, row.job))
-        shown = []
-        for index, row in enumerate(rows[:SWITCHES_SENT_MAX]):
-            switch = self.switch(row, counted=False)
-            if index >= SWITCHES_SENT_IN_FULL_MAX:
-                switch.reason = switch.actor = ""
-            shown.append(switch)
+        shown, size = list[switch_pb2.Switch](), 0
+        for index, row in enumerate(rows):
+            shown.append(self.switch(row, counted=False) if index < SWITCHES_SENT_IN_FULL_MAX else _brief_switch(row))
+            size += shown[-1].ByteSize()
+            if size > SWITCH_BYTES_MAX:
+                shown[-1].scope, shown[-1].job, shown[-1].actor = switch_pb2.SWITCH_SCOPE_TENANT, "", "the sidecar"
+                shown[-1].reason = f"{len(rows) - index} job switches do not fit in the list for agents; clear some"
+                break
         return session_pb2.SwitchesChanged(
             switches=shown, kill_epoch=self._machine.kill_epoch, feature_level=self._machine.level
         )
@@ -299,6 +305,14 @@ class Views:
         if row.mode is SwitchMode.KILL:
             return max(0, row.runs_at_set - row.runs_ended)
         return 0 if row.ended_ms else self._machine.count_runs(row.tenant, row.job)
+
+
+def _brief_switch(row: Switch) -> switch_pb2.Switch:
+    """Build the fields of a job's active switch that a client needs to obey it."""
+    scope, mode = switch_pb2.SWITCH_SCOPE_JOB, switch_pb2.SwitchMode.ValueType(row.mode)
+    return switch_pb2.Switch(
+        switch_id=row.switch, scope=scope, job=row.job, mode=mode, set_wall_ms=row.set_wall_ms, active=True
+    )
 
 
 def _step(row: TimelineEntry) -> job_pb2.OccurrenceStep:

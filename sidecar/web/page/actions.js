@@ -1,6 +1,6 @@
 // Operator actions on jobs, leases and the cluster. Each action shows a preview first, and most offer an undo.
 
-import { call, canAct } from './api.js'
+import { call, canAct, listAll } from './api.js'
 import { button, choice, confirmAction, field, showNotice } from './dialog.js'
 import { differences } from './differences.js'
 import { author, h, pluralize } from './dom.js'
@@ -109,10 +109,10 @@ async function cancelOccurrences(job, occurrences, by) {
   // A backfill reports only its due times, without sequence numbers.
   const keyOf = each => `${each.dueWallMs}/${each.what || each.origin === 'OCCURRENCE_ORIGIN_BACKFILL' ? 'backfill' : each.sequence ?? 0}`
   const wanted = new Set(occurrences.map(keyOf))
-  const lists = await Promise.all(['PENDING', 'RUNNING', 'RETRYING'].map(state => call('JobService.ListOccurrences', { tenant, job: name, state: `OCCURRENCE_STATE_${state}`, pageSize: 1000 })))
-  const unfinished = lists.flatMap(list => list.occurrences ?? []), ours = unfinished.filter(row => wanted.has(keyOf(row)))
+  const lists = await Promise.all(['PENDING', 'RUNNING', 'RETRYING'].map(state => listAll('JobService.ListOccurrences', { tenant, job: name, state: `OCCURRENCE_STATE_${state}` }, 'occurrences')))
+  const unfinished = lists.flat(), ours = unfinished.filter(row => wanted.has(keyOf(row)))
   if (!ours.length) return 'Nothing was undone, because the work has already ended.'
-  if (ours.length < unfinished.length || lists.some(list => list.nextPageToken)) throw new Error('the job has other unfinished work. A kill of the job cancels all of it.')
+  if (ours.length < unfinished.length) throw new Error('the job has other unfinished work. A kill of the job cancels all of it.')
   if ((await call('JobService.GetJob', { tenant, name })).job.switchId) throw new Error('the job is stopped by a switch. A kill of the job cancels its queued work.')
   const killed = await call('SwitchService.SetSwitch', { ...by, scope: 'SWITCH_SCOPE_JOB', tenant, job: name, mode: 'SWITCH_MODE_KILL' })
   await call('SwitchService.ClearSwitch', { ...by, requestId: `${by.requestId}-on`, tenant, switchId: killed.switch.switchId })
@@ -143,7 +143,7 @@ const AT_MOST_ONCE = 'Warning: this job is at_most_once. Its handler starts agai
 
 // Open the dialog that settles the given occurrence or, by default, the job's oldest held occurrence.
 export async function settle(job, reload, one) {
-  const held = async () => (await call('JobService.ListOccurrences', { tenant: job.tenant, job: job.name, heldOnly: true })).occurrences ?? []
+  const held = () => listAll('JobService.ListOccurrences', { tenant: job.tenant, job: job.name, heldOnly: true }, 'occurrences')
   const row = one ?? (await held()).at(-1)
   if (!row) return showNotice('No occurrence of this job needs review any more.')
   if (doubtCount(row)) {

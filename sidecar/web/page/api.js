@@ -35,4 +35,16 @@ export async function call(method, request = {}, timeoutMs = 15_000) {
   return answer
 }
 
+// Return the items of all pages. A page can be empty although others follow.
+export async function listAll(method, request, field) {
+  const items = []
+  let pageToken = ''
+  do {
+    const page = await call(method, { pageSize: 1000, ...request, pageToken })
+    items.push(...page[field] ?? [])
+    pageToken = page.nextPageToken
+  } while (pageToken)
+  return items
+}
+
 export const freshId = () => crypto.randomUUID?.() ?? Array.from(crypto.getRandomValues(new Uint8Array(16)), byte => byte.toString(16)).join('')

@@ -40,7 +40,7 @@ export function approvals(waiting, total, reload) {
     h('div', null, jobLink({ tenant: each.tenant, name: each.job }), h('div', { class: 'soft' }, 'owner ', each.owner)),
     h('div', null, h('p', null, renderTimes(each.explanation)), renderFacts(each), h('p', { class: 'soft' }, 'If no one acts: ', describeDefault(each), '.')),
     h('div', { class: 'acts' }, canAct() && [actionButton(each, 'Approve'), actionButton(each, 'Reject')], link(each.runbookUrl, 'Job runbook'))))
-  return section('Awaiting approval', total > waiting.length && h('span', { class: 'soft' }, `showing the first ${waiting.length}`), h('ul', null, rows))
+  return section('Awaiting approval', total > waiting.length && h('span', { class: 'soft' }, `showing the first ${waiting.length} of ${total}`), h('ul', null, rows))
 }
 
 function decide(approval, verb, reload) {

@@ -37,18 +37,20 @@ export async function load() {
   return { ...overview, runs: uniqueRuns((listed.budgets ?? []).flatMap(each => each.costliestRuns ?? [])) }
 }
 
-export function show({ budgets = [], sharedLimits: limits = [], costliest = [], runs = [], approvals: pending = [], approvalsTotal }, reload) {
+export function show({ budgets = [], sharedLimits: limits = [], costliest = [], runs = [], approvals: pending = [], approvalsTotal, budgetsTotal, sharedLimitsTotal }, reload) {
   document.title = 'Budgets · Tenure'
   const lost = uniqueRuns(budgets.flatMap(each => each.unsettled ?? []))
   const dearest = runs.toSorted((one, other) => number(other.spent?.usdMicros) - number(one.spent?.usdMicros) || number(other.spent?.tokens) - number(one.spent?.tokens)).slice(0, 10)
   const none = (text, command) => h('p', { class: 'soft pages' }, text, h('code', null, command), '.')
+  const more = (total, shown, command) => number(total) > shown.length && none(`And ${count(number(total) - shown.length)} more: `, command)
   return [
     h('h1', { tabindex: -1 }, headline(budgets)),
     pending.length > 0 && approvals(pending, number(approvalsTotal), reload),
     h('div', { class: 'columns spending' },
       h('div', null,
         section('Budgets', h('a', { href: '#/runbook/TenureBudgetSpent' }, 'What to do'),
-          budgets.length ? h('ul', null, budgets.map(each => budget(each, reload))) : none('Add a budget to your job file: ', 'budgets: [{name: all, usd: 10/day, all_jobs: true}]')),
+          budgets.length ? h('ul', null, budgets.map(each => budget(each, reload))) : none('Add a budget to your job file: ', 'budgets: [{name: all, usd: 10/day, all_jobs: true}]'),
+          more(budgetsTotal, budgets, 'tenure budget ls --all-tenants')),
         lost.length > 0 && section('Costs in doubt', h('span', { class: 'soft' }, 'they count as spent until they are settled'), table([['Run'], ['Ended', 'wide'], ['In doubt'], ['']],
           lost.map(run => [[`${run.runId} of `, rowJobLink(run)], renderTime(run.lostWallMs), cost(run.inDoubt), actionButton('Settle…', run.runId, () => settle(run, reload))]), 'numbers')),
         dearest.length > 0 && section('Most expensive runs', null, table([['Run'], ['Ended', 'wide'], ['Cost'], ['']],
@@ -57,7 +59,8 @@ export function show({ budgets = [], sharedLimits: limits = [], costliest = [], 
           costliest.map(job => [[jobLink(job), number(job.cost.unreported) > 0 && h('div', { class: 'late' }, 'This job reports no cost, so its estimate is charged.')],
             cost(job.cost.last), cost(job.cost.total), actionButton('Stop…', fullName(job), () => stop(job, reload))]), 'numbers'))),
       section('Shared limits', h('span', { class: 'soft' }, 'last minute'),
-        limits.length ? h('ul', null, limits.map(each => limit(each, reload))) : none('Create a limit with ', 'tenure limit set'))),
+        limits.length ? h('ul', null, limits.map(each => limit(each, reload))) : none('Create a limit with ', 'tenure limit set'),
+        more(sharedLimitsTotal, limits, 'tenure limit ls --all-tenants'))),
   ]
 }
 
@@ -95,6 +98,7 @@ function budget(each, reload) {
     h('div', null, h('b', null, fullName(each)), [spec.owner && `owner ${spec.owner}`, spec.parent && `part of ${spec.parent}`, spec.runbookUrl && link(spec.runbookUrl, 'Budget runbook')].map(line => line && h('div', { class: 'soft' }, line))),
     h('div', { class: 'uses' }, each.uses.map(use => capUsage(use, each)),
       each.waiting > 0 && state('late', `${pluralize(each.waiting, 'occurrence')} waiting for this budget.`),
+      number(each.unsettledTotal) > each.unsettled?.length && h('p', null, `${count(number(each.unsettledTotal) - each.unsettled.length)} more runs with a cost in doubt are listed once these are settled.`),
       number(each.skippedTotal) > 0 && h('p', null, `${pluralize(number(each.skippedTotal), 'occurrence')} skipped so far.`),
       number(each.raisedUntilWallMs) > 0 && h('p', null, `${each.raisedBy} raised it: `, h('q', null, each.raisedReason), '. The raise ends ', renderTime(each.raisedUntilWallMs), '.'),
       spenders.length > 0 && h('details', null, h('summary', null, 'Top spenders'), h('ul', null, spenders.map(row => h('li', null, rowJobLink(row), ` ${cost(row.spent)}`))))),

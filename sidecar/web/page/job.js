@@ -1,7 +1,7 @@
 // The job view: the job's occurrences and their outcomes, its active runs, and its revisions with diffs.
 
 import { backfill, interrupt, jobActions, rollBack, settle, trigger } from './actions.js'
-import { call, canAct } from './api.js'
+import { call, canAct, listAll } from './api.js'
 import { approvals } from './approvals.js'
 import { runbookLink } from './attention.js'
 import { button } from './dialog.js'
@@ -15,21 +15,21 @@ import { cost, duration, now, renderTime, renderTimes } from './units.js'
 
 export async function load(tenant, name) {
   const of = { tenant, name }
-  const [{ job }, { occurrences = [] }, { revisions = [] }, { runs = [] }, upcoming, overview, pending, { occurrences: held = [] }] = await Promise.all([
+  const [{ job }, { occurrences = [], nextPageToken: hasOlder }, { revisions = [] }, runs, upcoming, overview, pending, held] = await Promise.all([
     call('JobService.GetJob', of),
     call('JobService.ListOccurrences', { tenant, job: name, pageSize: 50 }),
     call('JobService.ListJobRevisions', of),
-    call('JobService.ListRuns', { tenant, job: name }),
+    listAll('JobService.ListRuns', { tenant, job: name }, 'runs'),
     call('JobService.PreviewJob', { ...of, count: 3 }),
     call('OverviewService.GetOverview', { tenant, search: `${tenant}/${name}`, pageSize: 500, omitTroubled: true }),
     call('ApprovalService.ListApprovals', { tenant, job: name }),
-    call('JobService.ListOccurrences', { tenant, job: name, heldOnly: true }),
+    listAll('JobService.ListOccurrences', { tenant, job: name, heldOnly: true }, 'occurrences'),
   ])
   const summary = overview.jobs?.find(each => each.name === name) ?? { ...of, condition: 'JOB_CONDITION_FINE' }
-  return { job, occurrences, revisions, runs, next: upcoming.due ?? [], summary, waiting: pending.approvals ?? [], waitingTotal: Number(pending.total ?? 0), held, inDoubt: await loadDoubts([...occurrences, ...held]) }
+  return { job, occurrences, hasOlder, revisions, runs, next: upcoming.due ?? [], summary, waiting: pending.approvals ?? [], waitingTotal: Number(pending.total ?? 0), held, inDoubt: await loadDoubts([...occurrences, ...held]) }
 }
 
-export function show({ job, occurrences, revisions, runs, next, summary, waiting, waitingTotal, held, inDoubt }, reload) {
+export function show({ job, occurrences, hasOlder, revisions, runs, next, summary, waiting, waitingTotal, held, inDoubt }, reload) {
   document.title = `${job.name} · Tenure`
   const { spec } = job, total = name => Number(job[`${name}Total`] ?? 0)
   const wanted = total('succeeded') + total('failed') + total('missed') + total('unknown')
@@ -52,7 +52,8 @@ export function show({ job, occurrences, revisions, runs, next, summary, waiting
     inDoubt.total > 0 && doubts(inDoubt, reload),
     waiting.length > 0 && approvals(waiting, waitingTotal, reload),
     h('div', { class: 'columns' },
-      section('Occurrences', recent(summary.recent), h('ol', { class: 'due' }, occurrenceList(job, occurrences, held, revisions, next, reload))),
+      section('Occurrences', recent(summary.recent), h('ol', { class: 'due' }, occurrenceList(job, occurrences, held, revisions, next, reload)),
+        hasOlder && h('p', { class: 'soft pages' }, 'Older occurrences are not shown. ', h('code', null, 'tenure job occurrences'), ' lists them.')),
       h('div', null, activeRuns(runs, reload),
         section('Definition', null, spec.description && h('p', null, spec.description), h('p', null, job.scheduleText)),
         revisionList(job, revisions, reload))),

@@ -1,6 +1,6 @@
 // The dialogs that retry one occurrence, or the occurrences of a group of jobs. A retry continues the same occurrence.
 
-import { ApiError, call } from './api.js'
+import { ApiError, call, listAll } from './api.js'
 import { checkbox, confirmAction, showNotice } from './dialog.js'
 import { h, pluralize } from './dom.js'
 import { explainOccurrence } from './doubts.js'
@@ -53,22 +53,11 @@ export async function retry(job, about, reload) {
   })
 }
 
-async function listAll(method, request, field) {
-  const items = []
-  let pageToken = ''
-  do {
-    const page = await call(method, { ...request, pageToken })
-    items.push(...page[field] ?? [])
-    pageToken = page.nextPageToken
-  } while (pageToken)
-  return items
-}
-
 export const listMembers = group => listAll('OverviewService.GetOverview', { tenant: group.example.tenant, groupId: group.groupId, pageSize: 500, omitTroubled: true }, 'jobs')
 
 // List the occurrences that have failed, been missed or been held since each job of the group began to need attention.
 async function listOccurrences(group) {
-  const filter = { tenant: group.example.tenant, jobPrefix: group.jobPrefix, heldOnly: group.example.cause === 'JOB_CAUSE_HELD', endedSinceWallMs: group.sinceWallMs, pageSize: 1000 }
+  const filter = { tenant: group.example.tenant, jobPrefix: group.jobPrefix, heldOnly: group.example.cause === 'JOB_CAUSE_HELD', endedSinceWallMs: group.sinceWallMs }
   const [members, ...rows] = await Promise.all([listMembers(group), ...group.retryStates.map(state => listAll('JobService.ListOccurrences', { ...filter, state }, 'occurrences'))])
   const jobs = new Map(members.map(job => [job.name, job]))
   const own = rows.flat().filter(row => jobs.has(row.job) && Number(row.endedWallMs) >= Number(jobs.get(row.job).sinceWallMs))

@@ -5,8 +5,10 @@ import type { Connection } from "../connection/types.js";
 import { NotFound } from "../errors.js";
 import { type Approval, ApprovalCause, ApprovalService } from "../generated/tenure/v1/approval_pb.js";
 import { Decision } from "../generated/tenure/v1/job_pb.js";
+import type { Logger } from "../log.js";
 import { CHANGE_OPTIONS, type ChangeOptions } from "./calls.js";
 import { defaultActor } from "./definitions.js";
+import { pages } from "./pages.js";
 
 /** A request that waits for a decision. */
 export interface ApprovalRequest {
@@ -28,13 +30,21 @@ export interface DecideOptions extends ChangeOptions {
 
 export async function listApprovals(
   connection: Connection,
+  log: Logger,
   job?: string,
   options: { signal?: AbortSignal } = {},
 ): Promise<ApprovalRequest[]> {
   checkOptions(options, "listApprovals", { signal: "signal" });
   const { tenant } = connection;
-  const list = async (which: object): Promise<Approval[]> =>
-    (await connection.unary(ApprovalService.method.listApprovals, { tenant, ...which }, options)).approvals;
+  const list = async (which: object): Promise<Approval[]> => {
+    const fetch = (pageToken: string) =>
+      connection.unary(ApprovalService.method.listApprovals, { tenant, ...which, pageToken }, options);
+    const all = [];
+    for await (const page of pages(fetch)) all.push(page);
+    const more = all.length === 1 && all[0] ? Number(all[0].total) - all[0].approvals.length : 0;
+    if (more > 0) log.warn(`${more} more approvals are pending, which this sidecar is too old to list`);
+    return all.flatMap((page) => page.approvals);
+  };
   const found: Approval[] = [];
   for (const each of await list({ job: job === undefined ? "" : jobName(job, tenant) })) {
     try {

@@ -4,6 +4,7 @@ import { checkOptions, jobName, time, wrongValue } from "../arguments.js";
 import type { Connection } from "../connection/types.js";
 import { type Duration, toMs } from "../durations.js";
 import * as pb from "../generated/tenure/v1/job_pb.js";
+import { pages } from "./pages.js";
 
 /** The state of an occurrence. `Occurrence` lists the values. */
 export type OccurrenceState = Lowercase<Exclude<keyof typeof pb.OccurrenceState, "UNSPECIFIED">>;
@@ -117,12 +118,10 @@ export async function* listJobs(
 ): AsyncGenerator<JobInfo, void> {
   checkOptions(options, "listJobs", { signal: "signal" });
   const own = jobName(pattern, connection.tenant);
-  const request = { prefix: own.split("*")[0], pageSize: PAGE_SIZE, pageToken: "" };
-  do {
-    const page = await connection.unary(pb.JobService.method.listJobs, { ...request }, options);
-    yield* page.jobs.filter((job) => matches(job.name, own)).map(toJobInfo);
-    request.pageToken = page.nextPageToken;
-  } while (request.pageToken);
+  const request = { prefix: own.split("*")[0], pageSize: PAGE_SIZE };
+  const fetch = (pageToken: string) =>
+    connection.unary(pb.JobService.method.listJobs, { ...request, pageToken }, options);
+  for await (const page of pages(fetch)) yield* page.jobs.filter((job) => matches(job.name, own)).map(toJobInfo);
 }
 
 /** Yields the occurrences of a job or a pattern, sorted by job and then newest first. */
@@ -145,18 +144,13 @@ export async function* occurrences(
     heldOnly: filter.heldOnly,
     endedSinceWallMs: BigInt(Math.max(sinceMs, 0)),
     pageSize: PAGE_SIZE,
-    pageToken: "",
   };
-  do {
-    const page = await connection.unary(
-      pb.JobService.method.listOccurrences,
-      { ...request },
-      { signal: filter.signal },
-    );
+  const fetch = (pageToken: string) =>
+    connection.unary(pb.JobService.method.listOccurrences, { ...request, pageToken }, { signal: filter.signal });
+  for await (const page of pages(fetch)) {
     yield* page.occurrences
       .filter((each) => matches(each.job, own) && each.endedWallMs >= request.endedSinceWallMs)
       .filter((each) => !states.length || states.includes(each.state))
       .map(toOccurrence);
-    request.pageToken = page.nextPageToken;
-  } while (request.pageToken);
+  }
 }

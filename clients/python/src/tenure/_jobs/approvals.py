@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from tenure import errors
 from tenure._connection.connection import Connection
-from tenure._connection.unary import call_unary
+from tenure._connection.unary import iterate_pages
 from tenure.switches import enum_name
 from tenure.v1 import approval_pb2, approval_pb2_grpc
 
 __all__ = ["ApprovalRequest", "list_approvals"]
+
+log = logging.getLogger("tenure")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +39,11 @@ class ApprovalRequest:
 async def list_approvals(connection: Connection, tenant: str, job: str, timeout: float) -> list[ApprovalRequest]:
     async def fetch(**which: str) -> list[approval_pb2.Approval]:
         request = approval_pb2.ListApprovalsRequest(tenant=tenant, **which)  # type: ignore[arg-type]
-        return list((await call_unary(connection, approval_pb2_grpc.ApprovalServiceStub, request, timeout)).approvals)
+        stub = approval_pb2_grpc.ApprovalServiceStub
+        pages = [page async for page in iterate_pages(connection, stub, request, timeout)]
+        if len(pages) == 1 and (more := pages[0].total - len(pages[0].approvals)) > 0:
+            log.warning("%d more approvals are pending, which this sidecar is too old to list; upgrade it", more)
+        return [each for page in pages for each in page.approvals]
 
     found = []
     for each in await fetch(job=job):

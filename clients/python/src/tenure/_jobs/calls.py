@@ -487,13 +487,13 @@ class JobCalls:
         self,
         job: str,
         *,
-        limit: int | None = 100,
+        limit: int | None = None,
         held_only: bool = False,
         state: str | Collection[str] | None = None,
         since: datetime | Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> list[OccurrenceInfo]:
-        """Return up to ``limit`` occurrences of a job, newest first and without their results. None sets no limit.
+        """Return all occurrences of a job, or the first ``limit``, newest first and without their results.
 
         A ``job`` that contains ``*`` is a shell-style pattern, and the result is then ordered by job name first.
         ``state`` selects one or several states, such as "failed". ``since`` selects the occurrences that ended since a

@@ -339,7 +339,9 @@ class ListTokensResponse(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___Token]: ...
+    def tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___Token]:
+        """Never cut: a cluster has at most 5,000 valid tokens of single tenants, and 1,000 of all tenants."""
+
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...
     def __init__(

@@ -234,6 +234,7 @@ class ListApprovalsRequest(_message.Message):
     JOB_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     APPROVAL_ID_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty means all tenants that the caller may see."""
     job: _builtins.str
@@ -241,6 +242,7 @@ class ListApprovalsRequest(_message.Message):
     consistency: _lease_pb2.Consistency.ValueType
     approval_id: _builtins.str
     """If set, return only this approval, with all facts in full. Fails with APPROVAL_NOT_FOUND if it is not open."""
+    page_token: _builtins.str
     def __init__(
         self,
         *,
@@ -248,10 +250,11 @@ class ListApprovalsRequest(_message.Message):
         job: _builtins.str = ...,
         consistency: _lease_pb2.Consistency.ValueType = ...,
         approval_id: _builtins.str = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "consistency", b"consistency", "job", b"job", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "consistency", b"consistency", "job", b"job", "page_token", b"page_token", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -264,10 +267,14 @@ class ListApprovalsResponse(_message.Message):
     APPROVALS_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     total: _builtins.int
+    """The number of approvals on all pages."""
+    next_page_token: _builtins.str
+    """Empty on the last page. A sidecar older than 0.4.0 returns only the first page, which `total` reveals."""
     @_builtins.property
     def approvals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Approval]:
-        """At most 500 approvals, earliest deadline first."""
+        """One page of at most 500 approvals, earliest deadline first."""
 
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...
@@ -277,10 +284,11 @@ class ListApprovalsResponse(_message.Message):
         approvals: _abc.Iterable[Global___Approval] | None = ...,
         total: _builtins.int = ...,
         read: _lease_pb2.ReadInfo | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "read", b"read", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "next_page_token", b"next_page_token", "read", b"read", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -407,6 +407,8 @@ class Budget(_message.Message):
     SPENDERS_FIELD_NUMBER: _builtins.int
     COSTLIEST_RUNS_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    UNSETTLED_TOTAL_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_TOTAL_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty for a fleet budget."""
     name: _builtins.str
@@ -420,6 +422,9 @@ class Budget(_message.Message):
     """The number of occurrences that are waiting for funds, or for approval to exceed the budget."""
     skipped_total: _builtins.int
     """The number of occurrences that the budget has skipped since it was created."""
+    unsettled_total: _builtins.int
+    """The numbers of unsettled and unconfirmed runs, including those that the two lists omit."""
+    unconfirmed_total: _builtins.int
     @_builtins.property
     def spec(self) -> Global___BudgetSpec: ...
     @_builtins.property
@@ -468,10 +473,12 @@ class Budget(_message.Message):
         spenders: _abc.Iterable[Global___BudgetSpender] | None = ...,
         costliest_runs: _abc.Iterable[Global___BudgetRun] | None = ...,
         unconfirmed: _abc.Iterable[Global___UnconfirmedRun] | None = ...,
+        unsettled_total: _builtins.int = ...,
+        unconfirmed_total: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["costliest_runs", b"costliest_runs", "name", b"name", "raised_by", b"raised_by", "raised_reason", b"raised_reason", "raised_until_wall_ms", b"raised_until_wall_ms", "revisions", b"revisions", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "spenders", b"spenders", "tenant", b"tenant", "unconfirmed", b"unconfirmed", "unsettled", b"unsettled", "uses", b"uses", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["costliest_runs", b"costliest_runs", "name", b"name", "raised_by", b"raised_by", "raised_reason", b"raised_reason", "raised_until_wall_ms", b"raised_until_wall_ms", "revisions", b"revisions", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "spenders", b"spenders", "tenant", b"tenant", "unconfirmed", b"unconfirmed", "unconfirmed_total", b"unconfirmed_total", "unsettled", b"unsettled", "unsettled_total", b"unsettled_total", "uses", b"uses", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -533,7 +540,7 @@ class ListBudgetsResponse(_message.Message):
     READ_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def budgets(self) -> _containers.RepeatedCompositeFieldContainer[Global___Budget]:
-        """Sorted by tenant and name, with fleet budgets first."""
+        """Sorted by tenant and name, with fleet budgets first. Never cut: the fleet and each tenant have at most 200."""
 
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...

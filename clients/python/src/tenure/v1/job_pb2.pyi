@@ -2206,7 +2206,7 @@ class ListJobRevisionsResponse(_message.Message):
     READ_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def revisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobRevision]:
-        """The retained revisions, newest first."""
+        """The retained revisions, newest first. Never cut: a job keeps at most `limits_job_revisions_max`."""
 
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...

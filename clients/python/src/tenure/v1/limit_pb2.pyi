@@ -181,7 +181,9 @@ class ListLimitsResponse(_message.Message):
     READ_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___Limit]:
-        """The tenant's limits followed by the fleet limits, each sorted by name."""
+        """The tenant's limits followed by the fleet limits, each sorted by name.
+        Never cut: the fleet and each tenant have at most 100.
+        """
 
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...

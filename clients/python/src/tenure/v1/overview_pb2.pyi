@@ -681,6 +681,8 @@ class GetOverviewResponse(_message.Message):
     CAUSES_FIELD_NUMBER: _builtins.int
     SWITCHES_TOTAL_FIELD_NUMBER: _builtins.int
     POSTPONED_TOTAL_FIELD_NUMBER: _builtins.int
+    BUDGETS_TOTAL_FIELD_NUMBER: _builtins.int
+    SHARED_LIMITS_TOTAL_FIELD_NUMBER: _builtins.int
     troubled_total: _builtins.int
     jobs_total: _builtins.int
     next_page_token: _builtins.str
@@ -690,6 +692,8 @@ class GetOverviewResponse(_message.Message):
     groups_total: _builtins.int
     switches_total: _builtins.int
     postponed_total: _builtins.int
+    budgets_total: _builtins.int
+    shared_limits_total: _builtins.int
     @_builtins.property
     def troubled(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobSummary]:
         """At most 200 jobs that need attention, most severe first."""
@@ -736,7 +740,7 @@ class GetOverviewResponse(_message.Message):
 
     @_builtins.property
     def budgets(self) -> _containers.RepeatedCompositeFieldContainer[_budget_pb2.Budget]:
-        """At most 200 budgets, most used first. Revisions are omitted."""
+        """At most 200 budgets: those that block work first, then the most used. Revisions are omitted."""
 
     @_builtins.property
     def approvals(self) -> _containers.RepeatedCompositeFieldContainer[_approval_pb2.Approval]:
@@ -789,10 +793,12 @@ class GetOverviewResponse(_message.Message):
         causes: _abc.Iterable[Global___CauseCount] | None = ...,
         switches_total: _builtins.int = ...,
         postponed_total: _builtins.int = ...,
+        budgets_total: _builtins.int = ...,
+        shared_limits_total: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "budgets", b"budgets", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "limits", b"limits", "lost", b"lost", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "limits", b"limits", "lost", b"lost", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1134,7 +1134,12 @@ class SwitchesChanged(_message.Message):
     feature_level: _builtins.int
     """The cluster's feature level, or 0 if the sidecar is older than 0.4.0. The message is also sent when the level rises."""
     @_builtins.property
-    def switches(self) -> _containers.RepeatedCompositeFieldContainer[_switch_pb2.Switch]: ...
+    def switches(self) -> _containers.RepeatedCompositeFieldContainer[_switch_pb2.Switch]:
+        """Widest scope and strongest mode first. After the first 500, a switch has only its id, scope, job, mode and start.
+        If the job switches exceed 2.5 MB, which takes more than 10,000, the last entry stands for the rest: it has their
+        strongest mode, and the scope of the tenant.
+        """
+
     def __init__(
         self,
         *,

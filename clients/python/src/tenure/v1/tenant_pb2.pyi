@@ -200,7 +200,7 @@ class ListTenantsResponse(_message.Message):
 
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tenant]:
-        """Sorted by name."""
+        """Sorted by name. Never cut: there are at most as many as the setting `tenants` names."""
 
     @_builtins.property
     def default_shares(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:

@@ -354,6 +354,8 @@ export const ListTokensRequestSchema: GenMessage<ListTokensRequest> = /*@__PURE_
  */
 export type ListTokensResponse = Message<"tenure.v1.ListTokensResponse"> & {
   /**
+   * Never cut: a cluster has at most 5,000 valid tokens of single tenants, and 1,000 of all tenants.
+   *
    * @generated from field: repeated tenure.v1.Token tokens = 1;
    */
   tokens: Token[];

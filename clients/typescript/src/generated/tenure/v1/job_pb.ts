@@ -2221,7 +2221,7 @@ export const ListJobRevisionsRequestSchema: GenMessage<ListJobRevisionsRequest> 
  */
 export type ListJobRevisionsResponse = Message<"tenure.v1.ListJobRevisionsResponse"> & {
   /**
-   * The retained revisions, newest first.
+   * The retained revisions, newest first. Never cut: a job keeps at most `limits_job_revisions_max`.
    *
    * @generated from field: repeated tenure.v1.JobRevision revisions = 1;
    */

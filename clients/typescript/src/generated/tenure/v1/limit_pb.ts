@@ -210,6 +210,7 @@ export const ListLimitsRequestSchema: GenMessage<ListLimitsRequest> = /*@__PURE_
 export type ListLimitsResponse = Message<"tenure.v1.ListLimitsResponse"> & {
   /**
    * The tenant's limits followed by the fleet limits, each sorted by name.
+   * Never cut: the fleet and each tenant have at most 100.
    *
    * @generated from field: repeated tenure.v1.Limit limits = 1;
    */

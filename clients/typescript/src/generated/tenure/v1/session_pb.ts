@@ -1237,6 +1237,10 @@ export const RunLostSchema: GenMessage<RunLost> = /*@__PURE__*/
  */
 export type SwitchesChanged = Message<"tenure.v1.SwitchesChanged"> & {
   /**
+   * Widest scope and strongest mode first. After the first 500, a switch has only its id, scope, job, mode and start.
+   * If the job switches exceed 2.5 MB, which takes more than 10,000, the last entry stands for the rest: it has their
+   * strongest mode, and the scope of the tenant.
+   *
    * @generated from field: repeated tenure.v1.Switch switches = 1;
    */
   switches: Switch[];

@@ -158,7 +158,7 @@ export type ListTenantsResponse = Message<"tenure.v1.ListTenantsResponse"> & {
   cluster?: Tenant | undefined;
 
   /**
-   * Sorted by name.
+   * Sorted by name. Never cut: there are at most as many as the setting `tenants` names.
    *
    * @generated from field: repeated tenure.v1.Tenant tenants = 2;
    */
