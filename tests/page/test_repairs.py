@@ -12,6 +12,7 @@ from sidecar.core import commands
 from sidecar.services.calls import pages
 from sidecar.web.server import DashboardServer
 from tests.page.test_dashboard import TOKEN, browser, cluster, confirm, open_dashboard, server
+from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, overview_with, provider_errors
 from tests.services.work import (
@@ -168,21 +169,24 @@ async def test_job_view_reads_all_pages_of_runs_and_holds(
     browser: Browser, server: DashboardServer, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pages, "SCAN_MAX", 2)
-    stubs, work = cluster.stubs(local=True), [commands.TriggerJob(tenant="default", name="pay", payload=b"1", **BY)] * 3
+    stubs, work = cluster.stubs(local=True), [commands.TriggerJob(tenant="other", name="pay", payload=b"1", **BY)] * 3
     await apply(
         stubs,
-        definition("pay", delivery="DELIVERY_AT_MOST_ONCE", overlap_policy="OVERLAP_POLICY_ALLOW", concurrent_max=9),
+        definition(
+            "pay", "other", delivery="DELIVERY_AT_MOST_ONCE", overlap_policy="OVERLAP_POLICY_ALLOW", concurrent_max=9
+        ),
     )
     await propose_all(cluster, work)
-    async with worker(stubs, ["pay"], slots=3) as lost:
+    async with worker(stubs, ["pay"], slots=3, tenant="other") as lost:
         await assigned(lost, 3)
-        await stubs.session.CloseSession(session_pb2.CloseSessionRequest(tenant="default", session_id=lost.session))
-    async with worker(stubs, ["pay"], slots=3, ttl_ms=600_000) as one:
+        closing = session_pb2.CloseSessionRequest(tenant="other", session_id=lost.session)
+        await stubs.session.CloseSession(closing, timeout=DEADLINE_S)
+    async with worker(stubs, ["pay"], slots=3, tenant="other", ttl_ms=600_000) as one:
         await propose_all(cluster, work)
         await assigned(one, 3)
         await overview_with(cluster, failed=1, held=1, no_worker=1)
         page = await open_dashboard(browser, server, TOKEN)
-        await page.get_by_role("link", name="default/pay").first.click()
+        await page.get_by_role("link", name="other/pay").first.click()
         await expect(page.get_by_role("button", name="Interrupt…")).to_have_count(3)
         await expect(page.get_by_text("Older occurrences are not shown")).to_be_visible()
         await page.locator(".job-head").get_by_role("button", name="Settle…").click()

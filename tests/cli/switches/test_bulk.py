@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
 import tenure
@@ -108,7 +109,8 @@ def test_filters_select_by_failure_label_and_owner(console: Console) -> None:
     asyncio.run(fail())
     assert console.names("a") == ["a-eu", "a-us"]
     assert console.names("'*-eu'") == console.names("--label plan=free") == ["a-eu", "b-eu"]
-    assert console.names("'*-eu' --limit 1") == console.names("a --label plan=free") == ["a-eu"]
+    first, notice = map(json.loads, console.tenure("job ls '*-eu' --limit 1 --json").text.splitlines())
+    assert [job["name"] for job in first] == console.names("a --label plan=free") == ["a-eu"] and "truncated" in notice
     assert console.names("--owner team-b") == ["a-us"]
     assert console.names("--failed-since 2h") == ["b-eu"]
     assert console.names("--failed-since 2099-01-01T00:00:00Z") == []

@@ -90,6 +90,7 @@ _TABLE: Mapping[Visibility, str] = {
         LeaseWaiter session_id
         Limit tenant name held_by held_identity actor reason source trusted_tenants
         LimitUse limit tenant
+        ListApprovalsResponse next_page_token
         ListChangesResponse next_page_token
         ListJobsResponse next_page_token
         ListLeasesResponse next_page_token
