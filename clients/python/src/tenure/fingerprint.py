@@ -21,6 +21,7 @@ _EXACT_FLOAT_MAX = 2**53
 _AS_TEXT = (date, datetime, time, timedelta, Decimal, UUID, PurePath)
 _COMPARED = (str, int, float, type(None), Mapping, Sequence, Enum, *_AS_TEXT)
 _NOT_COMPARED = (bytes, bytearray, memoryview)
+dump_canonical = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False).encode
 
 
 def fingerprint(payload: object, exclude: Iterable[str] = ()) -> bytes:
@@ -42,8 +43,7 @@ def fingerprint(payload: object, exclude: Iterable[str] = ()) -> bytes:
 
 
 def canonical_text(payload: object, exclude: Iterable[str] = ()) -> str:
-    canonical = _canonical(payload, frozenset(exclude), "")
-    return json.dumps(canonical, sort_keys=True, separators=(",", ":"), allow_nan=False)
+    return dump_canonical(_canonical(payload, frozenset(exclude), ""))
 
 
 def hash_text(text: str) -> bytes:

@@ -12,10 +12,11 @@ import re
 from collections.abc import Callable, Container, Mapping, Sequence, Set
 from contextlib import suppress
 from enum import Enum
+from types import NoneType
 from typing import Any
 
 from tenure import errors
-from tenure.fingerprint import canonical_text, fingerprint, hash_text
+from tenure.fingerprint import canonical_text, dump_canonical, fingerprint, hash_text
 
 __all__ = [
     "NAME_BYTES_MAX",
@@ -33,6 +34,7 @@ __all__ = [
 NAME_BYTES_MAX, DETAIL_BYTES_MAX = 128, 256
 TEXT_SHOWN_MAX, ITEMS_SHOWN_MAX, DEPTH_SHOWN_MAX = 80, 12, 3
 _SECRET = re.compile(r"passw|secret|token|auth|credential|cookie|api.?key|private.?key", re.IGNORECASE)
+_is_secret = functools.lru_cache(_SECRET.search)
 
 
 def shorten(text: str, size: int) -> str:
@@ -52,15 +54,20 @@ def summarize(arguments: object, key: object = None) -> str:
 def _summary(value: object, depth: int) -> object:
     if value is None or isinstance(value, (bool, float)) or (isinstance(value, int) and value.bit_length() < 128):
         return value
+    if type(value) is str:
+        return _cut(value)
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is not None and depth:
         items = list(fields.items())[:ITEMS_SHOWN_MAX]
-        return {str(name): "***" if _SECRET.search(str(name)) else _summary(each, depth - 1) for name, each in items}
+        return {str(name): "***" if _is_secret(str(name)) else _summary(each, depth - 1) for name, each in items}
     if isinstance(value, (list, tuple)) and depth:
         return [_summary(each, depth - 1) for each in value[:ITEMS_SHOWN_MAX]]
     # Show only the type name of a non-standard object, because its `str()` may contain credentials.
     standard = isinstance(value, str) or type(value).__module__ in ("datetime", "decimal", "uuid", "pathlib")
-    text = str(value) if standard else f"<{type(value).__name__}>"
+    return _cut(str(value) if standard else f"<{type(value).__name__}>")
+
+
+def _cut(text: str) -> str:
     return text if len(text) <= TEXT_SHOWN_MAX else f"{text[:TEXT_SHOWN_MAX]}..."
 
 
@@ -101,12 +108,19 @@ def comparable_fields(instance: object) -> dict[str, object]:
 
 def digest(value: object) -> str:
     """Return a hash that is equal for equal values in every process. Raises TypeError for other values."""
-    return fingerprint(_comparable(value)).hex()
+    return hash_text(serialize(value)).hex()
 
 
 def serialize(value: object) -> str:
     """Return the text that `digest` hashes."""
-    return canonical_text(_comparable(value))
+    return dump_canonical(value) if _is_plain(value) else canonical_text(_comparable(value))
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether a value is its own canonical form, as most conversations are. Checking is cheaper than copying."""
+    if (kind := type(value)) is dict:
+        return {str}.issuperset(map(type, value)) and all(map(_is_plain, value.values()))
+    return all(map(_is_plain, value)) if kind is list or kind is tuple else kind in (str, int, bool, NoneType)
 
 
 def digest_step(name: str, source: str, serialized: str, parent: str, number: int) -> str:

@@ -44,7 +44,8 @@ class Unawaited:
 
     def reject(self, value: object) -> None:
         """Raise InvalidArgument if ``value`` has a call in place of its result: itself, in a container or in text."""
-        for each in _leaves(value) if self._calls else ():
+        # Usually every call has started, and a few calls are cheaper to check than a long conversation.
+        for each in _leaves(value) if len(self._calls) > SLACK or self.list() else ():
             text = str(each) if isinstance(each, str) or inspect.iscoroutine(each) else ""
             for coroutine, description in self.list().items() if "<coroutine object" in text else ():
                 if repr(coroutine) in text:
