@@ -8,6 +8,8 @@ Rules:
   another thread.
 * The I/O thread never writes log output, because a full pipe would block it. A separate thread writes its log records.
 * Calls reach the I/O thread in the order in which they were posted, and results come back in order too.
+* If an event loop runs several handlers or ``with`` blocks, the calls of one iteration start together when it ends.
+  They then share a message and a commit. If the loop is blocked, they start with the next check for stalls.
 * The I/O thread runs until the process exits. gRPC is bound to its event loop, so users can close their own loops.
 """
 
@@ -198,6 +200,7 @@ class IOThread:
         self._pinging = False
         active = [each for each in list(self._mailboxes.values()) if each.active_scopes and not each.loop.is_closed()]
         self._pinging = bool(active)
+        self._flush()  # A blocked loop cannot flush the calls that it has submitted.
         for mailbox in active:
             mailbox.stall_detector.ping()
         if active:
@@ -213,8 +216,16 @@ class IOThread:
         mailbox = self.mailbox()
         future: asyncio.Future[T] = mailbox.loop.create_future()
         remote = _RemoteTask(work, functools.partial(mailbox.post, _copy_outcome, future), undo)
-        self.post(remote.start)
+        if mailbox.active_scopes > 1 and not self.loop.is_closed():
+            self._inbox.add(remote.start)
+            mailbox.loop.call_soon(self._flush)
+        else:
+            self.post(remote.start)
         return future, remote
+
+    def _flush(self) -> None:
+        if self.owner.is_current:
+            self._inbox.flush()
 
     async def run_async(self, work: Work[T], undo: Callable[[T], object] | None = None) -> T:
         """Run a coroutine on the I/O thread, and await its result in the caller's event loop.

@@ -42,7 +42,14 @@ class Mailbox:
     def post(self, function: Callable[..., object], *arguments: Any) -> bool:
         """Schedule a call in the event loop. Return False if the loop is closed."""
         self._calls.append((function, arguments))
-        if self._woken:
+        return self.flush()
+
+    def add(self, function: Callable[[], object]) -> None:
+        """Queue a call without waking the event loop. The next `post` or `flush` delivers it."""
+        self._calls.append((function, ()))
+
+    def flush(self) -> bool:
+        if self._woken or not self._calls:
             return True
         self._woken = True
         if self._io_loop is not None and asyncio._get_running_loop() is self._io_loop:
