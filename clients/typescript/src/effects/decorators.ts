@@ -9,7 +9,7 @@ import { checkFunction, checkName } from "./checks.js";
 import { describeCall, quoted } from "./descriptions.js";
 import type { Call, Journal, Maker } from "./journal.js";
 import { isPlainObject, typeName } from "./json.js";
-import { decoratedEffectSuffix, fingerprint, identify, looseFingerprint } from "./keys.js";
+import { checkIdentity, decoratedEffectSuffix, fingerprint, looseFingerprint } from "./keys.js";
 import { checkInDoubt, performEffect } from "./once.js";
 import { definitions } from "./path.js";
 import { performNumberedStep } from "./steps.js";
@@ -137,8 +137,8 @@ function wrap<A extends unknown[], T, This>(
     let key: unknown;
     try {
       key = keyOf?.(self, args);
-      if (keyOf) identify(key, `change the key of ${label}`, "key");
-      else identify(values, `pass { key } to identify the calls of ${label}`, "arguments");
+      if (keyOf) checkIdentity(key, `change the key of ${label}`, "key");
+      else checkIdentity(values, `pass { key } to identify the calls of ${label}`, "arguments");
     } catch (error) {
       journal.reject(Symbol(), error);
       throw error;

@@ -11,6 +11,7 @@ import { isPlainObject, typeName, writeJson } from "./json.js";
 
 const PLAIN = /^[a-z0-9]+([._-][a-z0-9]+)*$/;
 const PLAIN_MAX = 64;
+const CANONICAL = { ascii: true, canonical: true, replace: comparable };
 
 /** Returns an idempotency key for one of several effects of an occurrence. */
 export function runKey(message: Pick<RunMessage, "idempotencyKey" | "slashKeys">, suffix: string): string {
@@ -37,7 +38,10 @@ function encodeCharacter(character: string): Buffer {
 
 /** Returns a hash that is equal for equal values, whatever the order of their keys. */
 export function fingerprint(value: unknown, what = "input"): Buffer {
-  const text = writeJson(value, what, { ascii: true, canonical: true, replace: comparable });
+  return hashText(writeJson(value, what, CANONICAL));
+}
+
+function hashText(text: string): Buffer {
   return Buffer.from(blake2b(text, { dkLen: 32, personalization: "tenure-payload-1" }));
 }
 
@@ -48,8 +52,13 @@ export function digest(value: unknown): string {
 
 /** Returns the fingerprint of `value`, or throws an error that ends with `remedy`. */
 export function identify(value: unknown, remedy: string, what?: string): Buffer {
+  return hashText(checkIdentity(value, remedy, what));
+}
+
+/** Throws like `identify`, but returns the text without hashing it, which is slow for a long conversation. */
+export function checkIdentity(value: unknown, remedy: string, what = "input"): string {
   try {
-    return fingerprint(value, what);
+    return writeJson(value, what, CANONICAL);
   } catch (cause) {
     if (!(cause instanceof InvalidArgument)) throw cause;
     throw invalid("key", `${cause.message}, or ${remedy}`);
