@@ -54,8 +54,6 @@ def summarize(arguments: object, key: object = None) -> str:
 def _summary(value: object, depth: int) -> object:
     if value is None or isinstance(value, (bool, float)) or (isinstance(value, int) and value.bit_length() < 128):
         return value
-    if type(value) is str:
-        return _cut(value)
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is not None and depth:
         items = list(fields.items())[:ITEMS_SHOWN_MAX]
@@ -64,10 +62,7 @@ def _summary(value: object, depth: int) -> object:
         return [_summary(each, depth - 1) for each in value[:ITEMS_SHOWN_MAX]]
     # Show only the type name of a non-standard object, because its `str()` may contain credentials.
     standard = isinstance(value, str) or type(value).__module__ in ("datetime", "decimal", "uuid", "pathlib")
-    return _cut(str(value) if standard else f"<{type(value).__name__}>")
-
-
-def _cut(text: str) -> str:
+    text = str(value) if standard else f"<{type(value).__name__}>"
     return text if len(text) <= TEXT_SHOWN_MAX else f"{text[:TEXT_SHOWN_MAX]}..."
 
 
@@ -85,7 +80,7 @@ def exactly(value: object) -> object:
 
 def fields_of(value: object) -> dict[str, object] | None:
     """Return the fields of a dataclass or pydantic model, and None for any other value."""
-    if isinstance(value, type):
+    if isinstance(value, type) or type(value) is str:
         return None
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
