@@ -1,10 +1,13 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, before, describe, type TestContext, test } from "node:test";
+import { timedOut } from "../src/connection/failures.js";
+import type { FromThread } from "../src/connection/messages.js";
 import { definitions } from "../src/effects/path.js";
 import { DedupService, RecordState, Resolution } from "../src/generated/tenure/v1/dedup_pb.js";
 import { effect, type Handler, NotNow, Retry, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/testing/index.js";
+import { currentRun } from "../src/worker/current.js";
 import { connect } from "./support/connections.js";
 import { outcome, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
@@ -63,6 +66,20 @@ async function settle(t: TestContext, job: string, as: "completed" | "retry" | "
   await connection.unary(DedupService.method.resolveRecord, request);
 }
 
+/** Makes the run's next `beginRecord` time out just before its response arrives. */
+function leaveBeforeBeginReturns(): void {
+  type Receiver = { receive(message: FromThread): void };
+  const session = (currentRun.getStore()?.context.session ?? assert.fail()) as unknown as Receiver;
+  const receive = session.receive.bind(session);
+  session.receive = (message) => {
+    if (message.type === "result" && message.outcome.case === "beginRecord") {
+      session.receive = receive;
+      receive({ type: "failure", call: message.call, failure: timedOut("beginRecord", 1, true, undefined) });
+    }
+    receive(message);
+  };
+}
+
 describe("changed code", { concurrency: 6 }, () => {
   for (const [change, [old, changed]] of Object.entries(DEPLOYS)) {
     for (const as of ["completed", "new-path"] as const) {
@@ -85,6 +102,20 @@ describe("changed code", { concurrency: 6 }, () => {
       });
     }
   }
+
+  test("a hold survives when its caller leaves", async (t) => {
+    const { accepted, send } = await startMailServer(t);
+    const email = effect("email", (to: string, _text: string) => send(to));
+    const handler: Handler = async (run) => {
+      if (run.attempt === 1) throw await email("ann", "Hello").then(() => new Retry());
+      if (run.attempt === 2) leaveBeforeBeginReturns();
+      await email("ann", "Hi");
+    };
+    const { name, ended } = await start(t, sidecar, handler, SHORT);
+    assert.deepEqual([(await ended()).held, accepted], [true, ["ann"]]);
+    await settle(t, name, "completed");
+    assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["ann"]]);
+  });
 
   test("a loop that catches the hold sends nothing", async (t) => {
     const { accepted, send } = await startMailServer(t);

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import tenure
-from tenure._effects import definitions
+from tenure._effects import definitions, records
 from tenure._effects.drivers import IN_LOOP
 
 from tests.client.effects.support import fail_first, triggered
@@ -165,6 +165,26 @@ async def test_changed_effect_is_in_doubt_once_even_if_error_is_caught(start, st
 
     async with start(handler) as job:
         await job.doubt()
+    assert mail.received == ["ann"]
+
+
+async def test_hold_survives_cancellation_while_it_begins(start, style, mail, monkeypatch):
+    send, begin_result = style.effect(lambda to, text: mail.send(to)), records.begin_result
+
+    def cancel_hold(connection, session, key, owner, response):
+        if response.record.placement.stands_for:
+            owner.cancel()
+        return begin_result(connection, session, key, owner, response)
+
+    monkeypatch.setattr(records, "begin_result", cancel_hold)
+
+    async def handler(run):
+        await send("ann", "Hi" if run.attempt > 1 else "Hello")
+        fail_first(run)
+
+    async with start(handler) as job:
+        doubt = await job.doubt()
+        assert doubt.stands_for and "has not reached the earlier effect" in doubt.error
     assert mail.received == ["ann"]
 
 

@@ -216,8 +216,10 @@ export class ThreadSession implements Session {
       if (caller) this.leases.own(lease.normalize("NFC"), outcome.value.token);
       this.leases.add(lease.normalize("NFC"), outcome.value.token);
     } else if (outcome.case === "beginRecord" && !caller && outcome.value.outcome === BeginOutcome.NEW) {
-      const { key, attempt } = outcome.value.record ?? {};
-      this.undo("failRecord", { key, attempt, retryable: true, error: "the caller left before the work began" });
+      const { key, attempt, placement } = outcome.value.record ?? {};
+      // A hold must not become retryable, because later attempts would take that for an operator's permission.
+      const end = placement?.standsFor ? { inDoubt: true } : { retryable: true };
+      this.undo("failRecord", { key, attempt, ...end, error: "the caller left before the work began" });
     }
   }
 

@@ -124,10 +124,17 @@ async def begin_record(
     def accept(session: Session, response: dedup_pb2.BeginRecordResponse) -> BeginResult:
         return begin_result(connection, session, key, owner, response)
 
+    def undo(result: BeginResult | None) -> None:
+        # A hold must not become retryable, because later attempts would take that for an operator's permission.
+        if admitted.hold and isinstance(result, Attempt):
+            connection.spawn(state_of(result).hold(admitted.hold))
+        else:
+            give_up(result)
+
     owner = current_owner()
     while True:
         time_left = min(wait_left(), WAIT_MAX) + response_timeout
-        result: BeginResult = await connection.call(BEGIN, request, timeout=time_left, accept=accept, undo=give_up)
+        result: BeginResult = await connection.call(BEGIN, request, timeout=time_left, accept=accept, undo=undo)
         if not isinstance(result, InProgress) or wait_left() <= 0.01:
             break
     if isinstance(result, Attempt):
