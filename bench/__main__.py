@@ -26,6 +26,7 @@ from bench.command import (
 from bench.etcd_cluster import CLUSTERS
 from bench.figures import HOW_TO_READ, Results, format_plain, table
 from bench.schedulers import NotMeasured
+from bench.snapshots import catch_up
 from bench.targets import check_targets
 from bench.workloads import QUICK, Context, Size, Workload
 
@@ -36,6 +37,7 @@ STANDALONE = {
     "jobs": jobs.main,
     "neighbours": neighbours.main,
     "outage": outage.main,
+    "snapshot": catch_up.main,
     "spending": spending.main,
 }
 STANDALONE_HELP = """
@@ -44,6 +46,7 @@ outage       recovery from more leader and lock holder faults than failover cove
 jobs         scheduled jobs, steps and takeover, compared with DBOS, Celery and Temporal
 neighbours   the effect of a noisy tenant on another tenant
 fleet        thousands of agents behind relays (non-voting sidecars)
+snapshot     how long a large snapshot blocks the event loop of each node
 spending     the overhead of budgets
 """
 PRODUCTS = ("tenure", "etcd", "redis")

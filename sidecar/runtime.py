@@ -11,6 +11,7 @@ from sidecar.consensus import backup
 from sidecar.consensus.files import DiskSpace, disk_space
 from sidecar.consensus.node import Node
 from sidecar.consensus.ports import Clock, StoreError, StoreIdentity
+from sidecar.consensus.snapshots import give_way
 from sidecar.duties.levels import Levels
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.vitals import TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, memory_bytes
@@ -120,6 +121,10 @@ class Runtime:
         identity = StoreIdentity(self.settings.cluster_id, self.settings.node_id)
         made = (capture, identity, VERSION, self.clock.wall_ms())
         return await asyncio.get_running_loop().run_in_executor(None, backup.encode_backup, *made)
+
+    async def digest(self) -> str:
+        """Return a hash of this node's applied state. The state may be large, so it is hashed in a thread."""
+        return await asyncio.get_running_loop().run_in_executor(None, self.proposer.capture().digest, give_way)
 
     def clock_warnings(self) -> list[str]:
         """Return a warning for each peer whose wall clock differs too much. Only the leader measures this."""

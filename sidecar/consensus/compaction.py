@@ -1,4 +1,4 @@
-"""Log compaction: writes this node's snapshots and verifies the leader's snapshots, both in the background.
+"""Log compaction: writes this node's snapshots and loads the leader's snapshots, both in the background.
 
 This node's snapshots are written atomically and never replace a newer snapshot (holes k1, k5). A snapshot from the
 leader is verified before it replaces anything (hole k3). A "hole" is a pysyncobj defect (see docs/design/raft.md).
@@ -11,9 +11,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from sidecar.consensus.members import with_roster
+from sidecar.consensus.members import split_roster, with_roster
+from sidecar.consensus.messages import Roster
 from sidecar.consensus.ports import Application, Captured, Clock, LogStore, SnapshotMeta, SnapshotStore, StoreError
-from sidecar.consensus.raft import IncomingSnapshot, Raft
+from sidecar.consensus.raft import Raft
 from sidecar.consensus.snapshots import give_way
 
 logger = logging.getLogger("tenure.consensus")
@@ -69,6 +70,7 @@ class Compaction:
         self._retain_due = store.snapshot is not None
         # Returns True to postpone compaction while another component needs the log or the current snapshot.
         self.held: Callable[[], bool] = lambda: False
+        self.on_state_dropped: Callable[[], None] = lambda: None
 
     # ---- this node's snapshots -------------------------------------------------------------------------------------
 
@@ -159,34 +161,34 @@ class Compaction:
 
     # ---- the leader's snapshots ------------------------------------------------------------------------------------
 
-    def verify_incoming(self) -> None:
+    def load_incoming(self) -> None:
+        """Verify a snapshot that has arrived completely, and build its state beside the current one."""
         incoming = self._raft.complete_incoming()
         if incoming is None:
             return
-        snapshots = self._snapshots
+        snapshots, application, announced = self._snapshots, self._application, incoming.meta
 
-        def verify() -> tuple[SnapshotMeta, bytes | memoryview]:
+        def load() -> tuple[SnapshotMeta, Roster | None, Callable[[], None]]:
             meta = snapshots.receive_end()
-            return meta, snapshots.read(meta)
+            if (meta.index, meta.term, meta.checksum) != (announced.index, announced.term, announced.checksum):
+                raise StoreError(f"the received snapshot differs from the one that the leader announced: {meta}")
+            roster, state = split_roster(snapshots.read(meta))
+            return meta, roster, application.load(state, give_way)
 
-        self._background(verify, lambda result: self._on_verified(incoming, result))
+        self._background(load, self._on_loaded)
 
-    def _on_verified(self, incoming: IncomingSnapshot, result: object | BaseException) -> None:
+    def _on_loaded(self, result: object | BaseException) -> None:
         if isinstance(result, StoreError | OSError):
             self._raft.drop_incoming(result)
             return
         if isinstance(result, BaseException):
             raise result
         assert isinstance(result, tuple)
-        meta, payload = result
-        if (meta.index, meta.term, meta.checksum) != (incoming.meta.index, incoming.meta.term, incoming.meta.checksum):
-            self._raft.drop_incoming(
-                StoreError(f"the received snapshot differs from the one that the leader announced: {meta}")
-            )
-            return
-        if self._raft.install(meta, payload):
+        meta, roster, swap = result
+        if self._raft.install(meta, roster, swap):
             logger.info("the state was replaced by the leader's snapshot up to entry %d", meta.index)
         self._retain_due = True
+        self._complete(self.on_state_dropped)
 
     # ---- old files -------------------------------------------------------------------------------------------------
 

@@ -207,7 +207,7 @@ class Node:
 
         ``wake()`` asks the driver to run a turn soon. ``background(work, done)`` must run ``work`` on another thread,
         and then call ``done`` on the node's thread with the result or exception. The node uses it to encode, write and
-        verify snapshots.
+        load snapshots.
         """
         self.settings = settings
         self._application = application
@@ -320,7 +320,7 @@ class Node:
             self._note_current()
             self._reads.finish()
             self._compaction.start_if_due()
-            self._compaction.verify_incoming()
+            self._compaction.load_incoming()
             self._announce_role()
             durable = self._store.take() if self._store.dirty else None
             early = durable is not None and self._only_replicates()
@@ -820,6 +820,10 @@ class Node:
         if term is None or previous_term is None:
             return "this node has no state yet"
         return StateCapture(index, term, previous_term, self._application.capture())
+
+    def free_states_with(self, collect: Callable[[], None]) -> None:
+        """Run ``collect`` in the background whenever a whole state has become garbage, as after a snapshot's swap."""
+        self._compaction.on_state_dropped = lambda: self._background(collect, lambda result: None)
 
     def take_snapshot(self, done: Callable[[int, int, str | None], None]) -> None:
         """Take a snapshot now, and call ``done(index, size_bytes, error)`` at the end of a turn."""

@@ -24,7 +24,7 @@ class Captured(Protocol):
     """An immutable capture of the application's state. Its methods may be called on another thread."""
 
     def encode(self, give_way: Callable[[], object]) -> Sequence[bytes]:
-        """Serialize the state into chunks. Joined together, they form the payload that ``Application.restore`` accepts.
+        """Serialize the state into chunks. Joined together, they form the payload that ``Application.load`` accepts.
 
         Call ``give_way`` several times per millisecond of work, so that the event loop's thread can run.
         """
@@ -40,7 +40,7 @@ class Role(IntEnum):
 
 
 class Application(Protocol):
-    """The replicated application, as the node sees it. All calls come from the node's turn, one at a time."""
+    """The replicated application, as the node sees it. All calls but ``load`` come from the node's turn."""
 
     def apply(self, index: int, payload: bytes) -> None:
         """Apply a committed entry. Entries arrive in log order, once per process. An exception stops the node."""
@@ -68,10 +68,11 @@ class Application(Protocol):
 
     def capture(self) -> Captured: ...
 
-    def restore(self, payload: bytes | memoryview) -> None:
-        """Replace the state with a snapshot's state.
+    def load(self, payload: bytes | memoryview, give_way: Callable[[], object]) -> Callable[[], None]:
+        """Build a snapshot's state. This may run on another thread, so it must not touch the current state.
 
-        The entries that the snapshot covers are not applied on this node, so their results are unknown here.
+        Return a quick function that swaps the new state in, which the node calls at most once. The entries that the
+        snapshot covers are not applied on this node, so their results are unknown here.
         """
 
     def digest(self) -> str: ...

@@ -322,7 +322,9 @@ class Raft(Library):
                     f"entries {meta.index + 1} to {self.first_index() - 1} are missing between snapshot and log. "
                     "If a majority runs without this node, move the directory elsewhere and start without bootstrap."
                 )
-            roster = self._restore(self.snapshots.read(meta))
+            roster, state = split_roster(self.snapshots.read(meta))
+            swap = self.application.load(state, lambda: None)
+            swap()
             self._align_log(meta)
             self.applied = meta.index
         self.committed = StoreJournal(self.store).getRaftCommitIndex()
@@ -341,11 +343,6 @@ class Raft(Library):
             # The log ends before the snapshot or conflicts with it. Discard the log, because the snapshot holds only
             # committed entries.
             self.store.reset(sentinels(meta))
-
-    def _restore(self, payload: bytes | memoryview) -> Roster | None:
-        roster, state = split_roster(payload)
-        self.application.restore(state)
-        return roster
 
     # ---- membership, see members.py (hole l) -----------------------------------------------------------------------
 
@@ -1147,7 +1144,7 @@ class Raft(Library):
             return
         if self.incoming is None or not self.incoming.is_of(chunk):
             if self.incoming is not None and self.incoming.finishing:
-                return  # Ignore the chunk while another snapshot is being verified. The leader will send it again.
+                return  # Ignore the chunk while another snapshot is being loaded. The leader will send it again.
             self._begin_receiving(chunk)
         incoming = self.incoming
         assert incoming is not None
@@ -1173,7 +1170,7 @@ class Raft(Library):
     def complete_incoming(self) -> IncomingSnapshot | None:
         """Return the incoming snapshot once all of it has arrived. Each snapshot is returned only once.
 
-        The caller verifies it on another thread, and then calls ``install`` or ``drop_incoming``.
+        The caller verifies and loads it on another thread, and then calls ``install`` or ``drop_incoming``.
         """
         incoming = self.incoming
         if incoming is None or incoming.finishing or incoming.received < incoming.meta.size_bytes:
@@ -1186,20 +1183,21 @@ class Raft(Library):
         logger.warning("discarded the incoming snapshot: %s", error)
         self.incoming = None
 
-    def install(self, meta: SnapshotMeta, payload: bytes | memoryview) -> bool:
-        """Replace the state with a verified snapshot.
+    def install(self, meta: SnapshotMeta, roster: Roster | None, swap: Callable[[], None]) -> bool:
+        """Replace the state with that of a verified and loaded snapshot.
 
-        Return False if this node's commit index has already reached the snapshot's index (hole k5).
+        The node kept voting and taking entries during the load. Return False if its commit index has reached the
+        snapshot's index (hole k5), or if it has become the leader, whose log holds every committed entry.
         """
         use_clock(self.clock)
         self.incoming = None
         if self._is_requested_repair(meta.index, meta.term):
-            self._repair(meta, payload)
+            self._repair(meta, swap)
             return True
         replaces_backup = self.restored.is_waiting()
-        if meta.index <= self.commit_index() and not replaces_backup:
+        if self.leads() or (meta.index <= self.commit_index() and not replaces_backup):
             return False
-        roster = self._restore(payload)
+        swap()
         self.store.set_snapshot(meta)
         if replaces_backup or self.term_at(meta.index) != meta.term:
             self.store.reset(sentinels(meta))
@@ -1223,12 +1221,12 @@ class Raft(Library):
         """
         return (index, term) == self.wanted_state and self.term_at(index) == term and not self.leads()
 
-    def _repair(self, meta: SnapshotMeta, payload: bytes | memoryview) -> None:
+    def _repair(self, meta: SnapshotMeta, swap: Callable[[], None]) -> None:
         """Replace a diverged state with the leader's snapshot. The log, the term and the commit index do not change.
 
         The snapshot also becomes this node's stored snapshot, in the same transaction as the rest of this turn.
         """
-        self._restore(payload)
+        swap()
         self.store.set_snapshot(meta)
         self._applied_before = max(self._applied_before, self.applied_index())
         self.applied = meta.index

@@ -10,6 +10,7 @@ and receiving may each run on their own thread, but only one snapshot can be rec
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import re
@@ -187,7 +188,7 @@ class FileSnapshotStore:
         try:
             for path in self._folder.iterdir():
                 if path.name not in spared and (path.suffix == ".tmp" or _NAME.fullmatch(path.name)):
-                    path.unlink(missing_ok=True)
+                    _delete(path)
         except OSError as error:
             raise _access_error(self._folder, error) from error
 
@@ -301,7 +302,7 @@ class FileSnapshotStore:
 
     def _discard(self, path: Path, descriptor: int) -> None:
         os.close(descriptor)
-        path.unlink(missing_ok=True)
+        _delete(path)
         with self._lock:
             self._temporary.discard(path.name)
 
@@ -325,6 +326,16 @@ def decode_backup(path: Path, content: bytes) -> tuple[Header, memoryview]:
     if new_hash(view[:-_CHECKSUM_BYTES]).digest() != content[-_CHECKSUM_BYTES:]:
         raise corruption_error(path, "its checksum is wrong")
     return header, view[start:-_CHECKSUM_BYTES]
+
+
+def _delete(path: Path) -> None:
+    """Remove a file if it exists. Releasing a large file's space is slow, and happens when a thread closes it."""
+    with contextlib.suppress(FileNotFoundError):
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            path.unlink()
+        finally:
+            threading.Thread(target=os.close, args=(descriptor,), name="snapshot-delete", daemon=True).start()
 
 
 def _name(index: int, term: int, checksum: str) -> str:

@@ -59,8 +59,11 @@ from sidecar.core.commands import (
 )
 from sidecar.core.coordination.requests import fingerprint_of
 from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.limits.shared_limits import SharedLimits
+from sidecar.core.jobs.limits.start_rate import StartRate
 from sidecar.core.jobs.restored import Restored, next_safe_value
 from sidecar.core.jobs.runs.ends import RunEnds
+from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.levels import Feature, FeatureLevel
@@ -79,7 +82,7 @@ from sidecar.core.kernel.results import (
     SessionAttached,
     reject,
 )
-from sidecar.core.kernel.snapshot import Captured, Saved, SnapshotError, Stored
+from sidecar.core.kernel.snapshot import Captured, Saved, SnapshotError, Stored, never_yield
 from sidecar.core.legacy.level_2 import accept_queued_work
 from sidecar.core.reads import Reads
 from sidecar.core.wiring import CLUSTER_ACTOR, PARTS, Wiring
@@ -97,12 +100,11 @@ PAUSE_ERROR_MAX = 200
 class Machine(Reads):
     def __init__(self, limits: Limits = Limits()) -> None:  # noqa: B008 - frozen
         """Create an empty state. ``limits`` must be equal on all nodes, and only ``SetLimits`` changes them later."""
-        self._load(Context(limits=limits))
+        self._use(_build_parts(Context(limits=limits)))
 
-    def _load(self, context: Context) -> None:
-        wiring = Wiring(context, PARTS)
+    def _use(self, context: Context) -> None:
+        wiring = context.part(Wiring)
         parts = wiring.parts
-        context.stored = Stored()  # Every part has loaded its rows, so release the snapshot's memory.
         self._bind(context)
         self._wiring, self._parts, self._ends = wiring, parts, context.part(RunEnds)
         # The result of ``next_deadline_ms`` is cached until the next apply, because the leader polls it often.
@@ -125,10 +127,6 @@ class Machine(Reads):
             handlers = part.handlers()
             assert not self._handlers.keys() & handlers.keys(), f"{type(part).__name__} has a command of another part"
             self._handlers |= handlers
-        if not self._start_rate.allowance() or self._shared_limits.table:
-            # Snapshots do not store which occurrences are held back by the start rate or a shared limit. ``assign``
-            # recomputes that. It starts no run here, because the last apply already started every run that could start.
-            self._starts.assign()
 
     # ---- snapshots ---------------------------------------------------------------------------------------------------
 
@@ -144,12 +142,21 @@ class Machine(Reads):
 
     def restore(self, payload: bytes | memoryview) -> None:
         """Replace the state with a snapshot. If that raises ``SnapshotError``, the state is unchanged."""
+        swap = self.load(payload)
+        swap()
+
+    def load(self, payload: bytes | memoryview, give_way: Callable[[], object] = never_yield) -> Callable[[], None]:
+        """Build a snapshot's state, on any thread. Return a function that swaps it in, at a cost that is constant."""
         try:
-            context = Context(Stored(payload))
-            context.nodes_served = self.nodes_served
-            self._load(context)
+            context = _build_parts(Context(Stored(payload, give_way)))
         except msgspec.MsgspecError as error:
             raise SnapshotError(f"not a snapshot of this state machine, or a damaged one: {error}") from error
+
+        def swap() -> None:
+            context.nodes_served = self.nodes_served | context.nodes_served
+            self._use(context)
+
+        return swap
 
     def digest(self) -> str:
         """Return a hash of the state, which is equal on all nodes at the same applied index.
@@ -431,6 +438,16 @@ class Machine(Reads):
         revision = self._context.revision
         self._wiring.on_switch_ended(ended)
         return Done(revision=revision)
+
+
+def _build_parts(context: Context) -> Context:
+    Wiring(context, PARTS)
+    context.stored = Stored()  # Every part has loaded its rows, so release the snapshot's memory.
+    if not context.part(StartRate).allowance() or context.part(SharedLimits).table:
+        # Snapshots do not store which occurrences are held back by the start rate or a shared limit. ``assign``
+        # recomputes that. It starts no run here, because the last apply already started every run that could start.
+        context.part(RunStarts).assign()
+    return context
 
 
 def _having(hook: str, parts: list[Part]) -> list[Part]:

@@ -166,7 +166,7 @@ class Captured:
         self._window = window
 
     def encode(self, give_way: Callable[[], object] = never_yield) -> list[bytes]:
-        """Encode the snapshot as chunks. Joined together, they form the payload that ``Proposer.restore`` accepts."""
+        """Encode the snapshot as chunks. Joined together, they form the payload that ``Proposer.load`` accepts."""
         start = [array_start(1 + len(_Snapshot.__struct_fields__)), msgspec.msgpack.encode(_TAG)]
         return [*start, *as_bytes(self._machine.encode(give_way)), msgspec.msgpack.encode(self._window)]
 
@@ -176,7 +176,7 @@ class Captured:
 
 
 class Proposer:
-    """One node's proposer. All methods are called from the node's thread."""
+    """One node's proposer. All methods but ``load`` are called from the node's thread."""
 
     def __init__(
         self,
@@ -934,11 +934,15 @@ class Proposer:
     def capture(self) -> Captured:
         return Captured(self.machine.capture(), self._window.dump())
 
-    def restore(self, payload: bytes | memoryview) -> None:
-        """Replace the replicated state with a snapshot. Raise MalformedBatch if the payload is not a valid snapshot."""
+    def load(self, payload: bytes | memoryview, give_way: Callable[[], object] = never_yield) -> Callable[[], None]:
+        """Build a snapshot's state on any thread, and return its swap. Raise MalformedBatch for an invalid payload."""
         snapshot = decode_snapshot(payload)
-        self.machine.restore(snapshot.machine)
-        self._window = AppliedWindow.load(snapshot.window)
+        swap_machine, window = self.machine.load(snapshot.machine, give_way), AppliedWindow.load(snapshot.window)
+        return lambda: self._swap(swap_machine, window)
+
+    def _swap(self, swap_machine: Callable[[], None], window: AppliedWindow) -> None:
+        swap_machine()
+        self._window = window
         self._time.note_received(self.machine.stamp.cluster_ms)
         self._restored, self._restored_revision = True, self.machine.revision
         for pending in [p for p in self._pending.values() if p.handed and p.sequence not in self._staged]:

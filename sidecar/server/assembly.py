@@ -35,6 +35,7 @@ from sidecar.observability import logs
 from sidecar.observability.metrics import Metrics
 from sidecar.proposer import AsyncProposer, ProposerSettings
 from sidecar.runtime import Runtime
+from sidecar.server.garbage import collect_gradually
 from sidecar.server.restoring import mark_older_restore
 from sidecar.server.second_cluster import SecondClusterGuard
 from sidecar.services import members
@@ -103,6 +104,7 @@ class Assembly:
             self._listen_alone()
         self._use_contacts(contacts)
         self.node.on_contacts = self._use_contacts
+        self.node.free_states_with(collect_gradually)
         proposer.start(self.node, self.loop.wake)
         self._add_duties(proposer)
         guard = SecondClusterGuard(settings, self.node.other_clusters, proposer, self.clock)

@@ -251,7 +251,4 @@ class Cluster(Resource):
 
     async def get_digest(self, _: cluster_pb2.GetDigestRequest, __: Caller) -> cluster_pb2.GetDigestResponse:
         info = self._reads.info(linearizable=False)
-        captured = self._runtime.proposer.capture()
-        # The state may be large, so hash it in a thread to keep the event loop responsive.
-        digest = await asyncio.get_running_loop().run_in_executor(None, captured.digest)
-        return cluster_pb2.GetDigestResponse(digest=digest, read=info)
+        return cluster_pb2.GetDigestResponse(digest=await self._runtime.digest(), read=info)

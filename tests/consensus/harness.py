@@ -156,6 +156,9 @@ class ListApplication:
     def capture(self) -> CapturedList:
         return CapturedList(list(self.applied))
 
+    def load(self, payload: bytes | memoryview, give_way: Callable[[], object]) -> Callable[[], None]:
+        return lambda: self.restore(payload)
+
     def restore(self, payload: bytes) -> None:
         self.applied = msgspec.msgpack.decode(payload, type=list[bytes])
         self.indexes.clear()

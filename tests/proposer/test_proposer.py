@@ -69,6 +69,11 @@ def cluster() -> ProposingCluster:
 # ---- from submit to done ------------------------------------------------------------
 
 
+def install_snapshot(target: Any, source: Any) -> None:
+    swap = target.load(b"".join(source.capture().encode()))
+    swap()
+
+
 def test_every_node_reads_its_own_write(cluster: ProposingCluster) -> None:
     for host in cluster.proposing.values():
         call = host.submit(open_session(), f"open-{host.name}")
@@ -673,7 +678,7 @@ def test_only_keyed_command_is_resent_after_snapshot_install() -> None:
     proposer.submit(open_session(), unsent, timeout_ms=5_000)
     proposer.poll()
     assert len(node.forwarded) == 1
-    proposer.restore(b"".join(proposer_alone()[0].capture().encode()))
+    install_snapshot(proposer, proposer_alone()[0])
     assert not bare.done, "answers come in settle"
     proposer.settle()
     assert (bare.failed.failure, bare.failed.definite) == (Failure.OUTCOME_UNKNOWN, False)
@@ -690,7 +695,7 @@ def test_expired_retry_after_snapshot_is_indefinite() -> None:
     call = Call()
     proposer.submit(AttachSession(tenant="default", session="s", connection="c", node="n"), call, timeout_ms=1_000)
     proposer.poll()
-    proposer.restore(b"".join(proposer_alone()[0].capture().encode()))
+    install_snapshot(proposer, proposer_alone()[0])
     proposer.settle()
     proposer.poll()
     clock.now_s += 2
@@ -707,7 +712,7 @@ def test_retry_after_snapshot_and_session_end_is_indefinite() -> None:
     complete = CompleteRecord(tenant="default", key="charge", session="s", attempt=1, result=b"paid")
     proposer.submit(complete, call, timeout_ms=5_000, key=RequestKey("default", "s", "", sequence=1))
     proposer.poll()
-    proposer.restore(b"".join(proposer_alone()[0].capture().encode()))
+    install_snapshot(proposer, proposer_alone()[0])
     proposer.settle()
     proposer.poll()
     request = _request(node.forwarded[1], 2)
@@ -731,10 +736,10 @@ def test_snapshot_publishes_missed_events_or_reports_gap() -> None:
     seen: list[Any] = []
     gaps: list[bool] = []
     target.subscribe(seen.extend, lambda: gaps.append(True))
-    target.restore(b"".join(source.capture().encode()))
+    install_snapshot(target, source)
     target.settle()
     assert [event.revision for event in seen] == [1, 2, 3, 4, 5] and not gaps
-    target.restore(b"".join(source.capture().encode()))  # in the place of a state that was wrong
+    install_snapshot(target, source)  # in the place of a state that was wrong
     target.settle()
     assert len(seen) == 5 and gaps == [True]
 
@@ -745,7 +750,7 @@ def test_digests_are_compared_at_same_indexes_after_snapshot_restore() -> None:
         batch = encode_batch(Stamp(stamp_ms, 0), [encode_item(Item("n2/1", index, Request(command=open_session())))])
         one.apply(index, batch)
         if index == 6:
-            two.restore(b"".join(one.capture().encode()))
+            install_snapshot(two, one)
         else:
             two.apply(index, batch)
     assert [index for index, _ in seen.compared] == [5, 7, 9]
@@ -758,7 +763,7 @@ def test_snapshot_keeps_state_and_dedup_window(cluster: ProposingCluster) -> Non
     cluster.run_until(cluster.agree)
     leader = cluster.lead()
     copy, _, _, _ = proposer_alone()
-    copy.restore(b"".join(leader.proposer.capture().encode()))
+    install_snapshot(copy, leader.proposer)
     assert copy.digest() == leader.proposer.digest() == leader.proposer.capture().digest()
 
 
@@ -770,7 +775,7 @@ def test_malformed_batch_or_snapshot_stops_node(payload: bytes) -> None:
     with pytest.raises(MalformedBatch):
         proposer.apply(7, payload)
     with pytest.raises(MalformedBatch):
-        proposer.restore(payload)
+        proposer.load(payload)
 
 
 def test_an_unknown_command_in_the_log_stops_the_node() -> None:
@@ -1015,7 +1020,7 @@ def test_failure_after_snapshot_install_is_indefinite():
     cluster.hold(cluster.lead().name, host.name)
     call = host.submit(open_session(), "key")
     cluster.run(20)
-    host.proposer.restore(b"".join(cluster.lead().proposer.capture().encode()))
+    install_snapshot(host.proposer, cluster.lead().proposer)
     host.proposer.stop()
     assert host.machine.counts()["sessions"] == 1 and not call.failed.definite
 
@@ -1037,7 +1042,7 @@ def test_a_failure_is_never_definite_after_the_entry_was_applied():
 
 def test_snapshot_restore_keeps_undelivered_result():
     proposer, call = applied_but_not_delivered()
-    proposer.restore(b"".join(proposer.capture().encode()))
+    install_snapshot(proposer, proposer)
     proposer.settle()
     assert isinstance(call.result, SessionOpened)
 

@@ -116,6 +116,9 @@ class RegisterApplication:
             self.applied, self._rolling, list(self.command_indexes), list(self.command_indexes.values())
         )
 
+    def load(self, payload: bytes | memoryview, give_way: Callable[[], object]) -> Callable[[], None]:
+        return lambda: self.restore(payload)
+
     def restore(self, payload: bytes | memoryview) -> None:
         self.applied, self._rolling, order, command_indexes = msgspec.msgpack.decode(
             payload, type=tuple[int, bytes, list[int], list[int]]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
+from heapq import merge
 from itertools import chain
 from typing import Any, Generic, TypeVar
 
@@ -13,13 +14,17 @@ Item = TypeVar("Item")
 K = TypeVar("K")
 
 _CHUNK_KEYS_MAX = 1_024
+# No other thread runs during a call of ``sorted``, so the keys of a large snapshot are sorted in runs and then merged.
+_RUN_KEYS_MAX = 20_000
 
 
 class Sorted(Generic[Entry]):
     """A sorted list of distinct keys. It is stored in chunks, so that an insert or removal moves only a few keys."""
 
     def __init__(self, keys: Iterable[Entry] = ()) -> None:
-        ordered = sorted(keys)
+        ordered = list(keys)
+        runs = [sorted(ordered[start : start + _RUN_KEYS_MAX]) for start in range(0, len(ordered), _RUN_KEYS_MAX)]
+        ordered = list(merge(*runs))
         size = _CHUNK_KEYS_MAX // 2
         self._chunks = [ordered[start : start + size] for start in range(0, len(ordered), size)]
         # The last key of each chunk, for finding a key's chunk by binary search.

@@ -143,11 +143,12 @@ def as_bytes(pieces: list[bytes]) -> list[bytes]:
 class Stored:
     """A snapshot from which the parts load their tables and values. With no payload, it is a new cluster's state."""
 
-    def __init__(self, payload: bytes | memoryview | None = None) -> None:
+    def __init__(self, payload: bytes | memoryview | None = None, give_way: Callable[[], object] = never_yield) -> None:
         """Open a snapshot. Raise SnapshotError if it is too new for this version.
 
         Damaged data raises a msgspec error, either here or later in ``rows`` or ``value``.
         """
+        self._give_way = give_way
         self._values: list[msgspec.Raw] = []
         self._tables: list[msgspec.Raw] = []
         if payload is None:
@@ -174,8 +175,11 @@ class Stored:
         if table.place >= len(self._tables):
             return []
         decoder = msgspec.msgpack.Decoder(table.rows)
-        parts = msgspec.msgpack.decode(self._tables[table.place], type=list[memoryview])
-        return [row for part in parts for row in decoder.decode(part)]
+        rows: list[Row] = []
+        for part in msgspec.msgpack.decode(self._tables[table.place], type=list[memoryview]):
+            rows += decoder.decode(part)
+            self._give_way()
+        return rows
 
 
 def _omit_unused(values: list[tuple[Any, Any]], tables: list[tuple[Any, Any]]) -> None:

@@ -1,0 +1,1 @@
+"""The benchmark of a follower that catches up through a large snapshot."""
