@@ -122,7 +122,7 @@ class ListApplication:
         self.forwarded_payloads: list[tuple[str, bytes]] = []
         self.roles: list[tuple[Role, int, str | None]] = []
         self.settled = 0
-        self.restored = 0
+        self.loaded = self.restored = 0
         self.raise_at: bytes | None = None
         self.compare: Callable[[int, CapturedList], None] = lambda index, captured: None
 
@@ -157,6 +157,7 @@ class ListApplication:
         return CapturedList(list(self.applied))
 
     def load(self, payload: bytes | memoryview, give_way: Callable[[], object]) -> Callable[[], None]:
+        self.loaded += 1
         return lambda: self.restore(payload)
 
     def restore(self, payload: bytes) -> None:

@@ -35,7 +35,7 @@ from sidecar.consensus.messages import (
 from sidecar.consensus.ports import Entry, Role, SnapshotMeta, StoreError
 from sidecar.consensus.progress import Progress
 from sidecar.consensus.raft import NO_ANSWER
-from tests.consensus.harness import COMPARE, Cluster, Host, MemoryStore, new_disk
+from tests.consensus.harness import COMPARE, CapturedList, Cluster, Host, MemoryStore, new_disk
 
 CHECKSUM = "0" * 64
 
@@ -776,6 +776,81 @@ def test_old_snapshot_is_acknowledged_but_not_installed() -> None:
     host.turn()
     assert host.application.restored == 0
     assert host.raft.applied_index() == 10
+
+
+def loading(index: int = 9) -> tuple[Cluster, Host]:
+    """A follower whose background thread has a snapshot of ``index`` from n2 to load, and is held."""
+    cluster, host = lone()
+    payload = b"".join(CapturedList([b"loaded"]).encode())
+    host.hold_background = True
+    give(host, "n2", chunk_of(cluster["n2"].snapshots.write(index, 1, 1, [payload]), payload), term=1)
+    cluster.log.clear()
+    return cluster, host
+
+
+def test_snapshot_is_loaded_outside_turns_and_acknowledged_after_swap() -> None:
+    cluster, host = loading()
+    assert host.node is not None
+    collect = Mock()
+    host.node.free_states_with(collect)
+    give(host, "n2", Append(1, 0, 1), term=1)
+    assert [answer.match for answer in answers(cluster, Appended)] == [1], "heartbeats are answered meanwhile"
+    assert host.application.loaded == 0
+    host.run_first_background()
+    assert (host.application.loaded, host.application.applied) == (1, [])
+    host.turn()
+    assert (host.application.loaded, host.application.applied) == (1, [b"loaded"])
+    assert [answer.match for answer in answers(cluster, Appended)] == [9]
+    collect.assert_not_called()
+    host.run_first_background()
+    collect.assert_called_once()
+
+
+def test_entries_acknowledged_during_load_survive_the_swap() -> None:
+    cluster, host = loading(3)
+    give(host, "n3", Append(1, 0, 1, entries(1, 1, 2, 2)), term=2)
+    assert [answer.match for answer in answers(cluster, Appended)] == [5]
+    host.run_first_background()
+    host.turn()
+    assert host.application.applied == [b"loaded"]
+    assert (log_of(host)[-1], host.raft.term(), host.raft.commit_index()) == ((5, 2), 2, 3)
+
+
+def test_second_snapshot_waits_until_the_first_is_loaded() -> None:
+    cluster, host = loading()
+    payload = b"".join(CapturedList([b"second"]).encode())
+    second = chunk_of(cluster["n2"].snapshots.write(20, 1, 1, [payload]), payload)
+    for index, state in ((9, b"loaded"), (20, b"second")):
+        give(host, "n2", second, term=1)
+        assert len(host.tasks) == 1
+        host.run_first_background()
+        host.turn()
+        assert (host.raft.applied_index(), host.application.applied) == (index, [state])
+
+
+def test_node_elected_during_load_keeps_its_own_state() -> None:
+    _, host = loading(3)
+    give(host, "n2", Append(1, 0, 1, entries(1, 1)), term=1)
+    give(host, "n2", TimeoutNow(), term=1)
+    give(host, "n3", Vote(), term=2)
+    assert host.raft.leads()
+    host.run_first_background()
+    host.turn()
+    assert host.raft.leads() and host.application.restored == 0 and host.raft.incoming is None
+
+
+def test_crash_between_load_and_swap_repeats_the_transfer() -> None:
+    cluster, _, away = behind_by_a_snapshot()
+    away.hold_background = True
+    cluster.restart(away.name)
+    cluster.run_until(lambda: away.tasks)
+    away.run_first_background()
+    assert away.application.loaded == 1
+    cluster.crash(away.name)
+    away.hold_background = False
+    cluster.restart(away.name)
+    assert away.store.snapshot is None
+    cluster.run_until(cluster.converged)
 
 
 def test_slow_local_snapshot_does_not_replace_newer_received_one() -> None:

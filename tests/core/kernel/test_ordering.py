@@ -9,6 +9,11 @@ import pytest
 from sidecar.core.kernel.ordering import SortedKeys
 
 
+def test_more_keys_than_one_run_are_sorted() -> None:
+    plain = [("a", f"{number:05}") for number in range(45_000)]
+    assert list(SortedKeys(random.Random(1).sample(plain, len(plain)))) == plain
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_sorted_keys_behave_like_sorted_list(seed: int) -> None:
