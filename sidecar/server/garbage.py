@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import islice
 
 from sidecar.consensus import snapshots
 
@@ -15,10 +16,14 @@ def collect_gradually(give_way: Callable[[], object] = snapshots.give_way) -> No
 
     Nothing is modified, so a state that a reader still uses stays intact, and is left to a later collection.
     """
-    rows = _hold_rows(_find_garbage(), give_way)
+    rows, held = _rows_in(_find_garbage()), []
+    while step := tuple(islice(rows, OBJECTS_PER_STEP)):
+        held.append(step)
+        gc.collect(0)  # stops tracking the tuple, so that the full collection need not scan it
+        give_way()
     gc.collect()  # frees only the tables and indexes, because their contents are held
-    while rows:
-        del rows[-OBJECTS_PER_STEP:]
+    while held:
+        held.pop()
         give_way()
 
 
@@ -33,16 +38,13 @@ def _find_garbage() -> list[object]:
     return garbage
 
 
-def _hold_rows(containers: list[object], give_way: Callable[[], object]) -> list[object]:
-    """Empty ``containers``, and return what they refer to and the collector does not track, such as rows and keys."""
-    rows: list[object] = []
-    seen = 0
+def _rows_in(containers: list[object]) -> Iterator[object]:
+    """Empty ``containers``, and yield what they refer to and the collector does not track, such as rows and keys."""
     while containers:
         for each in gc.get_referents(containers.pop()):
-            if not gc.is_tracked(each):
-                # A whole table can be untracked, if all its keys and rows are.
-                (containers if type(each) is dict else rows).append(each)
-            seen += 1
-            if seen % OBJECTS_PER_STEP == 0:
-                give_way()
-    return rows
+            if gc.is_tracked(each):
+                continue
+            if type(each) is dict:  # a whole table is untracked if all its keys and rows are
+                containers.append(each)
+            else:
+                yield each
