@@ -52,7 +52,7 @@ class CatchUp:
             node: Sidecar(node, "bench", cluster.peers(node), folder, lambda _: None, SETTINGS, command)
             for node in cluster.names
         }
-        self.stubs: dict[str, cluster_pb2_grpc.ClusterServiceStub] = {}
+        self.stubs: dict[str, cluster_pb2_grpc.ClusterServiceAsyncStub] = {}
         self.phases: dict[str, tuple[float, float]] = {}  # start and end, on the machine's monotonic clock
 
     @contextlib.contextmanager
