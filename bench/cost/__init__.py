@@ -1,0 +1,1 @@
+"""The cost of every command and read, beside a small and a large state. ``timing.py`` is the command."""

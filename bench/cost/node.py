@@ -1,0 +1,168 @@
+"""One sidecar's real handlers, proposer and state machine, without Raft, a network or a real clock.
+
+A commit is immediate, and time passes only on request, so the same calls always execute the same code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from google.protobuf.message_factory import GetMessageClass
+
+from sidecar.clock import SystemClock
+from sidecar.config.settings import Settings
+from sidecar.consensus.files import disk_space
+from sidecar.consensus.ports import Role
+from sidecar.core import commands as c
+from sidecar.core.kernel.levels import LEVEL, RELEASES
+from sidecar.core.kernel.results import Rejected
+from sidecar.dev.ports import free_ports
+from sidecar.duties.notifier import Notifier
+from sidecar.duties.scheduler import Scheduler
+from sidecar.duties.webhook_responses import Attempt
+from sidecar.server.assembly import Assembly
+from sidecar.server.sampler import Sampler
+from sidecar.services.calls.access.authentication import ANYBODY
+from sidecar.services.calls.caller import Peer
+from sidecar.services.calls.handlers import serve_unary
+from sidecar.services.registration import Api
+
+TENANTS = ("default", "other")
+EPOCH_MS = 1_800_000_000_000
+# Each command takes this long, which keeps the starts of runs below the default rate limit.
+COMMAND_MS = 5
+# Enough iterations of the event loop for a background task's proposal to be applied and answered.
+SETTLING_TURNS = 5
+
+# Measures the code in its ``with`` block, under the given name.
+Meter = Callable[[str], AbstractContextManager[object]]
+
+
+class ManualClock(SystemClock):
+    def __init__(self) -> None:
+        self.now_ms = 0
+        self.monotonic_s = partial(self._seconds)
+
+    def _seconds(self) -> float:
+        return self.now_ms / 1_000
+
+    def wall_ms(self) -> int:
+        return EPOCH_MS + self.now_ms
+
+
+class Node:
+    """The node under measurement. To its proposer and background tasks, it stands for a Raft leader."""
+
+    leader_contact_ms = 0
+
+    def __init__(self, assembly: Assembly, clock: ManualClock) -> None:
+        runtime, folder = assembly.runtime, assembly.settings.data_dir
+        self.clock, self._proposer, self.machine = clock, runtime.proposer, runtime.proposer.machine
+        self.meter: Meter = contextlib.nullcontext
+        self.reads: set[str] = set()  # the names of the measurements that appended nothing to the log
+        self._index = 0
+        self._proposer.start(self, partial(asyncio.get_running_loop().call_soon, self._commit))
+        self._proposer.on_role_change.clear()  # the background tasks run only through ``poll``
+        self._proposer.role_changed(Role.LEADER, 1, assembly.settings.node_id)
+        self.api, self._before_scrape = Api(runtime), runtime.metrics.before_scrape
+        self.sampler = Sampler(runtime, assembly.store, assembly.transport.counters, partial(disk_space, folder))
+        self.scheduler = Scheduler(self._proposer, self, clock)
+        # Every notification counts as delivered, and none is sent.
+        self.notifier = Notifier(self._proposer, self, clock, lambda message, done: done(Attempt()))
+        self.apply(c.SetLevel(level=LEVEL, release=RELEASES[LEVEL], actor="bench"))
+
+    def apply(self, command: c.Command) -> Any:
+        """Apply a command without measuring it, and return its result."""
+        self.clock.now_ms += COMMAND_MS
+        stamp = c.Stamp(self._proposer.cluster_now_ms(), self.clock.wall_ms())
+        result, _ = self.machine.apply(stamp, c.Request(command=command))
+        assert not isinstance(result, Rejected), f"{command} was rejected: {result}"
+        return result
+
+    async def command(self, command: c.Command, case: str = "") -> Any:
+        """Measure a command that no unary call proposes."""
+        with self._measuring(type(command).__name__, case):
+            result = await self._proposer.propose(command, timeout_ms=10_000)
+        assert not isinstance(result, Rejected), f"{command} was rejected: {result}"
+        return result
+
+    async def call(self, method: str, case: str = "", /, **fields: Any) -> Any:
+        """Measure a unary call, from its admission to its encoded response. Raise ApiError if it fails."""
+        operation = self.api.operations[method]
+        request = GetMessageClass(operation.method.input_type)(**fields)
+        with self._measuring(method, case or "dry run" * fields.get("dry_run", False)):
+            caller = self.api.admission.admit(operation, request, Peer("unix:", ANYBODY), 10_000)
+            response = await serve_unary(operation, request, caller)
+            response.SerializeToString()
+        return response
+
+    async def poll(self, name: str, task: Callable[[], object]) -> None:
+        """Measure one pass of a background task, with the commands that it proposes."""
+        with self._measuring(name, ""):
+            task()
+            for _ in range(SETTLING_TURNS):
+                await asyncio.sleep(0)
+
+    def sample_metrics(self) -> None:
+        for refresh in self._before_scrape:
+            refresh()
+
+    @contextlib.contextmanager
+    def _measuring(self, name: str, case: str) -> Iterator[None]:
+        self.apply(c.Tick())  # so that no call pays for what has expired before it
+        name, index = f"{name}, {case}" if case else name, self._index
+        with self.meter(name):
+            yield
+        if self._index == index:
+            self.reads.add(name)
+
+    # ---- in place of Raft ----------------------------------------------------------------------------------------
+
+    def _commit(self) -> None:
+        while entry := self._proposer.next_entry():
+            self._index += 1
+            self._proposer.apply(self._index, entry)
+            self._proposer.settle()
+
+    def is_leader(self) -> bool:
+        return True
+
+    is_current_leader = is_leader
+
+    def read_barrier(self, done: Callable[[bool], None]) -> None:
+        done(True)
+
+    def status(self) -> Node:
+        return self
+
+    def clock_offsets_ms(self) -> Sequence[tuple[str, int]]:
+        return ()
+
+    def forward(self, payload: bytes) -> bool:
+        raise AssertionError("a leader forwards nothing")
+
+    def compare(self, index: int, captured: object) -> None:
+        """Do nothing, because there is no peer to compare the state with."""
+
+    def transfer_leadership(self, to: str | None, done: Callable[[str | None], None]) -> None:
+        raise AssertionError("there is no other node")
+
+
+@contextlib.asynccontextmanager
+async def running_node(folder: Path, **settings: Any) -> AsyncIterator[Node]:
+    """Yield an empty node whose data directory is ``folder``. It has no peers, so it opens no port."""
+    peers = {"n1": f"127.0.0.1:{free_ports(1)[0]}"}
+    alone: dict[str, Any] = {"node_id": "n1", "peers": peers, "bootstrap": True, "insecure": True}
+    assembly = Assembly(Settings(data_dir=folder, tenants=TENANTS, **alone, **settings))
+    assembly.clock = clock = ManualClock()
+    async with contextlib.AsyncExitStack() as cleanup:
+        cleanup.push_async_callback(assembly.stop)
+        assembly.build()
+        cleanup.callback(assembly.runtime.proposer.stop)
+        yield Node(assembly, clock)
