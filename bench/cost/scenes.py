@@ -241,8 +241,8 @@ async def monitoring(agent: Agent) -> None:
     node.clock.now_ms += CACHES_MS
     await node.call("GetStatus", "first in a minute")
     await node.call("GetStatus")
-    await agent.list("GetOverview", "first in a second")
-    await agent.list("GetOverview", "search", search="none")
+    await agent.call("GetOverview", "first in a second")
+    await agent.call("GetOverview", "search", search="none")
     await node.poll("metrics sampler", node.sample_metrics)
     await node.poll("readiness check", node.sampler.check_ready)
     await node.poll("scheduler", node.scheduler.poll)

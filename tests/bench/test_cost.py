@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import re
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -68,7 +69,6 @@ SOURCE = str(Path(__file__).parents[2] / "sidecar")
 
 async def count_lines(folder: Path, dimension: str, size: int) -> dict[str, LineCounter]:
     counters = {name: LineCounter() for name in SCOPES}
-    folder.mkdir()
     async with running_node(folder, metrics_jobs_max=5) as node:
         prepare(node)
         DIMENSIONS[dimension](node, size)
@@ -91,7 +91,9 @@ def is_proportional(*case: str) -> bool:
 def test_cost_grows_only_with_the_answer(dimension: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for bound, value in BOUNDS.items():
         monkeypatch.setattr(bound, value)
-    small, large = (asyncio.run(count_lines(tmp_path / str(size), dimension, size)) for size in (SIZE, 10 * SIZE))
+    small, large = (
+        asyncio.run(count_lines(Path(tempfile.mkdtemp(dir=tmp_path)), dimension, size)) for size in (SIZE, 10 * SIZE)
+    )
     grown = [
         f"{call} ({scope}): {small[scope][call]} lines, then {lines}"
         for scope in SCOPES
