@@ -38,7 +38,7 @@ def _check(context: Context, command: c.Command, by: Author, earlier: Growth) ->
     limits, budgets, switches = context.part(SharedLimits), context.part(Budgets), context.part(Switches)
 
     def is_idle(job: Job) -> bool:
-        return not occurrences.unfinished((job.tenant, job.name))
+        return (job.tenant, job.name) not in occurrences.open
 
     match command:
         case c.ApplyJobs():

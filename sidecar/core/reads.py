@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
-from itertools import takewhile
 
 from sidecar.core import dry_runs
 from sidecar.core.commands import ApplyJobs, Command, Limits, Stamp
@@ -180,11 +180,11 @@ class Reads:
         blocked = free = 0
         for key in self._occurrences.jobs_with_unfinished(tenant, job):
             retries_wait = self._switches.blocking_switch(*key, retrying=True) is not None
-            for row in self._occurrences.unfinished(key):
-                if row.parked or (row.state is OccurrenceState.RETRYING and retries_wait):
-                    blocked += 1
-                elif row.state is not OccurrenceState.RUNNING:
-                    free += 1
+            for (state, parked), count in self._occurrences.by_job[key].states.items():
+                if parked or (state is OccurrenceState.RETRYING and retries_wait):
+                    blocked += count
+                elif state is not OccurrenceState.RUNNING:
+                    free += count
         return blocked, free
 
     def job(self, tenant: str, name: str) -> Job | None:
@@ -200,8 +200,9 @@ class Reads:
 
     def first_waiting(self, tenant: str, name: str) -> Occurrence | None:
         """Return the job's oldest occurrence that is waiting for a run."""
-        rows = self._occurrences.unfinished((tenant, name))
-        return next((row for row in rows if not (row.run or row.awaits_actions)), None)
+        index = self._occurrences.by_job.get((tenant, name))
+        rows = (self._occurrences.table[(tenant, name, *each)] for each in (index.unfinished if index else ()))
+        return next((row for row in rows if not row.run), None)
 
     def worker_counts(self) -> dict[str, tuple[int, int, int]]:
         """Return (connected workers, free slots, runs) for each tenant."""
@@ -272,9 +273,8 @@ class Reads:
 
     def count_unfinished(self, tenant: str, job: str) -> tuple[int, int]:
         """Return the numbers of a job's waiting and running occurrences."""
-        states = [row.state for row in self._occurrences.unfinished((tenant, job))]
-        running = states.count(OccurrenceState.RUNNING)
-        return len(states) - running, running
+        index = self._occurrences.by_job.get((tenant, job))
+        return (0, 0) if index is None else (index.states.total() - index.running, index.running)
 
     def has_definitions_to_block(self, tenant: str, job: str) -> bool:
         return self._definitions.can_block((tenant, job))
@@ -292,12 +292,16 @@ class Reads:
         """Return a page of occurrences, latest due time first. ``before`` is an exclusive (due_ms, sequence) cursor."""
         return self._occurrences.page(tenant, job, before, limit, held=held)
 
-    def ended_since(self, tenant: str, job: str, state: OccurrenceState, since_ms: int) -> list[Occurrence]:
-        """Return the job's history rows of one outcome that ended at or after a cluster time, newest first."""
-        index = self._occurrences.by_job.get((tenant, job))
-        positions = [] if index is None else index.of_outcome.get(state, [])
-        recent = takewhile(lambda position: position[0] >= since_ms, reversed(positions))
-        return [self._occurrences.table[(tenant, job, due_ms, sequence)] for _, due_ms, sequence in recent]
+    def undone_triggers(self, job: Job, state: OccurrenceState, since_ms: int) -> tuple[int, list[Occurrence]]:
+        """Count the job's triggers that ended in ``state`` since a cluster time, and still have their payload.
+
+        Also return the newest and the oldest of them, if there are any.
+        """
+        index = self._occurrences.by_job.get((job.tenant, job.name))
+        positions = [] if index is None else index.undone.get(state, [])
+        count = len(positions) - bisect_left(positions, (since_ms,))
+        ends = (positions[-1], positions[-count]) if count else ()
+        return count, [self._occurrences.table[(job.tenant, job.name, *each[1:])] for each in ends]
 
     def jobs_with_history(self, tenant: str, prefix: str, after: str, *, held: bool = False) -> Iterator[str]:
         """Yield the sorted names of the jobs that have occurrences, or ``held`` ones, including deleted jobs."""
@@ -307,6 +311,10 @@ class Reads:
     def held(self, tenant: str, limit: int) -> list[Occurrence]:
         """Return the tenant's occurrences that are held for review, longest held first."""
         return self._occurrences.held(tenant, limit)
+
+    def longest_held(self, tenant: str, job: str) -> Occurrence | None:
+        index = self._occurrences.by_job.get((tenant, job))
+        return self.occurrence(tenant, job, *index.held_since[0][1:]) if index and index.held_since else None
 
     @property
     def cluster_identity(self) -> str:
@@ -399,7 +407,7 @@ class Reads:
 
     def count_budget_waiters(self, budget: tuple[str, str]) -> int:
         """Return how many occurrences are waiting for this budget."""
-        return len(self._occurrences.budget_waiters.get(budget, ()))
+        return sum(map(len, self._occurrences.budget_waiters.get(budget, {}).values()))
 
     def run(self, run: str) -> Run | None:
         return self._runs.table.get(run)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator
 
 from prometheus_client import CollectorRegistry
@@ -76,9 +75,7 @@ class BudgetMetrics(Collector):
             "tenure_job_unreported_runs", "consecutive runs under a budget that reported no cost", labels=JOB_LABELS
         )
         approvals = GaugeMetricFamily("tenure_job_approvals", "open approval requests", labels=JOB_LABELS)
-        jobs = jobs_with_series(machine, self._jobs_max)
-        pending_approvals = Counter((each.tenant, each.job) for each in machine.approvals({job.tenant for job in jobs}))
-        for job in jobs:
+        for job in jobs_with_series(machine, self._jobs_max):
             labels = (job.tenant, job.name, job.spec.owner)
             if (cost := budget_views.job_cost(machine, job)) is not None:
                 known = machine.estimates.history((job.tenant, job.name))
@@ -88,6 +85,6 @@ class BudgetMetrics(Collector):
                     if known.refunded:
                         refunded.add_metric((*labels, unit), known.refunded.of(Unit(number)) / scale)
                 unreported.add_metric(labels, cost.unreported)
-            if count := pending_approvals[job.tenant, job.name]:
+            if count := machine.count_approvals([job.tenant], job.name):
                 approvals.add_metric(labels, count)
         return [spent, refunded, unreported, approvals]

@@ -19,7 +19,7 @@ from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, undoable
 from sidecar.services.calls.errors import Problem, error_from_outcome, problem, rejection, session_gone
 from sidecar.services.calls.notices import EventDispatcher
-from sidecar.services.calls.pages import Page, walk
+from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.calls.waiting import (
     Running,
@@ -142,16 +142,9 @@ class Records(Resource):
         state = RecordState(request.state) if check.enum(request, "state", required=False) else None
         page = Page(("records", caller.tenant, prefix, str(request.state)), request.page_size, request.page_token)
 
-        def fetch(after: str, limit: int) -> list[Record]:
-            return self._machine.records(caller.tenant, prefix, after, limit, None)
-
         def produce(info: lease_pb2.ReadInfo) -> Message:
-            items = page.scan(
-                walk(fetch, page.after, lambda row: row.key),
-                lambda row: row.key,
-                lambda row: state is None or row.state is state,
-                lambda row: _record_message(row, with_result=False),
-            )
+            rows = self._machine.records(caller.tenant, prefix, page.after, page.limit, state)
+            items = page.fill(rows, lambda row: row.key, lambda row: _record_message(row, with_result=False))
             return dedup_pb2.ListRecordsResponse(records=items, next_page_token=page.next_token, read=info)
 
         self._read(request, caller, answer, produce)

@@ -68,9 +68,9 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
             line.order,
             line.scheduled,
             line.history,
-            {state: places for state, places in line.of_outcome.items() if places},
+            {state: places for state, places in line.undone.items() if places},
             {state: places for state, places in line.counted.items() if places},
-            sorted(line.unfinished),
+            (line.unfinished, sorted(line.special), +line.states, line.held_since),
             sorted(line.asking),
             (line.running, line.retrying),
             sorted(line.ready.items()),
@@ -113,6 +113,7 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
             {key: sorted(runs) for key, runs in each.items()}
             for each in (machine.run_costs._retired, machine.run_costs._of_occurrence)
         ],
+        "order of run costs": list(machine.run_costs._order),
         "retired runs": machine.run_costs._retired_count,
         "reserved": machine.budgets._reserved,
         "budgets to look at": (machine.budgets.changed, machine.budgets.renewed),

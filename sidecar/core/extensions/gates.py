@@ -14,7 +14,9 @@ Rules
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable
+from itertools import chain, takewhile
 
 from msgspec.structs import replace
 
@@ -35,7 +37,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import WaitCause, Waiting, Why
 from sidecar.core.jobs.runs.commands import ActionRequest
 from sidecar.core.jobs.runs.starts import RunStarts
-from sidecar.core.jobs.waits import Wait
+from sidecar.core.jobs.waits import Wait, Waiter
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NO_ALLOWANCE, UNCAPPED, Allowance, Cost
 from sidecar.core.kernel.ordering import Key
@@ -155,27 +157,33 @@ class Gates(Part, StartChecks):
 
     def _reopen_all(self, key: Key) -> None:
         budget = self._budgets.table.get(key)
-        for position, wait in sorted(self._occurrences.budget_waiters[key].items()):
+        for _, _, occurrence, wait in sorted(chain(*self._occurrences.budget_waiters[key].values())):
             asks = (
                 budget is not None
                 and budget.spec.when_spent is WhenSpent.ASK
-                and not wait.need.fits(budget.seen_by(position[2][0]).remaining())
+                and not wait.need.fits(budget.seen_by(occurrence[0]).remaining())
             )
             if wait.question is None or not asks:
-                self._occurrences.resume(self._occurrences.table[position[2]])
+                self._occurrences.resume(self._occurrences.table[occurrence])
 
     def _reopen_fitting(self, key: Key) -> None:
         budget = self._budgets.table[key]
         left: dict[str, tuple[Cost, Cost]] = {}  # by tenant: what is unspent, and what is not reserved either
-        for position, wait in sorted(self._occurrences.budget_waiters[key].items()):
-            if (tenant := position[2][0]) not in left:
+
+        def resumes(waiter: Waiter) -> bool:
+            if (tenant := waiter.key[0]) not in left:
                 seen = budget.seen_by(tenant)
                 left[tenant] = seen.remaining(), seen.remaining(self._budgets.reserved(key))
             unspent, free = left[tenant]
             # Resume the occurrence if its cost now fits into the budget. Also resume it if it waited for a spent budget
             # that is now only reserved by other runs, or the reverse. These two cases have different rules, so
             # ``admit`` must decide again.
-            if wait.need.fits(free) or wait.spent == wait.need.fits(unspent):
-                self._occurrences.resume(self._occurrences.table[position[2]])
+            return waiter.wait.need.fits(free) or waiter.wait.spent == waiter.wait.need.fits(unspent)
+
+        # Starts only reduce what is free, so once a waiter stays, the rest of its queue stays too.
+        queues = self._occurrences.budget_waiters[key].values()
+        for waiter in heapq.merge(*[takewhile(resumes, queue.copy()) for queue in queues if resumes(queue[0])]):
+            if resumes(waiter):
+                self._occurrences.resume(self._occurrences.table[waiter.key])
                 self._starts.assign()
                 left.clear()

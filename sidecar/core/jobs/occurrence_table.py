@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right, insort
+from collections import Counter
 
 from msgspec.structs import replace
 
@@ -33,13 +34,15 @@ from sidecar.core.jobs.occurrence_rows import (
     Occurrence,
     OccurrenceKey,
     OccurrenceState,
+    Origin,
     progress_key,
 )
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.jobs.waits import Wait
+from sidecar.core.jobs.waits import Wait, Waiter
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.costs import Cost
 from sidecar.core.kernel.deadlines import Deadlines
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, unindex
@@ -64,8 +67,8 @@ class JobIndex:
     """The indexes over the occurrences of one job. They are derived from the table."""
 
     __slots__ = (
-        "asking", "counted", "held", "history", "key", "of_outcome", "order", "ready", "retrying", "running",
-        "scheduled", "unfinished",
+        "asking", "counted", "held", "held_since", "history", "key", "order", "ready", "retrying", "running",
+        "scheduled", "special", "states", "undone", "unfinished",
     )  # fmt: skip
 
     def __init__(self, key: Key) -> None:
@@ -74,11 +77,15 @@ class JobIndex:
         self.scheduled: list[int] = []  # due_ms of the rows with sequence 0, sorted
         self.held: list[tuple[int, int]] = []  # like ``order``, for the rows that are held for review
         self.history: list[tuple[int, int, int]] = []  # (ended_ms, due_ms, sequence) of finished rows, except held ones
-        self.of_outcome: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # ``history``, split by outcome
+        self.held_since: list[tuple[int, int, int]] = []  # like ``history``, for the held rows
+        self.undone: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the triggers that keep their payload
         self.counted: dict[OccurrenceState, list[tuple[int, int, int]]] = {}  # the rows that ``history_count`` limits
-        self.unfinished: dict[tuple[int, int], None] = {}
+        self.unfinished: list[tuple[int, int]] = []  # sorted
         # The rows that wait for the approval of actions. They block nothing, so the other indexes leave them out.
         self.asking: dict[tuple[int, int], None] = {}
+        # These two cover both ``unfinished`` and ``asking``. ``states`` counts the rows by (state, parked).
+        self.special: dict[tuple[int, int], None] = {}
+        self.states: Counter[tuple[OccurrenceState, bool]] = Counter()
         self.running = self.retrying = 0
         self.ready: dict[Lane, list[Position]] = {}
 
@@ -107,9 +114,9 @@ class OccurrenceTable(Part, ABC):
         self.open: dict[Key, None] = {}  # jobs that have an unfinished occurrence
         self.held_order = SortedKeys()  # jobs that have a held occurrence
         # Rows that wait for an approval or a budget. ``by_approval`` is keyed by approval id. ``budget_waiters`` is
-        # keyed by budget, and then by (negated priority, due_ms, key).
+        # keyed by budget, and then by (tenant, need, spent), which decide whether a waiter resumes. Its lists are sorted.
         self.by_approval: dict[str, OccurrenceKey] = {}
-        self.budget_waiters: dict[Key, dict[tuple[int, int, OccurrenceKey], Wait]] = {}
+        self.budget_waiters: dict[Key, dict[tuple[str, Cost, bool], list[Waiter]]] = {}
         # The rows with an open approval request, as (start_by_ms, key). Each is listed under its job and (tenant, "").
         self.approval_order: dict[Key, Sorted[tuple[int, OccurrenceKey]]] = {}
         self.expiries: Deadlines[Key] = Deadlines(self._expires_ms)
@@ -181,6 +188,11 @@ class OccurrenceTable(Part, ABC):
         positions = [] if index is None else sorted([*index.unfinished, *index.asking])
         return [self.table[(*key, *position)] for position in positions]
 
+    def special(self, key: Key) -> list[Occurrence]:
+        """Like ``unfinished``, without the triggers and backfills that are merely queued, which can be thousands."""
+        index = self.by_job.get(key)
+        return [] if index is None else [self.table[(*key, *position)] for position in sorted(index.special)]
+
     def at(self, tenant: str, job: str, due_ms: int) -> list[Occurrence]:
         """Return the occurrences of one due time, the scheduled one first.
 
@@ -231,7 +243,7 @@ class OccurrenceTable(Part, ABC):
         """
         if job:
             return [(tenant, job)] if (tenant, job) in self.open else []
-        return sorted(key for key in self.open if tenant in ("", key[0]))
+        return [key for key in (self.job_order.after(tenant, "", "") if tenant else self.job_order) if key in self.open]
 
     # ---- the table -----------------------------------------------------------------------------------------------
 
@@ -281,15 +293,17 @@ class OccurrenceTable(Part, ABC):
     def _add_to_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         self._bytes.add(row.tenant, _size_of(row))
         if row.state not in UNFINISHED:
+            position = (row.ended_ms, *key[2:])
             if row.held:
                 if not index.held:
                     self.held_order.add(index.key)
                 insort(index.held, key[2:])
+                insort(index.held_since, position)
             else:
                 self._history += 1
-                position = (row.ended_ms, *key[2:])
                 insort(index.history, position)
-                insort(index.of_outcome.setdefault(row.state, []), position)
+                if _is_undone_trigger(row):
+                    insort(index.undone.setdefault(row.state, []), position)
                 if not row.has_undone_payload:
                     insort(index.counted.setdefault(row.state, []), position)
                 if _has_droppable_bytes(row):
@@ -297,7 +311,13 @@ class OccurrenceTable(Part, ABC):
                 self._arm_expiry(index)
             return
         self.open[index.key] = None
-        (index.asking if row.awaits_actions else index.unfinished)[key[2:]] = None
+        if row.awaits_actions:
+            index.asking[key[2:]] = None
+        else:
+            insort(index.unfinished, key[2:])
+        if _is_special(row):
+            index.special[key[2:]] = None
+        index.states[row.state, row.parked] += 1
         index.running += row.state is OccurrenceState.RUNNING
         index.retrying += row.state is OccurrenceState.RETRYING and not row.awaits_actions
         if row.state is OccurrenceState.PENDING:
@@ -315,22 +335,29 @@ class OccurrenceTable(Part, ABC):
     def _remove_from_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         self._bytes.add(row.tenant, -_size_of(row))
         if row.state not in UNFINISHED:
+            position = (row.ended_ms, *key[2:])
             if row.held:
                 del index.held[bisect_left(index.held, key[2:])]
+                del index.held_since[bisect_left(index.held_since, position)]
                 if not index.held:
                     self.held_order.remove(index.key)
             else:
                 self._history -= 1
-                position = (row.ended_ms, *key[2:])
-                of_outcome = index.of_outcome[row.state]
-                del index.history[bisect_left(index.history, position)], of_outcome[bisect_left(of_outcome, position)]
+                del index.history[bisect_left(index.history, position)]
+                if _is_undone_trigger(row):
+                    del index.undone[row.state][bisect_left(index.undone[row.state], position)]
                 if not row.has_undone_payload:
                     del index.counted[row.state][bisect_left(index.counted[row.state], position)]
                 if _has_droppable_bytes(row):
                     self._large[row.tenant].remove((row.ended_ms, *key))
                 self._arm_expiry(index)
             return
-        del (index.asking if row.awaits_actions else index.unfinished)[key[2:]]
+        if row.awaits_actions:
+            del index.asking[key[2:]]
+        else:
+            del index.unfinished[bisect_left(index.unfinished, key[2:])]
+        index.special.pop(key[2:], None)
+        index.states[row.state, row.parked] -= 1
         if not (index.unfinished or index.asking):
             del self.open[index.key]
         index.running -= row.state is OccurrenceState.RUNNING
@@ -350,7 +377,10 @@ class OccurrenceTable(Part, ABC):
         for scope in (key[:2], (row.tenant, "")) if wait.question is not None else ():
             self.approval_order.setdefault(scope, Sorted()).add((row.start_by_ms, key))
         if wait.budget is not None:
-            self.budget_waiters.setdefault(wait.budget, {})[(-row.priority, row.due_ms, key)] = wait
+            queues = self.budget_waiters.setdefault(wait.budget, {})
+            insort(
+                queues.setdefault((row.tenant, wait.need, wait.spent), []), Waiter(-row.priority, row.due_ms, key, wait)
+            )
 
     def _remove_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
         if wait.question is not None and not row.awaits_actions:
@@ -360,7 +390,10 @@ class OccurrenceTable(Part, ABC):
             if not self.approval_order[scope]:
                 del self.approval_order[scope]
         if wait.budget is not None:
-            unindex(self.budget_waiters, wait.budget, (-row.priority, row.due_ms, key))
+            queue = self.budget_waiters[wait.budget][group := (row.tenant, wait.need, wait.spent)]
+            del queue[bisect_left(queue, (-row.priority, row.due_ms, key))]
+            if not queue:
+                unindex(self.budget_waiters, wait.budget, group)
 
     def _remove(self, row: Occurrence) -> None:
         key = (row.tenant, row.job, row.due_ms, row.sequence)
@@ -524,6 +557,15 @@ def _need_of(row: Occurrence) -> Need:
     if row.state in UNFINISHED:
         return Need.RUN
     return Need.NONE if not row.can_continue else Need.REVIEW if row.held else Need.RETRY
+
+
+def _is_special(row: Occurrence) -> bool:
+    is_queued = row.state is OccurrenceState.PENDING and row.origin in (Origin.TRIGGER, Origin.BACKFILL)
+    return not is_queued or row.waited or row.wait is not None or bool(row.needed) or row.canary or row.one_shot
+
+
+def _is_undone_trigger(row: Occurrence) -> bool:
+    return row.resumable and row.payload is not None and row.origin is Origin.TRIGGER
 
 
 def _has_droppable_bytes(row: Occurrence) -> bool:

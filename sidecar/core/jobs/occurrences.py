@@ -375,7 +375,7 @@ class Occurrences(OccurrenceTable):
         """
         if not self.is_one_shot(job, due_ms):
             return False
-        return not any(row.one_shot for row in self.unfinished((job.tenant, job.name)))
+        return not any(row.one_shot for row in self.special((job.tenant, job.name)))
 
     def starting_deadline_ms(self, row: Occurrence, job: Job) -> int:
         """Return how long the occurrence may wait for its next start."""
@@ -444,7 +444,8 @@ class Occurrences(OccurrenceTable):
         )
 
     def _cancel_others(self, job: Job) -> None:
-        for row in self.unfinished((job.tenant, job.name)):
+        key = (job.tenant, job.name)
+        for row in self.special(key) if self._context.has(Feature.ACCEPTED_WORK) else self.unfinished(key):
             if row.state is OccurrenceState.RUNNING and not row.asked:
                 self._callbacks.interrupt_run(row.run, Why.OVERLAP)
             elif not self.is_accepted(row):
@@ -702,7 +703,7 @@ class Occurrences(OccurrenceTable):
         index = self.by_job.get(key)
         if index is None:
             return
-        for row in self.unfinished(key):
+        for row in self.special(key) if job.spec.canary is None else self.unfinished(key):
             canary = is_canary(job.spec, row.tenant, row.job, row.due_ms)
             if row.canary != canary:
                 self.put(replace(row, canary=canary))
@@ -724,8 +725,8 @@ class Occurrences(OccurrenceTable):
         index = self.by_job.get(key)
         if index is None:
             return True
-        rows = (self.table[(*key, *position)] for position in index.order)
-        return key not in self.open and not any(row.held and self.is_accepted(row) for row in rows)
+        rows = (self.table[(*key, *position)] for position in index.held)
+        return key not in self.open and not any(map(self.is_accepted, rows))
 
     def end_all(self, job: Job) -> None:
         """Interrupt the runs and cancel the waiting occurrences of a job that is being deleted."""

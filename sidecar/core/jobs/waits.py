@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum, unique
+from typing import NamedTuple
 
 import msgspec
 
@@ -45,3 +46,12 @@ class Wait(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def concerns_fleet(self) -> bool:
         return self.budget is not None and not self.budget[0]
+
+
+class Waiter(NamedTuple):
+    """An occurrence in the queue of a budget. The smallest resumes first."""
+
+    negated_priority: int
+    due_ms: int
+    key: tuple[str, str, int, int]
+    wait: Wait

@@ -73,7 +73,7 @@ class Group(NamedTuple):
         )
         if (state := _retry_state(first)) is not None:
             message.retry_state = job_pb2.OccurrenceState.ValueType(state)
-            states = sorted({state, *(row.state for health in self.members for row in health.failed_triggers)})
+            states = sorted({state, *(row.state for health in self.members for row in health.failed_triggers.examples)})
             message.retry_states.extend(job_pb2.OccurrenceState.ValueType(each) for each in states)
             message.prefix_is_exact = all(_is_exact(message.job_prefix, set(names), each, scan) for each in states)
         if first.shortage is not None or first.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:

@@ -12,7 +12,7 @@ from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
@@ -36,6 +36,14 @@ _LATE = JobCondition.JOB_CONDITION_LATE
 _HEALTHY = (JobCondition.JOB_CONDITION_FINE, JobCondition.JOB_CONDITION_RUNNING)
 
 
+class FailedTriggers(NamedTuple):
+    """A job's recent failed or missed triggers that have their own payload."""
+
+    total: int = 0
+    # The newest and the oldest of each outcome, newest first.
+    examples: tuple[Occurrence, ...] = ()
+
+
 class JobHealth(NamedTuple):
     """A job's condition at the last scan."""
 
@@ -51,8 +59,7 @@ class JobHealth(NamedTuple):
     shortage: Shortage | None = None
     # A deferred occurrence, if any.
     postponed: Occurrence | None = None
-    # The recent failed or missed triggers that have their own payload, newest first.
-    failed_triggers: tuple[Occurrence, ...] = ()
+    failed_triggers: FailedTriggers = FailedTriggers()
 
     @property
     def troubled(self) -> bool:
@@ -67,11 +74,10 @@ class HealthCheck:
     def __init__(self, machine: Machine, views: Views) -> None:
         self._machine, self._views = machine, views
 
-    def assess(self, job: Job, held: Occurrence | None) -> JobHealth:
-        """Return the job's health. ``held`` is the job's occurrence that has waited longest for review, if any."""
+    def assess(self, job: Job) -> JobHealth:
         waiting = self._machine.first_waiting(job.tenant, job.name)
         health = (
-            _check_held(job, held)
+            _check_held(job, self._machine.longest_held(job.tenant, job.name))
             or self._check_switch(job, waiting)
             or self._check_budget_exists(job, waiting)
             or self._check_last_outcome(job)
@@ -79,8 +85,8 @@ class HealthCheck:
             or self._check_progress(job, waiting)
         )
         # Earlier failures come last, so that they do not hide what keeps the job from running now.
-        if health.condition in _HEALTHY and (triggers := self._list_failed_triggers(job)):
-            health = _describe_failure(job, triggers[0], triggers[-1].ended_wall_ms, triggers)
+        if health.condition in _HEALTHY and (triggers := self._find_failed_triggers(job)).total:
+            health = _describe_failure(job, triggers.examples[0], triggers.examples[-1].ended_wall_ms, triggers)
         is_deferred = waiting is not None and waiting.is_deferred and not waiting.wait
         return health._replace(postponed=waiting) if is_deferred else health
 
@@ -104,24 +110,22 @@ class HealthCheck:
         streak = list(takewhile(lambda row: row.state in _BAD_STATES, self._list_finished(job)))
         if not streak:
             return None
-        triggers = self._list_failed_triggers(job)
-        return _describe_failure(job, streak[0], min(row.ended_wall_ms for row in (*streak, *triggers)), triggers)
+        triggers = self._find_failed_triggers(job)
+        since_ms = min(row.ended_wall_ms for row in (*streak, *triggers.examples))
+        return _describe_failure(job, streak[0], since_ms, triggers)
 
-    def _list_failed_triggers(self, job: Job) -> tuple[Occurrence, ...]:
-        """Return the recent failed or missed triggers that still have their own payload, newest first.
+    def _find_failed_triggers(self, job: Job) -> FailedTriggers:
+        """Return the recent failed or missed triggers that still have their own payload.
 
         No other occurrence does the work of such a trigger, so a later success does not replace it.
         """
         if not (job.failed or job.missed):
-            return ()
+            return FailedTriggers()
         since_ms = self._views.now_ms() - FAILED_TRIGGER_HOURS * 3_600_000
-        rows = (
-            row
-            for state in (OccurrenceState.FAILED, OccurrenceState.MISSED)
-            for row in self._machine.ended_since(job.tenant, job.name, state, since_ms)
-            if row.origin is Origin.TRIGGER and row.payload is not None and row.resumable
-        )
-        return tuple(sorted(rows, key=lambda row: row.ended_wall_ms, reverse=True))
+        failed, failed_rows = self._machine.undone_triggers(job, OccurrenceState.FAILED, since_ms)
+        missed, missed_rows = self._machine.undone_triggers(job, OccurrenceState.MISSED, since_ms)
+        examples = sorted(failed_rows + missed_rows, key=lambda row: row.ended_wall_ms, reverse=True)
+        return FailedTriggers(failed + missed, tuple(examples))
 
     def _check_budget_left(self, job: Job, waiting: Occurrence | None) -> JobHealth | None:
         """Report an exhausted budget if it blocks a queued occurrence, or stays exhausted until the next due time."""
@@ -189,7 +193,7 @@ def _check_held(job: Job, held: Occurrence | None) -> JobHealth | None:
     return JobHealth(job, condition, cause, held, held.ended_wall_ms, _describe_reason(held))
 
 
-def _describe_failure(job: Job, last: Occurrence, since_ms: int, triggers: tuple[Occurrence, ...]) -> JobHealth:
+def _describe_failure(job: Job, last: Occurrence, since_ms: int, triggers: FailedTriggers) -> JobHealth:
     if last.state is OccurrenceState.MISSED:
         condition, cause = JobCondition.JOB_CONDITION_MISSED, JobCause.JOB_CAUSE_MISSED
         detail = _describe_reason(last)

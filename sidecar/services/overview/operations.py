@@ -100,12 +100,11 @@ class Overviews(Resource):
         clock, scan, groups = self._runtime.clock, {}, {}
         took_s, first = 0.0, first_bucket(self._views.wall_ms())
         for tenant in self._runtime.settings.tenants:
-            held = {row.job: row for row in reversed(self._machine.held(tenant, sys.maxsize))}
             scan[tenant], after = list[JobHealth](), ""
             while True:
                 began_s = clock.monotonic_s()
                 rows = self._machine.jobs(tenant, "", after, JOBS_STEP)
-                scan[tenant] += [self._health_check.assess(job, held.get(job.name)) for job in rows]
+                scan[tenant] += map(self._health_check.assess, rows)
                 for job in rows:
                     self._occurrence_counts.update_job(job, first)
                 took_s += clock.monotonic_s() - began_s
@@ -228,7 +227,7 @@ class Overviews(Resource):
             revision=job.revision,
             cost=budget_views.job_cost(self._machine, job),
             cause=health.cause,
-            failed_triggers=len(health.failed_triggers),
+            failed_triggers=health.failed_triggers.total,
             can_retry=about is not None and about.state in ENDED and not self._machine.why_no_retry(about),
             at_most_once=job.spec.delivery is Delivery.AT_MOST_ONCE,
             switch_id="" if switch is None else switch.switch,
@@ -266,7 +265,7 @@ class Overviews(Resource):
             if about is not None and self._machine.effect_counts(about)[1]:
                 return "it stays held until its effects in doubt are settled; later occurrences still run"
             return "it stays held until an operator retries or resolves it"
-        if health.failed_triggers:
+        if health.failed_triggers.total:
             return "the work of these triggers stays undone, even if later occurrences succeed"
         if health.cause == JobCause.JOB_CAUSE_AUTOMATIC_PAUSE:
             return "its work stays queued until an operator ends the pause"
@@ -287,7 +286,7 @@ class Overviews(Resource):
 
 
 def _describe_triggers(health: JobHealth) -> str:
-    count = len(health.failed_triggers)
+    count = health.failed_triggers.total
     triggers = "1 trigger with a payload" if count == 1 else f"{count} triggers with payloads"
     return f"{triggers} did not succeed in the last {FAILED_TRIGGER_HOURS} hours" if count else ""
 

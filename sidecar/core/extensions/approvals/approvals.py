@@ -202,7 +202,7 @@ class Approvals(Part):
         if question.cause is ApprovalCause.CHANGE:
             job = self._changes.mark_approved(job)
             if job.spec.approval is None or job.spec.approval.required is not ApprovalCondition.ALWAYS:
-                for other in self._occurrences.unfinished((job.tenant, job.name)):
+                for other in self._occurrences.special((job.tenant, job.name)):
                     if other.question is not None and not other.awaits_actions:
                         resumed = self._occurrences.resume(other)
                         if self._has_unapproved_payload(resumed, job):

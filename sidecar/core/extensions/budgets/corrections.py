@@ -152,8 +152,7 @@ class Corrections(Part):
 
     def _correct_job(self, row: RunCost, reported: Cost, amounts: dict[Unit, int]) -> None:
         job, occurrence = row.occurrence[:2], self._occurrences.table.get(row.occurrence)
-        others = (each for each in self._costs.rows() if each.occurrence[:2] == job and each.run != row.run)
-        is_last = not any(each.reported and each.wall_ms > row.wall_ms for each in others)
+        is_last = not any(each.reported for each in self._costs.ended_after(job, row.wall_ms))
         self._estimates.correct_total(job, row.reported, reported, is_last=is_last)
         state = occurrence.state if occurrence is not None and _last_run(occurrence) == row.run else None
         succeeded = state is OccurrenceState.SUCCEEDED
@@ -161,7 +160,7 @@ class Corrections(Part):
 
     def _release_waiting(self, row: RunCost, less: Cost) -> None:
         """Check the job's waiting occurrences again, because what they need was derived from the wrong cost."""
-        for each in self._occurrences.unfinished(row.occurrence[:2]) if less else ():
+        for each in self._occurrences.special(row.occurrence[:2]) if less else ():
             if each.needed and _last_run(each) == row.run:
                 each = replace(each, needed=each.needed - less)
                 self._occurrences.put(each)

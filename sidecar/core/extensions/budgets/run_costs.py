@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import chain
+from itertools import chain, takewhile
 from typing import Annotated
 
 import msgspec
@@ -29,7 +29,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.levels import Feature, Since
-from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.ordering import Key, Sorted
 from sidecar.core.kernel.snapshot import Saved, Table
 
 UNSETTLED_MAX = 500  # per tenant
@@ -109,6 +109,7 @@ class RunCosts(JobListener):
         self._retired: dict[Key, list[str]] = {}
         self._of_occurrence: dict[OccurrenceKey, list[str]] = {}
         self._retired_count = 0
+        self._order: Sorted[tuple[Key, int, str]] = Sorted()  # (job, wall_ms, run) of every row of ``table``
         for row in context.stored.rows(UNSETTLED):
             self.unsettled.setdefault(row.occurrence[0], {})[row.run] = row
         for row in context.stored.rows(RUN_COSTS):
@@ -124,6 +125,13 @@ class RunCosts(JobListener):
 
     def rows(self) -> Iterator[RunCost]:
         return chain(self.table.values(), *(rows.values() for rows in self.unsettled.values()))
+
+    def ended_after(self, job: Key, wall_ms: int) -> Iterator[RunCost]:
+        """Yield the job's runs that ended after ``wall_ms``."""
+        for _, _, run in takewhile(lambda each: each[0] == job, self._order.starting_at((job, wall_ms + 1))):
+            yield self.table[run]
+        unsettled = self.unsettled.get(job[0], {}).values()
+        yield from (row for row in unsettled if row.occurrence[:2] == job and row.wall_ms > wall_ms)
 
     def put(self, row: RunCost) -> None:
         """Insert or replace a row."""
@@ -185,6 +193,7 @@ class RunCosts(JobListener):
 
     def _insert(self, row: RunCost) -> None:
         self.table[row.run] = row
+        self._order.add((row.occurrence[:2], row.wall_ms, row.run))
         if row.retired:
             self._retired.setdefault(row.occurrence[:2], []).append(row.run)
             self._retired_count += 1
@@ -194,6 +203,7 @@ class RunCosts(JobListener):
 
     def _remove(self, run: str) -> RunCost:
         row = self.table.pop(run)
+        self._order.remove((row.occurrence[:2], row.wall_ms, run))
         if row.retired:
             self._retired[row.occurrence[:2]].remove(run)
             self._retired_count -= 1

@@ -132,7 +132,7 @@ class BlockedJobs(JobListener):
         key = (watch.tenant, watch.job)
         if PAUSED in watch.causes and self._switches.of_scope(*key) is not None:
             return True
-        return BUDGET in watch.causes and any(row.wait and row.wait.spent for row in self._occurrences.unfinished(key))
+        return BUDGET in watch.causes and any(row.wait and row.wait.spent for row in self._occurrences.special(key))
 
     def _check_ms(self, key: Key) -> int | None:
         watch = self.table.get(key)
@@ -144,7 +144,7 @@ class BlockedJobs(JobListener):
             self._put(replace(watch, check_ms=0, dropped=False))
             return
         self._put(replace(watch, check_ms=self._context.now_ms + LONG_WAIT_MS, dropped=False))
-        row = self._occurrences.table[(*key, *min(index.unfinished))]
+        row = self._occurrences.table[(*key, *index.unfinished[0])]
         if index.running or watch.causes or self._is_meant_to_wait(row):
             return
         job, waiting = self._jobs.table[key], self._starts.waits_for(row)
