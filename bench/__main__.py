@@ -23,6 +23,7 @@ from bench.command import (
     require_disk,
     run_until_signal,
 )
+from bench.cost import timing as cost
 from bench.etcd_cluster import CLUSTERS
 from bench.figures import HOW_TO_READ, Results, format_plain, table
 from bench.schedulers import NotMeasured
@@ -33,6 +34,7 @@ from bench.workloads import QUICK, Context, Size, Workload
 EXIT_USAGE = 2
 REPORT = Path("bench-report")
 STANDALONE = {
+    "cost": cost.main,
     "fleet": fleet.main,
     "jobs": jobs.main,
     "neighbours": neighbours.main,
@@ -48,6 +50,7 @@ neighbours   the effect of a noisy tenant on another tenant
 fleet        thousands of agents behind relays (non-voting sidecars)
 snapshot     how long a large snapshot blocks the event loop of each node
 spending     the overhead of budgets
+cost         how the cost of each command and read grows with the state
 """
 PRODUCTS = ("tenure", "etcd", "redis")
 WORKLOADS: dict[str, Workload] = {
