@@ -11,7 +11,18 @@ from functools import partial
 from typing import Any
 
 from bench.cost.node import Node
-from bench.cost.states import BUDGET, BUDGET_TOKENS, HOOK, LIMIT, WHO, Scope, define, open_session, settlement
+from bench.cost.states import (
+    BUDGET,
+    BUDGET_TOKENS,
+    HOOK,
+    LIMIT,
+    WHO,
+    Scope,
+    check_blocked,
+    define,
+    open_session,
+    settlement,
+)
 from bench.cost.states import specification as job_specification
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import DAY_MS, ApprovalPolicy, Overlap
@@ -203,7 +214,9 @@ async def settings(agent: Agent) -> None:
     for dry_run in (True, False):
         await agent.operate("SetBudget", name=BUDGET, spec={"caps": [cap], "owner": name}, dry_run=dry_run)
         await agent.operate("SetLimit", name=LIMIT, bounds={"runs_at_once": 100}, dry_run=dry_run)
+    check_blocked(node)
     await agent.operate("RaiseBudget", name=BUDGET, by={"tokens": 1}, for_ms=DAY_MS)
+    check_blocked(node)
     await agent.call("TakeFromLimit", name=LIMIT, requests=1)
     await node.command(c.LeaveLimit(tenant=agent.tenant, request="none"))
     await agent.operate("HoldLimit", name="held", for_ms=1)

@@ -24,7 +24,7 @@ class Scope(NamedTuple):
     job: str
 
 
-GROWN = Scope(TENANTS[0], "grown")
+GROWN, BLOCKED = Scope(TENANTS[0], "grown"), Scope(TENANTS[0], "blocked")
 SCOPES = {"same job": GROWN, "other job": Scope(TENANTS[0], "beside"), "other tenant": Scope(TENANTS[1], "beside")}
 
 
@@ -141,11 +141,17 @@ def add_jobs(node: Node, count: int) -> None:
 
 
 def _queue_blocked(node: Node, count: int, **changes: Any) -> None:
-    scope = GROWN._replace(job="blocked")
-    define(node, scope, **changes)
+    define(node, BLOCKED, **changes)
     for _ in range(count):
-        _trigger(node, scope)
-    node.apply(c.ClaimRun(tenant=scope.tenant, session=open_session(node, scope.tenant), jobs=(scope.job,)))
+        _trigger(node, BLOCKED)
+    check_blocked(node)
+
+
+def check_blocked(node: Node) -> None:
+    """Ask for a run of ``BLOCKED``, so that its triggers wait for their budget. Changing a budget releases them."""
+    session = open_session(node, BLOCKED.tenant)
+    node.apply(c.ClaimRun(tenant=BLOCKED.tenant, session=session, jobs=(BLOCKED.job,)))
+    node.apply(c.CloseSession(tenant=BLOCKED.tenant, session=session))
 
 
 def queue_for_budget(node: Node, count: int) -> None:

@@ -134,7 +134,8 @@ class Cluster(Resource):
     def _warn_undelivered(self) -> list[str]:
         """Return one warning with the latest failed notification and the number of other failures."""
         found = webhooks.list_undelivered(self._runtime.proposer.machine)
-        return [f"{found[0]}{f'; and {len(found) - 1} others' if len(found) > 1 else ''}"] if found else []
+        others = f"; and {len(found) - 1} others" if len(found) > 1 else ""
+        return [f"{webhooks.describe_failure(found[-1])}{others}"] if found else []
 
     def _warn_about_jobs(self) -> list[str]:
         """Return the warnings that need a scan of all jobs. The scan runs at most once a minute."""

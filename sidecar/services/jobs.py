@@ -33,6 +33,7 @@ from sidecar.services.translate.job_views import Views
 from sidecar.text import durations
 
 APPLY_BYTES_MAX = 900_000
+LISTED_MAX = 400
 PREVIEW_DEFAULT, PREVIEW_MAX = 10, 1_000
 # Limits on the size of a response. Once a response exceeds PAYLOADS_BYTES_MAX, its remaining jobs are listed without
 # payloads. Once it exceeds BEFORE_BYTES_MAX, they also lack ``before``, the job's previous specification.
@@ -225,7 +226,7 @@ class Jobs(Resource):
     @list_across_tenants("jobs")
     def list_jobs(self, request: job_pb2.ListJobsRequest, caller: Caller, answer: Answer) -> None:
         prefix = check.text(request.prefix, "prefix", field_bounds.NAME_BYTES_MAX)
-        page = Page(("jobs", caller.tenant, prefix), request.page_size, request.page_token)
+        page = Page(("jobs", caller.tenant, prefix), request.page_size, request.page_token, most=LISTED_MAX)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             rows = self._machine.jobs(caller.tenant, prefix, page.after, page.limit)

@@ -202,7 +202,7 @@ class Occurrences(Resource):
         if job is not None and (late := self._explainer.describe_lateness(job)):
             response.explanation = f"{response.explanation}. The job is late: {late}"
         if undelivered := webhooks.list_undelivered(self._machine, tenant, name):
-            response.explanation = f"{response.explanation}. {undelivered[0]}"
+            response.explanation = f"{response.explanation}. {webhooks.describe_failure(undelivered[-1])}"
         if job is not None:
             at_ms = due_ms or (rows[0].due_ms if rows else self._views.wall_ms())
             response.previous_due_wall_ms, response.next_due_wall_ms = _find_adjacent_due_times(job, at_ms)

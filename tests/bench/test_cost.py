@@ -14,6 +14,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from types import CodeType
 from typing import Any
 
 import pytest
@@ -23,14 +24,37 @@ from bench.cost.node import running_node
 from bench.cost.scenes import SCENES, Agent, wind_up
 from bench.cost.states import DIMENSIONS, GROWN, SCOPES, prepare
 from sidecar.core.commands import AnyCommand
+from sidecar.core.kernel.deadlines import Deadlines
 
+SOURCE = str(Path(__file__).parents[2] / "sidecar")
 SIZE, PAGE_SIZE = 20, 3
 # The smallest dimension gains 90 rows, and a loop executes at least one line for each.
 NOISE_LINES = 80
 # Limits on a scan or an answer. They are lowered below ``SIZE``, so that both states reach them.
-BOUNDS: dict[str, int] = {}
+BOUNDS = {
+    "bench.cost.states.STEPS_PER_OCCURRENCE": 2,
+    "sidecar.core.extensions.notifications.webhooks.NOTIFICATIONS_MAX": 5,
+    "sidecar.duties.notifier.LATE_CHECK_BATCH": 5,
+    "sidecar.services.approvals.LISTED_MAX": 3,
+    "sidecar.services.calls.pages.SCAN_MAX": 8,
+    "sidecar.services.translate.job_views.RECENT_SCAN_MAX": 5,
+    "sidecar.services.occurrences.SCAN_STEP": 4,
+    "sidecar.services.overview.health.RECENT_SCAN_MAX": 5,
+    "sidecar.services.overview.history.SCAN_MAX": 8,
+    "sidecar.services.overview.history.SCAN_STEP": 4,
+    "sidecar.services.overview.operations.RECENT_SCAN_MAX": 5,
+    "sidecar.services.overview.operations.SHOWN_MAX": 3,
+}
 # (dimensions, scopes, calls): why their cost is proportional to the state. Each part is a regular expression.
-PROPORTIONAL: dict[tuple[str, str, str], str] = {}
+PROPORTIONAL = {
+    ("triggers", "same job", "(Set|Clear)Switch, (pause|resume|kill) job|DeleteJob"): "each queued row changes",
+    ("triggers|jobs|budget-waits|approvals", ".* job", ".*(pause|resume) tenant"): "each queued row changes",
+    ("budget-waits", ".*", "(Set|Raise)Budget"): "a change of any budget releases each waiting row for a new check",
+    ("jobs", ".* job", "ClearSwitch, dry run"): "it counts what waits in each job of the tenant",
+    ("jobs", ".*", "GetOverview, .*"): "it summarizes all jobs, in a scan that is shared and yields to the event loop",
+    ("jobs", ".*", "GetStatus, first in a minute"): "its warnings cover all jobs",
+    ("jobs", ".*", "metrics sampler|notifier"): "they list all jobs, to pick a limited number of them",
+}
 NOT_MEASURED = {
     "Connect": "its operations are the unary calls",
     "Watch": "it reads only the retained events, whose number is limited",
@@ -56,7 +80,7 @@ class LineCounter(Counter[str]):
             lines += 1
             return count
 
-        sys.settrace(lambda frame, event, argument: count if frame.f_code.co_filename.startswith(SOURCE) else None)
+        sys.settrace(lambda frame, event, argument: count if is_counted(frame.f_code) else None)
         try:
             yield
         finally:
@@ -64,7 +88,9 @@ class LineCounter(Counter[str]):
         self[name] += lines
 
 
-SOURCE = str(Path(__file__).parents[2] / "sidecar")
+def is_counted(code: CodeType) -> bool:
+    # A heap of deadlines drops each stale entry once, in whichever later call finds it at the top.
+    return code.co_filename.startswith(SOURCE) and code is not Deadlines.next_ms.__code__
 
 
 async def count_lines(folder: Path, dimension: str, size: int) -> dict[str, LineCounter]:
@@ -87,6 +113,7 @@ def is_proportional(*case: str) -> bool:
     return any(all(map(re.fullmatch, patterns, case)) for patterns in PROPORTIONAL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dimension", DIMENSIONS)
 def test_cost_grows_only_with_the_answer(dimension: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for bound, value in BOUNDS.items():

@@ -114,6 +114,7 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
             for each in (machine.run_costs._retired, machine.run_costs._of_occurrence)
         ],
         "order of run costs": list(machine.run_costs._order),
+        "rankings of run costs": {key: list(each) for key, each in machine.run_costs._rankings.items()},
         "retired runs": machine.run_costs._retired_count,
         "reserved": machine.budgets._reserved,
         "budgets to look at": (machine.budgets.changed, machine.budgets.renewed),

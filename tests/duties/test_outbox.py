@@ -13,7 +13,7 @@ from sidecar.core.kernel.costs import Unit
 from sidecar.duties.http_client import Response
 from sidecar.duties.outbox import Outbox
 from sidecar.duties.webhook_responses import Attempt, interpret
-from sidecar.services.translate.webhooks import list_undelivered
+from sidecar.services.translate.webhooks import describe_failure, list_undelivered
 from tests.core.job_world import WHO
 from tests.support.notifying import Notifying
 from tests.support.receivers import ROUTING_KEY, PagerDuty, read_slack
@@ -101,7 +101,7 @@ def test_a_message_is_not_tried_again_after_a_410_and_stays_visible(level):
         world.change_leader()
     world.run(600, 5_000)
     assert events(world.tried) == ["j failed", "j recovered"]
-    (listed,) = list_undelivered(world.machine)
+    (listed,) = map(describe_failure, list_undelivered(world.machine))
     assert "410" in listed and ("will not be retried" in listed) == (level == 3)
 
 

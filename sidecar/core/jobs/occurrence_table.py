@@ -114,7 +114,7 @@ class OccurrenceTable(Part, ABC):
         self.open: dict[Key, None] = {}  # jobs that have an unfinished occurrence
         self.held_order = SortedKeys()  # jobs that have a held occurrence
         # Rows that wait for an approval or a budget. ``by_approval`` is keyed by approval id. ``budget_waiters`` is
-        # keyed by budget, and then by (tenant, need, spent), which decide whether a waiter resumes. Its lists are sorted.
+        # keyed by budget, and then by (tenant, need, spent), which decide whether a waiter resumes. Lists are sorted.
         self.by_approval: dict[str, OccurrenceKey] = {}
         self.budget_waiters: dict[Key, dict[tuple[str, Cost, bool], list[Waiter]]] = {}
         # The rows with an open approval request, as (start_by_ms, key). Each is listed under its job and (tenant, "").
@@ -377,10 +377,8 @@ class OccurrenceTable(Part, ABC):
         for scope in (key[:2], (row.tenant, "")) if wait.question is not None else ():
             self.approval_order.setdefault(scope, Sorted()).add((row.start_by_ms, key))
         if wait.budget is not None:
-            queues = self.budget_waiters.setdefault(wait.budget, {})
-            insort(
-                queues.setdefault((row.tenant, wait.need, wait.spent), []), Waiter(-row.priority, row.due_ms, key, wait)
-            )
+            queue = self.budget_waiters.setdefault(wait.budget, {}).setdefault((row.tenant, wait.need, wait.spent), [])
+            insort(queue, Waiter(-row.priority, row.due_ms, key, wait))
 
     def _remove_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
         if wait.question is not None and not row.awaits_actions:

@@ -40,11 +40,12 @@ class Page:
 
     ``scope`` identifies the list and its filters. A page token is valid only for the scope that issued it.
     ``form`` is an optional regular expression that the item name in the token must match.
+    ``most`` shortens the pages of a list whose items take so long to build that they would block the event loop.
     """
 
-    def __init__(self, scope: tuple[str, ...], size: int, token: str, form: str = "") -> None:
+    def __init__(self, scope: tuple[str, ...], size: int, token: str, form: str = "", *, most: int = SIZE_MAX) -> None:
         self._scope = scope
-        self._size = check.number(size, "page_size", 0, SIZE_MAX) or SIZE_DEFAULT
+        self._size = min(most, check.number(size, "page_size", 0, SIZE_MAX) or SIZE_DEFAULT)
         self.after = decode_page_token(token, scope) if token else ""
         if self.after and form and not re.fullmatch(form, self.after, re.ASCII | re.DOTALL):
             raise invalid_token(token)

@@ -12,7 +12,7 @@ from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
 from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
@@ -33,6 +33,7 @@ _NEUTRAL_STATES = (OccurrenceState.SKIPPED, OccurrenceState.CANCELLED)
 # A blocked job is reported with the condition "late". A separate condition would break clients of earlier releases,
 # which cannot print a condition that they do not know.
 _LATE = JobCondition.JOB_CONDITION_LATE
+_LEAST_TROUBLE = JobCondition.JOB_CONDITION_UNSERVED
 _HEALTHY = (JobCondition.JOB_CONDITION_FINE, JobCondition.JOB_CONDITION_RUNNING)
 
 
@@ -63,7 +64,7 @@ class JobHealth(NamedTuple):
 
     @property
     def troubled(self) -> bool:
-        return self.condition >= JobCondition.JOB_CONDITION_UNSERVED
+        return self.condition >= _LEAST_TROUBLE
 
     @property
     def name(self) -> str:

@@ -125,9 +125,7 @@ class Overviews(Resource):
     ) -> overview_pb2.GetOverviewResponse:
         tenants = [tenant for tenant in sorted(caller.tenants) if tenant in self._health]
         scan = [health for tenant in tenants for health in self._health[tenant]]
-        troubled = sorted(
-            (health for health in scan if health.troubled), key=lambda health: (-health.condition, health.name)
-        )
+        troubled = sorted((health for health in scan if health.troubled), key=lambda health: -health.condition)
         groups = [group for tenant in tenants for group in self._groups[tenant]]
         selected = next((group.members for group in groups if group.group_id == request.group_id), [])
         wanted = list(

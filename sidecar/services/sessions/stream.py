@@ -93,8 +93,19 @@ class Streams:
             for operation in operations
             if operation.method.input_type == body.message_type
         }
+        self._switch_pushes: dict[tuple[str, int, int], session_pb2.Push] = {}
         runtime.proposer.on_halt.append(self._on_halt)
         runtime.proposer.on_level.append(self._on_level)
+
+    def switch_push(self, tenant: str) -> session_pb2.Push:
+        """Return the push that lists a tenant's switches. It is built once for all streams that hear of a change."""
+        machine = self.runtime.proposer.machine
+        key = (tenant, machine.revision, machine.level)
+        if key not in self._switch_pushes:
+            self._switch_pushes[key] = session_pb2.Push(switches=self.views.switches_changed(tenant))
+            # It says how long each switch remains, so it is soon out of date.
+            asyncio.get_running_loop().call_soon(self._switch_pushes.pop, key)
+        return self._switch_pushes[key]
 
     def _on_level(self) -> None:
         for stream in list(self.notices.streams.values()):
@@ -456,7 +467,7 @@ class AgentStream:
                 self._rejected.popitem(last=False)
 
     def push_switches(self) -> None:
-        self._push(session_pb2.Push(switches=self._streams.views.switches_changed(self._tenant)))
+        self._push(self._streams.switch_push(self._tenant))
 
     def _on_switch_event(self, event: Event | None) -> None:
         """Push the current switches after a fleet or tenant switch changed. None means that this node missed events."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Collection, Iterable, Iterator
+from itertools import product
 
 from tenure.v1 import budget_pb2, job_pb2
 
@@ -32,15 +33,17 @@ def budgets(
 ) -> list[budget_pb2.Budget]:
     """Return the budgets of the fleet and of the given tenants, sorted by tenant and name.
 
-    ``details`` adds the revisions and the most expensive runs, which takes a scan of all recorded runs.
+    ``details`` adds the revisions and the most expensive runs.
     """
-    ended = _by_budget(row for row in machine.run_costs.rows() if row.occurrence[0] in tenants) if details else {}
     lost = _by_budget(row for tenant in tenants for row in machine.run_costs.unsettled.get(tenant, {}).values())
     found = []
     for key, row in sorted(machine.budgets.table.items()):
         if not row.tenant or row.tenant in tenants:
-            found.append(_budget(machine, row.at(wall_ms, machine.revision), tenants, lost.get(key, ())))
-            found[-1].costliest_runs.extend(_costliest_runs(row.at(wall_ms, machine.revision), ended.get(key, ())))
+            current, unsettled = row.at(wall_ms, machine.revision), lost.get(key, ())
+            found.append(_budget(machine, current, tenants, unsettled))
+            if details:
+                runs = [*_list_contenders(machine, current, [row.tenant] if row.tenant else tenants), *unsettled]
+                found[-1].costliest_runs.extend(_costliest_runs(current, runs))
             for each in row.revisions if details else ():
                 facts = {"actor": each.actor, "reason": each.reason, "wall_ms": each.wall_ms}
                 found[-1].revisions.add(revision=each.revision, spec=budget_message(each.spec), **facts)
@@ -60,6 +63,20 @@ def _by_budget(runs: Iterable[RunCost]) -> dict[Key, list[RunCost]]:
         for key in run.charge.budgets:
             found.setdefault(key, []).append(run)
     return found
+
+
+def _list_contenders(machine: Machine, row: Budget, tenants: Iterable[str]) -> Collection[RunCost]:
+    """Return the settled runs that can be among the most expensive ones of a current window."""
+    found: dict[str, RunCost] = {}
+    for cap, tenant in product(row.spec.caps, tenants):
+        # A window may hold only part of a run's cost. Only runs that it holds entirely rule out the cheaper ones.
+        entire = 0
+        for run in machine.run_costs.by_cost(row.key, tenant, cap.unit, row.account(cap).opened):
+            found[run.run] = run
+            entire += run.held_by(row.key, cap.window).spent.of(cap.unit) >= run.booked.spent.of(cap.unit)
+            if entire == RUNS_SHOWN_PER_CAP:
+                break
+    return found.values()
 
 
 def _costliest_runs(row: Budget, runs: Collection[RunCost]) -> Iterator[budget_pb2.BudgetRun]:

@@ -69,19 +69,21 @@ def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:
         yield "approval.notify: an agent or code has changed it. The target that an operator had set is still notified"
 
 
-def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[str]:
-    """Describe the notifications whose delivery failed, newest first, for one job and its budgets, or all of them."""
+def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[Notification]:
+    """Return the notifications whose delivery failed, oldest first, for one job and its budgets, or all of them."""
     found = machine.job(tenant, job) if job else None
     budgets = () if found is None else machine.budgets.covering(tenant, found.spec.budget)
+    outboxes = [machine.outboxes.get(each, {}) for each in {tenant, ""}] if job else [machine.notifications]
     rows = [
         row
-        for row in machine.notifications.values()
+        for outbox in outboxes
+        for row in outbox.values()
         if row.trouble and (not job or (row.tenant, row.job) == (tenant, job) or (row.tenant, row.budget) in budgets)
     ]
-    return [_describe_failure(row) for row in reversed(rows)]
+    return sorted(rows, key=lambda row: row.number)
 
 
-def _describe_failure(row: Notification) -> str:
+def describe_failure(row: Notification) -> str:
     """Describe one failed notification. The URL's path is omitted because it may contain a secret."""
     parts = urlsplit(row.target)
     target_name = f"job {row.target}" if is_job(row.target) else f"{parts.scheme}://{parts.netloc}"

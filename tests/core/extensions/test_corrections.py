@@ -44,7 +44,7 @@ def test_an_earlier_attempt_is_corrected():
 def test_correction_adds_cost_to_run_without_cost_or_budget():
     world = CostWorld()
     run = world.spend(None)
-    assert not list(world.machine.run_costs.rows())
+    assert not world.machine.run_costs.table and not any(world.machine.run_costs.unsettled.values())
     world.correct(run, 3)
     world.correct(run, 2)
     assert (world.row.cost, world.costs.total, world.costs.recent) == (usd(2), usd(2), (usd(2),))
@@ -217,14 +217,14 @@ def test_cost_history_is_bounded_and_keeps_expensive_runs(monkeypatch):
     empty = world.machine.counts()["job_bytes"]
     dear, wordy = world.spend(usd(5_000)), world.spend(usd(0, 10**9))
     cheap = [world.spend(usd(2, 2)) for _ in range(4)]
-    assert {row.run for row in world.machine.run_costs.rows()} == {dear, wordy, cheap[-1]}
+    assert world.machine.run_costs.table.keys() == {dear, wordy, cheap[-1]}
     assert world.machine.counts()["job_bytes"] == empty + run_costs.ROW_BYTES
     world.correct(dear, 0)
     world.spend(usd(2, 2))
     assert world.correct(dear, 1).after == usd(1)
     world.wait(33 * DAY_MS)
     recent = [world.spend(usd(1)) for _ in range(3)]
-    assert {row.run for row in world.machine.run_costs.rows()} == set(recent)
+    assert world.machine.run_costs.table.keys() == set(recent)
 
 
 def test_cost_history_evicts_cheapest_run_of_largest_tenant(monkeypatch):
@@ -232,7 +232,7 @@ def test_cost_history_evicts_cheapest_run_of_largest_tenant(monkeypatch):
     world = CostWorld(history_count=1)
     small = [world.spend(usd(1), "b") for _ in range(2)]
     large = [world.spend(usd(dollars)) for dollars in (9, 5, 8, 7)]
-    assert {row.run for row in world.machine.run_costs.rows()} == {*small, *large} - {large[1]}
+    assert world.machine.run_costs.table.keys() == {*small, *large} - {large[1]}
 
 
 def second_attempt(world, first_cost):

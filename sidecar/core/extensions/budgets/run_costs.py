@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import chain, takewhile
+from itertools import takewhile
 from typing import Annotated
 
 import msgspec
@@ -110,6 +110,8 @@ class RunCosts(JobListener):
         self._of_occurrence: dict[OccurrenceKey, list[str]] = {}
         self._retired_count = 0
         self._order: Sorted[tuple[Key, int, str]] = Sorted()  # (job, wall_ms, run) of every row of ``table``
+        # By (budget, tenant, unit): the negated cost, the negated revision and the run of the rows of ``table``.
+        self._rankings: dict[tuple[Key, str, Unit], Sorted[tuple[int, int, str]]] = {}
         for row in context.stored.rows(UNSETTLED):
             self.unsettled.setdefault(row.occurrence[0], {})[row.run] = row
         for row in context.stored.rows(RUN_COSTS):
@@ -123,8 +125,10 @@ class RunCosts(JobListener):
         row = self.unsettled.get(tenant, {}).get(run) or self.table.get(run)
         return row if row is not None and row.occurrence[0] == tenant else None
 
-    def rows(self) -> Iterator[RunCost]:
-        return chain(self.table.values(), *(rows.values() for rows in self.unsettled.values()))
+    def by_cost(self, budget: Key, tenant: str, unit: Unit, after_revision: int) -> Iterator[RunCost]:
+        """Yield the tenant's settled runs that ended under a budget after a revision, most expensive first."""
+        ranking = self._rankings.get((budget, tenant, unit), ())
+        return (self.table[run] for _, negated_revision, run in ranking if -negated_revision > after_revision)
 
     def ended_after(self, job: Key, wall_ms: int) -> Iterator[RunCost]:
         """Yield the job's runs that ended after ``wall_ms``."""
@@ -137,7 +141,9 @@ class RunCosts(JobListener):
         """Insert or replace a row."""
         tenant = row.occurrence[0]
         if row.run in self.table:
+            self._unrank(self.table[row.run])
             self.table[row.run] = row
+            self._rank(row)
         elif row.session or row.booked.in_doubt:
             rows = self.unsettled.setdefault(tenant, {})
             rows[row.run] = row
@@ -194,6 +200,7 @@ class RunCosts(JobListener):
     def _insert(self, row: RunCost) -> None:
         self.table[row.run] = row
         self._order.add((row.occurrence[:2], row.wall_ms, row.run))
+        self._rank(row)
         if row.retired:
             self._retired.setdefault(row.occurrence[:2], []).append(row.run)
             self._retired_count += 1
@@ -204,6 +211,7 @@ class RunCosts(JobListener):
     def _remove(self, run: str) -> RunCost:
         row = self.table.pop(run)
         self._order.remove((row.occurrence[:2], row.wall_ms, run))
+        self._unrank(row)
         if row.retired:
             self._retired[row.occurrence[:2]].remove(run)
             self._retired_count -= 1
@@ -215,6 +223,23 @@ class RunCosts(JobListener):
             if not self._of_occurrence[row.occurrence]:
                 del self._of_occurrence[row.occurrence]
         return row
+
+    def _rank(self, row: RunCost) -> None:
+        for key, place in _places(row):
+            self._rankings.setdefault(key, Sorted()).add(place)
+
+    def _unrank(self, row: RunCost) -> None:
+        for key, place in _places(row):
+            self._rankings[key].remove(place)
+            if not self._rankings[key]:
+                del self._rankings[key]
+
+
+def _places(row: RunCost) -> Iterator[tuple[tuple[Key, str, Unit], tuple[int, int, str]]]:
+    for unit in Unit if row.charge.budgets else ():
+        if amount := row.booked.spent.of(unit):
+            for budget in row.charge.budgets:
+                yield (budget, row.occurrence[0], unit), (-amount, -row.revision, row.run)
 
 
 def _peak(row: RunCost) -> Cost:
