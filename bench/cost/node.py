@@ -67,9 +67,8 @@ class Node:
         self.meter: Meter = contextlib.nullcontext
         self.reads: set[str] = set()  # the names of the measurements that appended nothing to the log
         self._index = 0
-        wake = partial(asyncio.get_running_loop().call_soon, self._commit)
-        self._proposer.start(self, wake)
-        self._proposer.attach(self, wake, lambda when_s: None)  # its timer would fire during an arbitrary call
+        self._proposer.start(self, self._wake)
+        self._proposer.attach(self, self._wake, lambda when_s: None)  # its timer would fire during an arbitrary call
         self._proposer.on_role_change.clear()  # the background tasks run only through ``poll``
         self._proposer.role_changed(Role.LEADER, 1, assembly.settings.node_id)
         self.api, self._before_scrape = Api(runtime), runtime.metrics.before_scrape
@@ -125,6 +124,9 @@ class Node:
             self.reads.add(name)
 
     # ---- in place of Raft ----------------------------------------------------------------------------------------
+
+    def _wake(self) -> None:
+        asyncio.get_running_loop().call_soon(self._commit)
 
     def _commit(self) -> None:
         while entry := self._proposer.next_entry():

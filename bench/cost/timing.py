@@ -46,6 +46,7 @@ class Stopwatch:
     @contextlib.contextmanager
     def measure(self, name: str) -> Iterator[None]:
         loop, marks = asyncio.get_running_loop(), [time.thread_time()]
+        handle: asyncio.Handle
 
         def mark() -> None:
             nonlocal handle

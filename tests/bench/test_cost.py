@@ -30,6 +30,8 @@ SOURCE = str(Path(__file__).parents[2] / "sidecar")
 SIZE, PAGE_SIZE = 20, 3
 # The smallest dimension gains 90 rows, and a loop executes at least one line for each.
 NOISE_LINES = 80
+# A little over ten, because the scenes take a few rows from both states.
+LINEAR = 11
 # Limits on a scan or an answer. They are lowered below ``SIZE``, so that both states reach them.
 BOUNDS = {
     "bench.cost.states.STEPS_PER_OCCURRENCE": 2,
@@ -125,7 +127,7 @@ def test_cost_grows_only_with_the_answer(dimension: str, tmp_path: Path, monkeyp
         f"{call} ({scope}): {small[scope][call]} lines, then {lines}"
         for scope in SCOPES
         for call, lines in large[scope].items()
-        if lines > small[scope][call] * (10 if is_proportional(dimension, scope, call) else 1) + NOISE_LINES
+        if lines > small[scope][call] * (LINEAR if is_proportional(dimension, scope, call) else 1) + NOISE_LINES
     ]
     assert not grown, "\n".join(grown)
 

@@ -69,6 +69,31 @@ async def test_switches_that_do_not_fit_cover_the_tenant(
     assert rest.reason.startswith(f"{len(names) - len(listed)} job switches do not fit")
 
 
+async def test_streams_share_one_list_of_switches(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    stubs, built, concerning = cluster.stubs(local=True), list[str](), Machine.switches_concerning
+
+    def note(self: Machine, tenant: str) -> list[Switch]:
+        built.append(tenant)
+        return concerning(self, tenant)
+
+    async with agent(stubs) as one, agent(stubs) as two, agent(stubs, tenant="other") as other:
+        monkeypatch.setattr(Machine, "switches_concerning", note)
+        await propose_all(cluster, [commands.SetSwitch(tenant="", job="", mode=PAUSE, **BY)])
+        for each in (one, two, other):
+            assert len((await each.push("switches")).switches) == 1
+    assert sorted(built) == ["default", "other"]
+
+
+async def test_long_page_of_jobs_continues_on_the_next(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sidecar.services.jobs.LISTED_MAX", 2)
+    stubs = cluster.stubs(local=True)
+    await apply(stubs, *map(definition, "abc"))
+    for tenant in ("default", ""):
+        request = job_pb2.ListJobsRequest(tenant=tenant, page_size=pages.SIZE_MAX)
+        assert len((await stubs.job.ListJobs(request, timeout=DEADLINE_S)).jobs) == 2
+        assert [job.name for job in await every(stubs.job.ListJobs, request, "jobs")] == ["a", "b", "c"]
+
+
 async def test_list_across_many_tenants_pages_and_yields(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tenants = [f"t{number:03}".ljust(field_bounds.TENANT_BYTES_MAX - 1, "x") for number in range(100)]
     async with running_cluster(tmp_path, tenants=tuple(tenants)) as cluster:
