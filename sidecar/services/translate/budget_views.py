@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Collection, Iterable, Iterator
-from itertools import product
 
 from tenure.v1 import budget_pb2, job_pb2
 
@@ -42,8 +41,7 @@ def budgets(
             current, unsettled = row.at(wall_ms, machine.revision), lost.get(key, ())
             found.append(_budget(machine, current, tenants, unsettled))
             if details:
-                runs = [*_list_contenders(machine, current, [row.tenant] if row.tenant else tenants), *unsettled]
-                found[-1].costliest_runs.extend(_costliest_runs(current, runs))
+                found[-1].costliest_runs.extend(_costliest_runs(machine, current, tenants, unsettled))
             for each in row.revisions if details else ():
                 facts = {"actor": each.actor, "reason": each.reason, "wall_ms": each.wall_ms}
                 found[-1].revisions.add(revision=each.revision, spec=budget_message(each.spec), **facts)
@@ -65,24 +63,20 @@ def _by_budget(runs: Iterable[RunCost]) -> dict[Key, list[RunCost]]:
     return found
 
 
-def _list_contenders(machine: Machine, row: Budget, tenants: Iterable[str]) -> Collection[RunCost]:
-    """Return the settled runs that can be among the most expensive ones of a current window."""
-    found: dict[str, RunCost] = {}
-    for cap, tenant in product(row.spec.caps, tenants):
-        # A window may hold only part of a run's cost. Only runs that it holds entirely rule out the cheaper ones.
-        entire = 0
-        for run in machine.run_costs.by_cost(row.key, tenant, cap.unit, row.account(cap).opened):
-            found[run.run] = run
-            entire += run.held_by(row.key, cap.window).spent.of(cap.unit) >= run.booked.spent.of(cap.unit)
-            if entire == RUNS_SHOWN_PER_CAP:
-                break
-    return found.values()
-
-
-def _costliest_runs(row: Budget, runs: Collection[RunCost]) -> Iterator[budget_pb2.BudgetRun]:
+def _costliest_runs(
+    machine: Machine, row: Budget, tenants: Collection[str], unsettled: Collection[RunCost]
+) -> Iterator[budget_pb2.BudgetRun]:
     found: dict[str, RunCost] = {}
     for cap in row.spec.caps:
-        opened = row.account(cap).opened
+        opened, runs = row.account(cap).opened, list(unsettled)
+        for tenant in [row.tenant] if row.tenant else tenants:
+            # A window may hold only part of a run's cost. Only runs that it holds entirely rule out the cheaper ones.
+            entire = 0
+            for run in machine.run_costs.by_cost(row.key, tenant, cap.unit, opened):
+                runs.append(run)
+                entire += run.held_by(row.key, cap.window).spent.of(cap.unit) >= run.booked.spent.of(cap.unit)
+                if entire == RUNS_SHOWN_PER_CAP:
+                    break
         held = ((run.held_by(row.key, cap.window).spent.of(cap.unit), run) for run in runs if run.revision > opened)
         largest = heapq.nlargest(RUNS_SHOWN_PER_CAP, held, key=lambda each: each[0])
         found |= {run.run: run for amount, run in largest if amount}
