@@ -84,6 +84,7 @@ from sidecar.core.kernel.results import (
 )
 from sidecar.core.kernel.snapshot import Captured, Saved, SnapshotError, Stored, never_yield
 from sidecar.core.legacy.level_2 import accept_queued_work
+from sidecar.core.legacy.level_3 import assume_forgotten
 from sidecar.core.reads import Reads
 from sidecar.core.wiring import CLUSTER_ACTOR, PARTS, Wiring
 
@@ -291,6 +292,8 @@ class Machine(Reads):
         self._leases.last_token = max(self.last_token, last_token)
         self._switches.kill_epoch = next_safe_value(self.kill_epoch, wall_ms)
         self._ends.forget_outcomes()
+        if self._context.has(Feature.SAFE_REPEATS):
+            self._occurrences.withdraw_statements()
         legacy = not self._context.has(Feature.SAFE_RESTORE)
         sessions = list(self._sessions.table.values())
         if not legacy:
@@ -345,6 +348,8 @@ class Machine(Reads):
             )
         if before < Feature.ACCEPTED_WORK <= context.level:
             accept_queued_work(context)
+        if before < Feature.SAFE_REPEATS <= context.level:
+            assume_forgotten(context)
         return self._done_result()
 
     def _attach(self, command: AttachSession) -> SessionAttached | Rejected:

@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
 from sidecar.core import dry_runs
-from sidecar.core.commands import ApplyJobs, Command, Limits, Stamp
+from sidecar.core.commands import ApplyJobs, BackfillJob, Command, Limits, Stamp
 from sidecar.core.coordination.leases import Lease, Leases
 from sidecar.core.coordination.records import ProgressKey, Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
@@ -268,8 +268,8 @@ class Reads:
     def growth_of(self, command: ApplyJobs, earlier: Growth) -> Growth:
         return self._jobs.growth_of(command, earlier)
 
-    def why_no_backfill(self, job: Job, due_ms: int) -> str:
-        return self._occurrences.why_no_backfill(job, due_ms)
+    def why_no_backfill(self, job: Job, due_ms: int, command: BackfillJob) -> str:
+        return self._occurrences.why_no_backfill(job, due_ms, command)
 
     def count_unfinished(self, tenant: str, job: str) -> tuple[int, int]:
         """Return the numbers of a job's waiting and running occurrences."""

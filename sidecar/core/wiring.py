@@ -44,6 +44,7 @@ from sidecar.core.jobs.limits.start_rate import StartRate
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrences import OccurrenceCallbacks, Occurrences
 from sidecar.core.jobs.reasons import Waiting, Why
+from sidecar.core.jobs.repeats import Repeats
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs.ends import RunEnds
@@ -76,8 +77,9 @@ PARTS: tuple[PartFactory, ...] = (
     # coordination
     Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Leases, Level2Records, Steps,
     # jobs
-    StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), with_callbacks(Level1Occurrences), Holds,
-    Restoration, Retries, Runs, RunEnds, Workers, Level1RunStarts, Progress, Tombstones, Definitions, LimitQueues,
+    StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), Restoration, Repeats,
+    with_callbacks(Level1Occurrences), Holds, Retries, Runs, RunEnds, Workers, Level1RunStarts, Progress, Tombstones,
+    Definitions, LimitQueues,
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
     # notifications, approvals and access

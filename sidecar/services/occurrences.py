@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from itertools import chain
 
 from google.protobuf.message import Message
+from msgspec.structs import replace
 from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState
+from sidecar.core.jobs.repeats import SUPERSEDED
 from sidecar.core.jobs.specification import PAYLOAD_BYTES_MAX
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.levels import Feature
@@ -79,16 +81,33 @@ class Occurrences(Resource):
             row = self._machine.job(caller.tenant, name)
             if row is None:
                 raise job_gone(caller.tenant, name)
-            due = _due_in(row, from_ms, to_ms)
             command = commands.BackfillJob(
-                tenant=caller.tenant, name=name, revision=row.revision, due_ms=tuple(due), actor=actor, reason=reason
+                tenant=caller.tenant,
+                name=name,
+                revision=row.revision,
+                due_ms=tuple(_due_in(row, from_ms, to_ms)),
+                actor=actor,
+                reason=reason,
+                repeat_forgotten=request.repeat_forgotten,
+                repeat_at_most_once=request.repeat_at_most_once,
             )
-            if due and not request.dry_run:
-                self._propose(command, key, left, answer, _build_backfill_response)
+            planned = {due_ms: self._machine.why_no_backfill(row, due_ms, command) for due_ms in command.due_ms}
+            if self._machine.level < Feature.SAFE_REPEATS:
+                # The state machine checks only for these obstacles, so it must not get due times that have others.
+                due = tuple(due_ms for due_ms, why in planned.items() if not why or why in SUPERSEDED)
+                command = replace(command, due_ms=due, repeat_forgotten=False, repeat_at_most_once=False)
+
+            def build_response(result: results.Backfilled) -> Message:
+                found = planned | {due_ms: why for due_ms, _, why in result.due}
+                due = [job_pb2.BackfilledDueTime(due_wall_ms=at, what=why or "created") for at, why in found.items()]
+                return job_pb2.BackfillJobResponse(due=due, revision=result.revision)
+
+            if command.due_ms and not request.dry_run:
+                self._propose(command, key, left, answer, build_response)
                 return
-            if due:
+            if command.due_ms:
                 self._raise_if_rejected(command, caller)
-            answer(self._backfill_dry_run(row, due))
+            answer(build_response(results.Backfilled(due=(), revision=self._machine.revision)))
 
         self._read_then(caller, answer, proceed)
 
@@ -104,12 +123,6 @@ class Occurrences(Resource):
         if from_ms >= to_ms:
             raise _out_of_range("from_wall_ms", from_ms, f"allowed: before to_wall_ms, {durations.utc(to_ms)}")
         return from_ms, to_ms
-
-    def _backfill_dry_run(self, row: Job, due: list[int]) -> Message:
-        response = job_pb2.BackfillJobResponse(revision=self._machine.revision)
-        for due_ms in due:
-            response.due.add(due_wall_ms=due_ms, what=self._machine.why_no_backfill(row, due_ms) or "created")
-        return response
 
     def retry_occurrence(self, request: job_pb2.RetryOccurrenceRequest, caller: Caller, answer: Answer) -> None:
         command = commands.RetryOccurrence(
@@ -260,11 +273,6 @@ def _due_in(row: Job, from_ms: int, to_ms: int) -> list[int]:
         message = f"{durations.utc(from_ms)} to {durations.utc(to_ms)} has {count} due times; allowed: at most {limit}"
         raise problem(Problem.VALUE_OUT_OF_RANGE, message, field="to_wall_ms", value=to_ms, count=count, limit=limit)
     return compiled.due(from_ms - 1, to_ms - 1, limit)
-
-
-def _build_backfill_response(result: results.Backfilled) -> Message:
-    due = [job_pb2.BackfilledDueTime(due_wall_ms=due_ms, what=why or "created") for due_ms, _, why in result.due]
-    return job_pb2.BackfillJobResponse(due=due, revision=result.revision)
 
 
 def _find_adjacent_due_times(job: Job, at_ms: int) -> tuple[int, int]:

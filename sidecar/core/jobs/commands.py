@@ -237,6 +237,8 @@ class BackfillJob(Command, frozen=True, tag=46):
     due_ms: tuple[int, ...]
     actor: Actor
     reason: ReasonText
+    repeat_forgotten: Annotated[bool, Since(Feature.SAFE_REPEATS)] = False
+    repeat_at_most_once: Annotated[bool, Since(Feature.SAFE_REPEATS)] = False
 
     def problem(self) -> str | None:
         due_ms = self.due_ms

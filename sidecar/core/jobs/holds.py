@@ -2,7 +2,8 @@
 
 Rules
   * An operator can resolve an unknown outcome, or retry the occurrence unless a kill switch covers the job. The command
-    must name the occurrence's last attempt, so a stale decision is rejected.
+    must name the occurrence's last attempt, so a stale decision is rejected. Such a retry passes the checks of
+    repeats.py, and itself confirms that an at-most-once handler may start again.
   * An effect is in doubt if nobody knows whether it happened. An occurrence that is held for such effects continues
     automatically once all of them are resolved. If the occurrence was cancelled or its job was deleted, it ends as
     cancelled instead.
@@ -19,12 +20,14 @@ from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import OccurrenceResolution, ResolveOccurrence
 from sidecar.core.jobs.jobs import Jobs, job_not_found
-from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, append_to_timeline, is_canary
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, append_to_timeline, is_canary, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Why
+from sidecar.core.jobs.repeats import REVIEWED, Obstacle, Repeats, facts_of
 from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected, reject
 
@@ -33,7 +36,7 @@ class Holds(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs, self._switches = context.part(Jobs), context.part(Switches)
-        self._occurrences = context.part(Occurrences)
+        self._occurrences, self._repeats = context.part(Occurrences), context.part(Repeats)
 
     def handlers(self) -> Handlers:
         return {ResolveOccurrence: self.resolve}
@@ -95,7 +98,7 @@ class Holds(Part):
                 self._occurrences.put(replace(self._occurrences.table[key], reason=reason))
 
     def _check_resolution(self, row: Occurrence, command: ResolveOccurrence) -> Rejected | None:
-        facts = (("state", row.state.name), ("attempt", str(row.attempt)))
+        facts = facts_of(row)
         if row.state is not OccurrenceState.UNKNOWN:
             message = f"only an unknown outcome can be resolved, and this one is {row.state.name.lower()}"
             return Rejected(reason=Reason.OCCURRENCE_NOT_HELD, message=message, facts=facts)
@@ -106,6 +109,10 @@ class Holds(Part):
             return None
         if (row.tenant, row.job) not in self._jobs.table:
             return job_not_found(row.job)
+        rows = self._occurrences.sharing_progress(progress_key(row))
+        refusal = self._repeats.refusal(row, rows, (*REVIEWED, Obstacle.AT_MOST_ONCE))
+        if refusal is not None and self._context.has(Feature.SAFE_REPEATS):
+            return refusal
         return self._switches.check_kill(row.tenant, row.job)
 
 

@@ -27,6 +27,8 @@ TIMELINE_TEXT_MAX = 1_024
 KEY_NAME_MAX = 40
 _LETTERS_OR_DASHES = bytes(code if chr(code).isalnum() else ord("-") for code in range(256))
 
+Spans = tuple[tuple[int, int], ...]  # ranges of due times, including both ends
+
 
 @unique
 class OccurrenceState(IntEnum):
@@ -177,6 +179,8 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     needs_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
     # The number of attempts that ended by asking for the approval of actions.
     asked: Annotated[int, Since(Feature.ACTION_APPROVALS)] = 0
+    # The row's due times that another occurrence may have run before it left the history (repeats.py).
+    forgotten: Annotated[Spans, Since(Feature.SAFE_REPEATS)] = ()
 
     @property
     def needs_newer_client(self) -> bool:

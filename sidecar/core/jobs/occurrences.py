@@ -5,6 +5,8 @@ The rows are defined in occurrence_rows.py and stored in occurrence_table.py. ho
 Rules
   * A scheduled occurrence is identified by its due time. A trigger or a backfill is also identified by the revision
     that created it. An occurrence that exists is never created again.
+  * A backfill leaves out the due times that may have run (repeats.py). If such a time becomes due by the schedule, its
+    occurrence is skipped, or held if nothing is left to show the earlier outcome.
   * The states are PENDING -> RUNNING -> (RETRYING -> RUNNING)* -> one outcome. Only a resolution (holds.py) or a
     retry by command (retries.py) changes an outcome.
   * Every due time becomes one occurrence, or is counted in one range of missed due times.
@@ -47,7 +49,7 @@ Accepted work
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any, Protocol
 
 from msgspec.structs import replace
@@ -61,13 +63,13 @@ from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.jobs import Job, job_not_found, revision_mismatch
 from sidecar.core.jobs.occurrence_rows import (
     UNFINISHED,
-    WAITING,
     ClusterName,
     Occurrence,
     OccurrenceKey,
     OccurrenceRef,
     OccurrenceState,
     Origin,
+    Spans,
     TimelineEntry,
     append_to_timeline,
     idempotency_key,
@@ -78,6 +80,8 @@ from sidecar.core.jobs.occurrence_rows import (
 )
 from sidecar.core.jobs.occurrence_table import JobIndex, OccurrenceTable, history_age_ms
 from sidecar.core.jobs.reasons import SWITCHED, Waiting, Why
+from sidecar.core.jobs.repeats import OUTCOME_LOST, SUPERSEDED, Obstacle, Repeats, merged
+from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import FailRun
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind
 from sidecar.core.jobs.waits import Wait
@@ -134,6 +138,7 @@ class Occurrences(OccurrenceTable):
         super().__init__(context)
         self._callbacks, self._listeners = callbacks, context.parts(JobListener)
         self._switches = context.part(Switches)
+        self._repeats, self._restoration = context.part(Repeats), context.part(Restoration)
         self.identity = context.stored.value(IDENTITY)
         # The jobs that have reached ``pause_after_failures``, each with its last error. At the end of each apply,
         # ``Machine`` pauses these jobs and clears the dict.
@@ -217,7 +222,9 @@ class Occurrences(OccurrenceTable):
             return refusal
         due: list[tuple[int, int, str]] = []
         for due_ms in command.due_ms:
-            skipped_for, sequence = self.why_no_backfill(job, due_ms), 0
+            skipped_for, sequence = self.why_no_backfill(job, due_ms, command), 0
+            if not self._context.has(Feature.SAFE_REPEATS) and skipped_for not in SUPERSEDED:
+                skipped_for = ""
             if not skipped_for:
                 sequence = self._context.revision + 1
                 self._create(job, due_ms, sequence, Origin.BACKFILL, actor=command.actor, reason=command.reason)
@@ -244,14 +251,37 @@ class Occurrences(OccurrenceTable):
             return job
         return switched_off(switch, self._context.level)
 
-    def why_no_backfill(self, job: Job, due_ms: int) -> str:
-        """Return why a backfill must skip this due time ("succeeded", "running" or "pending"), or "" if it may run."""
-        states = [row.state for row in self.at(job.tenant, job.name, due_ms) if row.origin is not Origin.TRIGGER]
-        if OccurrenceState.SUCCEEDED in states:
-            return "succeeded"
-        if OccurrenceState.RUNNING in states:
-            return "running"
-        return "pending" if any(state in WAITING for state in states) else ""
+    def why_no_backfill(self, job: Job, due_ms: int, command: BackfillJob) -> str:
+        """Return the obstacle for which a backfill must leave out this due time, or "" if it may run."""
+        waived = [*OUTCOME_LOST] if command.repeat_forgotten else []
+        if command.repeat_at_most_once:
+            waived.append(Obstacle.AT_MOST_ONCE)
+        return str(self._obstacle(job, due_ms, waived) or "")
+
+    def _obstacle(self, job: Job, due_ms: int, waived: Container[Obstacle] = ()) -> Obstacle | None:
+        rows = self._evidence(job, due_ms)
+        return self._repeats.obstacle(job, due_ms, rows, waived, restored=self._restoration.covers(due_ms))
+
+    def _evidence(self, job: Job, due_ms: int) -> list[Occurrence]:
+        """Return the rows that show what has happened to a due time."""
+        return [row for row in self.at(job.tenant, job.name, due_ms) if row.origin is not Origin.TRIGGER]
+
+    def _remove(self, row: Occurrence) -> None:
+        super()._remove(row)
+        may_have_run = row.attempt or row.state in (OccurrenceState.SUCCEEDED, OccurrenceState.UNKNOWN)
+        if not may_have_run or row.origin is Origin.TRIGGER or not self._context.has(Feature.SAFE_REPEATS):
+            return
+        span = ((row.due_ms, row.due_ms),)
+        self._repeats.forget((row.tenant, row.job), span)
+        for other in self.at(row.tenant, row.job, row.due_ms):
+            # A row that has started retains the shared steps and effects, so it only lacks the news of a success.
+            if other.origin is not Origin.TRIGGER and (row.state is OccurrenceState.SUCCEEDED or not other.attempt):
+                self.put(replace(other, forgotten=merged(other.forgotten + span)))
+
+    def withdraw_statements(self) -> None:
+        """Clear ``nothing_since_backup`` on all finished rows, because it was stated about an earlier backup."""
+        for row in [row for row in self.table.values() if row.nothing_since_backup and row.state not in UNFINISHED]:
+            self.put(replace(row, nothing_since_backup=False))
 
     # ---- creation ------------------------------------------------------------------------------------------------
 
@@ -282,6 +312,13 @@ class Occurrences(OccurrenceTable):
             row = replace(row, triggered_by=by.identity, by_operator=by.role >= Role.OPERATOR)
         if traceparent:
             row = replace(row, traceparent=traceparent)
+        checked = self._context.has(Feature.SAFE_REPEATS)
+        if (
+            checked
+            and origin is Origin.BACKFILL
+            and self._repeats.is_forgotten(job, due_ms, self._evidence(job, due_ms))
+        ):
+            row = replace(row, forgotten=((due_ms, due_ms),))  # The operator's confirmation ends with this row.
         self.emit(Kind.OCCURRENCE_CREATED, row, cause=origin.name.lower(), actor=actor, reason=reason)
         switch = self._switches.effective(job.tenant, job.name) or was_off
         if despite_pause:
@@ -291,6 +328,11 @@ class Occurrences(OccurrenceTable):
         elif switch is not None:
             self._switches.count_suppressed(switch.switch, 1)
             self.end(row, OccurrenceState.SKIPPED, _stopped_by(switch))
+            return
+        if checked and scheduled and (obstacle := self._obstacle(job, due_ms)):
+            held = obstacle in OUTCOME_LOST
+            why_not = Why.RESTORED if obstacle is Obstacle.RESTORED else reasons.write(Why.REPEAT, obstacle)
+            self.end(row, OccurrenceState.UNKNOWN if held else OccurrenceState.SKIPPED, why_not, held=held)
             return
         why = self._why_overlap_skips(job, row)
         if why and self._may_await_report(job, origin):
@@ -460,11 +502,11 @@ class Occurrences(OccurrenceTable):
             return
         if count == 1 and reason != Why.TABLE_FULL and self._hold_missed_one_shot(job, last_due_ms, reason):
             return
-        total = count
+        total, forgotten = count, Spans()
         before = self._last_missed_while_full(job) if reason == Why.TABLE_FULL else None
         if before is not None and before.due_ms < first_due_ms:
             self._remove(before)
-            first_due_ms, total = before.first_due_ms, before.count + count
+            first_due_ms, total, forgotten = before.first_due_ms, before.count + count, before.forgotten
         context = self._context
         row = Occurrence(
             tenant=job.tenant,
@@ -484,6 +526,7 @@ class Occurrences(OccurrenceTable):
             expires_ms=context.now_ms + history_age_ms(job.spec),
             first_due_ms=first_due_ms,
             count=total,
+            forgotten=forgotten,
         )
         self.put(row)
         self._jobs.count((job.tenant, job.name), "missed", count)
@@ -742,6 +785,7 @@ class Occurrences(OccurrenceTable):
 
     def job_gone(self, key: Key) -> None:
         """Reschedule the expiry of a deleted job's history. Each row now expires at its own ``expires_ms``."""
+        self._repeats.job_gone(key)
         index = self.by_job.get(key)
         if index is not None:
             self._arm_expiry(index)

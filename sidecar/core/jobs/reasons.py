@@ -35,6 +35,7 @@ class Why(StrEnum):
     NOT_APPROVED = auto()
     STARTING_DEADLINE = auto()  # the detail is what the occurrence was waiting for
     TABLE_FULL = "no_room"
+    REPEAT = auto()  # the detail is the obstacle (repeats.py)
     RECORD_COMPLETED = auto()
     RECORD_FAILED = auto()
     RECORD_UNKNOWN = auto()

@@ -14,7 +14,7 @@ Rules
     cluster may have run it after the backup was taken.
   * Any occurrence that was due before the restore may have had effects that the backup lacks. If it runs again, each
     effect without an outcome is in doubt (progress.py), unless an operator states that the occurrence did nothing since
-    the backup.
+    the backup. The next restore withdraws that statement.
   * All sessions end. If there are jobs, the fleet is paused until an operator resumes it. If the fleet was killed, the
     kill stays active instead, and no longer expires.
 """
@@ -71,7 +71,11 @@ class Restoration(Part):
 
     def may_have_run(self, row: Occurrence) -> bool:
         """Return whether the occurrence may have run in the old cluster after the backup was taken."""
-        return self.wall_ms > 0 and row.due_ms <= self.wall_ms and not row.nothing_since_backup
+        return self.covers(row.due_ms) and not row.nothing_since_backup
+
+    def covers(self, due_ms: int) -> bool:
+        """Return whether the old cluster may have run or backfilled this due time."""
+        return self.wall_ms > 0 and due_ms <= self.wall_ms
 
 
 def next_safe_value(number: int, wall_ms: int) -> int:

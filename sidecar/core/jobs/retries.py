@@ -4,9 +4,9 @@ Rules
   * The occurrence keeps its idempotency key, payload, checkpoint, steps and effects, so finished work is not repeated.
   * It is queued again as accepted work (occurrences.py), with all attempts of the job's current retry policy. During a
     pause or a drain, the occurrence waits. During a kill, the retry is rejected.
-  * A retry is rejected if the payload and checkpoint are gone, if an effect is in doubt, or if a backfill of the same
-    due time has succeeded or is unfinished.
-  * An at-most-once occurrence that has started runs again only if the command explicitly asks for that.
+  * A retry is rejected if the payload and checkpoint are gone, or if repeats.py finds an obstacle: an effect is in
+    doubt, or another occurrence of the same due time has succeeded, is unfinished or is forgotten.
+  * An at-most-once occurrence that may have started runs again only if the command explicitly asks for that.
   * An agent may retry only failed and missed occurrences. Any other outcome either resulted from an operator's decision
     or requires one. An approval does not cover an agent's retry: if the job needs approvals, it asks again.
 """
@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import RetryOccurrence
@@ -24,7 +23,9 @@ from sidecar.core.jobs.jobs import Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState, Origin, is_canary, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Why
-from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Delivery
+from sidecar.core.jobs.repeats import REVIEWED, Obstacle, Repeats, facts_of, not_retryable
+from sidecar.core.jobs.restored import Restoration
+from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Role
@@ -37,7 +38,8 @@ class Retries(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs, self._switches = context.part(Jobs), context.part(Switches)
-        self._occurrences, self._records = context.part(Occurrences), context.part(Records)
+        self._occurrences, self._repeats = context.part(Occurrences), context.part(Repeats)
+        self._restoration = context.part(Restoration)
 
     def handlers(self) -> Handlers:
         return {RetryOccurrence: self.retry}
@@ -90,26 +92,28 @@ class Retries(Part):
             return occurrence_not_found(command.job)
         if command.attempt not in (None, row.attempt):
             message = f"attempt {command.attempt} is not the occurrence's last attempt, which is {row.attempt}"
-            return Rejected(reason=Reason.ATTEMPT_STALE, message=message, facts=_facts(row))
+            return Rejected(reason=Reason.ATTEMPT_STALE, message=message, facts=facts_of(row))
         refusal = self.check_occurrence(row)
         if refusal is not None:
             return refusal
         if role < Role.OPERATOR and _needs_operator(row, command):
             message = f"this retry needs the role operator, and the caller has {role.name.lower()}"
-            return Rejected(reason=Reason.OCCURRENCE_PROTECTED, message=message, facts=_facts(row))
-        at_most_once = self._jobs.table[(row.tenant, row.job)].spec.delivery is Delivery.AT_MOST_ONCE
-        if at_most_once and row.attempt and not command.repeat_at_most_once:
-            message = "the job is at-most-once and this occurrence has started, so a retry must be confirmed"
-            return _not_retryable(row, "at_most_once", message)
-        return row
+            return Rejected(reason=Reason.OCCURRENCE_PROTECTED, message=message, facts=facts_of(row))
+        if command.repeat_at_most_once:
+            return row
+        if not self._context.has(Feature.SAFE_REPEATS):
+            return self._repeats.refusal(row, [row], REVIEWED) or row
+        restored = self._restoration.may_have_run(row) and not command.nothing_since_backup
+        rows = self._occurrences.sharing_progress(progress_key(row))
+        return self._repeats.refusal(row, rows, REVIEWED, restored=restored) or row
 
     def check_occurrence(self, row: Occurrence) -> Rejected | None:
         """Return the rejection that any caller would get for a retry of this occurrence, or None."""
         if row.state in UNFINISHED or row.state is OccurrenceState.SUCCEEDED:
             succeeded = row.state is OccurrenceState.SUCCEEDED
-            return _not_retryable(row, "state", f"the occurrence has {'succeeded' if succeeded else 'not ended'}")
+            return not_retryable(row, "state", f"the occurrence has {'succeeded' if succeeded else 'not ended'}")
         if not self._context.has(Feature.ACCEPTED_WORK):
-            return _not_retryable(
+            return not_retryable(
                 row,
                 "feature_level",
                 f"a retry needs feature level {Feature.ACCEPTED_WORK}: finish the cluster's upgrade",
@@ -117,20 +121,16 @@ class Retries(Part):
         if (row.tenant, row.job) not in self._jobs.table:
             return job_not_found(row.job)
         if row.count > 1:
-            return _not_retryable(row, "range", f"this entry stands for {row.count} missed due times: backfill them")
+            return not_retryable(row, "range", f"this entry stands for {row.count} missed due times: backfill them")
         if not _has_inputs(row):
             message = (
                 "the occurrence's payload and checkpoint are gone: it ended before feature level "
                 f"{Feature.ACCEPTED_WORK}, or they were evicted at the limit job_bytes_max"
             )
-            return _not_retryable(row, "records_gone", message)
-        for other in self._occurrences.sharing_progress(progress_key(row)):
-            if other.state in UNFINISHED or other.state is OccurrenceState.SUCCEEDED:
-                state = "has succeeded" if other.state is OccurrenceState.SUCCEEDED else "is unfinished"
-                return _not_retryable(row, "superseded", f"another occurrence of the same due time {state}")
-        if doubts := self._records.doubts(progress_key(row)):
-            message = f"the occurrence has effects in doubt ({doubts}): settle them first"
-            return _not_retryable(row, "effect_in_doubt", message)
+            return not_retryable(row, "records_gone", message)
+        rows = self._occurrences.sharing_progress(progress_key(row))
+        if refusal := self._repeats.refusal(row, rows, (*REVIEWED, Obstacle.AT_MOST_ONCE)):
+            return refusal
         return self._switches.check_kill(row.tenant, row.job)
 
 
@@ -144,11 +144,3 @@ def _needs_operator(row: Occurrence, command: RetryOccurrence) -> bool:
         return True
     decided = reasons.parse(row.reason).why in (Why.NOT_APPROVED, Why.RESOLVED)
     return decided or row.state not in (OccurrenceState.FAILED, OccurrenceState.MISSED)
-
-
-def _facts(row: Occurrence) -> tuple[tuple[str, str], ...]:
-    return (("state", row.state.name), ("attempt", str(row.attempt)))
-
-
-def _not_retryable(row: Occurrence, cause: str, message: str) -> Rejected:
-    return Rejected(reason=Reason.OCCURRENCE_NOT_RETRYABLE, message=message, facts=(*_facts(row), ("cause", cause)))

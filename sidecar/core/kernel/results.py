@@ -248,7 +248,7 @@ class PauseOverridden(OccurrenceCreated, frozen=True, tag=45):
 class Backfilled(_Result, frozen=True, tag=43):
     """The result of a backfill, with one (due time, sequence, reason) entry per due time.
 
-    If no occurrence was created, the sequence is 0 and the reason is "succeeded", "running" or "pending".
+    If no occurrence was created, the sequence is 0 and the reason is an obstacle (repeats.py).
     """
 
     due: tuple[tuple[int, int, str], ...]

@@ -40,12 +40,12 @@ from sidecar.core.coordination.records import Record
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceRef, Origin, progress_key
 from sidecar.core.jobs.occurrence_table import EVICTIONS_MAX
-from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.results import Rejected
+from sidecar.core.legacy.level_3 import Level3Occurrences
 
 
 def legacy_idempotency_key(row: OccurrenceRef) -> str:
@@ -54,7 +54,7 @@ def legacy_idempotency_key(row: OccurrenceRef) -> str:
     return f"job/{row.job}/{row.due_ms}{own}"
 
 
-class Level1Occurrences(Occurrences):
+class Level1Occurrences(Level3Occurrences):
     def key_of(self, row: OccurrenceRef) -> str:
         is_named = self.identity.cluster and row.due_ms > self.identity.since_ms
         return super().key_of(row) if is_named else legacy_idempotency_key(row)

@@ -1,4 +1,4 @@
-"""Feature level 3, of release 0.3.0. It needs no code of its own.
+"""Feature level 3, of release 0.3.0.
 
 Features that level 3 lacks
   * ACTION_APPROVALS: a report's actions are dropped, so it is an ordinary failure.
@@ -6,4 +6,53 @@ Features that level 3 lacks
     position 0. A checkpoint has no revision, and a success does not count the effects that are not done.
   * STEP_EVICTION: a full step store evicts only the names of finished steps, of the largest tenant or of the tenant in
     need. One job may fill the store.
+  * SAFE_REPEATS: a row that leaves the history leaves no trace, so the services treat a due time as forgotten unless a
+    row proves its outcome. The core leaves only succeeded, running and pending due times out of a backfill. It checks
+    neither the scheduler nor a hold that continues. ``nothing_since_backup`` outlasts later restores, but
+    ``tenure backup restore`` raises the level first.
 """
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, Origin
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.repeats import Repeats
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
+
+_UNSUCCESSFUL = (OccurrenceState.FAILED, OccurrenceState.SKIPPED, OccurrenceState.MISSED, OccurrenceState.CANCELLED)
+
+
+class Level3Occurrences(Occurrences):
+    def _evidence(self, job: Job, due_ms: int) -> list[Occurrence]:
+        rows = super()._evidence(job, due_ms)
+        return rows if self._context.has(Feature.SAFE_REPEATS) else [self.with_assumed_mark(row) for row in rows]
+
+    def with_assumed_mark(self, row: Occurrence) -> Occurrence:
+        """Return the row, marked as forgotten unless it proves that a new start repeats no recorded work."""
+        if row.origin is Origin.TRIGGER or row.state not in _UNSUCCESSFUL:
+            return row
+        # A row that has started retains the effect records of its due time, unless it ended before level 3.
+        proves = row.resumable
+        if not row.attempt:
+            # A backfill may have succeeded since, unless the history still has all later successes.
+            job = self._jobs.table.get((row.tenant, row.job))
+            kept = self.by_job[(row.tenant, row.job)].of_outcome.get(OccurrenceState.SUCCEEDED, [])
+            has_all = job is not None and job.created_wall_ms <= row.created_wall_ms and job.succeeded <= len(kept)
+            proves = has_all or (bool(kept) and kept[0][0] < row.ended_ms)
+        return row if proves else replace(row, forgotten=((row.first_due_ms, row.due_ms),))
+
+
+def assume_forgotten(context: Context) -> None:
+    """At the upgrade to level 4, count every past due time as forgotten unless a row proves its outcome."""
+    jobs, occurrences = context.part(Jobs).table, context.part(Level3Occurrences)
+    for key in sorted(jobs | occurrences.by_job):
+        job = jobs.get(key)
+        context.part(Repeats).forget(key, ((0, job.settled_ms if job else context.stamp.wall_ms),))
+    for row in list(occurrences.table.values()):
+        if (marked := occurrences.with_assumed_mark(row)) is not row:
+            occurrences.put(marked)
+    occurrences.withdraw_statements()

@@ -245,6 +245,8 @@ class RunStarts(Part):
 
     def _as_running(self, row: Occurrence, run: Run) -> Occurrence:
         row = replace(row, state=OccurrenceState.RUNNING, attempt=run.attempt, run=run.run, shadow=False, reason="")
+        if row.forgotten:
+            row = replace(row, forgotten=())
         return replace(row, waited=False, needed=NOTHING, may_exceed=(), needs_plain_keys=False, needs_paths=False)
 
     def _find_record(self, row: Occurrence) -> Record | None:

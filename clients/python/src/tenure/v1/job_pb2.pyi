@@ -2401,6 +2401,8 @@ class BackfillJobRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    REPEAT_FORGOTTEN_FIELD_NUMBER: _builtins.int
+    REPEAT_AT_MOST_ONCE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     from_wall_ms: _builtins.int
@@ -2412,6 +2414,10 @@ class BackfillJobRequest(_message.Message):
     reason: _builtins.str
     request_id: _builtins.str
     dry_run: _builtins.bool
+    repeat_forgotten: _builtins.bool
+    """Also run the due times that would be left out as "forgotten" or "restored". This can repeat their work."""
+    repeat_at_most_once: _builtins.bool
+    """Also run the due times that would be left out as "at_most_once"."""
     def __init__(
         self,
         *,
@@ -2423,10 +2429,12 @@ class BackfillJobRequest(_message.Message):
         reason: _builtins.str = ...,
         request_id: _builtins.str = ...,
         dry_run: _builtins.bool = ...,
+        repeat_forgotten: _builtins.bool = ...,
+        repeat_at_most_once: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "dry_run", b"dry_run", "from_wall_ms", b"from_wall_ms", "name", b"name", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant", "to_wall_ms", b"to_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "dry_run", b"dry_run", "from_wall_ms", b"from_wall_ms", "name", b"name", "reason", b"reason", "repeat_at_most_once", b"repeat_at_most_once", "repeat_forgotten", b"repeat_forgotten", "request_id", b"request_id", "tenant", b"tenant", "to_wall_ms", b"to_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2441,8 +2449,11 @@ class BackfilledDueTime(_message.Message):
     EVICTED_STEPS_FIELD_NUMBER: _builtins.int
     due_wall_ms: _builtins.int
     what: _builtins.str
-    """"created" if a backfill was created for this due time. Otherwise the state of the existing occurrence that made a
-    backfill unnecessary: succeeded, running or pending.
+    """"created" if a backfill was created for this due time. Otherwise the reason why it was left out:
+    "succeeded", "running", "pending" or "held" if it has such an occurrence; "effect_in_doubt";
+    "forgotten" if it may have run, and the history no longer has the outcome;
+    "restored" if it may have run in the cluster whose backup was restored;
+    "at_most_once" if the job is at-most-once and its handler may have started.
     """
     evicted_steps: _builtins.str
     """As in Occurrence. A backfill shares the steps of the earlier occurrences of its due time."""

@@ -1,0 +1,160 @@
+"""The check before work starts again for a due time that may have run.
+
+Retries, resolved holds, backfills and the scheduler all ask ``Repeats.obstacle``. Each waives only the obstacles that
+its caller has answered for, and only for that one command.
+
+Rules
+  * A due time is *forgotten* once an occurrence that may have run it has left the history. Its steps are then gone, and
+    its effect records may have expired.
+  * Each job keeps its forgotten due times as at most ``SPANS_MAX`` spans. Beyond that the closest spans merge, so a due
+    time in a short gap can count as forgotten although it never ran. The opposite never happens.
+  * A row is better evidence than these spans: the outcome of its due time is known, unless the row is marked. Removing
+    a row marks the others of its due time, and the start of a run clears the mark of its row.
+  * The spans of a deleted job go to one of its tenant's ``BUCKETS``, by a hash of its name. They apply to later jobs of
+    that bucket, for the time before their creation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from enum import StrEnum, auto
+
+from sidecar.core.coordination.records import Records
+from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.occurrence_rows import (
+    UNFINISHED,
+    WAITING,
+    Occurrence,
+    OccurrenceState,
+    Spans,
+    progress_key,
+    spread,
+)
+from sidecar.core.jobs.restored import Restoration
+from sidecar.core.jobs.specification import Delivery
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.snapshot import Saved, Table
+
+SPANS_MAX, BUCKETS = 8, 1_024
+
+# A tenant with the name of a job, or with the number of a bucket.
+Owner = tuple[str, str | int]
+FORGOTTEN = Table(38, list[tuple[Owner, Spans]], since=Feature.SAFE_REPEATS)
+
+
+class Obstacle(StrEnum):
+    """A reason not to start work again, in order of precedence. The values are part of the API."""
+
+    SUCCEEDED = auto()
+    RUNNING = auto()
+    PENDING = auto()
+    EFFECT_IN_DOUBT = auto()
+    HELD = auto()
+    FORGOTTEN = auto()
+    RESTORED = auto()
+    AT_MOST_ONCE = auto()
+
+
+SUPERSEDED = (Obstacle.SUCCEEDED, Obstacle.RUNNING, Obstacle.PENDING)
+OUTCOME_LOST = (Obstacle.FORGOTTEN, Obstacle.RESTORED)
+# An operator who names one occurrence has reviewed it. After a restore, its effects are in doubt (progress.py).
+REVIEWED = (Obstacle.HELD, Obstacle.RESTORED)
+
+
+class Repeats(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._jobs, self._records = context.part(Jobs), context.part(Records)
+        self._restoration = context.part(Restoration)
+        self._forgotten = dict(context.stored.rows(FORGOTTEN))
+
+    def collect_state(self) -> Saved:
+        return {FORGOTTEN: list(self._forgotten.items())}
+
+    def obstacle(
+        self, job: Job, due_ms: int, rows: Sequence[Occurrence], waived: Container[Obstacle], *, restored: bool
+    ) -> Obstacle | None:
+        """Return the first obstacle that is not waived. ``rows`` are all occurrences of the work."""
+        states, forgotten = [row.state for row in rows], self.is_forgotten(job, due_ms, rows)
+        started = forgotten or restored or any(row.attempt for row in rows)
+        found = {
+            Obstacle.SUCCEEDED: OccurrenceState.SUCCEEDED in states,
+            Obstacle.RUNNING: OccurrenceState.RUNNING in states,
+            Obstacle.PENDING: any(state in WAITING for state in states),
+            Obstacle.EFFECT_IN_DOUBT: any(row.count == 1 and self._records.doubts(progress_key(row)) for row in rows),
+            Obstacle.HELD: any(row.held for row in rows),
+            Obstacle.FORGOTTEN: forgotten,
+            Obstacle.RESTORED: restored,
+            Obstacle.AT_MOST_ONCE: started and job.spec.delivery is Delivery.AT_MOST_ONCE,
+        }
+        return next((each for each, applies in found.items() if applies and each not in waived), None)
+
+    def refusal(
+        self, row: Occurrence, rows: Sequence[Occurrence], waived: Container[Obstacle], *, restored: bool = False
+    ) -> Rejected | None:
+        """Return the rejection for a command that continues ``row``, which is one of ``rows``."""
+        match self.obstacle(self._jobs.table[(row.tenant, row.job)], row.due_ms, rows, waived, restored=restored):
+            case None:
+                return None
+            case Obstacle.EFFECT_IN_DOUBT:
+                doubts = self._records.doubts(progress_key(row))
+                cause, message = "effect_in_doubt", f"the occurrence has effects in doubt ({doubts}): settle them first"
+            case Obstacle.FORGOTTEN:
+                cause = "forgotten"
+                message = "another occurrence of the same due time may have run, and has left the history"
+            case Obstacle.AT_MOST_ONCE:
+                cause, started = "at_most_once", "this occurrence has" if row.attempt else "its work may have"
+                message = f"the job is at-most-once and {started} started, so a retry must be confirmed"
+            case _:
+                other = next(each for each in rows if each.state in (*UNFINISHED, OccurrenceState.SUCCEEDED))
+                state = "has succeeded" if other.state is OccurrenceState.SUCCEEDED else "is unfinished"
+                cause, message = "superseded", f"another occurrence of the same due time {state}"
+        return not_retryable(row, cause, message)
+
+    def is_forgotten(self, job: Job, due_ms: int, rows: Sequence[Occurrence]) -> bool:
+        if rows:
+            return all(_covers(row.forgotten, due_ms) for row in rows)
+        if not self._context.has(Feature.SAFE_REPEATS):
+            return True
+        key = (job.tenant, job.name)
+        earlier = self._forgotten.get(_bucket(key), ()) if due_ms <= job.created_wall_ms else ()
+        return _covers(self._forgotten.get(key, ()) + earlier, due_ms)
+
+    def forget(self, key: Key, spans: Spans) -> None:
+        owner: Owner = key if key in self._jobs.table else _bucket(key)
+        self._forgotten[owner] = merged(self._forgotten.get(owner, ()) + spans)
+
+    def job_gone(self, key: Key) -> None:
+        if spans := self._forgotten.pop(key, ()):
+            self.forget(key, spans)
+
+
+def merged(spans: Spans) -> Spans:
+    """Return at most ``SPANS_MAX`` sorted and disjoint spans that cover the given ones."""
+    kept = sorted(spans)
+    while len(kept) > 1:
+        gap_ms, at = min((kept[at + 1][0] - kept[at][1], at) for at in range(len(kept) - 1))
+        if gap_ms > 0 and len(kept) <= SPANS_MAX:
+            break
+        kept[at : at + 2] = [(kept[at][0], max(kept[at][1], kept[at + 1][1]))]
+    return tuple(kept)
+
+
+def _covers(spans: Spans, due_ms: int) -> bool:
+    return any(first_ms <= due_ms <= last_ms for first_ms, last_ms in spans)
+
+
+def _bucket(key: Key) -> Owner:
+    return (key[0], spread(BUCKETS - 1, "forgotten", key[1]))
+
+
+def facts_of(row: Occurrence) -> tuple[tuple[str, str], ...]:
+    return (("state", row.state.name), ("attempt", str(row.attempt)))
+
+
+def not_retryable(row: Occurrence, cause: str, message: str) -> Rejected:
+    return Rejected(reason=Reason.OCCURRENCE_NOT_RETRYABLE, message=message, facts=(*facts_of(row), ("cause", cause)))
