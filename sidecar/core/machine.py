@@ -294,6 +294,7 @@ class Machine(Reads):
         self._ends.forget_outcomes()
         if self._context.has(Feature.SAFE_REPEATS):
             self._occurrences.withdraw_statements()
+            self._restoration.earlier_wall_ms = self._restoration.wall_ms
         legacy = not self._context.has(Feature.SAFE_RESTORE)
         sessions = list(self._sessions.table.values())
         if not legacy:

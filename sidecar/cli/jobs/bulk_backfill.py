@@ -1,7 +1,8 @@
-"""Backfill the jobs that a pattern and filters select."""
+"""Backfill the jobs that a pattern and filters select, and describe the due times that a backfill leaves out."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from sidecar.cli.terminal import calls
@@ -11,6 +12,16 @@ from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
+
+_IF_CHECKED = "If you have checked that the work may run again, add"
+# The due times that are left out although their work may be undone. Each code maps to its description and the remedy.
+LEFT_OUT = {
+    "forgotten": ("may have run, but is no longer in the history", f"{_IF_CHECKED} --repeat-forgotten."),
+    "restored": ("may have run after the restored backup was taken", f"{_IF_CHECKED} --repeat-forgotten."),
+    "at_most_once": ("may have started, and the job is at_most_once", f"{_IF_CHECKED} --repeat-at-most-once."),
+    "effect_in_doubt": ("has an effect in doubt", "'tenure job held' shows how to settle it."),
+    "held": ("is held for review", "'tenure job held' shows how to continue it."),
+}
 
 
 async def backfill(
@@ -32,18 +43,37 @@ async def backfill(
     await batch.send()
     for item in batch.active:
         if not _count_created([item.response]):
-            item.unchanged = "no due time in the range needs to run"
+            item.unchanged = f"no due time in the range {'may' if left_out_lines([item.response]) else 'needs to'} run"
     count = _count_created(batch.responses)
     await _check_capacity(batch, count, sum(job.pending + job.running for job in jobs))
     batch.preview(f"  {display.pluralize(count, 'occurrence')} would run")
+    if not (yes or template.dry_run) and batch.active:
+        batch.print(*left_out_lines([item.response for item in items if item.response is not None]))
     batch.confirm(yes=yes)
     if template.dry_run:
-        batch.report("backfilled")
+        _report(batch)
         return
     for item in batch.active:
         item.request.dry_run, item.request.request_id = False, calls.new_request_id()
     await batch.send()
-    batch.report("backfilled", f"  {display.pluralize(_count_created(batch.responses), 'occurrence')} will run")
+    _report(batch, f"  {display.pluralize(_count_created(batch.responses), 'occurrence')} will run")
+
+
+def _report(batch: Batch, *details: str) -> None:
+    responses = {item.job: item.response for item in batch.items if item.response is not None}
+    left_out = [
+        {"job": job} | calls.as_dict(due) for job, each in responses.items() for due in each.due if due.what in LEFT_OUT
+    ]
+    batch.report("backfilled", *details, *left_out_lines(list(responses.values())), left_out=left_out)
+
+
+def left_out_lines(responses: Sequence[job_pb2.BackfillJobResponse]) -> list[str]:
+    counts = Counter(due.what for response in responses for due in response.due)
+    return [
+        f"{counts[what]} left out: {'each' if counts[what] > 1 else 'it'} {why}. {remedy}"
+        for what, (why, remedy) in LEFT_OUT.items()
+        if counts[what]
+    ]
 
 
 def _build_request(
@@ -51,7 +81,8 @@ def _build_request(
 ) -> job_pb2.BackfillJobRequest:
     return job_pb2.BackfillJobRequest(
         tenant=job.tenant, name=job.name, from_wall_ms=from_ms, to_wall_ms=to_ms, actor=template.actor,
-        reason=template.reason, dry_run=True,
+        reason=template.reason, dry_run=True, repeat_forgotten=template.repeat_forgotten,
+        repeat_at_most_once=template.repeat_at_most_once,
     )  # fmt: skip
 
 

@@ -19,6 +19,7 @@ from sidecar.cli.terminal.job_helpers import (
     DryRun,
     JobName,
     ReasonUnlessDryRun,
+    RepeatAtMostOnce,
     format_outcome,
     format_utc,
     format_zoned_time,
@@ -179,40 +180,52 @@ async def backfill(
     failed_since: FailedSince = "",
     label: Labels = None,
     owner: Owner = "",
+    repeat_forgotten: Annotated[
+        bool,
+        Option(
+            "--repeat-forgotten",
+            help="Also run due times whose outcome left the history or was lost in a restore. This can repeat work.",
+        ),
+    ] = False,
+    repeat_at_most_once: RepeatAtMostOnce = False,
     yes: Yes = False,
 ) -> None:
     """Run past occurrences that did not succeed, oldest first and one at a time.
+
+    Due times that may already have run are left out and reported.
 
     Give times in RFC 3339, or in the job's time zone: '2026-03-29 09:00', 09:00 (today), yesterday, 'yesterday 09:00',
     '2h ago', now. With a pattern or filters, the command shows a preview and asks for confirmation.
     """
     tenant, name = job_helpers.split_name(target, job)
     filters = Filters(failed_since, label, owner)
+    request = job_pb2.BackfillJobRequest(
+        actor=actor, reason=reason or ("dry run" if dry_run else ""), dry_run=dry_run,
+        repeat_forgotten=repeat_forgotten, repeat_at_most_once=repeat_at_most_once,
+    )  # fmt: skip
     async with target.channel() as channel:
         await sidecar_clock.adopt(target, channel)
         if selection := await job_groups.select_group(target, channel, job, filters):
             job_groups.require_reason(reason, dry_run=dry_run)
             jobs = await job_groups.find_jobs(target, channel, selection, filters)
             ranges = {zone: parse_range(from_, to, zone) for zone in sorted({each.spec.schedule.zone for each in jobs})}
-            template = job_pb2.BackfillJobRequest(actor=actor, reason=reason or "dry run", dry_run=dry_run)
-            await bulk_backfill.backfill(target, channel, selection, jobs, ranges, template, yes=yes)
+            await bulk_backfill.backfill(target, channel, selection, jobs, ranges, request, yes=yes)
             return
         zone = (await job_helpers.get_job(target, channel, tenant, name)).spec.schedule.zone
-        from_ms, to_ms = parse_range(from_, to, zone)
-        request = job_pb2.BackfillJobRequest(
-            tenant=tenant, name=name, from_wall_ms=from_ms, to_wall_ms=to_ms, actor=actor,
-            reason=reason or ("dry run" if dry_run else ""), dry_run=dry_run, request_id=calls.new_request_id(),
-        )  # fmt: skip
+        request.tenant, request.name, request.request_id = tenant, name, calls.new_request_id()
+        request.from_wall_ms, request.to_wall_ms = parse_range(from_, to, zone)
         response = await calls.send(target, request, channel)
     if target.json:
         target.print(calls.as_dict(response))
         return
     verb = "would run" if dry_run else "will run"
     words = {"created": verb, "succeeded": "has succeeded", "running": "is running", "pending": "is already queued"}
+    words |= {what: why for what, (why, _) in bulk_backfill.LEFT_OUT.items()}
     for due in response.due:
         output.line(f"{format_zoned_time(due.due_wall_ms, zone)}  {words.get(due.what, due.what)}")
     count = sum(due.what == "created" for due in response.due)
     output.line(f"{count} of {display.pluralize(len(response.due), 'occurrence')} {verb}")
+    output.lines(bulk_backfill.left_out_lines([response]))
 
 
 def parse_range(from_: str, to: str, zone: str) -> tuple[int, int]:

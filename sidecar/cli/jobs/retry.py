@@ -10,7 +10,7 @@ from sidecar.cli.terminal import calls, failures, job_helpers, output, patterns,
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import DONE, CliError, UsageError
-from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_outcome, format_utc
+from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, RepeatAtMostOnce, format_outcome, format_utc
 from sidecar.cli.terminal.options import Actor, EndedSince
 from sidecar.cli.terminal.patterns import JobOrPattern
 from sidecar.cli.terminal.stubs import Channel, cluster_pb2, job_pb2
@@ -41,9 +41,7 @@ async def retry(
         ),
     ] = None,
     since: EndedSince = "",
-    repeat_at_most_once: Annotated[
-        bool, Option("--repeat-at-most-once", help="Allow an at_most_once handler that has started to start again.")
-    ] = False,
+    repeat_at_most_once: RepeatAtMostOnce = False,
     nothing_since_backup: Annotated[
         bool,
         Option(
@@ -95,7 +93,7 @@ async def retry(
         elif len(found) > 1:
             raise _usage(f"{len(found)} occurrences of {selection} match: add --all, or select one with TIME")
         else:
-            if repeat_at_most_once and review.is_at_most_once(definition) and found[0].attempt:
+            if repeat_at_most_once and review.repeats_at_most_once(found[0], definition):
                 retry_advice.confirm_repeat(target, ask=not yes and not dry_run)
             await retry_one(target, channel, found[0], template)
 

@@ -65,6 +65,11 @@ def next_step(target: Target, occurrence: job_pb2.Occurrence, failure: CliError)
         return "Run this command again. An occurrence that is already queued is not retried twice."
     if cause == "at_most_once":
         return f"To confirm, add --repeat-at-most-once. {review.REPEAT_WARNING}"
+    if cause == "earlier_restore":
+        return "Retry it without --nothing-since-backup, then settle the effects that are in doubt."
+    if cause == "forgotten":
+        backfill = review.backfill_command(occurrence, f" --repeat-forgotten{flags}")
+        return f"If you have checked that its work may run again:\n{backfill}"
     if cause == "range":
         return f"To run these due times:\n{review.backfill_command(occurrence, flags)}"
     if failure.reason == "OCCURRENCE_PROTECTED":

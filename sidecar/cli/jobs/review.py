@@ -137,7 +137,8 @@ def outcome_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) 
     start = f"tenure job resolve {_select(occurrence)} --attempt {occurrence.attempt}"
     why, reason = _CONTINUABLE.get(occurrence.reason, ("", "checked that it is safe to continue"))
     ends = ["  To give it up:", f"{start} --as failed --reason 'not continued'{flags}"]
-    if not why and (occurrence.attempt or occurrence.restored or occurrence.reason == Why.RECORD_UNKNOWN):
+    may_have_run = occurrence.restored or reasons.parse(occurrence.reason).why in (Why.RECORD_UNKNOWN, Why.REPEAT)
+    if not why and (occurrence.attempt or may_have_run):
         why = "Find out what the run did, then choose one command."
         ends = ["  If it finished its work:", f"{start} --as succeeded --reason 'checked: it finished'{flags}", *ends]
     if not job.name:
@@ -163,7 +164,7 @@ def retry_lines(
     occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str, heading: str, reason: str = "..."
 ) -> list[str]:
     """Return ``heading`` and the retry command, with the warnings and alternatives that apply."""
-    repeats = is_at_most_once(job) and occurrence.attempt > 0
+    repeats = repeats_at_most_once(occurrence, job)
     options = " --repeat-at-most-once" if repeats else ""
     lines = [heading]
     if job.switch_mode == switch_pb2.SWITCH_MODE_KILL:
@@ -183,6 +184,11 @@ def retry_command(occurrence: job_pb2.Occurrence, flags: str, options: str = "",
 
 def is_at_most_once(job: job_pb2.Job) -> bool:
     return job.spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE
+
+
+def repeats_at_most_once(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> bool:
+    """Return whether a retry may start an at-most-once handler for the second time."""
+    return is_at_most_once(job) and (occurrence.attempt > 0 or occurrence.restored)
 
 
 def explain_command(occurrence: job_pb2.Occurrence, flags: str) -> str:

@@ -18,6 +18,9 @@ JobName = Annotated[str, Argument("JOB", help="The job: NAME, or TENANT/NAME.", 
 ReasonUnlessDryRun = Annotated[
     str, Option("--reason", help=f"The reason, for the audit log. {REQUIRED_UNLESS_DRY_RUN}")
 ]
+RepeatAtMostOnce = Annotated[
+    bool, Option("--repeat-at-most-once", help="Allow an at_most_once handler that may have started to start again.")
+]
 DryRun = Annotated[bool, Option("--dry-run", help="Show what would change, and change nothing.")]
 
 

@@ -5,8 +5,8 @@ Rules
     must name the occurrence's last attempt, so a stale decision is rejected. Such a retry passes the checks of
     repeats.py, and itself confirms that an at-most-once handler may start again.
   * An effect is in doubt if nobody knows whether it happened. An occurrence that is held for such effects continues
-    automatically once all of them are resolved. If the occurrence was cancelled or its job was deleted, it ends as
-    cancelled instead.
+    automatically once all of them are resolved. If the occurrence was cancelled or its job was deleted, or if
+    repeats.py finds an obstacle, it ends as cancelled instead.
   * An at-most-once occurrence, or an occurrence under a kill switch, stays held until an operator continues it.
 """
 
@@ -23,7 +23,7 @@ from sidecar.core.jobs.jobs import Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, append_to_timeline, is_canary, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Why
-from sidecar.core.jobs.repeats import REVIEWED, Obstacle, Repeats, facts_of
+from sidecar.core.jobs.repeats import CONFIRMED, Repeats, facts_of
 from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
@@ -80,6 +80,8 @@ class Holds(Part):
             job, switch = self._jobs.table.get((row.tenant, row.job)), self._switches.effective(row.tenant, row.job)
             if row.cancelled_for or job is None:
                 self._leave_unknown(row, OccurrenceState.CANCELLED, row.cancelled_for or Why.JOB_DELETED, actor, reason)
+            elif self._check_repeat(row):
+                self._leave_unknown(row, OccurrenceState.CANCELLED, reasons.write(Why.REPEAT), actor, reason)
             elif job.spec.delivery is Delivery.AT_MOST_ONCE:
                 self._occurrences.put(replace(row, reason=reasons.SETTLED_AT_MOST_ONCE))
             elif switch is not None and switch.mode is SwitchMode.KILL:
@@ -109,11 +111,12 @@ class Holds(Part):
             return None
         if (row.tenant, row.job) not in self._jobs.table:
             return job_not_found(row.job)
-        rows = self._occurrences.sharing_progress(progress_key(row))
-        refusal = self._repeats.refusal(row, rows, (*REVIEWED, Obstacle.AT_MOST_ONCE))
-        if refusal is not None and self._context.has(Feature.SAFE_REPEATS):
-            return refusal
-        return self._switches.check_kill(row.tenant, row.job)
+        return self._check_repeat(row) or self._switches.check_kill(row.tenant, row.job)
+
+    def _check_repeat(self, row: Occurrence) -> Rejected | None:
+        if not self._context.has(Feature.SAFE_REPEATS):
+            return None
+        return self._repeats.refusal(row, self._occurrences.sharing_progress(progress_key(row)), CONFIRMED)
 
 
 def occurrence_not_found(job: str) -> Rejected:

@@ -312,12 +312,8 @@ class Occurrences(OccurrenceTable):
             row = replace(row, triggered_by=by.identity, by_operator=by.role >= Role.OPERATOR)
         if traceparent:
             row = replace(row, traceparent=traceparent)
-        checked = self._context.has(Feature.SAFE_REPEATS)
-        if (
-            checked
-            and origin is Origin.BACKFILL
-            and self._repeats.is_forgotten(job, due_ms, self._evidence(job, due_ms))
-        ):
+        checked = origin is Origin.BACKFILL and self._context.has(Feature.SAFE_REPEATS)
+        if checked and self._repeats.is_forgotten(job, due_ms, self._evidence(job, due_ms)):
             row = replace(row, forgotten=((due_ms, due_ms),))  # The operator's confirmation ends with this row.
         self.emit(Kind.OCCURRENCE_CREATED, row, cause=origin.name.lower(), actor=actor, reason=reason)
         switch = self._switches.effective(job.tenant, job.name) or was_off
@@ -329,10 +325,7 @@ class Occurrences(OccurrenceTable):
             self._switches.count_suppressed(switch.switch, 1)
             self.end(row, OccurrenceState.SKIPPED, _stopped_by(switch))
             return
-        if checked and scheduled and (obstacle := self._obstacle(job, due_ms)):
-            held = obstacle in OUTCOME_LOST
-            why_not = Why.RESTORED if obstacle is Obstacle.RESTORED else reasons.write(Why.REPEAT, obstacle)
-            self.end(row, OccurrenceState.UNKNOWN if held else OccurrenceState.SKIPPED, why_not, held=held)
+        if scheduled and self._end_if_repeat(job, row):
             return
         why = self._why_overlap_skips(job, row)
         if why and self._may_await_report(job, origin):
@@ -349,6 +342,15 @@ class Occurrences(OccurrenceTable):
         self.queue(row)
         if not row.awaits_report:
             start_checks(self._context).review(row, job)
+
+    def _end_if_repeat(self, job: Job, row: Occurrence) -> bool:
+        """Skip or hold a new scheduled occurrence if its due time may have run. Return whether it has ended."""
+        obstacle = self._obstacle(job, row.due_ms) if self._context.has(Feature.SAFE_REPEATS) else None
+        if obstacle is not None:
+            held = obstacle in OUTCOME_LOST
+            state = OccurrenceState.UNKNOWN if held else OccurrenceState.SKIPPED
+            self.end(row, state, reasons.write(Why.REPEAT, obstacle), held=held)
+        return obstacle is not None
 
     def queue(self, row: Occurrence) -> None:
         """Store an occurrence that is new, or that is to run again after an outcome or after decisions on actions."""
@@ -541,7 +543,8 @@ class Occurrences(OccurrenceTable):
         if not row.one_shot:
             return False
         self.emit(Kind.OCCURRENCE_CREATED, row, cause=row.origin.name.lower())
-        self.end(row, OccurrenceState.UNKNOWN, reason, held=True)
+        if not self._end_if_repeat(job, row):
+            self.end(row, OccurrenceState.UNKNOWN, reason, held=True)
         return True
 
     def _last_missed_while_full(self, job: Job) -> Occurrence | None:

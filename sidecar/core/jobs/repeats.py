@@ -1,7 +1,7 @@
 """The check before work starts again for a due time that may have run.
 
-Retries, resolved holds, backfills and the scheduler all ask ``Repeats.obstacle``. Each waives only the obstacles that
-its caller has answered for, and only for that one command.
+Retries, holds that continue, backfills and the scheduler all ask ``Repeats.obstacle``. Each waives only the
+obstacles that its caller has answered for, and only for that one command.
 
 Rules
   * A due time is *forgotten* once an occurrence that may have run it has left the history. Its steps are then gone, and
@@ -30,7 +30,6 @@ from sidecar.core.jobs.occurrence_rows import (
     progress_key,
     spread,
 )
-from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
@@ -63,13 +62,13 @@ SUPERSEDED = (Obstacle.SUCCEEDED, Obstacle.RUNNING, Obstacle.PENDING)
 OUTCOME_LOST = (Obstacle.FORGOTTEN, Obstacle.RESTORED)
 # An operator who names one occurrence has reviewed it. After a restore, its effects are in doubt (progress.py).
 REVIEWED = (Obstacle.HELD, Obstacle.RESTORED)
+CONFIRMED = (*REVIEWED, Obstacle.AT_MOST_ONCE)
 
 
 class Repeats(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs, self._records = context.part(Jobs), context.part(Records)
-        self._restoration = context.part(Restoration)
         self._forgotten = dict(context.stored.rows(FORGOTTEN))
 
     def collect_state(self) -> Saved:

@@ -14,7 +14,9 @@ Rules
     cluster may have run it after the backup was taken.
   * Any occurrence that was due before the restore may have had effects that the backup lacks. If it runs again, each
     effect without an outcome is in doubt (progress.py), unless an operator states that the occurrence did nothing since
-    the backup. The next restore withdraws that statement.
+    the backup.
+  * That statement is about one backup. The next restore withdraws it, and it cannot be made for an occurrence that was
+    due before an earlier restore, because the effects that were lost then are missing from all later backups too.
   * All sessions end. If there are jobs, the fleet is paused until an operator resumes it. If the fleet was killed, the
     kill stays active instead, and no longer expires.
 """
@@ -50,6 +52,8 @@ MARK = Value(12, Restored, Restored(), since=Feature.BACKUPS)
 # The wall time and the cluster time of the last restore, or zeros if this cluster was not restored.
 RESTORED_AT = Value[tuple[int, int]](14, tuple[int, int], (0, 0), since=Feature.SAFE_RESTORE)
 CLUSTER_IDENTITY = Value(15, str, "", since=Feature.SAFE_RESTORE)
+# The wall time of the restore before the last one, or 0.
+RESTORED_EARLIER_AT = Value(17, int, 0, since=Feature.SAFE_REPEATS)
 
 
 class Restoration(Part):
@@ -58,12 +62,18 @@ class Restoration(Part):
         self.mark = context.stored.value(MARK)
         self.wall_ms, self.cluster_ms = context.stored.value(RESTORED_AT)
         self.cluster_identity = context.stored.value(CLUSTER_IDENTITY)
+        self.earlier_wall_ms = context.stored.value(RESTORED_EARLIER_AT)
 
     def handlers(self) -> Handlers:
         return {SetClusterIdentity: self.identify}
 
     def collect_state(self) -> Saved:
-        return {MARK: self.mark, RESTORED_AT: (self.wall_ms, self.cluster_ms), CLUSTER_IDENTITY: self.cluster_identity}
+        return {
+            MARK: self.mark,
+            RESTORED_AT: (self.wall_ms, self.cluster_ms),
+            CLUSTER_IDENTITY: self.cluster_identity,
+            RESTORED_EARLIER_AT: self.earlier_wall_ms,
+        }
 
     def identify(self, command: SetClusterIdentity) -> Done:
         self.cluster_identity = self.cluster_identity or command.identity

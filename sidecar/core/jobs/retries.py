@@ -23,7 +23,7 @@ from sidecar.core.jobs.jobs import Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState, Origin, is_canary, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Why
-from sidecar.core.jobs.repeats import REVIEWED, Obstacle, Repeats, facts_of, not_retryable
+from sidecar.core.jobs.repeats import CONFIRMED, REVIEWED, Repeats, facts_of, not_retryable
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
 from sidecar.core.kernel.context import Context
@@ -99,6 +99,9 @@ class Retries(Part):
         if role < Role.OPERATOR and _needs_operator(row, command):
             message = f"this retry needs the role operator, and the caller has {role.name.lower()}"
             return Rejected(reason=Reason.OCCURRENCE_PROTECTED, message=message, facts=facts_of(row))
+        if command.nothing_since_backup and 0 < row.due_ms <= self._restoration.earlier_wall_ms:
+            message = "the occurrence was due before an earlier restore, which may have lost some of its effects too"
+            return not_retryable(row, "earlier_restore", message)
         if command.repeat_at_most_once:
             return row
         if not self._context.has(Feature.SAFE_REPEATS):
@@ -129,7 +132,7 @@ class Retries(Part):
             )
             return not_retryable(row, "records_gone", message)
         rows = self._occurrences.sharing_progress(progress_key(row))
-        if refusal := self._repeats.refusal(row, rows, (*REVIEWED, Obstacle.AT_MOST_ONCE)):
+        if refusal := self._repeats.refusal(row, rows, CONFIRMED):
             return refusal
         return self._switches.check_kill(row.tenant, row.job)
 

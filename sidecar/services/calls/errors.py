@@ -160,7 +160,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.BUDGET_IN_USE: _row(Code.FAILED_PRECONDITION, "A job or another budget refers to this budget. Remove that reference first."),
     Reason.BUDGETS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The tenant has reached its limit of budgets. Remove some.", retry_ms=5_000),
     Reason.APPROVAL_NOT_FOUND: _row(Code.NOT_FOUND, "The approval is not open. `tenure approval ls` lists the open ones."),
-    Reason.OCCURRENCE_NOT_RETRYABLE: _row(Code.FAILED_PRECONDITION, "The occurrence cannot be continued. The fact `cause` is one of: state, feature_level, range, records_gone, superseded, forgotten, effect_in_doubt, at_most_once."),
+    Reason.OCCURRENCE_NOT_RETRYABLE: _row(Code.FAILED_PRECONDITION, "The occurrence cannot be continued. The fact `cause` is one of: state, feature_level, range, records_gone, superseded, forgotten, effect_in_doubt, earlier_restore, at_most_once."),
     Reason.OCCURRENCE_PROTECTED: _row(Code.PERMISSION_DENIED, "Ask an operator. Agents may retry only failed and missed occurrences."),
     Reason.APPROVAL_TARGET_MISMATCH: _row(Code.FAILED_PRECONDITION, "The job has another `approval.notify`. `tenure job show JOB` prints it."),
     Reason.APPROVAL_PROTECTED: _row(Code.PERMISSION_DENIED, "Ask an operator to delete a job that needs approvals. Ask an operator of all tenants to exceed a budget of the fleet."),

@@ -28,7 +28,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.RESTORED: "it was unfinished in the backup that this cluster was restored from, and may have run since",
     Why.IN_DOUBT: "an effect is in doubt",
     Why.SETTLED: "its doubts are settled, but it does not continue automatically",
-    Why.REPEAT: "a backfill or an earlier schedule may already have run this due time",
+    Why.REPEAT: "another occurrence may already have run this due time",
     Why.KEY_FORMAT: "it needs a newer client than those that served the job, which could repeat its effects",
     Why.HOLDER_LOST: "the session of its run ended before the outcome was known",
     Why.JOB_DELETED: "the job was deleted",

@@ -1,7 +1,7 @@
 // Operator actions on jobs, leases and the cluster. Each action shows a preview first, and most offer an undo.
 
 import { call, canAct, listAll } from './api.js'
-import { button, choice, confirmAction, field, showNotice } from './dialog.js'
+import { button, checkbox, choice, confirmAction, field, showNotice } from './dialog.js'
 import { differences } from './differences.js'
 import { author, h, pluralize } from './dom.js'
 import { doubtCount } from './progress.js'
@@ -189,23 +189,41 @@ export function interrupt(run, reload) {
 }
 
 const PERIODS = { 1: 'the last hour', 3: 'the last 3 hours', 24: 'the last 24 hours', 168: 'the last 7 days' }
+// Why a backfill leaves out due times whose work may be undone, and the request field that includes them.
+const LEFT_OUT = {
+  forgotten: ['may have run, but no longer in the history', 'repeatForgotten'],
+  restored: ['may have run after the restored backup was taken', 'repeatForgotten'],
+  at_most_once: ['may have started, and the job is at_most_once', 'repeatAtMostOnce'],
+  effect_in_doubt: ['an effect is in doubt'],
+  held: ['held for review'],
+}
+const REPEATS = { repeatForgotten: 'Also run due times whose outcome is unknown. This can repeat their work', repeatAtMostOnce: 'Start this at-most-once handler again' }
 
 // Open the dialog that backfills one history entry (`row`) or, without an entry, a period that the user chooses.
 export function backfill(job, reload, row) {
   const now = Date.now()
-  const range = hours => ({ tenant: job.tenant, name: job.name, fromWallMs: String(row ? Number(row.firstDueWallMs) || row.dueWallMs : now - hours * HOUR), toWallMs: String(row ? Number(row.dueWallMs) + 1 : now) })
+  const request = ({ hours, repeatForgotten, repeatAtMostOnce }) => ({
+    tenant: job.tenant, name: job.name, fromWallMs: String(row ? Number(row.firstDueWallMs) || row.dueWallMs : now - hours * HOUR), toWallMs: String(row ? Number(row.dueWallMs) + 1 : now),
+    repeatForgotten: Boolean(repeatForgotten), repeatAtMostOnce: Boolean(repeatAtMostOnce),
+  })
   const onlyCreated = due => due.filter(each => each.what === 'created')
+  const confirmations = h('div', { class: 'fields' })
   confirmAction({
-    question: `Backfill ${fullName(job)}?`, submitLabel: 'Backfill', reload, fields: row ? [] : [field('Period', choice('hours', PERIODS))],
-    preview: async ({ hours }) => {
-      const { due = [] } = await call('JobService.BackfillJob', { ...range(hours), dryRun: true, actor: 'the page', reason: 'preview' })
-      const [first, last] = [onlyCreated(due)[0], onlyCreated(due).at(-1)]
-      if (!first) return ['Nothing to backfill: every occurrence has succeeded, is running or is waiting.']
-      return [h('span', null, `${pluralize(onlyCreated(due).length, 'occurrence')} will run, one after another: from `, renderTime(first.dueWallMs), ' to ', renderTime(last.dueWallMs), '.'),
-        due.length > onlyCreated(due).length && `${due.length - onlyCreated(due).length} more have already succeeded, are running or are waiting.`]
+    question: `Backfill ${fullName(job)}?`, submitLabel: 'Backfill', reload, fields: [...row ? [] : [field('Period', choice('hours', PERIODS))], confirmations],
+    preview: async values => {
+      const { due = [] } = await call('JobService.BackfillJob', { ...request(values), dryRun: true, actor: 'the page', reason: 'preview' })
+      const leftOut = Object.entries(LEFT_OUT).flatMap(([what, [why, flag]]) => {
+        const count = due.filter(each => each.what === what).length
+        if (count && flag && !confirmations.querySelector(`[name=${flag}]`)) confirmations.append(checkbox(flag, REPEATS[flag]))
+        return count ? `${count} left out: ${why}.` : []
+      })
+      const created = onlyCreated(due), unneeded = due.filter(each => !LEFT_OUT[each.what]).length - created.length
+      if (!created.length) return leftOut.length ? ['Nothing will run.', ...leftOut] : ['Nothing to backfill: every occurrence has succeeded, is running or is waiting.']
+      return [h('span', null, `${pluralize(created.length, 'occurrence')} will run, one after another: from `, renderTime(created[0].dueWallMs), ' to ', renderTime(created.at(-1).dueWallMs), '.'),
+        unneeded > 0 && `${unneeded} more have already succeeded, are running or are waiting.`, ...leftOut]
     },
-    perform: async (by, { hours }) => {
-      const { due = [] } = await call('JobService.BackfillJob', { ...by, ...range(hours) })
+    perform: async (by, values) => {
+      const { due = [] } = await call('JobService.BackfillJob', { ...by, ...request(values) })
       return ['Undo', undo => cancelOccurrences(job, onlyCreated(due), undo)]
     },
   })

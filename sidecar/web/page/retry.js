@@ -16,6 +16,7 @@ const RESTORED = 'Each effect without a record is in doubt, and must be settled 
 const NOTHING_SINCE = 'Each effect without a record runs, even if it already happened.'
 const NOTHING_SINCE_LABEL = 'I checked that nothing ran after the backup'
 
+const mayHaveStarted = row => row.attempt > 0 || Boolean(row.restored)
 const warning = text => h('b', { class: 'warning' }, `Warning: ${text}`)
 const identify = ({ tenant, job, dueWallMs, sequence, attempt = 0 }) => ({ tenant, job, dueWallMs, sequence, attempt })
 
@@ -29,7 +30,7 @@ export async function retry(job, about, reload) {
   }
   const { occurrence: row, job: now } = found
   if (!row?.canRetry) return showNotice(`Cannot retry: ${row?.whyNoRetry ?? 'the occurrence has been retried or removed in the meantime'}.`)
-  const repeats = now.spec.delivery === 'DELIVERY_AT_MOST_ONCE' && row.attempt > 0
+  const repeats = now.spec.delivery === 'DELIVERY_AT_MOST_ONCE' && mayHaveStarted(row)
   const request = values => ({ ...identify(row), repeatAtMostOnce: repeats, nothingSinceBackup: Boolean(values.nothingSince) })
   confirmAction({
     question: `Retry ${job.tenant}/${job.name}?`, submitLabel: 'Retry', reload,
@@ -63,7 +64,7 @@ async function listOccurrences(group) {
   const own = rows.flat().filter(row => jobs.has(row.job) && Number(row.endedWallMs) >= Number(jobs.get(row.job).sinceWallMs))
   // A backfill shares its key with the scheduled occurrence, so only the newer of the two is retried.
   return [...new Map(own.reverse().map(row => [`${row.job}/${row.idempotencyKey}`, row])).values()]
-    .map(row => ({ ...row, repeats: Boolean(jobs.get(row.job).atMostOnce) && row.attempt > 0, paused: Boolean(jobs.get(row.job).switchId) }))
+    .map(row => ({ ...row, repeats: Boolean(jobs.get(row.job).atMostOnce) && mayHaveStarted(row), paused: Boolean(jobs.get(row.job).switchId) }))
 }
 
 // Call `send` for each item, and return the messages of the rejections. Stop if the sidecar does not respond.

@@ -245,9 +245,9 @@ class RunStarts(Part):
 
     def _as_running(self, row: Occurrence, run: Run) -> Occurrence:
         row = replace(row, state=OccurrenceState.RUNNING, attempt=run.attempt, run=run.run, shadow=False, reason="")
-        if row.forgotten:
-            row = replace(row, forgotten=())
-        return replace(row, waited=False, needed=NOTHING, may_exceed=(), needs_plain_keys=False, needs_paths=False)
+        return replace(
+            row, waited=False, needed=NOTHING, may_exceed=(), needs_plain_keys=False, needs_paths=False, forgotten=()
+        )
 
     def _find_record(self, row: Occurrence) -> Record | None:
         return self._records.find(row.tenant, self._occurrences.key_of(row))

@@ -2522,12 +2522,13 @@ class RetryOccurrenceRequest(_message.Message):
     dry_run: _builtins.bool
     """If true, the call makes all checks and changes nothing."""
     repeat_at_most_once: _builtins.bool
-    """Required if the job is at-most-once and the occurrence has already started, because its handler then runs again.
+    """Required if the job is at-most-once and the occurrence may have started, because its handler then runs again.
     Needs the operator role.
     """
     nothing_since_backup: _builtins.bool
     """For an occurrence that was restored from a backup: confirms that the occurrence did nothing after the backup was
     taken. Effects that have no record then run, instead of counting as in doubt. Needs the operator role.
+    It applies to the latest restore only, and is rejected if the occurrence was due before an earlier one.
     """
     def __init__(
         self,

@@ -2613,7 +2613,7 @@ export type RetryOccurrenceRequest = Message<"tenure.v1.RetryOccurrenceRequest">
   dryRun: boolean;
 
   /**
-   * Required if the job is at-most-once and the occurrence has already started, because its handler then runs again.
+   * Required if the job is at-most-once and the occurrence may have started, because its handler then runs again.
    * Needs the operator role.
    *
    * @generated from field: bool repeat_at_most_once = 10;
@@ -2623,6 +2623,7 @@ export type RetryOccurrenceRequest = Message<"tenure.v1.RetryOccurrenceRequest">
   /**
    * For an occurrence that was restored from a backup: confirms that the occurrence did nothing after the backup was
    * taken. Effects that have no record then run, instead of counting as in doubt. Needs the operator role.
+   * It applies to the latest restore only, and is rejected if the occurrence was due before an earlier one.
    *
    * @generated from field: bool nothing_since_backup = 11;
    */
