@@ -6,12 +6,12 @@ import dataclasses
 import hashlib
 import inspect
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import PurePath
-from typing import Any
+from typing import Any, get_origin
 from uuid import UUID
 
 __all__ = ["fingerprint"]
@@ -50,7 +50,25 @@ def hash_text(text: str) -> bytes:
     return hashlib.blake2b(text.encode(), digest_size=32, person=b"tenure-payload-1").digest()
 
 
-def can_be_compared(kind: type) -> bool:
+def incomparable(function: Callable[..., Any]) -> list[str]:
+    """Return the required parameters whose annotated type cannot be fingerprinted, each as "ctx (Context)"."""
+    # Imported here, because `import tenure` loads this module, and must not load gRPC.
+    from tenure._effects.serialization import type_hints
+
+    hints = type_hints(function)
+    found = []
+    for name, parameter in inspect.signature(function).parameters.items():
+        kind = get_origin(hints.get(name)) or hints.get(name)
+        needed = parameter.default is parameter.empty and parameter.kind not in (
+            parameter.VAR_POSITIONAL,
+            parameter.VAR_KEYWORD,
+        )
+        if needed and isinstance(kind, type) and not _can_be_compared(kind):
+            found.append(f"{name} ({kind.__name__})")
+    return found
+
+
+def _can_be_compared(kind: type) -> bool:
     """Return whether instances of a class can be fingerprinted. Return True for abstract classes and protocols."""
     if issubclass(kind, _NOT_COMPARED):
         return False

@@ -8,7 +8,7 @@ import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, replace
-from typing import Any, Literal, ParamSpec, TypeVar, cast, get_origin
+from typing import Any, Literal, ParamSpec, TypeVar, cast
 
 from tenure import errors
 from tenure._codec.codec import is_tagged
@@ -16,7 +16,7 @@ from tenure._compat.formats import cancelled_error, is_interrupted, mark_interru
 from tenure._effects.attempts import RESULT_BYTES_MAX, AttemptState, Failure, unstorable
 from tenure._effects.calls import Call
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
-from tenure._effects.serialization import JsonSerializer, ResultSerializer, Serializer, type_hints, yields
+from tenure._effects.serialization import JsonSerializer, ResultSerializer, Serializer, yields
 from tenure._marks import Mark
 from tenure._metering.notices import warn_once
 from tenure._providers.error_outcomes import outcome_of
@@ -37,8 +37,8 @@ from tenure.dedup import (
     UnknownOutcome,
     state_of,
 )
-from tenure.fingerprint import can_be_compared
 from tenure.fingerprint import fingerprint as fingerprint_of
+from tenure.fingerprint import incomparable
 
 __all__ = ["TOOL_OPTIONS", "Idempotency", "InDoubt", "decorate", "decorate_sync", "effect_options", "keep", "perform"]
 
@@ -87,7 +87,7 @@ class Idempotency:
         """
         if yields(function):
             raise TypeError(f"{function.__qualname__} yields, and a generator cannot be stored: return a list")
-        if self.payload is None and (found := _incomparable(function)):
+        if self.payload is None and (found := incomparable(function)):
             message = f"{function.__qualname__}: calls cannot be compared by {', '.join(found)}"
             raise errors.UnsupportedType(f"{message}; pass payload=lambda ...: to select the arguments to compare")
         plain = type(self.serializer) is JsonSerializer
@@ -339,18 +339,3 @@ def decorate_sync(
 def run_once(idempotency: Idempotency, attempt: SyncAttempt, run: Callable[[], T]) -> T:
     """Call ``run`` and record its outcome. It runs in the caller's thread, because it may use thread-local state."""
     return cast(T, run_blocking(perform(IN_THREAD, idempotency, state_of(attempt), run)))
-
-
-def _incomparable(function: Callable[..., Any]) -> list[str]:
-    """Return the required parameters whose annotated type cannot be fingerprinted, each as "ctx (Context)"."""
-    hints = type_hints(function)
-    found = []
-    for name, parameter in inspect.signature(function).parameters.items():
-        kind = get_origin(hints.get(name)) or hints.get(name)
-        needed = parameter.default is parameter.empty and parameter.kind not in (
-            parameter.VAR_POSITIONAL,
-            parameter.VAR_KEYWORD,
-        )
-        if needed and isinstance(kind, type) and not can_be_compared(kind):
-            found.append(f"{name} ({kind.__name__})")
-    return found
