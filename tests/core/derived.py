@@ -115,7 +115,7 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
         ],
         "order of run costs": list(machine.run_costs._order),
         "rankings of run costs": {key: list(each) for key, each in machine.run_costs._rankings.items()},
-        "retired runs": machine.run_costs._retired_count,
+        "retired runs": list(machine.run_costs._retired_order),
         "reserved": machine.budgets._reserved,
         "budgets to look at": (machine.budgets.changed, machine.budgets.renewed),
         "held back": machine._starts.held_back,

@@ -11,7 +11,7 @@ Rules
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from itertools import takewhile
 from typing import Annotated
@@ -108,10 +108,10 @@ class RunCosts(JobListener):
         # Derived from ``table``: the ids of the retired runs by job, and of the other runs by occurrence.
         self._retired: dict[Key, list[str]] = {}
         self._of_occurrence: dict[OccurrenceKey, list[str]] = {}
-        self._retired_count = 0
         self._order: Sorted[tuple[Key, int, str]] = Sorted()  # (job, wall_ms, run) of every row of ``table``
         # By (budget, tenant, unit): the negated cost, the negated revision and the run of the rows of ``table``.
         self._rankings: dict[tuple[Key, str, Unit], Sorted[tuple[int, int, str]]] = {}
+        self._retired_order: OrderedDict[str, None] = OrderedDict()
         for row in context.stored.rows(UNSETTLED):
             self.unsettled.setdefault(row.occurrence[0], {})[row.run] = row
         for row in context.stored.rows(RUN_COSTS):
@@ -174,16 +174,25 @@ class RunCosts(JobListener):
     def _retire(self, row: RunCost) -> None:
         if not _peak(row):
             return
+        self._expire()
         self._insert(replace(row, retired=True))
         runs = self._retired[row.occurrence[:2]]
         if len(runs) > RETIRED_PER_JOB:
             self._evict(runs, RETIRED_PER_JOB)
-        if self._retired_count > RETIRED_MAX:
+        if len(self._retired_order) > RETIRED_MAX:
             counts = Counter(job[0] for job, runs in self._retired.items() for _ in runs)
             largest = max(counts, key=lambda tenant: (counts[tenant], tenant))
             runs = [run for job, runs in self._retired.items() if job[0] == largest for run in runs]
             # Evict a tenth at once, so that this scan is rare.
             self._evict(runs, len(runs) * 9 // 10)
+
+    def _expire(self) -> None:
+        """Remove the rows that retired first while they are too old, because a deleted job retires no further rows."""
+        since_ms = self._context.stamp.wall_ms - RETIRED_MS
+        while self._context.has(Feature.EXPIRING_COSTS) and self._retired_order:
+            if self.table[run := next(iter(self._retired_order))].wall_ms >= since_ms:
+                return
+            self._remove(run)
 
     def _evict(self, runs: list[str], keep: int) -> None:
         """Keep at most ``keep`` of the runs: the most expensive in money and the most expensive in model tokens."""
@@ -203,7 +212,7 @@ class RunCosts(JobListener):
         self._rank(row)
         if row.retired:
             self._retired.setdefault(row.occurrence[:2], []).append(row.run)
-            self._retired_count += 1
+            self._retired_order[row.run] = None
         else:
             self._of_occurrence.setdefault(row.occurrence, []).append(row.run)
             self._bytes.add(row.occurrence[0], ROW_BYTES)
@@ -214,7 +223,7 @@ class RunCosts(JobListener):
         self._unrank(row)
         if row.retired:
             self._retired[row.occurrence[:2]].remove(run)
-            self._retired_count -= 1
+            del self._retired_order[run]
             if not self._retired[row.occurrence[:2]]:
                 del self._retired[row.occurrence[:2]]
         else:
