@@ -18,7 +18,6 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_rejection
 from sidecar.services.calls.resource import Resource, revision_response
-from sidecar.text.display import pluralize
 from sidecar.text.durations import shorten
 
 ENTRIES_MAX = 1_000
@@ -77,7 +76,8 @@ def describe_eviction(machine: Machine, occurrence: ProgressKey) -> str:
     if (eviction := machine.eviction_of(occurrence)) is None:
         return ""
     others = " and others" if len(eviction.names) > EVICTED_NAMES_MAX else ""
-    return f"{pluralize(eviction.count, 'step result')} ({', '.join(eviction.names[:EVICTED_NAMES_MAX])}{others})"
+    results = "1 step result" if eviction.count == 1 else f"{eviction.count} step results"
+    return f"{results} ({', '.join(eviction.names[:EVICTED_NAMES_MAX])}{others})"
 
 
 def list_progress(machine: Machine, row: Occurrence, now_ms: int) -> list[job_pb2.ProgressEntry]:

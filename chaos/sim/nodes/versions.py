@@ -129,6 +129,9 @@ class _MachineProxy:
     def effect_counts(self, row: Occurrence | Run) -> Any:
         return self._target.effect_counts(self._from_current(row)) if self.level >= 3 else (0, 0)
 
+    def jobs_with_history(self, tenant: str, prefix: str, after: str) -> Any:
+        return self._target.jobs_with_history(tenant, prefix, after, 100_000)
+
     def is_restored(self, row: Occurrence) -> Any:
         return self.level >= 3 and self._target.is_restored(self._from_current(row))
 
