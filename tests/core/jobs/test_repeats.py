@@ -116,8 +116,8 @@ def test_old_failure_stays_retryable_among_forgotten_successes():
     world.schedule()
     world.fail(retryable=False)
     for _ in range(SPANS_MAX + 1):
-        world.wait(1_000)
         world.push_out_successes()
+        world.wait(1_000)
     assert world.obstacle(world.row.due_ms + 1) == "forgotten"
     world.retry()
     assert world.row.state is State.RUNNING
