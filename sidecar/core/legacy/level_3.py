@@ -41,7 +41,7 @@ class Level3Occurrences(Occurrences):
         if not row.attempt:
             # A backfill may have succeeded since, unless the history still has all later successes.
             job = self._jobs.table.get((row.tenant, row.job))
-            kept = self.by_job[(row.tenant, row.job)].of_outcome.get(OccurrenceState.SUCCEEDED, [])
+            kept = self.by_job[(row.tenant, row.job)].counted.get(OccurrenceState.SUCCEEDED, [])
             has_all = job is not None and job.created_wall_ms <= row.created_wall_ms and job.succeeded <= len(kept)
             proves = has_all or (bool(kept) and kept[0][0] < row.ended_ms)
         return row if proves else replace(row, forgotten=((row.first_due_ms, row.due_ms),))
