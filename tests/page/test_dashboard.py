@@ -29,7 +29,18 @@ from tests.client.test_budgets_sidecar import set_budget
 from tests.services.api import DEADLINE_S, acquire, get_lease, open_session
 from tests.services.cluster import Cluster, running_cluster
 from tests.services.test_actions import asking
-from tests.services.work import apply, assigned, definition, explain, fail, get_job, set_switch, trigger, worker
+from tests.services.work import (
+    apply,
+    assigned,
+    definition,
+    explain,
+    fail,
+    get_job,
+    set_switch,
+    trigger,
+    wall_ms,
+    worker,
+)
 from tests.support.waiting import eventually
 
 TOKEN = "tenure_" + "b" * 43
@@ -300,6 +311,29 @@ async def test_a_backfill_is_started_and_undone(browser: Browser, server: Dashbo
     await page.locator("#notice").get_by_role("button", name="Undo").click()
     await expect(page.locator("#notice")).to_contain_text("cancelled 3 occurrences")
     assert not (await get_job(stubs, "nobody", "other")).pending
+
+
+async def test_forgotten_due_time_is_backfilled_only_if_confirmed(
+    browser: Browser, server: DashboardServer, cluster: Cluster
+) -> None:
+    stubs, hour_ms = cluster.stubs(local=True), 3_600_000
+    await apply(stubs, definition("hourly", "other", schedule={"cron": "0 * * * *"}, history_count=1))
+    agent = Agent(stubs.job, await open_session(stubs, tenant="other", ttl_ms=600_000), "other", stubs.dedup)
+    times = {"from_wall_ms": wall_ms() - 12 * hour_ms, "to_wall_ms": wall_ms() - 10 * hour_ms}
+    request = job_pb2.BackfillJobRequest(tenant="other", name="hourly", actor="ann", reason="an outage", **times)
+    for _ in (await stubs.job.BackfillJob(request, timeout=DEADLINE_S)).due:
+        await agent.complete(await agent.claim("hourly"))
+    page = await open_dashboard(browser, server, TOKEN)
+    await page.goto(f"http://127.0.0.1:{server.port}/#/job/other/hourly")
+    await page.get_by_role("button", name="Backfill a period…").click()
+    dialog = page.get_by_role("dialog")
+    await dialog.get_by_role("combobox").select_option("the last 24 hours")
+    await expect(dialog).to_contain_text("1 left out: may have run")
+    await expect(dialog).to_contain_text("22 occurrences will run")
+    await dialog.get_by_label("Also run due times whose outcome is unknown").check()
+    await expect(dialog).to_contain_text("23 occurrences will run")
+    await confirm(page, "Backfill", "the mail log shows nothing")
+    assert (await get_job(stubs, "hourly", "other")).pending >= 23
 
 
 async def test_alert_links_to_its_runbook_section(browser: Browser, server: DashboardServer) -> None:
