@@ -86,6 +86,7 @@ class Shape:
     starts_per_second: int = 200
     job_revisions: int = 20
     occurrences: int = 500_000
+    step_bytes: int = 0  # 0: the product's default
 
     # Maximum offset of each host's wall clock at the start of the run.
     wall_skew_ms: int = 0
@@ -673,6 +674,25 @@ PROFILES: dict[str, Profile] = {
         ),
         swarm=False,
         seconds=(14, 20),
+    ),
+    "effects": Profile(
+        "the real client's steps and effects under restores, backfills, retries, a full step store and deploys",
+        Shape(
+            application="effects",
+            programs=2,
+            step_bytes=7_000,
+            faults=(("kill", 20), ("power", 5), ("transfer", 10), ("snapshot", 15), ("isolate", 5), ("pause", 5)),
+            gap_us=(SECOND, 4 * SECOND),
+            down_us=(5 * MILLISECOND, 400 * MILLISECOND),
+            fault_us=(50 * MILLISECOND, 1_200 * MILLISECOND),
+            redial_us=(5 * MILLISECOND, 100 * MILLISECOND),
+            slow_latency_us=8_000,
+            heartbeat_ms=150,
+            election_ms=(460, 600),
+            wall_skew_ms=100,
+        ),
+        nodes=(1,) * 9 + (3,),
+        seconds=(9, 9),
     ),
     "upgrade": Profile(
         "the latest release and the current code in one cluster: hosts are upgraded and rolled back under load",

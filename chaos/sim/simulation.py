@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from chaos.sim.actors.agents import LEASES, Agent, populate
 from chaos.sim.actors.claimants import Claimant
@@ -27,6 +28,9 @@ from chaos.sim.world.invariants import Violation
 from chaos.sim.world.network import Network
 from chaos.sim.world.timeline import StopSimulation
 from chaos.sim.world.world import Host, HostClock, HostState, Process, World
+
+if TYPE_CHECKING:
+    from chaos.sim.restores import RestoredWork
 
 _POPULATION = ("clients", "agents", "workers", "programs", "job_count")
 _POLL_US = 100 * MILLISECOND
@@ -83,9 +87,10 @@ class Simulation:
         if part.luck:
             self.world.rng.seed(f"{seed}, luck {part.luck}")
         self.world.network = Network(self.world, self.shape)
-        self.core = self.shape.application in ("core", "jobs")
+        self.core = self.shape.application != "register"
         self.checker: HistoryChecker | None = None  # set only for the applications "core" and "jobs"
         self.population: JobPopulation | None = None
+        self.work: RestoredWork | None = None
         self._set_epoch()
         boot = self._make_process_factory()
         if self.shape.recovery == "restore":
@@ -118,6 +123,11 @@ class Simulation:
         return shape
 
     def _make_process_factory(self) -> Callable[[Host], Process]:
+        if self.shape.application == "effects":
+            from chaos.sim.restores import RestoredWork
+
+            self.work = RestoredWork(self.world)
+            return self.work.boot
         if self.core:
             checker = self.checker = HistoryChecker(self.world)
             if self.shape.release:
@@ -146,14 +156,14 @@ class Simulation:
             for number in range(3):
                 Agent(old.world, old.checker, f"old{number + 1}").start()
             old.world.run_until(self.world.between(SECOND, 2 * SECOND))
-            while (content := save_backup(old.world)) is None:
+            while (backup := save_backup(old.world)) is None:
                 old.world.run_until(old.world.now_us + _POLL_US)
             # The old cluster continues to issue fencing tokens that the backup does not contain.
             old.world.run_until(old.world.now_us + SECOND // 2)
         self.world.checkers.violations |= old.world.checkers.violations
         self.world.epoch_us += old.world.now_us
         self.checker.continue_after(old.checker)
-        restores = Restores(self.world, content)
+        restores = Restores(self.world, backup.content)
 
         def restore_and_boot(host: Host) -> Process:
             restores.before_start(host)
@@ -183,7 +193,9 @@ class Simulation:
     def run(self) -> None:
         for host in self.world.hosts.values():
             self.world.after(self.world.between(0, 300 * MILLISECOND), host.boot)
-        if self.core:
+        if self.work is not None:
+            self.work.start()
+        elif self.core:
             self._populate_with_agents()
         else:
             for number in range(self.shape.clients):
@@ -242,6 +254,8 @@ class Simulation:
                 )
                 if self.population is not None:
                     self._finish_jobs(self.population)
+                elif self.work is not None:
+                    self.work.finish()
                 else:
                     self._compare()
                 if self.core:
@@ -312,7 +326,7 @@ class Simulation:
             return False
         if self.members is not None and not self.members.is_done():
             return False
-        if self.population is not None:
+        if self.population is not None or self.work is not None:
             # In a simulation with jobs, do not wait for equal applied indexes. Workers keep writing, so the nodes are
             # rarely at the same index.
             return True

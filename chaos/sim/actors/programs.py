@@ -20,6 +20,8 @@ from unittest import mock
 from tenure import clock
 from tenure._connection import addresses, connection, jitter
 from tenure._connection.session import Session
+from tenure._effects import records, steps
+from tenure._effects import state as run_state
 from tenure._leases import leases
 from tenure._leases import state as lease_state
 from tenure._runtime import forks, stalls
@@ -122,6 +124,9 @@ def patch_client_and_api(world: World) -> Iterator[None]:
         put(clock, _read=now, _moved=0.0)
         put(connection, time=time, uuid=name)
         put(jitter, _random=rng)
+        put(records, time=time)
+        put(steps, time=time)
+        put(run_state, _active={})
         put(leases, time=time)
         put(lease_state, time=time)
         put(worker, time=time, handle_signals=lambda *_: nullcontext())

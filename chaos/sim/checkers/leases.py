@@ -42,6 +42,8 @@ _EVENT_FIELDS = ("session", "waiter", "token", "attempt", "due_ms", "sequence", 
 _REPEATS_TOLERATED = 500  # up to this many repeated proposals are never reported as a "storm" violation
 
 Applied = tuple[Stamp, Request, Result, Sequence[Event]]
+# Another checker, which gets each entry once: with the host, the log index, the requests and the resulting state.
+Observer = Callable[[str, int, list[Applied], Machine], None]
 
 
 class Belief(NamedTuple):
@@ -64,8 +66,8 @@ class BeliefLike(Protocol):
 class HistoryChecker:
     """Checks three sources against each other: the applied log, the responses, and the leases that agents rely on."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, world: World, observer: Observer | None = None) -> None:
+        self._world, self._observer = world, observer
         self.checkers = world.checkers
         self._entries: dict[int, int] = {}  # index -> checksum of results and events
         self._applied_items = self._repeated_items = 0
@@ -118,6 +120,8 @@ class HistoryChecker:
             self._request(host, stamp, request, result, events)
             if self.jobs is not None:
                 self.jobs.on_apply(host, stamp, request, result, events)
+        if self._observer is not None and machine is not None:
+            self._observer(host, index, batch, machine)
         if self.jobs is not None and machine is not None:
             self.jobs.budgets.compare(host, machine)
             self.jobs.progress.compare(host, machine)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import tempfile
 from pathlib import Path
+from typing import NamedTuple
 from unittest import mock
 
 from chaos.sim.nodes.process import NodeProcess
@@ -21,13 +22,19 @@ from sidecar.server import restoring
 _KEEPS_COMMAND_PER_THOUSAND = 800
 
 
-def save_backup(world: World) -> bytes | None:
-    """Return the content of a backup file from a random host, or None if that host has no state to save."""
+class Backup(NamedTuple):
+    index: int  # of the last log entry that it contains
+    content: bytes
+
+
+def save_backup(world: World) -> Backup | None:
+    """Return a backup from a random host, or None if that host has no state to save."""
     host = world.rng.choice(list(world.hosts.values()))
     picture = host.process.capture_state() if isinstance(host.process, NodeProcess) else "the node is down"
     if isinstance(picture, str):
         return None
-    return b"".join(backup.encode_backup(picture, StoreIdentity("old", host.name), "sim", host.clock.wall_ms()))
+    parts = backup.encode_backup(picture, StoreIdentity("old", host.name), "sim", host.clock.wall_ms())
+    return Backup(picture.index, b"".join(parts))
 
 
 class Restores:

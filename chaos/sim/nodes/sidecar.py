@@ -72,7 +72,7 @@ class CoreProcess(NodeProcess):
         duties = self.duties = self._version.duties(
             self.proposer, self._node, host.clock, host.world.shape.upgrade_after_ms, name, *self._draw_identity()
         )
-        if host.world.shape.application == "jobs":
+        if host.world.shape.application in ("jobs", "effects"):
             settings = self._version.SchedulerSettings(nodes=len(host.world.hosts))
             duties.append(self._version.Scheduler(self.proposer, self._node, host.clock, settings))
         for duty in duties:
@@ -240,6 +240,7 @@ def limits_of(shape: Shape) -> Limits:
         starts_per_second_max=shape.starts_per_second,
         job_revisions_max=shape.job_revisions,
         occurrences_max=shape.occurrences,
+        **({"step_bytes_max": shape.step_bytes} if shape.step_bytes else {}),
     )
 
 

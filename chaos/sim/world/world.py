@@ -147,6 +147,7 @@ class Host:
         self.state = HostState.DOWN
         self.process: Process | None = None
         self.life = 0
+        self.down_until_us = 0  # the host does not boot before this time
         self._boot = boot
         self._deferred: deque[Callable[[], None]] = deque()
         self._inside = False
@@ -198,7 +199,7 @@ class Host:
     # ---- start, crash and pause
 
     def boot(self) -> None:
-        if self.state is not HostState.DOWN:
+        if self.state is not HostState.DOWN or self.world.now_us < self.down_until_us:
             return
         self.life += 1
         self.state = HostState.RUNNING
