@@ -11,7 +11,17 @@ A mutant is caught when a run violates one of the guarantees listed in its ``bre
 surviving mutant reveals a gap in a checker or in the workload, and the fix belongs there.
 """
 
-from chaos.sim.mutants import agents, consensus, controls, coordination, edges, jobs, recovery, upgrades  # noqa: F401
+from chaos.sim.mutants import (  # noqa: F401
+    agents,
+    consensus,
+    controls,
+    coordination,
+    edges,
+    effects,
+    jobs,
+    recovery,
+    upgrades,
+)
 from chaos.sim.mutants.registry import MUTANTS, Mutant, apply_mutant
 
 __all__ = ["MUTANTS", "Mutant", "apply_mutant"]
