@@ -38,8 +38,9 @@ class RestoredWork:
         routes = Routes(world)
         self._operator = Repairer(routes, self._effects)
         self._senders = [Sender(routes, self._history, self._effects, each) for each in range(world.shape.programs)]
-        for actor in (self._operator, *self._senders):
-            actor.start()
+        self._operator.start()
+        for sender in self._senders:
+            sender.start()
         world.after(world.between(3 * SECOND // 2, 3 * SECOND), lambda: self._back_up(2))
 
     def _back_up(self, restores_left: int) -> None:
@@ -53,7 +54,7 @@ class RestoredWork:
             return
         if self._backup is None or world.chance(800):
             self._backup = backup
-        world.note("operator", f"has a backup of entry {self._backup.index}")
+        world.note("operator", f"has a backup of entry {self._backup.last_index}")
         # The backup is most misleading if the work that it shows as failed succeeds right afterwards.
         self._operator.is_thorough = True
         world.after(world.between(300 * MILLISECOND, 1_300 * MILLISECOND), lambda: self._restore(restores_left - 1))
@@ -78,7 +79,7 @@ class RestoredWork:
         self._history.continue_after(history)
         self._history.session_safe = history.session_safe
         self._restores = Restores(world, self._backup.content)
-        self._effects.on_restore(self._backup.index)
+        self._effects.on_restore(self._backup.last_index)
         self._operator.paused = self._operator.is_thorough = True
         if restores_left and world.chance(500):
             self._operator.before_resume = lambda: world.after(0, lambda: self._back_up(restores_left))
@@ -95,5 +96,6 @@ class RestoredWork:
             text = f"work is unfinished or held after {_REPAIR_US // SECOND} s of repairs: {operator.unfinished}"
             world.checkers.violation("stuck", "world", text)
         self._effects.check_end(operator.unfinished)
-        for actor in (operator, *self._senders):
-            actor.leaving = True
+        operator.leaving = True
+        for sender in self._senders:
+            sender.leaving = True

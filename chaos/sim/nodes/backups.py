@@ -23,7 +23,7 @@ _KEEPS_COMMAND_PER_THOUSAND = 800
 
 
 class Backup(NamedTuple):
-    index: int  # of the last log entry that it contains
+    last_index: int  # of the last log entry that it contains
     content: bytes
 
 
