@@ -2085,7 +2085,7 @@ export type ListJobsRequest = Message<"tenure.v1.ListJobsRequest"> & {
   prefix: string;
 
   /**
-   * At most 1,000; 0 means 100.
+   * At most 1,000; 0 means 100. A page holds at most 400 jobs.
    *
    * @generated from field: int32 page_size = 3;
    */
