@@ -26,7 +26,7 @@ from sidecar.services.calls.pages import SCAN_STEP, Page
 from sidecar.services.calls.resource import Resource
 from sidecar.services.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
-from sidecar.services.progress import list_progress
+from sidecar.services.progress import describe_eviction, list_progress
 from sidecar.services.translate import traces, webhooks
 from sidecar.services.translate.job_views import Views
 from sidecar.text import durations
@@ -98,9 +98,11 @@ class Occurrences(Resource):
                 command = replace(command, due_ms=due, repeat_forgotten=False, repeat_at_most_once=False)
 
             def build_response(result: results.Backfilled) -> Message:
-                found = planned | {due_ms: why for due_ms, _, why in result.due}
-                due = [job_pb2.BackfilledDueTime(due_wall_ms=at, what=why or "created") for at, why in found.items()]
-                return job_pb2.BackfillJobResponse(due=due, revision=result.revision)
+                response = job_pb2.BackfillJobResponse(revision=result.revision)
+                for due_ms, why in (planned | {due_ms: why for due_ms, _, why in result.due}).items():
+                    evicted = "" if why else describe_eviction(self._machine, (caller.tenant, name, due_ms, 0))
+                    response.due.add(due_wall_ms=due_ms, what=why or "created", evicted_steps=evicted)
+                return response
 
             if command.due_ms and not request.dry_run:
                 self._propose(command, key, left, answer, build_response)

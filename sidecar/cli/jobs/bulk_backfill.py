@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from sidecar.cli.jobs.progress import eviction_lines
 from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.batches import Batch, JobRequest
 from sidecar.cli.terminal.failures import CliError
@@ -43,12 +44,12 @@ async def backfill(
     await batch.send()
     for item in batch.active:
         if not _count_created([item.response]):
-            item.unchanged = f"no due time in the range {'may' if left_out_lines([item.response]) else 'needs to'} run"
+            item.unchanged = f"no due time in the range {'may' if warnings([item.response]) else 'needs to'} run"
     count = _count_created(batch.responses)
     await _check_capacity(batch, count, sum(job.pending + job.running for job in jobs))
     batch.preview(f"  {display.pluralize(count, 'occurrence')} would run")
     if not (yes or template.dry_run) and batch.active:
-        batch.print(*left_out_lines([item.response for item in items if item.response is not None]))
+        batch.print(*warnings([item.response for item in items if item.response is not None]))
     batch.confirm(yes=yes)
     if template.dry_run:
         _report(batch)
@@ -64,12 +65,14 @@ def _report(batch: Batch, *details: str) -> None:
     left_out = [
         {"job": job} | calls.as_dict(due) for job, each in responses.items() for due in each.due if due.what in LEFT_OUT
     ]
-    batch.report("backfilled", *details, *left_out_lines(list(responses.values())), left_out=left_out)
+    batch.report("backfilled", *details, *warnings(list(responses.values())), left_out=left_out)
 
 
-def left_out_lines(responses: Sequence[job_pb2.BackfillJobResponse]) -> list[str]:
-    counts = Counter(due.what for response in responses for due in response.due)
-    return [
+def warnings(responses: Sequence[job_pb2.BackfillJobResponse]) -> list[str]:
+    """Describe the due times that were left out although their work may be undone, and the steps that are gone."""
+    due = [each for response in responses for each in response.due]
+    counts = Counter(each.what for each in due)
+    return eviction_lines(due) + [
         f"{counts[what]} left out: {'each' if counts[what] > 1 else 'it'} {why}. {remedy}"
         for what, (why, remedy) in LEFT_OUT.items()
         if counts[what]

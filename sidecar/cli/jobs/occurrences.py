@@ -225,7 +225,7 @@ async def backfill(
         output.line(f"{format_zoned_time(due.due_wall_ms, zone)}  {words.get(due.what, due.what)}")
     count = sum(due.what == "created" for due in response.due)
     output.line(f"{count} of {display.pluralize(len(response.due), 'occurrence')} {verb}")
-    output.lines(bulk_backfill.left_out_lines([response]))
+    output.lines(bulk_backfill.warnings([response]))
 
 
 def parse_range(from_: str, to: str, zone: str) -> tuple[int, int]:

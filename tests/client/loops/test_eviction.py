@@ -6,11 +6,12 @@ import uuid
 import pytest
 import tenure
 
-from tests.client.effects.support import Async, triggered
+from tests.client.effects.support import OPTIONS, Async, serving, triggered
 from tests.client.effects.test_operations import running
 from tests.client.loops.test_loop import Agent
 from tests.end_to_end.test_backup import command
 from tests.support import sidecars
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
 
@@ -85,3 +86,26 @@ async def test_retry_after_eviction_repeats_no_effect(folder, mail):
         for work in (*(retry(address, body) for body in bodies), fill(address)):
             tasks.create_task(work)
     assert sorted(each.partition("-")[0] for each in mail.received) == ["effect", "key", "loop", "once", "same"]
+
+
+async def test_backfill_names_evicted_steps_and_repeats_no_effect(folder, mail):
+    send = style.effect(mail.send)
+
+    async def handler(run):
+        await send((await draft())[0])
+        raise tenure.Permanent("a later failure")
+
+    async def fill_store(run):
+        await style.step(lambda: "x" * 190_000, name="large")()
+
+    backfill = ("job", "backfill", "yearly", "2020-01-01T00:00:00Z", "2021-01-01T00:00:00Z", "--reason", "an outage")
+    node = sidecars.one(folder, limits_step_bytes_max=200_000)
+    async with running(node) as address, serving(address, "yearly", handler) as job:
+        await job.client.apply_job("yearly", schedule="0 9 1 6 *", **OPTIONS)
+        await command(*backfill, address=address)
+        await job.reaches("FAILED")
+        async with triggered(address, fill_store) as other:
+            await other.reaches("SUCCEEDED")
+        assert "evicted 1 step result (draft)." in await command(*backfill, address=address)
+        await eventually(lambda: job.client.effects_in_doubt("yearly"))
+    assert len(mail.received) == 1
