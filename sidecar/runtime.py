@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from sidecar.config.settings import Settings
@@ -113,7 +113,7 @@ class Runtime:
             clock_offsets_ms=dict(self.node.clock_offsets_ms()),
         )
 
-    async def backup(self) -> list[bytes]:
+    async def backup(self) -> Iterator[bytes]:
         """Return a backup of this node's applied state, as the chunks of a file. Raise StoreError on failure."""
         capture = self.node.capture_state()
         if isinstance(capture, str):

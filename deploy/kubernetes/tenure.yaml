@@ -392,7 +392,7 @@ spec:
           timeoutSeconds: 2
         resources:
           limits:
-            memory: 4Gi
+            memory: 5Gi
           requests:
             cpu: 250m
             memory: 512Mi

@@ -9,18 +9,26 @@ that, or a leader admits it (bootstrap.py). core/jobs/restored.py describes what
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.node import StateCapture
 from sidecar.consensus.ports import LogStore, Origin, SnapshotMeta, StoreError, StoreIdentity
 from sidecar.consensus.raft import sentinels
-from sidecar.consensus.snapshots import FORMAT, FileSnapshotStore, Header, encode_header, give_way, new_hash
+from sidecar.consensus.snapshots import (
+    FORMAT,
+    FileSnapshotStore,
+    Header,
+    encode_header,
+    give_way,
+    join_in_blocks,
+    new_hash,
+)
 
 
-def encode_backup(capture: StateCapture, identity: StoreIdentity, release: str, wall_ms: int) -> list[bytes]:
-    """Encode a backup file as a list of chunks. This is slow for a large state, so run it outside the event loop."""
+def encode_backup(capture: StateCapture, identity: StoreIdentity, release: str, wall_ms: int) -> Iterator[bytes]:
+    """Encode a backup file as blocks. This is slow for a large state, so run it outside the event loop."""
     payload = capture.state.encode(give_way)
     header = Header(
         format=FORMAT,
@@ -35,9 +43,9 @@ def encode_backup(capture: StateCapture, identity: StoreIdentity, release: str, 
     )
     pieces = [encode_header(header), *payload]
     digest = new_hash()
-    for piece in pieces:
-        digest.update(piece)
-    return [*pieces, digest.digest()]
+    for block in join_in_blocks(pieces):
+        digest.update(block)
+    return join_in_blocks([*pieces, digest.digest()])
 
 
 def create_data_dir(

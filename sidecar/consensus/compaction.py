@@ -25,6 +25,8 @@ HELD_FACTOR = 4
 # Compaction keeps the newest entries, up to the log's size limits divided by this number. A follower that is slightly
 # behind can then catch up without a snapshot.
 TAIL_FRACTION = 2
+# The log is held in memory, where it repeats the state's data. It may grow to the last snapshot's size divided by this.
+LOG_FRACTION = 6
 
 Background = Callable[[Callable[[], object], Callable[[object | BaseException], None]], None]
 SnapshotTaken = Callable[[int, int, str | None], None]  # receives the index, the size in bytes, and an error or None
@@ -118,14 +120,13 @@ class Compaction:
     def _log_is_long(self) -> bool:
         """Return True if the log has enough entries or bytes to be compacted.
 
-        The log must be larger than the last snapshot before its size in bytes triggers compaction. Otherwise a large
-        state would be rewritten after only a few changes. While compaction is postponed, both limits are multiplied by
-        HELD_FACTOR.
+        The limit on bytes grows with the last snapshot. Otherwise a large state would be rewritten after only a few
+        changes. While compaction is postponed, both limits are multiplied by HELD_FACTOR.
         """
         if len(self._store) <= self._settings.entries and self._store.size_bytes <= self._settings.size_bytes:
             return False
         snapshot = self._store.snapshot
-        bytes_max = max(self._settings.size_bytes, snapshot.size_bytes if snapshot else 0)
+        bytes_max = max(self._settings.size_bytes, snapshot.size_bytes // LOG_FRACTION if snapshot else 0)
         times_too_long = max(len(self._store) / self._settings.entries, self._store.size_bytes / bytes_max)
         now_s = self._clock.monotonic_s()
         held = self._raft.transfers() or now_s < self._cooldown_until_s or self.held()

@@ -17,7 +17,7 @@ import re
 import struct
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -33,7 +33,9 @@ from sidecar.consensus.files import (
 from sidecar.consensus.ports import SnapshotMeta, SnapshotRefused, StoreError, StoreIdentity
 
 FORMAT = 1
-SIZE_BYTES_MAX = 1 << 30
+SIZE_BYTES_MAX = 1 << 31
+OLDER_SIZE_BYTES_MAX = 1 << 30  # releases up to 0.3.0 reject a larger snapshot
+BLOCK_BYTES = 1 << 20
 GIVE_WAY_S = 0.0005
 
 _PREFIX = struct.Struct("<8sI")  # magic, length of the header
@@ -99,6 +101,7 @@ class FileSnapshotStore:
         self._folder = data_dir / "snapshots"
         self._identity = identity
         self._size_bytes_max = size_bytes_max
+        self.allows_older_nodes: Callable[[], bool] = lambda: False
         self._receiving: _Receiving | None = None
         self._lock = threading.Lock()
         self._temporary: set[str] = set()  # names of the temporary files that are in use
@@ -125,21 +128,22 @@ class FileSnapshotStore:
             )
         )
         size_bytes = len(head) + payload_bytes + _CHECKSUM_BYTES
-        if size_bytes > self._size_bytes_max:
+        limit = OLDER_SIZE_BYTES_MAX if self.allows_older_nodes() else self._size_bytes_max
+        if size_bytes > limit:
             raise StoreError(
-                f"{self._folder}: a snapshot of {size_bytes} bytes is over the limit of {self._size_bytes_max}. What "
-                "to do: raise the limit on all nodes, or lower the limits on the cluster's state"
+                f"{self._folder}: a snapshot of {size_bytes} bytes is over the limit of {limit}. What to do: finish "
+                "any upgrade of the cluster, or lower the limits on its state"
             )
         digest = new_hash(head)
-        for piece in payload:
-            digest.update(piece)
+        for block in join_in_blocks(payload):
+            digest.update(block)
         meta = SnapshotMeta(
             index, term, previous_term, _name(index, term, digest.hexdigest()), size_bytes, digest.hexdigest()
         )
         path, descriptor = self._create_temporary()
         try:
-            for part in (head, *payload, digest.digest()):
-                write_all(descriptor, part)
+            for block in join_in_blocks((head, *payload, digest.digest())):
+                write_all(descriptor, block)
             self._publish(path, descriptor, meta.file)
         except OSError as error:
             raise _access_error(path, error) from error
@@ -305,6 +309,17 @@ class FileSnapshotStore:
         _delete(path)
         with self._lock:
             self._temporary.discard(path.name)
+
+
+def join_in_blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Join small pieces, because a thread must wait for the GIL again after each piece that it hashes or writes."""
+    block = bytearray()
+    for piece in pieces:
+        block += piece
+        if len(block) >= BLOCK_BYTES:
+            yield bytes(block)
+            block.clear()
+    yield bytes(block)
 
 
 def new_hash(data: bytes | memoryview = b"") -> hashlib.blake2b:

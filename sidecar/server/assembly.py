@@ -22,7 +22,7 @@ from sidecar.consensus.node import Node, NodeSettings
 from sidecar.consensus.ports import StoreError, StoreIdentity
 from sidecar.consensus.snapshots import FileSnapshotStore
 from sidecar.consensus.transport import TcpPeerTransport, TransportError
-from sidecar.core.kernel.levels import LEVEL
+from sidecar.core.kernel.levels import LEVEL, Feature
 from sidecar.core.machine import Machine
 from sidecar.duties.levels import Levels
 from sidecar.duties.notifier import Notifier
@@ -85,6 +85,7 @@ class Assembly:
             settings=proposer_settings(settings),
             observer=self.metrics,
         )
+        snapshots.allows_older_nodes = lambda: proposer.machine.level < Feature.LARGE_SNAPSHOTS
         self.loop = NodeLoop(self.clock, self.metrics.turn_done)
         self.node = Node(
             node_settings(settings),

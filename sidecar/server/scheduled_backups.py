@@ -11,6 +11,7 @@ import asyncio
 import datetime
 import glob
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 from sidecar.consensus.files import UNFINISHED, new_file
@@ -76,12 +77,12 @@ class ScheduledBackups:
         for rest in self._directory.glob(f"{glob.escape(self._start)}*{UNFINISHED}"):
             rest.unlink(missing_ok=True)  # Left behind by a killed process.
         pieces = await self._runtime.backup()
-        await asyncio.to_thread(_write, path, pieces)
-        log.info("wrote a scheduled backup", file=str(path), size_bytes=sum(map(len, pieces)))
+        size_bytes = await asyncio.to_thread(_write, path, pieces)
+        log.info("wrote a scheduled backup", file=str(path), size_bytes=size_bytes)
         for old in self._list_backups()[: -self._runtime.settings.backups_kept]:
             old.unlink(missing_ok=True)
 
 
-def _write(path: Path, pieces: list[bytes]) -> None:
+def _write(path: Path, pieces: Iterable[bytes]) -> int:
     with new_file(path) as stream:
-        stream.writelines(pieces)
+        return sum(map(stream.write, pieces))

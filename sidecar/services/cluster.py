@@ -233,7 +233,7 @@ class Cluster(Resource):
         return cluster_pb2.TakeSnapshotResponse(snapshot_index=index, size_bytes=size_bytes)
 
     async def save_backup(self, request: cluster_pb2.SaveBackupRequest, caller: Caller, writer: Writer) -> None:
-        async with self._saving:  # one backup at a time: each needs as much memory as the state
+        async with self._saving:  # one backup at a time: each can need as much memory as the state
             await self._send_backup(writer, linearizable=is_linearizable(request))
         self._audit(caller, self._runtime.settings.node_id)
 
@@ -244,9 +244,7 @@ class Cluster(Resource):
             pieces = await self._runtime.backup()
         except StoreError as error:
             raise problem(Problem.SNAPSHOT_FAILED, str(error)) from error
-        pieces.reverse()  # popping from the end frees each piece once it is sent
-        while pieces:
-            piece = memoryview(pieces.pop())
+        for piece in map(memoryview, pieces):
             for start in range(0, len(piece), BACKUP_PART_BYTES):
                 await writer.write(cluster_pb2.SaveBackupResponse(data=bytes(piece[start : start + BACKUP_PART_BYTES])))
 

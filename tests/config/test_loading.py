@@ -180,10 +180,11 @@ def test_unreadable_config_file_is_reported(tmp_path: Path, content: str | None)
 
 
 def test_limit_settings_match_state_machine_limits() -> None:
-    assert Settings().limits == Limits(starts_per_second_max=2_000)
+    raised = {"starts_per_second_max": 2_000, "step_bytes_max": 384 << 20}
+    assert Settings().limits == Limits(**raised)
     named = {name.removeprefix("limits_") for name in SETTINGS if name.startswith("limits_")}
     assert named == set(Limits.__struct_fields__)
-    assert Settings(limits_sessions_max=7).limits == Limits(sessions_max=7, starts_per_second_max=2_000)
+    assert Settings(limits_sessions_max=7).limits == Limits(sessions_max=7, **raised)
 
 
 def test_every_setting_is_described_and_has_no_secret() -> None:

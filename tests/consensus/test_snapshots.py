@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from sidecar.consensus import snapshots
+from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.ports import SnapshotMeta, SnapshotRefused, StoreError, StoreIdentity
 from sidecar.consensus.snapshots import FileSnapshotStore
 
@@ -340,8 +341,17 @@ def test_a_snapshot_with_extra_bytes_is_reported_by_its_size(store: FileSnapshot
 
 
 def test_a_snapshot_over_the_limit_of_released_nodes_is_rejected(store: FileSnapshotStore) -> None:
-    with pytest.raises(SnapshotRefused, match="the limit is 1073741824"):
-        store.receive_begin(SnapshotMeta(5, 1, 1, "", (1 << 30) + 1, "00" * 32))
+    store.allows_older_nodes = lambda: True
+    with pytest.raises(StoreError, match="over the limit of 1073741824"):
+        store.write(5, 1, 1, [bytes(1 << 20)] * 1_024)
+
+
+def test_a_lagging_node_accepts_the_larger_limit(store: FileSnapshotStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sidecar.consensus.snapshots.disk_space", lambda _: DiskSpace(1 << 40, 1 << 40, False))
+    store.allows_older_nodes = lambda: True  # The snapshot itself may raise this node's feature level.
+    store.receive_begin(SnapshotMeta(5, 1, 1, "", 1 << 31, "00" * 32))
+    with pytest.raises(SnapshotRefused, match="the limit is 2147483648"):
+        store.receive_begin(SnapshotMeta(5, 1, 1, "", (1 << 31) + 1, "00" * 32))
 
 
 def test_a_snapshot_file_is_a_backup_unless_a_byte_has_changed(store: FileSnapshotStore, tmp_path: Path) -> None:

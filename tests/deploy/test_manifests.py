@@ -13,7 +13,6 @@ import yaml
 
 from sidecar.certs_job import Plan
 from sidecar.config.values import split_address
-from sidecar.core.commands import Limits
 from sidecar.server import sizing
 from tests.deploy.test_example_manifests import ROOT, all_agree, settings
 
@@ -115,7 +114,9 @@ def test_voter_resources_fit_default_limits():
     replicated = one(VOTERS, "StatefulSet")
     memory = replicated["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
     disk = replicated["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"]
-    assert not list(sizing.shortages(Limits(), *(int(size.removesuffix("Gi")) << 30 for size in (memory, disk))))
+    assert not list(
+        sizing.shortages(Settings().limits, *(int(size.removesuffix("Gi")) << 30 for size in (memory, disk)))
+    )
 
 
 def test_agent_manifest_matches_relay_settings():

@@ -5,7 +5,7 @@ import { timedOut } from "../src/connection/failures.js";
 import type { FromThread } from "../src/connection/messages.js";
 import { definitions } from "../src/effects/path.js";
 import { DedupService, RecordState, Resolution } from "../src/generated/tenure/v1/dedup_pb.js";
-import { effect, type Handler, NotNow, Retry, type Run, step } from "../src/index.js";
+import { effect, type Handler, NotNow, Permanent, Retry, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/testing/index.js";
 import { currentRun } from "../src/worker/current.js";
 import { connect } from "./support/connections.js";
@@ -179,6 +179,27 @@ describe("changed code", { concurrency: 6 }, () => {
       assert.deepEqual([(await ended()).held, accepted, drafts], [true, ["ann"], 2]);
     });
   }
+
+  test("a retry names its evicted steps and repeats no effect", async (t) => {
+    const small = await startSidecar({ limits_step_bytes_max: 10_000 });
+    const { accepted, send } = await startMailServer(t);
+    let drafts = 0;
+    const draft = step("draft", () => "x".repeat(6_000 + ++drafts));
+    const email = effect("email", (to: string, _text: string) => send(to));
+    const handler: Handler = async (run) => {
+      await email("ann", await draft());
+      if (run.attempt === 1) throw new Permanent("a later failure");
+    };
+    const { agent, ended } = await start(t, small, handler, SHORT);
+    assert.equal((await ended()).evictedSteps, "");
+    const other = await start(t, small, () => draft());
+    t.after(() => Promise.all([agent.close(), other.agent.close()]).then(small.stop));
+    await other.ended();
+    const failed = await ended();
+    assert.equal(failed.evictedSteps, "1 step result (draft)");
+    assert.equal((await agent.retryJob(failed)).evictedSteps, failed.evictedSteps);
+    assert.deepEqual([(await ended()).held, accepted, drafts], [true, ["ann"], 3]);
+  });
 });
 
 /** Calls `work` for each customer, two at a time. */

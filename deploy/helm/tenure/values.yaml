@@ -19,7 +19,7 @@ voters:
   settings: {}  # from docs/reference/settings.md, such as {log_level: debug}
   resources:
     requests: {cpu: 250m, memory: 512Mi}
-    limits: {memory: 4Gi}  # holds a state that fills all default limits. A CPU limit would delay heartbeats
+    limits: {memory: 5Gi}  # holds a state that fills all default limits. A CPU limit would delay heartbeats
   storage: {size: 5Gi, className: ""}
   backups: {enabled: false, size: 10Gi, className: ""}  # a second volume for daily backups. Decide at installation
   spread:

@@ -115,9 +115,11 @@ class Steps(Part):
         self.forget(occurrence)
 
     def _put(self, step: StoredStep) -> None:
-        if step.occurrence not in self._table:
+        if steps := self._table.setdefault(step.occurrence, {}):
+            # All steps of an occurrence share one copy of its key, which saves 250 bytes for each.
+            step = replace(step, occurrence=next(iter(steps.values())).occurrence)
+        else:
             self._space.add(step.occurrence, Need.RUN, 0)
-        steps = self._table.setdefault(step.occurrence, {})
         before = steps.get(step.key)
         self._space.grow(step.occurrence, _size(step) - (0 if before is None else _size(before)))
         steps[step.key] = step

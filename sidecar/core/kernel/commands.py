@@ -57,8 +57,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # The most runs that the whole fleet may start in any one second. A node can apply about 2,000.
     starts_per_second_max: Annotated[int, Becomes(Feature.FASTER_STARTS, 2_000)] = 200
     switches_max: int = 10_000
-    # The total size of the results, keys and names of all stored steps.
-    step_bytes_max: Annotated[int, Since(Feature.EFFECTS)] = 64 * 1024 * 1024
+    # The total size of the results, keys and names of all stored steps. An agent loop of 30 turns takes about 200 kB.
+    step_bytes_max: Annotated[int, Since(Feature.EFFECTS), Becomes(Feature.LARGE_SNAPSHOTS, 384 << 20)] = 64 << 20
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):

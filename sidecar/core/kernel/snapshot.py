@@ -23,6 +23,8 @@ FORMAT = 2
 # Tables are encoded in chunks of this many rows, so that the encoding thread can yield to other threads in between.
 _PART_ROWS = 1_000
 _DIGEST_BYTES = 32
+# A row's ``result`` of at least this size becomes a piece by itself, so that an encoded state holds no copy of it.
+_SHARED_BYTES_MIN = 1_024
 
 T = TypeVar("T")
 Row = TypeVar("Row")
@@ -88,15 +90,15 @@ class Captured:
 
         The pieces are not joined, because that would block the event loop.
         """
-        return list(self._pieces(give_way))
+        return list(self._pieces(give_way, share_results=True))
 
     def digest(self, give_way: Callable[[], object] = never_yield) -> str:
         digest = blake2b(digest_size=_DIGEST_BYTES)
-        for piece in self._pieces(give_way):
+        for piece in self._pieces(give_way, share_results=False):
             digest.update(piece)
         return digest.hexdigest()
 
-    def _pieces(self, give_way: Callable[[], object]) -> Iterator[bytes]:
+    def _pieces(self, give_way: Callable[[], object], *, share_results: bool) -> Iterator[bytes]:
         values, tables = list(self._values), list(self._tables)
         _omit_unused(values, tables)
         yield array_start(2 + len(tables))
@@ -104,8 +106,8 @@ class Captured:
         yield from as_bytes([_ENCODER.encode([omit_added_defaults(value) for _, value in values])])
         for table, rows in tables:
             yield array_start(-(-len(rows) // _PART_ROWS))
-            for part in _parts(table, rows, give_way):
-                yield from as_bytes([part])
+            for part, encodable in _parts(table, rows, give_way):
+                yield from as_bytes(_share_results(part, encodable) if share_results else [_ENCODER.encode(encodable)])
 
 
 def _in_place(saved: Saved, kind: type[Any]) -> list[tuple[Any, Any]]:
@@ -116,13 +118,26 @@ def _in_place(saved: Saved, kind: type[Any]) -> list[tuple[Any, Any]]:
     return found
 
 
-def _parts(table: Table[Any], rows: Iterable[object], give_way: Callable[[], object]) -> Iterator[bytes]:
+def _parts(table: Table[Any], rows: Iterable[object], give_way: Callable[[], object]) -> Iterator[tuple[Any, Any]]:
+    """Yield each part's rows, and the same rows in the form to encode."""
     left = iter(rows)
     has_added = any(has_added_fields(kind) for kind in getattr(table.rows, "__args__", ()) if isinstance(kind, type))
     while part := list(islice(left, _PART_ROWS)):
-        yield _ENCODER.encode(omit_added_defaults(part) if has_added else part)
+        yield part, omit_added_defaults(part) if has_added else part
         if len(part) == _PART_ROWS:
             give_way()
+
+
+def _share_results(rows: list[object], encodable: list[object]) -> list[bytes]:
+    """Encode an array of rows as pieces. A large result is a piece that refers to the row's own bytes."""
+    results = [getattr(row, "result", None) for row in rows]
+    large = [each if type(each) is bytes and len(each) >= _SHARED_BYTES_MIN else None for each in results]
+    if not any(large):
+        return [_ENCODER.encode(encodable)]
+    pieces = [array_start(len(rows))]
+    for encoded, result in zip(map(_ENCODER.encode, encodable), large, strict=True):
+        pieces += encoded.partition(result) if result else [encoded]
+    return pieces
 
 
 def array_start(count: int) -> bytes:
