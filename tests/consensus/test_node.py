@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from sidecar.consensus.compaction import LOG_FRACTION
 from sidecar.consensus.messages import (
     PROTOCOLS,
     Append,
@@ -501,10 +502,12 @@ def test_the_log_is_compacted_by_entries_and_keeps_a_tail() -> None:
 def test_compaction_by_bytes_scales_with_snapshot_size() -> None:
     cluster = Cluster(3, compact_bytes=10_000)
     leader = cluster.leader()
+    longest = 0
     for _ in range(100):
-        cluster.propose(b"x" * 500)
-        written = leader.store.snapshot
-        assert leader.store.size_bytes < max(10_000, written.size_bytes if written else 0) + 1_000
+        cluster.propose(b"x" * 2_000)
+        written, longest = leader.store.snapshot, max(longest, leader.store.size_bytes)
+        assert leader.store.size_bytes < max(10_000, written.size_bytes // LOG_FRACTION if written else 0) + 2_500
+    assert longest > 20_000
     snapshots = leader.store.snapshot
     cluster.run(500)
     assert leader.store.snapshot == snapshots  # not again and again while nothing is new

@@ -12,6 +12,7 @@ import tenure
 import yaml
 
 from sidecar.certs_job import Plan
+from sidecar.config.settings import Settings
 from sidecar.config.values import split_address
 from sidecar.server import sizing
 from tests.deploy.test_example_manifests import ROOT, all_agree, settings

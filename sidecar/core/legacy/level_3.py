@@ -3,6 +3,7 @@
 Features that level 3 lacks
   * ACTION_APPROVALS: a report's actions are dropped, so it is an ordinary failure.
   * EXPIRING_COSTS: the cost of an old run stays until a limit on their number evicts it.
+  * LARGE_SNAPSHOTS: a snapshot may have only 1 GiB, and the step store has 64 MiB by default.
   * RECORDED_PATHS: effects have no placement, and do not record the revision at which they ended. Every step has
     position 0. A checkpoint has no revision, and a success does not count the effects that are not done.
   * STEP_EVICTION: a full step store evicts only the names of finished steps, of the largest tenant or of the tenant in

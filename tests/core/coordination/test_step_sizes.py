@@ -67,7 +67,7 @@ def test_results_cost_at_most_half_again_in_memory():
 
 def test_shared_results_leave_the_snapshot_unchanged():
     loops = Loops()
-    for result_of in (bytes, lambda size: b"0" * size, lambda size: b"r" * (size % 2 * 1_024), lambda _: None):
+    for result_of in (bytes, lambda size: b"0" * size, lambda size: b"r" * (size % 2 * 1_024), lambda _: b""):
         for _ in range(5):
             loops.add(result_of)
     payload, copy = b"".join(loops.machine.capture().encode()), Machine()
