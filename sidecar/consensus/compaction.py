@@ -26,7 +26,7 @@ HELD_FACTOR = 4
 # behind can then catch up without a snapshot.
 TAIL_FRACTION = 2
 # The log is held in memory, where it repeats the state's data. It may grow to the last snapshot's size divided by this.
-LOG_FRACTION = 6
+LOG_FRACTION = 8
 
 Background = Callable[[Callable[[], object], Callable[[object | BaseException], None]], None]
 SnapshotTaken = Callable[[int, int, str | None], None]  # receives the index, the size in bytes, and an error or None

@@ -244,9 +244,9 @@ class Cluster(Resource):
             pieces = await self._runtime.backup()
         except StoreError as error:
             raise problem(Problem.SNAPSHOT_FAILED, str(error)) from error
-        for piece in map(memoryview, pieces):
+        for piece in pieces:
             for start in range(0, len(piece), BACKUP_PART_BYTES):
-                await writer.write(cluster_pb2.SaveBackupResponse(data=bytes(piece[start : start + BACKUP_PART_BYTES])))
+                await writer.write(cluster_pb2.SaveBackupResponse(data=piece[start : start + BACKUP_PART_BYTES]))
 
     async def get_digest(self, _: cluster_pb2.GetDigestRequest, __: Caller) -> cluster_pb2.GetDigestResponse:
         info = self._reads.info(linearizable=False)

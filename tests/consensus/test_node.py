@@ -507,7 +507,7 @@ def test_compaction_by_bytes_scales_with_snapshot_size() -> None:
         cluster.propose(b"x" * 2_000)
         written, longest = leader.store.snapshot, max(longest, leader.store.size_bytes)
         assert leader.store.size_bytes < max(10_000, written.size_bytes // LOG_FRACTION if written else 0) + 2_500
-    assert longest > 20_000
+    assert longest > 15_000
     snapshots = leader.store.snapshot
     cluster.run(500)
     assert leader.store.snapshot == snapshots  # not again and again while nothing is new
