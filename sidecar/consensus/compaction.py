@@ -27,6 +27,9 @@ HELD_FACTOR = 4
 TAIL_FRACTION = 2
 # The log is held in memory, where it repeats the state's data. It may grow to the last snapshot's size divided by this.
 LOG_FRACTION = 8
+# During a snapshot transfer and for this long after it, the log may grow to the snapshot's whole size. Under heavy
+# writes, the follower would otherwise need one snapshot after another.
+CATCH_UP_S = 30.0
 
 Background = Callable[[Callable[[], object], Callable[[object | BaseException], None]], None]
 SnapshotTaken = Callable[[int, int, str | None], None]  # receives the index, the size in bytes, and an error or None
@@ -68,7 +71,7 @@ class Compaction:
         self._wanted: list[SnapshotTaken] = []
         self._waiters: list[SnapshotTaken] = []
         self._retry_s = 0.0
-        self._cooldown_until_s = 0.0
+        self._cooldown_until_s = self._catching_up_until_s = 0.0
         self._retain_due = store.snapshot is not None
         # Returns True to postpone compaction while another component needs the log or the current snapshot.
         self.held: Callable[[], bool] = lambda: False
@@ -125,10 +128,12 @@ class Compaction:
         """
         if len(self._store) <= self._settings.entries and self._store.size_bytes <= self._settings.size_bytes:
             return False
-        snapshot = self._store.snapshot
-        bytes_max = max(self._settings.size_bytes, snapshot.size_bytes // LOG_FRACTION if snapshot else 0)
+        snapshot, now_s = self._store.snapshot, self._clock.monotonic_s()
+        if self._raft.transfers():
+            self._catching_up_until_s = now_s + CATCH_UP_S
+        fraction = 1 if now_s < self._catching_up_until_s else LOG_FRACTION
+        bytes_max = max(self._settings.size_bytes, snapshot.size_bytes // fraction if snapshot else 0)
         times_too_long = max(len(self._store) / self._settings.entries, self._store.size_bytes / bytes_max)
-        now_s = self._clock.monotonic_s()
         held = self._raft.transfers() or now_s < self._cooldown_until_s or self.held()
         fresh = snapshot is not None and snapshot.index >= self._raft.applied_index()
         return times_too_long > (HELD_FACTOR if held else 1) and not fresh and now_s >= self._retry_s

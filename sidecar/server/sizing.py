@@ -19,7 +19,7 @@ EMPTY_BYTES = 80 * MB
 MEMORY_FACTOR = 3
 # Memory per row, including the row's copy in the snapshot being written.
 JOB_BYTES, OCCURRENCE_BYTES, OTHER_ROW_BYTES = 4_000, 2_000, 1_000
-# The disk holds two snapshots, and a log that can grow to half the size of a snapshot.
+# The disk holds two snapshots, and a log that can grow to the size of a snapshot.
 DISK_FACTOR = 3
 
 

@@ -499,6 +499,24 @@ def test_the_log_is_compacted_by_entries_and_keeps_a_tail() -> None:
     assert len(leader.application.applied) == 200
 
 
+def test_writes_during_catch_up_need_no_second_snapshot() -> None:
+    cluster = Cluster(3, compact_bytes=4_000)
+    cluster.leader()
+    away = cluster.followers()[0]
+    cluster.crash(away.name)
+    for _ in range(50):
+        cluster.propose(b"x" * 2_000)
+    away.hold_background = True
+    cluster.restart(away.name)
+    cluster.run_until(lambda: away.tasks)
+    for _ in range(35):
+        cluster.propose(b"x" * 2_000)
+    away.hold_background = False
+    away.run_first_background()
+    cluster.run_until(cluster.converged)
+    assert away.application.restored == 1
+
+
 def test_compaction_by_bytes_scales_with_snapshot_size() -> None:
     cluster = Cluster(3, compact_bytes=10_000)
     leader = cluster.leader()
