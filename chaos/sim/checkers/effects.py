@@ -59,6 +59,7 @@ class EffectsChecker:
         self._ended_runs: dict[str, str] = {}  # run -> cause
         self._not_stored: set[tuple[str, str]] = set()  # runs and steps, whose result the client reported as dropped
         self._unrecorded: set[Work] = set()  # work with effects that a restore has erased from the cluster
+        self._stored_at_loss: dict[str, frozenset[tuple[Work, str]]] = {}  # run of a lost cluster -> its steps
         # Each of these tables holds the log index from which its fact is true.
         self._received: dict[tuple[Work, str], int] = {}
         self._started: dict[Work, int] = {}
@@ -131,6 +132,7 @@ class EffectsChecker:
         self._unrecorded |= {work for (work, _), since in self._received.items() if since >= index}
         self._received = dict.fromkeys(self._received, 0)
         self._started, self._succeeded = _until(self._started, index), _until(self._succeeded, index)
+        self._stored_at_loss = dict.fromkeys(self._runs, frozenset(self._stored.list_true())) | self._stored_at_loss
         self._stored.undo_after(index)
         self._owed.undo_after(index)
 
@@ -172,8 +174,9 @@ class EffectsChecker:
     # ---- steps
 
     def on_step_paid(self, agent: str, run: str, name: str) -> None:
-        work = self._runs[run]
-        if self._stored.holds((work, name)):
+        work, at_loss = self._runs[run], self._stored_at_loss.get(run)
+        # A run of a lost cluster can continue for a moment, and knows nothing of what the backup has.
+        if self._stored.holds((work, name)) if at_loss is None else (work, name) in at_loss:
             self._violation("step-twice", agent, f"the draft for {name} of {work} is paid for again in run {run}")
         elif self._stored.was_withdrawn((work, name)):
             self._world.reach("step paid again after an eviction")

@@ -65,6 +65,14 @@ def test_step_in_the_backup_is_paid_once(backup: int, violations: list[str]) -> 
     assert history.violations == violations
 
 
+def test_run_of_lost_cluster_knows_its_steps() -> None:
+    history = History()
+    history.checker.on_step_returned("r1", "mail")
+    history.checker.on_restore(0)
+    history.checker.on_step_paid("p1", "r1", "mail")
+    assert history.violations == ["step-twice"]
+
+
 @pytest.mark.parametrize(
     ("job", "outcome", "reason", "is_dropped"),
     [
