@@ -12,7 +12,7 @@ from sidecar.core.coordination.leases import Lease, Leases
 from sidecar.core.coordination.records import ProgressKey, Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions
-from sidecar.core.coordination.steps import Eviction, Steps, StoredStep
+from sidecar.core.coordination.steps import Loss, Steps, StoredStep
 from sidecar.core.coordination.switches import Switch, Switches
 from sidecar.core.coordination.tenants import Quotas, Tenants, Usage
 from sidecar.core.extensions.access.audit import Audit, AuditEntry, Partition
@@ -333,8 +333,8 @@ class Reads:
     def steps_of(self, row: Occurrence | Run) -> Mapping[str, StoredStep]:
         return self._steps.of(progress_key(row))
 
-    def eviction_of(self, occurrence: ProgressKey) -> Eviction | None:
-        return self._steps.evictions.get(occurrence)
+    def loss_of(self, occurrence: ProgressKey) -> Loss | None:
+        return self._steps.losses.get(occurrence)
 
     def effects_of(self, row: Occurrence) -> list[Record]:
         return self._records.effects(progress_key(row))

@@ -57,8 +57,8 @@ class Explainer:
         except ScheduleError as error:
             return f"this node cannot compute the schedule of the job: {error}"
         if due_ms <= job.created_wall_ms:
-            created = utc(job.created_wall_ms)
-            return f"{at} is before the job existed: it was created at {created}{self._describe_last_change(job)}"
+            created = f"it was created at {utc(job.created_wall_ms)}{self._describe_last_change(job)}"
+            return f"{at} is before the job existed, and no backfill of it is in the history: {created}"
         if not compiled.is_due(due_ms):
             return self._not_due(job, compiled, due_ms)
         if wall_ms < due_ms <= job.settled_ms:

@@ -26,7 +26,7 @@ from sidecar.services.calls.pages import SCAN_STEP, Page
 from sidecar.services.calls.resource import Resource
 from sidecar.services.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
-from sidecar.services.progress import describe_eviction, list_progress
+from sidecar.services.progress import describe_loss, list_progress
 from sidecar.services.translate import traces, webhooks
 from sidecar.services.translate.job_views import Views
 from sidecar.text import durations
@@ -100,8 +100,8 @@ class Occurrences(Resource):
             def build_response(result: results.Backfilled) -> Message:
                 response = job_pb2.BackfillJobResponse(revision=result.revision)
                 for due_ms, why in (planned | {due_ms: why for due_ms, _, why in result.due}).items():
-                    evicted = "" if why else describe_eviction(self._machine, (caller.tenant, name, due_ms, 0))
-                    response.due.add(due_wall_ms=due_ms, what=why or "created", evicted_steps=evicted)
+                    lost = "" if why else describe_loss(self._machine, (caller.tenant, name, due_ms, 0))
+                    response.due.add(due_wall_ms=due_ms, what=why or "created", lost_steps=lost)
                 return response
 
             if command.due_ms and not request.dry_run:
@@ -254,7 +254,7 @@ class Occurrences(Resource):
     def _occurrence_message(self, tenant: str, job: str, due_ms: int, sequence: int) -> job_pb2.Occurrence:
         """Build the message for an occurrence in its current state.
 
-        If a request is retried so late that the occurrence has been evicted, the message contains only the ids.
+        If a request is retried so late that the occurrence has been lost, the message contains only the ids.
         """
         row = self._machine.occurrence(tenant, job, due_ms, sequence)
         if row is None:

@@ -9,7 +9,7 @@ from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.coordination.records import ProgressKey, Record, RecordState
-from sidecar.core.coordination.steps import EVICTED_NAMES_MAX, StoredStep
+from sidecar.core.coordination.steps import LOST_NAMES_MAX, StoredStep
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.runs.table import run_not_found
 from sidecar.core.kernel import field_bounds
@@ -71,13 +71,13 @@ def count_progress(machine: Machine, row: Occurrence) -> job_pb2.Progress | None
     return job_pb2.Progress(steps=steps, effects=effects, effects_in_doubt=in_doubt) if steps or effects else None
 
 
-def describe_eviction(machine: Machine, occurrence: ProgressKey) -> str:
-    """Name the step results that an occurrence has lost to a full store. Return "" if it has lost none."""
-    if (eviction := machine.eviction_of(occurrence)) is None:
+def describe_loss(machine: Machine, occurrence: ProgressKey) -> str:
+    """Name the step results of an occurrence that were evicted or never stored. Return "" if there are none."""
+    if (loss := machine.loss_of(occurrence)) is None:
         return ""
-    others = " and others" if len(eviction.names) > EVICTED_NAMES_MAX else ""
-    results = "1 step result" if eviction.count == 1 else f"{eviction.count} step results"
-    return f"{results} ({', '.join(eviction.names[:EVICTED_NAMES_MAX])}{others})"
+    others = " and others" if len(loss.names) > LOST_NAMES_MAX else ""
+    results = "1 step result" if loss.count == 1 else f"{loss.count} step results"
+    return f"{results} ({', '.join(loss.names[:LOST_NAMES_MAX])}{others})"
 
 
 def list_progress(machine: Machine, row: Occurrence, now_ms: int) -> list[job_pb2.ProgressEntry]:

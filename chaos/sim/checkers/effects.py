@@ -119,7 +119,7 @@ class EffectsChecker:
         unfinished -= {Work.of(each.subject, each.due_ms, each.sequence) for each in events if each.cause in _ACCEPTS}
         for row in rows:
             work = Work.of(row.job, row.due_ms, row.sequence)
-            if work not in unfinished and machine.eviction_of(progress_key(row)) and not machine.steps_of(row):
+            if work not in unfinished and machine.loss_of(progress_key(row)) and not machine.steps_of(row):
                 for name in work.effects:
                     if self._stored.holds((work, name)):
                         self._world.reach("step evicted")

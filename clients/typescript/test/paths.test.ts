@@ -191,13 +191,13 @@ describe("changed code", { concurrency: 6 }, () => {
       if (run.attempt === 1) throw new Permanent("a later failure");
     };
     const { agent, ended } = await start(t, small, handler, SHORT);
-    assert.equal((await ended()).evictedSteps, "");
+    assert.equal((await ended()).lostSteps, "");
     const other = await start(t, small, () => draft());
     t.after(() => Promise.all([agent.close(), other.agent.close()]).then(small.stop));
     await other.ended();
     const failed = await ended();
-    assert.equal(failed.evictedSteps, "1 step result (draft)");
-    assert.equal((await agent.retryJob(failed)).evictedSteps, failed.evictedSteps);
+    assert.equal(failed.lostSteps, "1 step result (draft)");
+    assert.equal((await agent.retryJob(failed)).lostSteps, failed.lostSteps);
     assert.deepEqual([(await ended()).held, accepted, drafts], [true, ["ann"], 3]);
   });
 });

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from sidecar.cli.jobs.progress import eviction_lines
+from sidecar.cli.jobs.progress import loss_lines
 from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.batches import Batch, JobRequest
 from sidecar.cli.terminal.failures import CliError
@@ -72,7 +72,7 @@ def warnings(responses: Sequence[job_pb2.BackfillJobResponse]) -> list[str]:
     """Describe the due times that were left out although their work may be undone, and the steps that are gone."""
     due = [each for response in responses for each in response.due]
     counts = Counter(each.what for each in due)
-    return eviction_lines(due) + [
+    return loss_lines(due) + [
         f"{counts[what]} left out: {'each' if counts[what] > 1 else 'it'} {why}. {remedy}"
         for what, (why, remedy) in LEFT_OUT.items()
         if counts[what]

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from sidecar.cli.approval_facts import fact_lines
 from sidecar.cli.jobs import review
-from sidecar.cli.jobs.progress import eviction_lines, progress_lines
+from sidecar.cli.jobs.progress import loss_lines, progress_lines
 from sidecar.cli.jobs.retry_selection import is_unsuccessful
 from sidecar.cli.terminal import calls, job_helpers, output, sidecar_clock
 from sidecar.cli.terminal.calls import calling
@@ -163,7 +163,7 @@ def explanation_lines(
     for occurrence in response.occurrences:
         lines += [*([""] if lines else []), *occurrence_lines(occurrence, zone, response.explanation)]
         lines += progress_lines(occurrence.progress, complete=complete)
-        lines += [f"  {line}" for line in eviction_lines([occurrence])]
+        lines += [f"  {line}" for line in loss_lines([occurrence])]
         key = (occurrence.due_wall_ms, occurrence.sequence)
         own = [each for each in approvals if (each.due_wall_ms, each.sequence) == key]
         for approval in own[:APPROVALS_SHOWN_MAX]:

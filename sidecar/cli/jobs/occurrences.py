@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Annotated
 
 from sidecar.cli.jobs import bulk_backfill, repairs, retry_advice, retry_selection, review
+from sidecar.cli.jobs.progress import loss_lines
 from sidecar.cli.terminal import calls, job_groups, job_helpers, output, patterns, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
@@ -295,14 +296,18 @@ async def list_held(target: Target, job: Jobs = "", limit: Limit = 0, everywhere
         selection = await select_jobs(target, channel, job, everywhere=everywhere)
         request = job_pb2.ListOccurrencesRequest(held_only=True)
         found = await fetch_occurrences(target, channel, selection, request, limit)
-        details = [await fetch_doubts(target, channel, each) for each in found]
+        jobs: dict[tuple[str, str], job_pb2.Job] = {}
+        for each in found:
+            if each.progress.effects_in_doubt or (each.tenant, each.job) not in jobs:
+                jobs[each.tenant, each.job] = await _add_doubts(target, channel, each)
     print_occurrences(target, found, selection, empty="no occurrences need review")
     if target.json:
         return
     flags = target.connection_flags
-    for each, definition in details:
+    for each in found:
         output.lines(["", f"{each.tenant}/{each.job}, due {format_utc(each.due_wall_ms)}:"])
-        output.lines([*review.doubt_lines(each, flags), *review.outcome_lines(each, definition, flags)])
+        output.lines([*(f"  {line}" for line in loss_lines([each])), *review.doubt_lines(each, flags)])
+        output.lines(review.outcome_lines(each, jobs[each.tenant, each.job], flags))
     if sum(each.can_retry for each in found) > 1:
         output.lines(["", *repairs.list_footer(found, selection, "held", flags)])
 
@@ -341,10 +346,8 @@ def format_due_range(occurrence: job_pb2.Occurrence) -> str:
     return f"{times.rfc3339(occurrence.first_due_wall_ms)} to {due}" if occurrence.count > 1 else due
 
 
-async def fetch_doubts(
-    target: Target, channel: Channel, occurrence: job_pb2.Occurrence
-) -> tuple[job_pb2.Occurrence, job_pb2.Job]:
-    """Return the occurrence with its effects in doubt, and its job. The list RPC returns only the number of effects."""
+async def _add_doubts(target: Target, channel: Channel, occurrence: job_pb2.Occurrence) -> job_pb2.Job:
+    """Add the effects in doubt to a listed occurrence, which has only their number. Return its job."""
     response = await job_helpers.explain_at(target, channel, occurrence.tenant, occurrence.job, occurrence.due_wall_ms)
     current = next((each for each in response.occurrences if each.sequence == occurrence.sequence), occurrence)
     if doubts := review.list_doubts(current):
@@ -354,7 +357,7 @@ async def fetch_doubts(
     elif occurrence.HasField("progress"):
         # The list call reported effects in doubt, but they have been settled since then.
         occurrence.progress.effects_in_doubt = 0
-    return occurrence, response.job
+    return response.job
 
 
 @calling

@@ -35,14 +35,14 @@ def progress_lines(progress: job_pb2.Progress, *, complete: bool = False) -> lis
     return lines + _align_rows([_format_row(entry) for entry in entries])
 
 
-def eviction_lines(items: Iterable[job_pb2.Occurrence | job_pb2.BackfilledDueTime]) -> list[str]:
-    """Return a warning if any of these occurrences has lost step results to a full store."""
-    evicted = [display.one_line(each.evicted_steps) for each in items if each.evicted_steps]
-    if not evicted:
+def loss_lines(items: Iterable[job_pb2.Occurrence | job_pb2.BackfilledDueTime]) -> list[str]:
+    """Return a warning if any of these occurrences lacks step results."""
+    lost = [display.one_line(each.lost_steps) for each in items if each.lost_steps]
+    if not lost:
         return []
-    what = evicted[0] if len(evicted) == 1 else f"results of {len(evicted)} occurrences, such as {evicted[0]}"
+    what = lost[0] if len(lost) == 1 else f"results of {len(lost)} occurrences, such as {lost[0]}"
     return [
-        f"The step store was full and evicted {what}.",
+        f"Evicted from the full step store, or never stored: {what}.",
         "Those steps run again. If an effect changes as a result, it is held for review and not repeated.",
     ]
 

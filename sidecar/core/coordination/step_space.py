@@ -79,7 +79,7 @@ class StepSpace:
         if growth <= 0 or not self._context.has(Feature.STEP_EVICTION):
             return None
         used = self._sizes.get((tenant, Need.RUN, job), 0)
-        what = f"the job's unfinished occurrences have {used} bytes of steps, and other jobs need space" if used else ""
+        what = f"unfinished work has {self._unfinished.total} bytes of steps, of which this job has {used}"
         return self._unfinished.refusal(tenant, growth + used // HEADROOM_PART, what)
 
     def next_to_evict(self, tenant: str, growth: int) -> ProgressKey | None:

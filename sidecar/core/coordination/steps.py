@@ -27,7 +27,7 @@ from sidecar.core.kernel.snapshot import Saved, Table
 
 # Each step counts this many bytes against ``step_bytes_max``, in addition to its texts and result.
 STEP_OVERHEAD_BYTES = 256
-EVICTED_NAMES_MAX = 5
+LOST_NAMES_MAX = 5
 
 
 class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -45,16 +45,17 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     position: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
 
 
-class Eviction(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The results that an occurrence has lost in its last eviction. The limit on occurrences bounds these rows."""
+class Loss(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The results of an occurrence that were evicted or never stored. The limit on occurrences bounds these rows."""
 
     occurrence: ProgressKey
     count: int
-    names: tuple[str, ...]  # the first distinct names; one more than EVICTED_NAMES_MAX shows that there were others
+    names: tuple[str, ...]  # the first distinct names; one more than LOST_NAMES_MAX shows that there were others
+    run: str  # the run that could not store them, or "" after an eviction
 
 
 STEPS = Table(29, list[StoredStep], since=Feature.EFFECTS)
-EVICTIONS = Table(37, list[Eviction], since=Feature.STEP_EVICTION)
+LOSSES = Table(37, list[Loss], since=Feature.STEP_EVICTION)
 
 
 class Steps(Part):
@@ -62,25 +63,27 @@ class Steps(Part):
         super().__init__(context)
         self._records, self._space = context.part(Records), StepSpace(context)
         self._table: dict[ProgressKey, dict[str, StoredStep]] = {}
-        self.evictions = {row.occurrence: row for row in context.stored.rows(EVICTIONS)}
+        self.losses = {row.occurrence: row for row in context.stored.rows(LOSSES)}
         for step in context.stored.rows(STEPS):
             self._put(step)
 
     def collect_state(self) -> Saved:
         steps = [step for steps in self._table.values() for step in steps.values()]
-        return {STEPS: steps, EVICTIONS: list(self.evictions.values())}
+        return {STEPS: steps, LOSSES: list(self.losses.values())}
 
     def of(self, occurrence: ProgressKey) -> dict[str, StoredStep]:
         """Return the steps of an occurrence by key. The caller must not change them."""
         return self._table.get(occurrence, {})
 
-    def save(self, step: StoredStep) -> Rejected | None:
-        """Store a step of a running occurrence."""
+    def save(self, step: StoredStep, run: str) -> Rejected | None:
+        """Store a step of a run. If it has no result, that is noted even if the step itself does not fit."""
         before = self.of(step.occurrence).get(step.key)
         if before is not None and before.result is not None:
             return None
         if self._context.has(Feature.RECORDED_PATHS):
             step = replace(step, position=len(self.of(step.occurrence)) if before is None else before.position)
+        if step.not_stored and self._context.has(Feature.STEP_EVICTION):
+            self._note_loss([step], run)
         (tenant, job, _, _), growth = step.occurrence, _size(step) - (0 if before is None else _size(before))
         refusal = self._space.check_job(tenant, job, growth)
         while refusal is None and (other := self._space.next_to_evict(tenant, growth)):
@@ -98,7 +101,7 @@ class Steps(Part):
 
     def release(self, occurrence: ProgressKey) -> None:
         """Drop the step results of an occurrence that will not run again."""
-        self.evictions.pop(occurrence, None)
+        self.losses.pop(occurrence, None)
         for step in list(self.of(occurrence).values()):
             self._put(replace(step, result=None))
 
@@ -109,10 +112,17 @@ class Steps(Part):
     def _evict(self, occurrence: ProgressKey) -> None:
         if occurrence in self._records.retained:
             self._records.require_path(occurrence)
-            if names := [step.name or "unnamed" for step in self.of(occurrence).values() if step.result is not None]:
-                distinct = tuple(dict.fromkeys(names))
-                self.evictions[occurrence] = Eviction(occurrence, len(names), distinct[: EVICTED_NAMES_MAX + 1])
+            if steps := [step for step in self.of(occurrence).values() if step.result is not None]:
+                self._note_loss(steps, "")
         self.forget(occurrence)
+
+    def _note_loss(self, steps: list[StoredStep], run: str) -> None:
+        occurrence = steps[0].occurrence
+        before = self.losses.get(occurrence)
+        # A later run has repeated the steps that were lost before it, so they are not counted twice.
+        count, names = (before.count, before.names) if before and before.run and run in ("", before.run) else (0, ())
+        names = tuple(dict.fromkeys((*names, *(step.name or "unnamed" for step in steps))))
+        self.losses[occurrence] = Loss(occurrence, count + len(steps), names[: LOST_NAMES_MAX + 1], run)
 
     def _put(self, step: StoredStep) -> None:
         if steps := self._table.setdefault(step.occurrence, {}):

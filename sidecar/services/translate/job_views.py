@@ -14,7 +14,7 @@ from sidecar.core.kernel.results import AppliedJob, JobChange
 from sidecar.runtime import Runtime
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
-from sidecar.services.progress import count_progress, describe_eviction
+from sidecar.services.progress import count_progress, describe_loss
 from sidecar.services.translate import budget_views, job_specs, limit_warnings, traces, webhooks
 from sidecar.services.translate.budget_specs import cost_message
 
@@ -177,7 +177,7 @@ class Views:
             cost=cost_message(row.cost if run is None else row.cost + run.share.spent),
             approval_id=row.question.approval if row.question else "",
             progress=count_progress(self._machine, row),
-            evicted_steps=describe_eviction(self._machine, progress_key(row)),
+            lost_steps=describe_loss(self._machine, progress_key(row)),
             can_retry=unsuccessful and not why_no_retry,
             why_no_retry=why_no_retry,
             restored=row.state is not OccurrenceState.SUCCEEDED and self._machine.is_restored(row),

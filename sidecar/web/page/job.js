@@ -8,7 +8,7 @@ import { button } from './dialog.js'
 import { differences } from './differences.js'
 import { author, condition, h, link, outcome, pluralize, recent, section, state } from './dom.js'
 import { doubts, explainOccurrence, loadDoubts } from './doubts.js'
-import { evictionNote, renderProgress, totals } from './progress.js'
+import { lossNote, renderProgress, totals } from './progress.js'
 import { describeReason, isContinuable, withoutCommand } from './reasons.js'
 import { retry } from './retry.js'
 import { cost, duration, now, renderTime, renderTimes } from './units.js'
@@ -96,7 +96,7 @@ async function loadDetails(row) {
   try {
     const { explanation, occurrence = {} } = await explainOccurrence(row), steps = occurrence.steps ?? []
     return h('div', null, h('p', null, renderTimes(explanation)), h('ol', null, steps.map(step =>
-      h('li', null, renderTime(step.wallMs), ' ', [step.what.replaceAll('_', ' '), step.cause, step.agent, step.host, step.actor && `by ${author(step.identity, step.actor)}`, withoutCommand(step.reason)].filter(Boolean).join(', ')))), renderProgress(occurrence), occurrence.evictedSteps && h('p', { class: 'soft' }, evictionNote([occurrence])))
+      h('li', null, renderTime(step.wallMs), ' ', [step.what.replaceAll('_', ' '), step.cause, step.agent, step.host, step.actor && `by ${author(step.identity, step.actor)}`, withoutCommand(step.reason)].filter(Boolean).join(', ')))), renderProgress(occurrence), occurrence.lostSteps && h('p', { class: 'soft' }, lossNote([occurrence])))
   } catch (error) {
     return h('p', { class: 'wrong' }, error.message)
   }

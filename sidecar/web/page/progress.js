@@ -19,11 +19,11 @@ export function totals(progress) {
   return `${pluralize(Number(progress.steps ?? 0), 'step')}, ${pluralize(Number(progress.effects ?? 0), 'effect')}${doubts ? `, ${doubts} in doubt` : ''}`
 }
 
-// Return a warning if any of these occurrences has lost step results to a full store.
-export function evictionNote(rows) {
-  const evicted = rows.map(row => row.evictedSteps).filter(Boolean)
-  const what = evicted.length > 1 ? `results of ${evicted.length} occurrences, such as ${evicted[0]}` : evicted[0]
-  return what && `The step store was full and evicted ${what}. Those steps run again. If an effect changes as a result, it is held for review and not repeated.`
+// Return a warning if any of these occurrences lacks step results.
+export function lossNote(rows) {
+  const lost = rows.map(row => row.lostSteps).filter(Boolean)
+  const what = lost.length > 1 ? `results of ${lost.length} occurrences, such as ${lost[0]}` : lost[0]
+  return what && `Evicted from the full step store, or never stored: ${what}. Those steps run again. If an effect changes as a result, it is held for review and not repeated.`
 }
 
 export function renderProgress({ progress }) {

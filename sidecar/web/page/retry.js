@@ -4,7 +4,7 @@ import { ApiError, call, listAll } from './api.js'
 import { checkbox, confirmAction, showNotice } from './dialog.js'
 import { h, pluralize } from './dom.js'
 import { explainOccurrence } from './doubts.js'
-import { evictionNote } from './progress.js'
+import { lossNote } from './progress.js'
 import { needsNewerClient } from './reasons.js'
 import { renderTime } from './units.js'
 
@@ -41,7 +41,7 @@ export async function retry(job, about, reload) {
     preview: async values => {
       await call('JobService.RetryOccurrence', { ...request(values), dryRun: true, actor: 'the page', reason: 'preview' })
       return [h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${SAME_WORK}`),
-        evictionNote([row]),
+        lossNote([row]),
         repeats && warning(`this job is at_most_once. ${AT_MOST_ONCE}`),
         row.restored && warning(`this cluster was restored from a backup, and the occurrence may have run since. ${values.nothingSince ? NOTHING_SINCE : RESTORED}`),
         needsNewerClient(row) && 'Upgrade an agent first: older clients could repeat its effects.',
@@ -106,7 +106,7 @@ export function retryGroup(group, reload) {
       if (!chosen.length) throw new Error(rows.length > blocked.length ? 'These occurrences need the confirmation above.' : `Nothing can be retried: ${blocked[0]?.whyNoRetry ?? 'the group has changed in the meantime'}.`)
       return [`${pluralize(chosen.length, 'occurrence')} of ${pluralize(names.length, 'job')} will continue: ${names.slice(0, 3).join(', ')}${names.length > 3 ? ` and ${(names.length - 3).toLocaleString('en')} more` : ''}.`,
         `Each keeps its ${SAME_WORK}`,
-        evictionNote(chosen),
+        lossNote(chosen),
         paused > 0 && `${paused} of them will stay queued until their pause ends.`,
         blocked.length > 0 && `${pluralize(blocked.length, 'occurrence')} cannot be retried. For ${blocked[0].job}, ${blocked[0].whyNoRetry}.`,
         values.repeat && warning(`an at_most_once job is included. ${AT_MOST_ONCE}`),

@@ -63,13 +63,13 @@ async def test_retry_after_eviction_repeats_no_effect(folder, mail):
             await failed.wait()
             await evicted.wait()
             lost = "3 step results (support)" if body.__name__ == "loop" else "1 step result (draft)"
-            assert (await job.client.retry_job(job.name, dry_run=True)).evicted_steps == lost
+            assert (await job.client.retry_job(job.name, dry_run=True)).lost_steps == lost
             if body.__name__ == "unchanged":
                 for words in (["explain"], ["job", "retry", "--dry-run"], ["job", "retry", "--all", "--dry-run"]):
-                    assert f"evicted {lost}." in await command(*words, job.name, address=address)
-            assert (await job.client.retry_job(job.name)).evicted_steps == lost
+                    assert f"never stored: {lost}." in await command(*words, job.name, address=address)
+            assert (await job.client.retry_job(job.name)).lost_steps == lost
             if body.__name__ == "unchanged":
-                assert not (await job.reaches("SUCCEEDED")).evicted_steps
+                assert not (await job.reaches("SUCCEEDED")).lost_steps
             else:
                 assert "has not reached" in (await job.doubt()).error
 
@@ -88,7 +88,7 @@ async def test_retry_after_eviction_repeats_no_effect(folder, mail):
     assert sorted(each.partition("-")[0] for each in mail.received) == ["effect", "key", "loop", "once", "same"]
 
 
-async def test_backfill_names_evicted_steps_and_repeats_no_effect(folder, mail):
+async def test_backfill_names_lost_steps_and_repeats_no_effect(folder, mail):
     send = style.effect(mail.send)
 
     async def handler(run):
@@ -106,6 +106,6 @@ async def test_backfill_names_evicted_steps_and_repeats_no_effect(folder, mail):
         await job.reaches("FAILED")
         async with triggered(address, fill_store) as other:
             await other.reaches("SUCCEEDED")
-        assert "evicted 1 step result (draft)." in await command(*backfill, address=address)
+        assert "never stored: 1 step result (draft)." in await command(*backfill, address=address)
         await eventually(lambda: job.client.effects_in_doubt("yearly"))
     assert len(mail.received) == 1

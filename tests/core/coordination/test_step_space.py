@@ -63,7 +63,7 @@ def test_held_results_go_last_and_effects_stay():
     held, failed, running = store.failed("a", 4, held=True), store.failed("b", 2), store.start("c", 3)
     assert store.kept(held, failed, running, store.start("d", 3)) == [4, 0, 3, 3]
     assert store.kept(held, running, store.start("e", 2)) == [0, 3, 2]
-    assert (store.machine.eviction_of(progress_key(held)).count, store.machine.effect_counts(held)) == (4, (1, 1))
+    assert (store.machine.loss_of(progress_key(held)).count, store.machine.effect_counts(held)) == (4, (1, 1))
 
 
 @pytest.mark.parametrize(("occurrences", "steps"), [(1, 9), (9, 1)])
@@ -71,8 +71,23 @@ def test_unfinished_work_leaves_space_for_other_jobs(occurrences, steps):
     store = Store()
     held = store.failed("quiet", held=True)
     runs = [store.start("runaway", steps) for _ in range(occurrences)]
-    assert store.saved[-1].reason is Reason.STEPS_FULL and "other jobs need space" in store.saved[-1].message
+    assert store.saved[-1].reason is Reason.STEPS_FULL and "of which this job has 69" in store.saved[-1].message
     assert (sum(store.kept(*runs)), store.kept(held, store.start("healthy"))) == (7, [1, 1])
+
+
+def test_results_that_never_fitted_are_counted_once():
+    store = Store()
+    store.start("runaway", 7)
+    run = store.start("runaway", 0)
+    for _ in range(2):
+        for name in ("draft", "draft", "search"):
+            marker = c.SaveStep(**holder(run), key=f"k{store.now_ms}", name=name, not_stored="full", detail="x" * 250)
+            store.do(marker)
+        loss = store.machine.loss_of(progress_key(run))
+        assert (loss.count, loss.names) == (3, ("draft", "search"))
+        store.do(c.FailRun(**holder(run), error="no", retryable=True))
+        store.wait(60_000)
+        run = store.machine.run(store.machine.occurrence("t", "runaway", run.due_ms, run.sequence).run)
 
 
 def test_deleted_job_gives_up_even_held_results():
@@ -120,4 +135,4 @@ def test_evicted_occurrence_waits_for_path_following_client():
     assert world.row.needs_paths and not world.row.run
     world.serve(world.session, plain_keys=True, follows_paths=True)
     world.complete()
-    assert world.machine.eviction_of(progress_key(world.row)) is None
+    assert world.machine.loss_of(progress_key(world.row)) is None

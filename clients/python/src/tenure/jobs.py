@@ -410,8 +410,8 @@ class OccurrenceInfo:
     """True if the cluster was restored from a backup, and the occurrence may have run after the backup was taken."""
     retries: int = 0
     """The number of times that `retry_job` or an operator has continued the occurrence."""
-    evicted_steps: str = ""
-    """The step results that a full step store has evicted, if any. A retry runs those steps again."""
+    lost_steps: str = ""
+    """The step results that were evicted or never stored, if any. A retry runs those steps again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -457,7 +457,7 @@ def occurrence_info(message: job_pb2.Occurrence) -> OccurrenceInfo:
         why_no_retry=message.why_no_retry,
         restored=message.restored,
         retries=message.retries,
-        evicted_steps=message.evicted_steps,
+        lost_steps=message.lost_steps,
     )
 
 

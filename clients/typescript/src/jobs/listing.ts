@@ -33,8 +33,8 @@ export interface Occurrence {
   /** True if the occurrence may have run after the backup from which the cluster was restored. */
   readonly restored: boolean;
   readonly retries: number;
-  /** The step results that a full step store has evicted, if any. A retry runs those steps again. */
-  readonly evictedSteps: string;
+  /** The step results that were evicted or never stored, if any. A retry runs those steps again. */
+  readonly lostSteps: string;
 }
 
 /** The current state of a job. */
@@ -74,7 +74,7 @@ export function toOccurrence(message: pb.Occurrence): Occurrence {
   const { job, reason, attempt, runId, error, held, approvalId, canRetry, whyNoRetry, restored, retries } = message;
   return {
     ...{ job, reason, attempt, runId, error, held, approvalId, canRetry, whyNoRetry, restored, retries },
-    evictedSteps: message.evictedSteps,
+    lostSteps: message.lostSteps,
     due: new Date(Number(message.dueWallMs)),
     sequence: Number(message.sequence),
     state: (STATES[message.state] ?? String(message.state)) as OccurrenceState,

@@ -115,7 +115,7 @@ class Progress(Part):
             not_stored=command.not_stored,
         )
         is_new = step.key not in self._steps.of(step.occurrence)
-        refusal = self._steps.save(step)
+        refusal = self._steps.save(step, run.run)
         if is_new and refusal is None:
             self._note_progress(run)
         return refusal or Done(revision=self._context.revision)

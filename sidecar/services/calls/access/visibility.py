@@ -103,7 +103,7 @@ _TABLE: Mapping[Visibility, str] = {
         LostAgent tenant agent host node_id
         Member node_id address
         NodeSummary node_id release not_ready_reason warnings
-        Occurrence tenant job run_id session_id idempotency_key approval_id why_no_retry evicted_steps
+        Occurrence tenant job run_id session_id idempotency_key approval_id why_no_retry lost_steps
         OccurrenceStep what run_id session_id agent host actor identity
         OperatorHold identity actor
         PeerStatus node_id address

@@ -1370,7 +1370,7 @@ class Occurrence(_message.Message):
     WHY_NO_RETRY_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     RETRIES_FIELD_NUMBER: _builtins.int
-    EVICTED_STEPS_FIELD_NUMBER: _builtins.int
+    LOST_STEPS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
     due_wall_ms: _builtins.int
@@ -1411,8 +1411,8 @@ class Occurrence(_message.Message):
     """
     retries: _builtins.int
     """The number of times that RetryOccurrence has continued the occurrence."""
-    evicted_steps: _builtins.str
-    """The step results that a full step store has evicted, such as "31 step results (draft, search)". Empty if none.
+    lost_steps: _builtins.str
+    """The step results that were evicted or never stored, such as "31 step results (draft, search)". Empty if none.
     A later attempt runs those steps again, and is held before it starts an effect that may repeat an earlier one.
     """
     @_builtins.property
@@ -1457,11 +1457,11 @@ class Occurrence(_message.Message):
         why_no_retry: _builtins.str = ...,
         restored: _builtins.bool = ...,
         retries: _builtins.int = ...,
-        evicted_steps: _builtins.str = ...,
+        lost_steps: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "evicted_steps", b"evicted_steps", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "job", b"job", "job_revision", b"job_revision", "origin", b"origin", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "why_no_retry", b"why_no_retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "origin", b"origin", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "why_no_retry", b"why_no_retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2446,7 +2446,7 @@ class BackfilledDueTime(_message.Message):
 
     DUE_WALL_MS_FIELD_NUMBER: _builtins.int
     WHAT_FIELD_NUMBER: _builtins.int
-    EVICTED_STEPS_FIELD_NUMBER: _builtins.int
+    LOST_STEPS_FIELD_NUMBER: _builtins.int
     due_wall_ms: _builtins.int
     what: _builtins.str
     """"created" if a backfill was created for this due time. Otherwise the reason why it was left out:
@@ -2455,18 +2455,18 @@ class BackfilledDueTime(_message.Message):
     "restored" if it may have run in the cluster whose backup was restored;
     "at_most_once" if the job is at-most-once and its handler may have started.
     """
-    evicted_steps: _builtins.str
+    lost_steps: _builtins.str
     """As in Occurrence. A backfill shares the steps of the earlier occurrences of its due time."""
     def __init__(
         self,
         *,
         due_wall_ms: _builtins.int = ...,
         what: _builtins.str = ...,
-        evicted_steps: _builtins.str = ...,
+        lost_steps: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_wall_ms", b"due_wall_ms", "evicted_steps", b"evicted_steps", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_wall_ms", b"due_wall_ms", "lost_steps", b"lost_steps", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
