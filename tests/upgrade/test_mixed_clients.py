@@ -75,8 +75,8 @@ class Worker:
 class Fleet:
     """One sidecar, an operator's client and the workers that a test starts."""
 
-    def __init__(self, nodes: Cluster, client: tenure.Client, stack: AsyncExitStack) -> None:
-        self.nodes, self.address, self.client, self._stack = nodes, nodes.address("n1"), client, stack
+    def __init__(self, nodes: Cluster, address: str, client: tenure.Client, stack: AsyncExitStack) -> None:
+        self.nodes, self.address, self.client, self._stack = nodes, address, client, stack
 
     async def worker(self, release: Release) -> Worker:
         process = await asyncio.create_subprocess_exec(
@@ -126,7 +126,7 @@ async def fleet_of(sidecar: Release, folder: Path) -> AsyncIterator[Fleet]:
     async with cluster(folder / "c", ["n1"]) as nodes, AsyncExitStack() as stack:
         await start(nodes, sidecar)
         client = await stack.enter_async_context(tenure.connect(nodes.address("n1")))
-        yield Fleet(nodes, client, stack)
+        yield Fleet(nodes, nodes.address("n1"), client, stack)
 
 
 async def test_current_client_keeps_idempotency_key_from_release_0_1(tmp_path: Path) -> None:
