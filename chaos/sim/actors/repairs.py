@@ -159,3 +159,7 @@ class Repairer:
                     done = job_pb2.OCCURRENCE_RESOLUTION_SUCCEEDED
                     await self._call(job_pb2.ResolveOccurrenceRequest(attempt=row.attempt, resolution=done, **which))
                     world.reach("hold resolved after another occurrence's success")
+                elif row.held and "has left the history" in row.why_no_retry:
+                    # Only a backfill that may repeat work could continue it, so the operator gives it up.
+                    failed = job_pb2.OCCURRENCE_RESOLUTION_FAILED
+                    await self._call(job_pb2.ResolveOccurrenceRequest(attempt=row.attempt, resolution=failed, **which))
