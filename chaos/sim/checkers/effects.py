@@ -100,6 +100,8 @@ class EffectsChecker:
         elif event.kind in (Kind.OCCURRENCE_CREATED, Kind.OCCURRENCE_RESOLVED) and event.cause in _ACCEPTS:
             self._world.reach(f"accepted: {event.cause}")
             self._owed.set(work, self._index, True)
+        elif event.kind is Kind.OCCURRENCE_RESOLVED and event.cause == "failed":
+            self._owed.set(work, self._index, False)  # The operator has given it up.
 
     def _on_ended(self, host: str, work: Work, outcome: str, reason: str) -> None:
         self._world.reach(f"occurrence {outcome}")
