@@ -69,7 +69,7 @@ def next_step(target: Target, occurrence: job_pb2.Occurrence, failure: CliError)
         return "Retry it without --nothing-since-backup, then settle the effects that are in doubt."
     if cause == "forgotten":
         backfill = review.backfill_command(occurrence, f" --repeat-forgotten{flags}")
-        first = ", end its hold with 'tenure job resolve --as failed', and then run" if occurrence.held else ""
+        first = ", resolve its hold as failed, and then run" if occurrence.held else ""
         return f"If you have checked that its work may run again{first}:\n{backfill}"
     if cause == "range":
         return f"To run these due times:\n{review.backfill_command(occurrence, flags)}"
