@@ -789,7 +789,7 @@ class JobChecker:
             self.violation("history", host, f"job {key[1]} counts {counts}, the history {expected}")
         rows = machine.occurrences(*key, None, 100_000)
         # The limit does not apply to held rows, nor to rows that keep their own payload for a retry.
-        limited = [row for row in rows if not row.held and not (row.resumable and row.payload is not None)]
+        limited = [row for row in rows if not (row.held or ((row.resumable or row.spared) and row.payload is not None))]
         ended = Counter(row.state.name.lower() for row in limited)
         kept = [count for state, count in ended.items() if state not in OPEN]
         most = max(kept, default=0) if machine.level > 1 else sum(kept)

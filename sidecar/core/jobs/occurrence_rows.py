@@ -181,6 +181,8 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     asked: Annotated[int, Since(Feature.ACTION_APPROVALS)] = 0
     # The row's due times that another occurrence may have run before it left the history (repeats.py).
     forgotten: Annotated[Spans, Since(Feature.SAFE_REPEATS)] = ()
+    # True if the outcome is unknown, and ``history_count`` spares the row as it spares a ``resumable`` one.
+    spared: Annotated[bool, Since(Feature.SAFE_REPEATS)] = False
 
     @property
     def needs_newer_client(self) -> bool:
@@ -225,7 +227,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def has_undone_payload(self) -> bool:
         """True if the occurrence ended without success, and its row has the only copy of the work's payload."""
-        return self.resumable and self.payload is not None and not self.shadow
+        return (self.resumable or self.spared) and self.payload is not None and not self.shadow
 
     @property
     def is_deferred(self) -> bool:

@@ -646,6 +646,7 @@ class Occurrences(OccurrenceTable):
             checkpoint=row.checkpoint if unknown or resumable else b"",
             payload=row.payload if unknown or resumable else None,
             resumable=resumable,
+            spared=unknown and context.has(Feature.SAFE_REPEATS),
             parked=False,
             ended_ms=context.now_ms,
             ended_wall_ms=context.stamp.wall_ms,

@@ -11,7 +11,7 @@ Features that level 3 lacks
   * SAFE_REPEATS: a row that leaves the history leaves no trace, so the services treat a due time as forgotten unless a
     row proves its outcome. The core leaves only succeeded, running and pending due times out of a backfill. It checks
     neither the scheduler nor a hold that continues. ``nothing_since_backup`` outlasts later restores, but
-    ``tenure backup restore`` raises the level first.
+    ``tenure backup restore`` raises the level first. ``history_count`` also removes payloads of unknown outcome.
 """
 
 from __future__ import annotations

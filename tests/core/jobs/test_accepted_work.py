@@ -334,6 +334,17 @@ def test_history_limit_keeps_killed_payloads_retryable():
         world.complete()
 
 
+@pytest.mark.parametrize(("level", "kept"), [(3, [b"2"]), (4, [b"0", b"1", b"2"])])
+def test_history_limit_keeps_payloads_of_unknown_outcome(level, kept):
+    world = World(level=level, history_count=1, timeout_ms=1_000, interrupt_grace_ms=100, retry=Retry(attempts_max=1))
+    for number in range(3):
+        world.trigger(payload=b"%d" % number)
+        world.wait(1_000)
+        world.wait(100)
+        assert world.outcome == (State.UNKNOWN, "timeout: no acknowledgement", False)
+    assert sorted(row.payload for row in world.machine.occurrences("t", "j", None, 10)) == kept
+
+
 def test_queued_one_shot_keeps_payload_when_rescheduled():
     world = World(schedule=ONE_SHOT, payload=b"first")
     world.leave()
