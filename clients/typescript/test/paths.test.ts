@@ -180,6 +180,18 @@ describe("changed code", { concurrency: 6 }, () => {
     });
   }
 
+  test("run.once after an unstored step is held", async (t) => {
+    const { accepted, send } = await startMailServer(t);
+    let drafts = 0;
+    const draft = step("draft", () => `${++drafts}`.repeat(1_000_000));
+    const handler: Handler = async (run) => {
+      await run.once("email", (await draft()).slice(0, 3), send);
+      if (run.attempt === 1) throw new Retry();
+    };
+    const { ended } = await start(t, sidecar, handler, SHORT);
+    assert.deepEqual([(await ended()).held, accepted, drafts], [true, ["111"], 2]);
+  });
+
   test("a retry names its evicted steps and repeats no effect", async (t) => {
     const small = await startSidecar({ limits_step_bytes_max: 10_000 });
     const { accepted, send } = await startMailServer(t);

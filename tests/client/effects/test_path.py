@@ -168,6 +168,18 @@ async def test_changed_effect_is_in_doubt_once_even_if_error_is_caught(start, st
     assert mail.received == ["ann"]
 
 
+async def test_older_form_after_an_unstored_step_is_held(start, style, mail):
+    draft = style.step(lambda: uuid.uuid4().hex * 30_000, name="draft")  # too large to store
+
+    async def handler(run):
+        await style.done(run.once("mail", (await draft())[:32], mail.send))
+        fail_first(run)
+
+    async with start(handler) as job:
+        assert "has not reached" in (await job.doubt()).error
+    assert len(mail.received) == 1
+
+
 async def test_hold_survives_cancellation_while_it_begins(start, style, mail, monkeypatch):
     send, begin_result = style.effect(lambda to, text: mail.send(to)), records.begin_result
 

@@ -77,13 +77,14 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
   const site = { name: call.name, key, inside };
 
   async function begin(key: string, standsFor = ""): Promise<BeginRecordResponse> {
-    const keyDefinition = path.stepNotStored ? "" : rules.keyDefinition;
+    // A later attempt repeats a step that was not stored, so it must reach this effect, whatever its form or key.
+    const [decorated, keyDefinition] = path.stepNotStored ? [true, ""] : [call.decorated, rules.keyDefinition];
     const request = {
       key,
       ownerLoss: policy.repeat && !standsFor ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN,
       waitMs: BigInt(WAIT_MS),
       ...(supports(message, "effectNames") && call.description),
-      ...(hasPaths && { placement: { decorated: call.decorated, keyDefinition, inside: inside.join("/"), standsFor } }),
+      ...(hasPaths && { placement: { decorated, keyDefinition, inside: inside.join("/"), standsFor } }),
     };
     for (;;) {
       context.throwIfEnded();

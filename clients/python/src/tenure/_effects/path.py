@@ -180,8 +180,9 @@ class Path:
                 self._blockers.clear()
         if not Feature.PATHS.is_in(self._message):
             return Admission(call.key)
-        definition = "" if self._step_not_stored else call.key_definition
-        placement = dedup_pb2.Placement(decorated=call.decorated, key_definition=definition, inside=call.inside)
+        placement = dedup_pb2.Placement(decorated=True, inside=call.inside)
+        if not self._step_not_stored:
+            placement.decorated, placement.key_definition = call.decorated, call.key_definition
         if not self.applies:
             return Admission(call.key, placement)
         earlier = await self._order.load(driver, self._list(driver), lambda _: None)
