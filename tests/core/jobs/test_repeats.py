@@ -236,6 +236,26 @@ def test_settled_doubt_does_not_continue_beside_a_backfill():
     assert world.outcome == (State.CANCELLED, "repeat", False)
 
 
+def test_forgotten_hold_runs_once_given_up_and_backfilled():
+    world = History()
+    due_ms = world.schedule()
+    world.fail(retryable=False)
+    world.leave()
+    world.backfill(due_ms)
+    held = world.created
+    world.restore()
+    world.resume_fleet()
+    world.session = world.join()
+    world.schedule()
+    world.fail(retryable=False)  # This pushes the first failure out of the history.
+    world.created = held
+    assert (cause(world.retry()), world.backfill(due_ms, repeat_forgotten=True)) == ("forgotten", "held")
+    where = {"tenant": "t", "job": "j", "due_ms": due_ms, "sequence": held.sequence, "attempt": 0}
+    world.do(c.ResolveOccurrence(**where, resolution=c.OccurrenceResolution.FAILED, **WHO))
+    assert world.backfill(due_ms, repeat_forgotten=True) == "created"
+    assert world.row.state is State.RUNNING
+
+
 def test_scheduler_skips_a_due_time_that_was_backfilled():
     world = History()
     due_ms = world.next_due_ms()
