@@ -23,8 +23,9 @@ class Sorted(Generic[Entry]):
 
     def __init__(self, keys: Iterable[Entry] = ()) -> None:
         ordered = list(keys)
-        runs = [sorted(ordered[start : start + _RUN_KEYS_MAX]) for start in range(0, len(ordered), _RUN_KEYS_MAX)]
-        ordered = list(merge(*runs))
+        if ordered:  # Most lists start empty, and many are created on hot paths.
+            runs = [sorted(ordered[start : start + _RUN_KEYS_MAX]) for start in range(0, len(ordered), _RUN_KEYS_MAX)]
+            ordered = list(merge(*runs))
         size = _CHUNK_KEYS_MAX // 2
         self._chunks = [ordered[start : start + size] for start in range(0, len(ordered), size)]
         # The last key of each chunk, for finding a key's chunk by binary search.
