@@ -63,19 +63,19 @@ def derived(machine: Machine) -> dict[str, object]:
 
 def derived_of_jobs(machine: Machine) -> dict[str, object]:
     jobs, occurrences, runs = machine._jobs, machine._occurrences, machine._runs
-    lines = {
+    indexes = {
         key: (
-            line.order,
-            line.scheduled,
-            line.history,
-            {state: places for state, places in line.undone.items() if places},
-            {state: places for state, places in line.counted.items() if places},
-            (line.unfinished, sorted(line.special), +line.states, line.held_since),
-            sorted(line.asking),
-            (line.running, line.retrying),
-            sorted(line.ready.items()),
+            index.order,
+            index.scheduled,
+            index.history,
+            {state: positions for state, positions in index.undone.items() if positions},
+            {state: positions for state, positions in index.counted.items() if positions},
+            (index.unfinished, sorted(index.special), +index.states, index.held_since),
+            sorted(index.asking),
+            (index.running, index.retrying),
+            sorted(index.ready.items()),
         )
-        for key, line in sorted(occurrences.by_job.items())
+        for key, index in sorted(occurrences.by_job.items())
     }
     return {
         "order": list(jobs._order),
@@ -85,11 +85,11 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
         "large results": {tenant: list(large) for tenant, large in occurrences._large.items() if large},
         "waiting definitions": sorted(machine._definitions._waiting),
         "due of tenants": {tenant: list(due) for tenant, due in sorted(jobs._due_of.items())},
-        "lines": lines,
+        "indexes of jobs": indexes,
         "line order": list(occurrences.job_order),
         "ready": list(occurrences.ready_order),
         "open": sorted(occurrences.open),
-        "held": (list(occurrences.held_order), {key: line.held for key, line in occurrences.by_job.items()}),
+        "held": (list(occurrences.held_order), {key: index.held for key, index in occurrences.by_job.items()}),
         "approval order": {scope: list(order) for scope, order in occurrences.approval_order.items()},
         "audit numbers": machine._audit._numbers,
         "pending": (occurrences.pending, occurrences._history),
