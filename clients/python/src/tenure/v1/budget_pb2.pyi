@@ -184,6 +184,7 @@ class BudgetUse(_message.Message):
     ENDS_WALL_MS_FIELD_NUMBER: _builtins.int
     OVERRUN_FIELD_NUMBER: _builtins.int
     OVERRUNS_FIELD_NUMBER: _builtins.int
+    CAUSES_FIELD_NUMBER: _builtins.int
     raised: _builtins.int
     spent: _builtins.int
     in_doubt: _builtins.int
@@ -208,6 +209,10 @@ class BudgetUse(_message.Message):
     def overruns(self) -> _containers.RepeatedCompositeFieldContainer[Global___TenantOverrun]:
         """The 10 largest overruns of the tenants that the caller may see."""
 
+    @_builtins.property
+    def causes(self) -> _containers.RepeatedCompositeFieldContainer[_job_pb2.CostCause]:
+        """Why `in_doubt` is unconfirmed. Set from feature level 4 on."""
+
     def __init__(
         self,
         *,
@@ -221,10 +226,11 @@ class BudgetUse(_message.Message):
         ends_wall_ms: _builtins.int = ...,
         overrun: _builtins.int = ...,
         overruns: _abc.Iterable[Global___TenantOverrun] | None = ...,
+        causes: _abc.Iterable[_job_pb2.CostCause] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cap", b"cap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap", b"cap", "ends_wall_ms", b"ends_wall_ms", "in_doubt", b"in_doubt", "left", b"left", "overrun", b"overrun", "overruns", b"overruns", "raised", b"raised", "reserved", b"reserved", "spent", b"spent", "starts_wall_ms", b"starts_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap", b"cap", "causes", b"causes", "ends_wall_ms", b"ends_wall_ms", "in_doubt", b"in_doubt", "left", b"left", "overrun", b"overrun", "overruns", b"overruns", "raised", b"raised", "reserved", b"reserved", "spent", b"spent", "starts_wall_ms", b"starts_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -326,7 +332,7 @@ Global___BudgetRevision: _TypeAlias = BudgetRevision  # noqa: Y015
 
 @_typing.final
 class UnsettledRun(_message.Message):
-    """A lost run whose real cost is unknown."""
+    """A run with an unconfirmed cost. `reported` is the confirmed rest."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -336,14 +342,20 @@ class UnsettledRun(_message.Message):
     REPORTED_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
     LOST_WALL_MS_FIELD_NUMBER: _builtins.int
+    BUDGETS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
     run_id: _builtins.str
     lost_wall_ms: _builtins.int
+    """The time at which the run ended, or 0 if it is active."""
     @_builtins.property
     def reported(self) -> _job_pb2.Cost: ...
     @_builtins.property
     def in_doubt(self) -> _job_pb2.Cost: ...
+    @_builtins.property
+    def budgets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The budgets that were charged, as "TENANT/NAME", or as "/NAME" for the fleet. Only ListUnsettledRuns sets this field."""
+
     def __init__(
         self,
         *,
@@ -353,14 +365,73 @@ class UnsettledRun(_message.Message):
         reported: _job_pb2.Cost | None = ...,
         in_doubt: _job_pb2.Cost | None = ...,
         lost_wall_ms: _builtins.int = ...,
+        budgets: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "reported", b"reported"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "job", b"job", "lost_wall_ms", b"lost_wall_ms", "reported", b"reported", "run_id", b"run_id", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budgets", b"budgets", "in_doubt", b"in_doubt", "job", b"job", "lost_wall_ms", b"lost_wall_ms", "reported", b"reported", "run_id", b"run_id", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UnsettledRun: _TypeAlias = UnsettledRun  # noqa: Y015
+
+@_typing.final
+class ListUnsettledRunsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """Empty means all tenants that the caller may see."""
+    consistency: _lease_pb2.Consistency.ValueType
+    page_size: _builtins.int
+    page_token: _builtins.str
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        consistency: _lease_pb2.Consistency.ValueType = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "page_size", b"page_size", "page_token", b"page_token", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListUnsettledRunsRequest: _TypeAlias = ListUnsettledRunsRequest  # noqa: Y015
+
+@_typing.final
+class ListUnsettledRunsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUNS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    READ_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnsettledRun]:
+        """Sorted by tenant and run id."""
+
+    @_builtins.property
+    def read(self) -> _lease_pb2.ReadInfo: ...
+    def __init__(
+        self,
+        *,
+        runs: _abc.Iterable[Global___UnsettledRun] | None = ...,
+        next_page_token: _builtins.str = ...,
+        read: _lease_pb2.ReadInfo | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read", b"read"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "read", b"read", "runs", b"runs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListUnsettledRunsResponse: _TypeAlias = ListUnsettledRunsResponse  # noqa: Y015
 
 @_typing.final
 class BudgetSpender(_message.Message):
@@ -369,20 +440,26 @@ class BudgetSpender(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     JOB_FIELD_NUMBER: _builtins.int
     SPENT_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
     @_builtins.property
     def spent(self) -> _job_pb2.Cost: ...
+    @_builtins.property
+    def in_doubt(self) -> _job_pb2.Cost:
+        """The unconfirmed part of `spent`."""
+
     def __init__(
         self,
         *,
         tenant: _builtins.str = ...,
         job: _builtins.str = ...,
         spent: _job_pb2.Cost | None = ...,
+        in_doubt: _job_pb2.Cost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spent", b"spent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "spent", b"spent", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "job", b"job", "spent", b"spent", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -403,6 +480,7 @@ class Budget(_message.Message):
     RAISED_REASON_FIELD_NUMBER: _builtins.int
     WAITING_FIELD_NUMBER: _builtins.int
     SKIPPED_TOTAL_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     UNSETTLED_FIELD_NUMBER: _builtins.int
     SPENDERS_FIELD_NUMBER: _builtins.int
     COSTLIEST_RUNS_FIELD_NUMBER: _builtins.int
@@ -434,8 +512,14 @@ class Budget(_message.Message):
         """At most 10 revisions, newest first. The first is the current revision."""
 
     @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Warnings about the definition, such as a `notify` that will not be called. Each names the budget. Set only by
+        ListBudgets.
+        """
+
+    @_builtins.property
     def unsettled(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnsettledRun]:
-        """The 20 most recent lost runs whose real cost is unknown. This list and `spenders` include only tenants that the
+        """The 20 most recent ended runs with an unconfirmed cost. This list and `spenders` include only tenants that the
         caller may see.
         """
 
@@ -469,6 +553,7 @@ class Budget(_message.Message):
         raised_reason: _builtins.str = ...,
         waiting: _builtins.int = ...,
         skipped_total: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
         unsettled: _abc.Iterable[Global___UnsettledRun] | None = ...,
         spenders: _abc.Iterable[Global___BudgetSpender] | None = ...,
         costliest_runs: _abc.Iterable[Global___BudgetRun] | None = ...,
@@ -478,7 +563,7 @@ class Budget(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["costliest_runs", b"costliest_runs", "name", b"name", "raised_by", b"raised_by", "raised_reason", b"raised_reason", "raised_until_wall_ms", b"raised_until_wall_ms", "revisions", b"revisions", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "spenders", b"spenders", "tenant", b"tenant", "unconfirmed", b"unconfirmed", "unconfirmed_total", b"unconfirmed_total", "unsettled", b"unsettled", "unsettled_total", b"unsettled_total", "uses", b"uses", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["costliest_runs", b"costliest_runs", "name", b"name", "raised_by", b"raised_by", "raised_reason", b"raised_reason", "raised_until_wall_ms", b"raised_until_wall_ms", "revisions", b"revisions", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "spenders", b"spenders", "tenant", b"tenant", "unconfirmed", b"unconfirmed", "unconfirmed_total", b"unconfirmed_total", "unsettled", b"unsettled", "unsettled_total", b"unsettled_total", "uses", b"uses", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -608,15 +693,21 @@ class SetBudgetResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REVISION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in Budget.warnings."""
+
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -685,19 +776,25 @@ class ApplyFileResponse(_message.Message):
 
     APPLY_FIELD_NUMBER: _builtins.int
     ROLLBACK_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def apply(self) -> _job_pb2.ApplyJobsResponse: ...
     @_builtins.property
     def rollback(self) -> _job_pb2.RollbackJobResponse: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The Budget.warnings of the request's budgets."""
+
     def __init__(
         self,
         *,
         apply: _job_pb2.ApplyJobsResponse | None = ...,
         rollback: _job_pb2.RollbackJobResponse | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "jobs", b"jobs", "rollback", b"rollback"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "jobs", b"jobs", "rollback", b"rollback"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "jobs", b"jobs", "rollback", b"rollback", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_jobs: _TypeAlias = _typing.Literal["apply", "rollback"]  # noqa: Y015
     _WhichOneofArgType_jobs: _TypeAlias = _typing.Literal["jobs", b"jobs"]  # noqa: Y015
@@ -907,12 +1004,12 @@ class SettleRunRequest(_message.Message):
     @_builtins.property
     def spent(self) -> _job_pb2.Cost:
         """The total cost of the run. A session cannot go below what the run has reported. From an operator, 0 in a unit means
-        the amount that the run has reported; use `exact` to set a unit to 0 or to leave it in doubt.
+        the amount that the run has reported; use `exact` to set a unit to 0 or to leave it unconfirmed.
         """
 
     @_builtins.property
     def in_doubt(self) -> _job_pb2.Cost:
-        """The part of `spent` that remains in doubt. See ExtendShareRequest.in_doubt."""
+        """The part of `spent` that remains unconfirmed. See ExtendShareRequest.in_doubt."""
 
     @_builtins.property
     def exact(self) -> Global___ExactCost:

@@ -40,6 +40,10 @@ class BudgetServiceStub:
                 '/tenure.v1.BudgetService/SettleRun',
                 request_serializer=tenure_dot_v1_dot_budget__pb2.SettleRunRequest.SerializeToString,
                 response_deserializer=tenure_dot_v1_dot_budget__pb2.SettleRunResponse.FromString)
+        self.ListUnsettledRuns = channel.unary_unary(
+                '/tenure.v1.BudgetService/ListUnsettledRuns',
+                request_serializer=tenure_dot_v1_dot_budget__pb2.ListUnsettledRunsRequest.SerializeToString,
+                response_deserializer=tenure_dot_v1_dot_budget__pb2.ListUnsettledRunsResponse.FromString)
 
 
 class BudgetServiceServicer:
@@ -89,6 +93,13 @@ class BudgetServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListUnsettledRuns(self, request, context):
+        """Lists the runs that have an unconfirmed cost, with or without a budget.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BudgetServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -121,6 +132,11 @@ def add_BudgetServiceServicer_to_server(servicer, server):
                     servicer.SettleRun,
                     request_deserializer=tenure_dot_v1_dot_budget__pb2.SettleRunRequest.FromString,
                     response_serializer=tenure_dot_v1_dot_budget__pb2.SettleRunResponse.SerializeToString,
+            ),
+            'ListUnsettledRuns': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListUnsettledRuns,
+                    request_deserializer=tenure_dot_v1_dot_budget__pb2.ListUnsettledRunsRequest.FromString,
+                    response_serializer=tenure_dot_v1_dot_budget__pb2.ListUnsettledRunsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -280,6 +296,32 @@ class BudgetService:
             '/tenure.v1.BudgetService/SettleRun',
             tenure_dot_v1_dot_budget__pb2.SettleRunRequest.SerializeToString,
             tenure_dot_v1_dot_budget__pb2.SettleRunResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata)
+
+    @staticmethod
+    def ListUnsettledRuns(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tenure.v1.BudgetService/ListUnsettledRuns',
+            tenure_dot_v1_dot_budget__pb2.ListUnsettledRunsRequest.SerializeToString,
+            tenure_dot_v1_dot_budget__pb2.ListUnsettledRunsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -48,6 +48,8 @@ class BudgetServiceStub:
     """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
     operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
     """
+    ListUnsettledRuns: _grpc.UnaryUnaryMultiCallable[_budget_pb2.ListUnsettledRunsRequest, _budget_pb2.ListUnsettledRunsResponse]
+    """Lists the runs that have an unconfirmed cost, with or without a budget."""
 
 @_typing.type_check_only
 class BudgetServiceAsyncStub(BudgetServiceStub):
@@ -69,6 +71,8 @@ class BudgetServiceAsyncStub(BudgetServiceStub):
     """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
     operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
     """
+    ListUnsettledRuns: _aio.UnaryUnaryMultiCallable[_budget_pb2.ListUnsettledRunsRequest, _budget_pb2.ListUnsettledRunsResponse]  # type: ignore[assignment]
+    """Lists the runs that have an unconfirmed cost, with or without a budget."""
 
 class BudgetServiceServicer(metaclass=_abc_1.ABCMeta):
     """Budgets limit the money and model tokens that runs may spend per hour, day or month."""
@@ -123,5 +127,13 @@ class BudgetServiceServicer(metaclass=_abc_1.ABCMeta):
         """Reports the real cost of an ended run. The session that lost a run can do so once. From feature level 3 on, an
         operator can correct any run in the history, up or down and repeatedly. Only the windows that were charged change.
         """
+
+    @_abc_1.abstractmethod
+    def ListUnsettledRuns(
+        self,
+        request: _budget_pb2.ListUnsettledRunsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_budget_pb2.ListUnsettledRunsResponse, _abc.Awaitable[_budget_pb2.ListUnsettledRunsResponse]]:
+        """Lists the runs that have an unconfirmed cost, with or without a budget."""
 
 def add_BudgetServiceServicer_to_server(servicer: BudgetServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -236,6 +236,30 @@ OCCURRENCE_STATE_CANCELLED: OccurrenceState.ValueType  # 8
 OCCURRENCE_STATE_UNKNOWN: OccurrenceState.ValueType  # 9
 Global___OccurrenceState: _TypeAlias = OccurrenceState  # noqa: Y015
 
+class _ResultType:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ResultTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ResultType.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    RESULT_TYPE_UNSPECIFIED: _ResultType.ValueType  # 0
+    """No value if the result is empty, JSON if it parses as JSON, text if it is UTF-8, and otherwise bytes."""
+    RESULT_TYPE_TEXT: _ResultType.ValueType  # 1
+    RESULT_TYPE_BYTES: _ResultType.ValueType  # 2
+    RESULT_TYPE_NOT_KEPT: _ResultType.ValueType  # 3
+    """The occurrence has succeeded, but its result was never stored or has been evicted. Only the sidecar sets this."""
+
+class ResultType(_ResultType, metaclass=_ResultTypeEnumTypeWrapper):
+    """How to decode the result of a run."""
+
+RESULT_TYPE_UNSPECIFIED: ResultType.ValueType  # 0
+"""No value if the result is empty, JSON if it parses as JSON, text if it is UTF-8, and otherwise bytes."""
+RESULT_TYPE_TEXT: ResultType.ValueType  # 1
+RESULT_TYPE_BYTES: ResultType.ValueType  # 2
+RESULT_TYPE_NOT_KEPT: ResultType.ValueType  # 3
+"""The occurrence has succeeded, but its result was never stored or has been evicted. Only the sidecar sets this."""
+Global___ResultType: _TypeAlias = ResultType  # noqa: Y015
+
 class _OccurrenceOrigin:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -348,6 +372,80 @@ OCCURRENCE_RESOLUTION_FAILED: OccurrenceResolution.ValueType  # 2
 OCCURRENCE_RESOLUTION_RETRY: OccurrenceResolution.ValueType  # 3
 """Starts another attempt, even if the retry policy has no attempts left."""
 Global___OccurrenceResolution: _TypeAlias = OccurrenceResolution  # noqa: Y015
+
+class _CallKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CallKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CALL_KIND_UNSPECIFIED: _CallKind.ValueType  # 0
+    CALL_KIND_STEP: _CallKind.ValueType  # 1
+    CALL_KIND_EFFECT: _CallKind.ValueType  # 2
+    CALL_KIND_MODEL: _CallKind.ValueType  # 3
+    CALL_KIND_WAIT: _CallKind.ValueType  # 4
+    """A wait inside the run, such as for a shared limit."""
+    CALL_KIND_HANDLER: _CallKind.ValueType  # 5
+    """The handler's own code. It is reported only if it raised an error outside all other calls."""
+
+class CallKind(_CallKind, metaclass=_CallKindEnumTypeWrapper): ...
+
+CALL_KIND_UNSPECIFIED: CallKind.ValueType  # 0
+CALL_KIND_STEP: CallKind.ValueType  # 1
+CALL_KIND_EFFECT: CallKind.ValueType  # 2
+CALL_KIND_MODEL: CallKind.ValueType  # 3
+CALL_KIND_WAIT: CallKind.ValueType  # 4
+"""A wait inside the run, such as for a shared limit."""
+CALL_KIND_HANDLER: CallKind.ValueType  # 5
+"""The handler's own code. It is reported only if it raised an error outside all other calls."""
+Global___CallKind: _TypeAlias = CallKind  # noqa: Y015
+
+class _CallState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CallStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CALL_STATE_UNSPECIFIED: _CallState.ValueType  # 0
+    CALL_STATE_RUNNING: _CallState.ValueType  # 1
+    CALL_STATE_DONE: _CallState.ValueType  # 2
+    CALL_STATE_REUSED: _CallState.ValueType  # 3
+    """The call returned a stored result."""
+    CALL_STATE_FAILED: _CallState.ValueType  # 4
+    CALL_STATE_DEFERRED: _CallState.ValueType  # 5
+    """The call was deferred, or it needs an approval or a budget. A later attempt makes it again."""
+    CALL_STATE_UNFINISHED: _CallState.ValueType  # 6
+    """The call was cancelled, or its attempt ended first."""
+    CALL_STATE_IN_DOUBT: _CallState.ValueType  # 7
+    """Only the sidecar sets the remaining states, from the stored step or effect. This effect may have happened."""
+    CALL_STATE_HELD: _CallState.ValueType  # 8
+    """The effect has not started, because it may repeat an earlier one."""
+    CALL_STATE_SETTLED: _CallState.ValueType  # 9
+    """An operator or a program has settled the effect's doubt as completed."""
+    CALL_STATE_NOT_STORED: _CallState.ValueType  # 10
+    """The step finished, but its result could not be stored."""
+
+class CallState(_CallState, metaclass=_CallStateEnumTypeWrapper): ...
+
+CALL_STATE_UNSPECIFIED: CallState.ValueType  # 0
+CALL_STATE_RUNNING: CallState.ValueType  # 1
+CALL_STATE_DONE: CallState.ValueType  # 2
+CALL_STATE_REUSED: CallState.ValueType  # 3
+"""The call returned a stored result."""
+CALL_STATE_FAILED: CallState.ValueType  # 4
+CALL_STATE_DEFERRED: CallState.ValueType  # 5
+"""The call was deferred, or it needs an approval or a budget. A later attempt makes it again."""
+CALL_STATE_UNFINISHED: CallState.ValueType  # 6
+"""The call was cancelled, or its attempt ended first."""
+CALL_STATE_IN_DOUBT: CallState.ValueType  # 7
+"""Only the sidecar sets the remaining states, from the stored step or effect. This effect may have happened."""
+CALL_STATE_HELD: CallState.ValueType  # 8
+"""The effect has not started, because it may repeat an earlier one."""
+CALL_STATE_SETTLED: CallState.ValueType  # 9
+"""An operator or a program has settled the effect's doubt as completed."""
+CALL_STATE_NOT_STORED: CallState.ValueType  # 10
+"""The step finished, but its result could not be stored."""
+Global___CallState: _TypeAlias = CallState  # noqa: Y015
 
 class _DelaySource:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -618,21 +716,58 @@ class Cost(_message.Message):
 
     USD_MICROS_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    CAUSES_FIELD_NUMBER: _builtins.int
     usd_micros: _builtins.int
     tokens: _builtins.int
+    @_builtins.property
+    def causes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CostCause]:
+        """Only in fields named `in_doubt`: why the amount is unconfirmed. In a report, the counts are totals for the run. Send
+        at most 64 causes, and only if Run.feature_level is 4 or higher.
+        """
+
     def __init__(
         self,
         *,
         usd_micros: _builtins.int = ...,
         tokens: _builtins.int = ...,
+        causes: _abc.Iterable[Global___CostCause] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["tokens", b"tokens", "usd_micros", b"usd_micros"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["causes", b"causes", "tokens", b"tokens", "usd_micros", b"usd_micros"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Cost: _TypeAlias = Cost  # noqa: Y015
+
+@_typing.final
+class CostCause(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CODE_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    code: _builtins.str
+    """For calls: "http_" and a status, "timeout", "connection", "error", "no_usage", "unsettled" or "background". For
+    runs: "lost" or "unreported". Any other code counts as "unknown".
+    """
+    count: _builtins.int
+    text: _builtins.str
+    """Set by the sidecar, for example "5 calls got HTTP 500"."""
+    def __init__(
+        self,
+        *,
+        code: _builtins.str = ...,
+        count: _builtins.int = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "count", b"count", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CostCause: _TypeAlias = CostCause  # noqa: Y015
 
 @_typing.final
 class Share(_message.Message):
@@ -704,6 +839,7 @@ class JobCost(_message.Message):
     ESTIMATE_FIELD_NUMBER: _builtins.int
     UNREPORTED_FIELD_NUMBER: _builtins.int
     BUDGETS_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     unreported: _builtins.int
     """The number of consecutive runs that were covered by a budget and succeeded, but reported no cost."""
     @_builtins.property
@@ -722,6 +858,10 @@ class JobCost(_message.Message):
     def budgets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The budgets that cover the job."""
 
+    @_builtins.property
+    def in_doubt(self) -> Global___Cost:
+        """The unconfirmed cost of the job's runs. It includes the allowances of lost runs, which `total` omits."""
+
     def __init__(
         self,
         *,
@@ -730,10 +870,11 @@ class JobCost(_message.Message):
         estimate: Global___Cost | None = ...,
         unreported: _builtins.int = ...,
         budgets: _abc.Iterable[_builtins.str] | None = ...,
+        in_doubt: Global___Cost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "last", b"last", "total", b"total"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "in_doubt", b"in_doubt", "last", b"last", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budgets", b"budgets", "estimate", b"estimate", "last", b"last", "total", b"total", "unreported", b"unreported"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budgets", b"budgets", "estimate", b"estimate", "in_doubt", b"in_doubt", "last", b"last", "total", b"total", "unreported", b"unreported"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1261,6 +1402,7 @@ class ProgressEntry(_message.Message):
     DURATION_MS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     STANDS_FOR_FIELD_NUMBER: _builtins.int
+    LACKS_RESULT_FIELD_NUMBER: _builtins.int
     kind: Global___ProgressKind.ValueType
     state: Global___ProgressState.ValueType
     name: _builtins.str
@@ -1274,6 +1416,10 @@ class ProgressEntry(_message.Message):
     """For a running effect, this is the time elapsed so far."""
     error: _builtins.str
     """Truncated to 200 characters. Hidden from viewers."""
+    lacks_result: _builtins.bool
+    """True if the effect was settled as completed without a result, or its result could not be stored.
+    DedupService.ResolveRecord can still add one, from feature level 4 on.
+    """
     @_builtins.property
     def stands_for(self) -> Global___ProgressEntry:
         """Set if this effect has not started because it may repeat an earlier one (Placement.stands_for): that effect."""
@@ -1291,10 +1437,11 @@ class ProgressEntry(_message.Message):
         duration_ms: _builtins.int = ...,
         error: _builtins.str = ...,
         stands_for: Global___ProgressEntry | None = ...,
+        lacks_result: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stands_for", b"stands_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "key", b"key", "kind", b"kind", "name", b"name", "record_attempt", b"record_attempt", "stands_for", b"stands_for", "started_wall_ms", b"started_wall_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "key", b"key", "kind", b"kind", "lacks_result", b"lacks_result", "name", b"name", "record_attempt", b"record_attempt", "stands_for", b"stands_for", "started_wall_ms", b"started_wall_ms", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1364,6 +1511,7 @@ class Occurrence(_message.Message):
     SHADOW_FIELD_NUMBER: _builtins.int
     STEPS_FIELD_NUMBER: _builtins.int
     COST_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     APPROVAL_ID_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     CAN_RETRY_FIELD_NUMBER: _builtins.int
@@ -1371,6 +1519,7 @@ class Occurrence(_message.Message):
     RESTORED_FIELD_NUMBER: _builtins.int
     RETRIES_FIELD_NUMBER: _builtins.int
     LOST_STEPS_FIELD_NUMBER: _builtins.int
+    RESULT_TYPE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
     due_wall_ms: _builtins.int
@@ -1415,11 +1564,16 @@ class Occurrence(_message.Message):
     """The step results that were evicted or never stored, such as "31 step results (draft, search)". Empty if none.
     A later attempt runs those steps again, and is held before it starts an effect that may repeat an earlier one.
     """
+    result_type: Global___ResultType.ValueType
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___OccurrenceStep]: ...
     @_builtins.property
     def cost(self) -> Global___Cost:
-        """The total cost of the finished attempts."""
+        """The total cost of the finished attempts, and what the running one has reported."""
+
+    @_builtins.property
+    def in_doubt(self) -> Global___Cost:
+        """The unconfirmed cost of its runs. It includes the allowances of lost runs, which `cost` omits."""
 
     @_builtins.property
     def progress(self) -> Global___Progress:
@@ -1451,6 +1605,7 @@ class Occurrence(_message.Message):
         shadow: _builtins.bool = ...,
         steps: _abc.Iterable[Global___OccurrenceStep] | None = ...,
         cost: Global___Cost | None = ...,
+        in_doubt: Global___Cost | None = ...,
         approval_id: _builtins.str = ...,
         progress: Global___Progress | None = ...,
         can_retry: _builtins.bool = ...,
@@ -1458,10 +1613,11 @@ class Occurrence(_message.Message):
         restored: _builtins.bool = ...,
         retries: _builtins.int = ...,
         lost_steps: _builtins.str = ...,
+        result_type: Global___ResultType.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "progress", b"progress"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "in_doubt", b"in_doubt", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "origin", b"origin", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "why_no_retry", b"why_no_retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "origin", b"origin", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "why_no_retry", b"why_no_retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1506,6 +1662,7 @@ class Run(_message.Message):
     MAY_OVERLAP_FIELD_NUMBER: _builtins.int
     SHARE_FIELD_NUMBER: _builtins.int
     SPENT_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     MAY_HAVE_STEPS_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
@@ -1587,6 +1744,10 @@ class Run(_message.Message):
         """The cost that the run has reported so far."""
 
     @_builtins.property
+    def in_doubt(self) -> Global___Cost:
+        """The unconfirmed part of `spent`."""
+
+    @_builtins.property
     def limits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the shared limits that the run counts against."""
 
@@ -1630,6 +1791,7 @@ class Run(_message.Message):
         may_overlap: _builtins.bool = ...,
         share: Global___Share | None = ...,
         spent: Global___Cost | None = ...,
+        in_doubt: Global___Cost | None = ...,
         feature_level: _builtins.int = ...,
         may_have_steps: _builtins.bool = ...,
         limits: _abc.Iterable[_builtins.str] | None = ...,
@@ -1640,9 +1802,9 @@ class Run(_message.Message):
         checkpoint_revision: _builtins.int = ...,
         decisions: _abc.Iterable[Global___ActionDecision] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["share", b"share", "spent", b"spent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "share", b"share", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "decisions", b"decisions", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "decisions", b"decisions", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2390,6 +2552,150 @@ class TriggerJobResponse(_message.Message):
 Global___TriggerJobResponse: _TypeAlias = TriggerJobResponse  # noqa: Y015
 
 @_typing.final
+class TriggerJobOnceRequest(_message.Message):
+    """The fields of TriggerJobRequest, and a key. The occurrence is always queued, regardless of the overlap policy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    DESPITE_PAUSE_FIELD_NUMBER: _builtins.int
+    TRACEPARENT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    name: _builtins.str
+    actor: _builtins.str
+    reason: _builtins.str
+    request_id: _builtins.str
+    payload: _builtins.bytes
+    """A repeat must have the same bytes, or it fails with RECORD_MISMATCH. Defaults to the job's current payload."""
+    despite_pause: _builtins.bool
+    traceparent: _builtins.str
+    key: _builtins.str
+    """1 to 512 bytes, unique within the job. A hash of it is kept as an idempotency record: for 30 days (one day if
+    records use a quarter of their capacity), and after that until the occurrence leaves the history.
+    """
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        name: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        payload: _builtins.bytes | None = ...,
+        despite_pause: _builtins.bool = ...,
+        traceparent: _builtins.str = ...,
+        key: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "payload", b"payload"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "actor", b"actor", "despite_pause", b"despite_pause", "key", b"key", "name", b"name", "payload", b"payload", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__payload: _TypeAlias = _typing.Literal["payload"]  # noqa: Y015
+    _WhichOneofArgType__payload: _TypeAlias = _typing.Literal["_payload", b"_payload"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__payload) -> _WhichOneofReturnType__payload | None: ...
+
+Global___TriggerJobOnceRequest: _TypeAlias = TriggerJobOnceRequest  # noqa: Y015
+
+@_typing.final
+class TriggerJobOnceResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OCCURRENCE_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    REPEATED_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    repeated: _builtins.bool
+    """True if an earlier request with this key created the occurrence."""
+    @_builtins.property
+    def occurrence(self) -> Global___Occurrence:
+        """The state is UNSPECIFIED if the occurrence has left the history."""
+
+    def __init__(
+        self,
+        *,
+        occurrence: Global___Occurrence | None = ...,
+        revision: _builtins.int = ...,
+        repeated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["occurrence", b"occurrence"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["occurrence", b"occurrence", "repeated", b"repeated", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TriggerJobOnceResponse: _TypeAlias = TriggerJobOnceResponse  # noqa: Y015
+
+@_typing.final
+class GetOccurrenceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    DUE_WALL_MS_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    job: _builtins.str
+    due_wall_ms: _builtins.int
+    sequence: _builtins.int
+    key: _builtins.str
+    """The key of TriggerJobOnce, instead of the due time and the sequence. An unknown key fails with RECORD_NOT_FOUND."""
+    wait_ms: _builtins.int
+    """The longest wait for an outcome or a hold, at most 60,000. After it, the response has the unfinished occurrence."""
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        job: _builtins.str = ...,
+        due_wall_ms: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        key: _builtins.str | None = ...,
+        wait_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "key", b"key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "due_wall_ms", b"due_wall_ms", "job", b"job", "key", b"key", "sequence", b"sequence", "tenant", b"tenant", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
+    _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
+
+Global___GetOccurrenceRequest: _TypeAlias = GetOccurrenceRequest  # noqa: Y015
+
+@_typing.final
+class GetOccurrenceResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OCCURRENCE_FIELD_NUMBER: _builtins.int
+    EXPLANATION_FIELD_NUMBER: _builtins.int
+    explanation: _builtins.str
+    """A sentence about the state, for people."""
+    @_builtins.property
+    def occurrence(self) -> Global___Occurrence:
+        """The state is UNSPECIFIED if the occurrence is not in the history."""
+
+    def __init__(
+        self,
+        *,
+        occurrence: Global___Occurrence | None = ...,
+        explanation: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["occurrence", b"occurrence"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "occurrence", b"occurrence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetOccurrenceResponse: _TypeAlias = GetOccurrenceResponse  # noqa: Y015
+
+@_typing.final
 class BackfillJobRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2510,6 +2816,7 @@ class RetryOccurrenceRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     REPEAT_AT_MOST_ONCE_FIELD_NUMBER: _builtins.int
     NOTHING_SINCE_BACKUP_FIELD_NUMBER: _builtins.int
+    DROP_FROM_STEP_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
     due_wall_ms: _builtins.int
@@ -2530,6 +2837,10 @@ class RetryOccurrenceRequest(_message.Message):
     taken. Effects that have no record then run, instead of counting as in doubt. Needs the operator role.
     It applies to the latest restore only, and is rejected if the occurrence was due before an earlier one.
     """
+    drop_from_step: _builtins.str
+    """The key of a stored step. That step and all steps that were saved after it are dropped, so they run again. Effects
+    are kept. Needs the operator role and feature level 4.
+    """
     def __init__(
         self,
         *,
@@ -2544,10 +2855,11 @@ class RetryOccurrenceRequest(_message.Message):
         dry_run: _builtins.bool = ...,
         repeat_at_most_once: _builtins.bool = ...,
         nothing_since_backup: _builtins.bool = ...,
+        drop_from_step: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_attempt", b"_attempt", "attempt", b"attempt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempt", b"_attempt", "actor", b"actor", "attempt", b"attempt", "dry_run", b"dry_run", "due_wall_ms", b"due_wall_ms", "job", b"job", "nothing_since_backup", b"nothing_since_backup", "reason", b"reason", "repeat_at_most_once", b"repeat_at_most_once", "request_id", b"request_id", "sequence", b"sequence", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempt", b"_attempt", "actor", b"actor", "attempt", b"attempt", "drop_from_step", b"drop_from_step", "dry_run", b"dry_run", "due_wall_ms", b"due_wall_ms", "job", b"job", "nothing_since_backup", b"nothing_since_backup", "reason", b"reason", "repeat_at_most_once", b"repeat_at_most_once", "request_id", b"request_id", "sequence", b"sequence", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__attempt: _TypeAlias = _typing.Literal["attempt"]  # noqa: Y015
     _WhichOneofArgType__attempt: _TypeAlias = _typing.Literal["_attempt", b"_attempt"]  # noqa: Y015
@@ -2561,18 +2873,24 @@ class RetryOccurrenceResponse(_message.Message):
 
     OCCURRENCE_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    FROM_STEP_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     @_builtins.property
     def occurrence(self) -> Global___Occurrence: ...
+    @_builtins.property
+    def from_step(self) -> Global___Progress:
+        """Only in a dry run with `drop_from_step`: the steps that would be dropped, and the effects that followed the first."""
+
     def __init__(
         self,
         *,
         occurrence: Global___Occurrence | None = ...,
         revision: _builtins.int = ...,
+        from_step: Global___Progress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["occurrence", b"occurrence"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["from_step", b"from_step", "occurrence", b"occurrence"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["occurrence", b"occurrence", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_step", b"from_step", "occurrence", b"occurrence", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3118,6 +3436,138 @@ class GetStepResponse(_message.Message):
 Global___GetStepResponse: _TypeAlias = GetStepResponse  # noqa: Y015
 
 @_typing.final
+class Call(_message.Message):
+    """One call that an attempt has made."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    DEPTH_FIELD_NUMBER: _builtins.int
+    OFFSET_MS_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    COST_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    TRACEBACK_FIELD_NUMBER: _builtins.int
+    FATAL_FIELD_NUMBER: _builtins.int
+    HAS_RESULT_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """The position among the calls of the attempt, from 1. A report replaces an earlier one with the same number."""
+    kind: Global___CallKind.ValueType
+    state: Global___CallState.ValueType
+    key: _builtins.str
+    """The key of the step or effect, if the call is one."""
+    name: _builtins.str
+    """As in SaveStepRequest. `detail` is hidden from viewers."""
+    detail: _builtins.str
+    depth: _builtins.int
+    """The number of calls that enclose this one."""
+    offset_ms: _builtins.int
+    """The time from the start of the attempt to the start of the call."""
+    duration_ms: _builtins.int
+    error: _builtins.str
+    """For a call that did not finish: its error (at most 1,024 bytes), its arguments (4,096 bytes, JSON if they fit) and
+    its traceback (8,192 bytes). All three are hidden from viewers.
+    """
+    arguments: _builtins.str
+    traceback: _builtins.str
+    fatal: _builtins.bool
+    """True for the one innermost call whose error ended the attempt."""
+    has_result: _builtins.bool
+    """Set by the sidecar if StoryService.GetStoredValue has a result under `key`."""
+    @_builtins.property
+    def cost(self) -> Global___Cost:
+        """The cost of the call, without that of the calls inside it."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        kind: Global___CallKind.ValueType = ...,
+        state: Global___CallState.ValueType = ...,
+        key: _builtins.str = ...,
+        name: _builtins.str = ...,
+        detail: _builtins.str = ...,
+        depth: _builtins.int = ...,
+        offset_ms: _builtins.int = ...,
+        duration_ms: _builtins.int = ...,
+        cost: Global___Cost | None = ...,
+        error: _builtins.str = ...,
+        arguments: _builtins.str = ...,
+        traceback: _builtins.str = ...,
+        fatal: _builtins.bool = ...,
+        has_result: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "cost", b"cost", "depth", b"depth", "detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "fatal", b"fatal", "has_result", b"has_result", "key", b"key", "kind", b"kind", "name", b"name", "number", b"number", "offset_ms", b"offset_ms", "state", b"state", "traceback", b"traceback"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Call: _TypeAlias = Call  # noqa: Y015
+
+@_typing.final
+class ReportCallsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    SESSION_ID_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    session_id: _builtins.str
+    run_id: _builtins.str
+    token: _builtins.int
+    request_id: _builtins.str
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]:
+        """At most 1,000 calls, whose texts have at most 800,000 bytes."""
+
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        session_id: _builtins.str = ...,
+        run_id: _builtins.str = ...,
+        token: _builtins.int = ...,
+        request_id: _builtins.str = ...,
+        calls: _abc.Iterable[Global___Call] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "request_id", b"request_id", "run_id", b"run_id", "session_id", b"session_id", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportCallsRequest: _TypeAlias = ReportCallsRequest  # noqa: Y015
+
+@_typing.final
+class ReportCallsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportCallsResponse: _TypeAlias = ReportCallsResponse  # noqa: Y015
+
+@_typing.final
 class CompleteRunRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3130,6 +3580,7 @@ class CompleteRunRequest(_message.Message):
     NOT_KEPT_FIELD_NUMBER: _builtins.int
     SPENT_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
+    RESULT_TYPE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -3139,6 +3590,8 @@ class CompleteRunRequest(_message.Message):
     request_id: _builtins.str
     not_kept: _builtins.str
     """If the work produced a result that cannot be stored, the reason why. At most 256 bytes."""
+    result_type: Global___ResultType.ValueType
+    """Set this only if `Run.feature_level` is at least 4."""
     @_builtins.property
     def spent(self) -> Global___Cost:
         """The total cost of this run. If unset, the run's whole allowance counts as spent."""
@@ -3159,10 +3612,11 @@ class CompleteRunRequest(_message.Message):
         not_kept: _builtins.str = ...,
         spent: Global___Cost | None = ...,
         in_doubt: Global___Cost | None = ...,
+        result_type: Global___ResultType.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "not_kept", b"not_kept", "request_id", b"request_id", "result", b"result", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "not_kept", b"not_kept", "request_id", b"request_id", "result", b"result", "result_type", b"result_type", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -49,6 +49,14 @@ class JobServiceStub:
                 '/tenure.v1.JobService/TriggerJob',
                 request_serializer=tenure_dot_v1_dot_job__pb2.TriggerJobRequest.SerializeToString,
                 response_deserializer=tenure_dot_v1_dot_job__pb2.TriggerJobResponse.FromString)
+        self.TriggerJobOnce = channel.unary_unary(
+                '/tenure.v1.JobService/TriggerJobOnce',
+                request_serializer=tenure_dot_v1_dot_job__pb2.TriggerJobOnceRequest.SerializeToString,
+                response_deserializer=tenure_dot_v1_dot_job__pb2.TriggerJobOnceResponse.FromString)
+        self.GetOccurrence = channel.unary_unary(
+                '/tenure.v1.JobService/GetOccurrence',
+                request_serializer=tenure_dot_v1_dot_job__pb2.GetOccurrenceRequest.SerializeToString,
+                response_deserializer=tenure_dot_v1_dot_job__pb2.GetOccurrenceResponse.FromString)
         self.BackfillJob = channel.unary_unary(
                 '/tenure.v1.JobService/BackfillJob',
                 request_serializer=tenure_dot_v1_dot_job__pb2.BackfillJobRequest.SerializeToString,
@@ -89,6 +97,10 @@ class JobServiceStub:
                 '/tenure.v1.JobService/GetStep',
                 request_serializer=tenure_dot_v1_dot_job__pb2.GetStepRequest.SerializeToString,
                 response_deserializer=tenure_dot_v1_dot_job__pb2.GetStepResponse.FromString)
+        self.ReportCalls = channel.unary_unary(
+                '/tenure.v1.JobService/ReportCalls',
+                request_serializer=tenure_dot_v1_dot_job__pb2.ReportCallsRequest.SerializeToString,
+                response_deserializer=tenure_dot_v1_dot_job__pb2.ReportCallsResponse.FromString)
         self.CompleteRun = channel.unary_unary(
                 '/tenure.v1.JobService/CompleteRun',
                 request_serializer=tenure_dot_v1_dot_job__pb2.CompleteRunRequest.SerializeToString,
@@ -173,6 +185,21 @@ class JobServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def TriggerJobOnce(self, request, context):
+        """Triggers a job unless the key has already done so. Requires feature level 4. This is a method of its own because
+        release 0.1.0 would ignore a key in TriggerJobRequest.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetOccurrence(self, request, context):
+        """Returns one occurrence with its result, and can wait for its outcome. Requires the agent role, but no session.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def BackfillJob(self, request, context):
         """Runs past occurrences that did not succeed, oldest first.
         """
@@ -242,6 +269,14 @@ class JobServiceServicer:
 
     def GetStep(self, request, context):
         """Returns the stored result of a step of the run's occurrence.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportCalls(self, request, context):
+        """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs. Requires
+        feature level 4.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -328,6 +363,16 @@ def add_JobServiceServicer_to_server(servicer, server):
                     request_deserializer=tenure_dot_v1_dot_job__pb2.TriggerJobRequest.FromString,
                     response_serializer=tenure_dot_v1_dot_job__pb2.TriggerJobResponse.SerializeToString,
             ),
+            'TriggerJobOnce': grpc.unary_unary_rpc_method_handler(
+                    servicer.TriggerJobOnce,
+                    request_deserializer=tenure_dot_v1_dot_job__pb2.TriggerJobOnceRequest.FromString,
+                    response_serializer=tenure_dot_v1_dot_job__pb2.TriggerJobOnceResponse.SerializeToString,
+            ),
+            'GetOccurrence': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetOccurrence,
+                    request_deserializer=tenure_dot_v1_dot_job__pb2.GetOccurrenceRequest.FromString,
+                    response_serializer=tenure_dot_v1_dot_job__pb2.GetOccurrenceResponse.SerializeToString,
+            ),
             'BackfillJob': grpc.unary_unary_rpc_method_handler(
                     servicer.BackfillJob,
                     request_deserializer=tenure_dot_v1_dot_job__pb2.BackfillJobRequest.FromString,
@@ -377,6 +422,11 @@ def add_JobServiceServicer_to_server(servicer, server):
                     servicer.GetStep,
                     request_deserializer=tenure_dot_v1_dot_job__pb2.GetStepRequest.FromString,
                     response_serializer=tenure_dot_v1_dot_job__pb2.GetStepResponse.SerializeToString,
+            ),
+            'ReportCalls': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportCalls,
+                    request_deserializer=tenure_dot_v1_dot_job__pb2.ReportCallsRequest.FromString,
+                    response_serializer=tenure_dot_v1_dot_job__pb2.ReportCallsResponse.SerializeToString,
             ),
             'CompleteRun': grpc.unary_unary_rpc_method_handler(
                     servicer.CompleteRun,
@@ -619,6 +669,58 @@ class JobService:
             '/tenure.v1.JobService/TriggerJob',
             tenure_dot_v1_dot_job__pb2.TriggerJobRequest.SerializeToString,
             tenure_dot_v1_dot_job__pb2.TriggerJobResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata)
+
+    @staticmethod
+    def TriggerJobOnce(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tenure.v1.JobService/TriggerJobOnce',
+            tenure_dot_v1_dot_job__pb2.TriggerJobOnceRequest.SerializeToString,
+            tenure_dot_v1_dot_job__pb2.TriggerJobOnceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata)
+
+    @staticmethod
+    def GetOccurrence(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tenure.v1.JobService/GetOccurrence',
+            tenure_dot_v1_dot_job__pb2.GetOccurrenceRequest.SerializeToString,
+            tenure_dot_v1_dot_job__pb2.GetOccurrenceResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -879,6 +981,32 @@ class JobService:
             '/tenure.v1.JobService/GetStep',
             tenure_dot_v1_dot_job__pb2.GetStepRequest.SerializeToString,
             tenure_dot_v1_dot_job__pb2.GetStepResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata)
+
+    @staticmethod
+    def ReportCalls(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tenure.v1.JobService/ReportCalls',
+            tenure_dot_v1_dot_job__pb2.ReportCallsRequest.SerializeToString,
+            tenure_dot_v1_dot_job__pb2.ReportCallsResponse.FromString,
             options,
             channel_credentials,
             insecure,

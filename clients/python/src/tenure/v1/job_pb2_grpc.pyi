@@ -48,6 +48,12 @@ class JobServiceStub:
     """Returns the next due times of a job, or of a schedule that has not been applied."""
     TriggerJob: _grpc.UnaryUnaryMultiCallable[_job_pb2.TriggerJobRequest, _job_pb2.TriggerJobResponse]
     """Runs a job now, subject to its overlap policy."""
+    TriggerJobOnce: _grpc.UnaryUnaryMultiCallable[_job_pb2.TriggerJobOnceRequest, _job_pb2.TriggerJobOnceResponse]
+    """Triggers a job unless the key has already done so. Requires feature level 4. This is a method of its own because
+    release 0.1.0 would ignore a key in TriggerJobRequest.
+    """
+    GetOccurrence: _grpc.UnaryUnaryMultiCallable[_job_pb2.GetOccurrenceRequest, _job_pb2.GetOccurrenceResponse]
+    """Returns one occurrence with its result, and can wait for its outcome. Requires the agent role, but no session."""
     BackfillJob: _grpc.UnaryUnaryMultiCallable[_job_pb2.BackfillJobRequest, _job_pb2.BackfillJobResponse]
     """Runs past occurrences that did not succeed, oldest first."""
     RetryOccurrence: _grpc.UnaryUnaryMultiCallable[_job_pb2.RetryOccurrenceRequest, _job_pb2.RetryOccurrenceResponse]
@@ -76,6 +82,10 @@ class JobServiceStub:
     """
     GetStep: _grpc.UnaryUnaryMultiCallable[_job_pb2.GetStepRequest, _job_pb2.GetStepResponse]
     """Returns the stored result of a step of the run's occurrence."""
+    ReportCalls: _grpc.UnaryUnaryMultiCallable[_job_pb2.ReportCallsRequest, _job_pb2.ReportCallsResponse]
+    """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs. Requires
+    feature level 4.
+    """
     CompleteRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.CompleteRunRequest, _job_pb2.CompleteRunResponse]
     FailRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.FailRunRequest, _job_pb2.FailRunResponse]
     AcknowledgeInterrupt: _grpc.UnaryUnaryMultiCallable[_job_pb2.AcknowledgeInterruptRequest, _job_pb2.AcknowledgeInterruptResponse]
@@ -105,6 +115,12 @@ class JobServiceAsyncStub(JobServiceStub):
     """Returns the next due times of a job, or of a schedule that has not been applied."""
     TriggerJob: _aio.UnaryUnaryMultiCallable[_job_pb2.TriggerJobRequest, _job_pb2.TriggerJobResponse]  # type: ignore[assignment]
     """Runs a job now, subject to its overlap policy."""
+    TriggerJobOnce: _aio.UnaryUnaryMultiCallable[_job_pb2.TriggerJobOnceRequest, _job_pb2.TriggerJobOnceResponse]  # type: ignore[assignment]
+    """Triggers a job unless the key has already done so. Requires feature level 4. This is a method of its own because
+    release 0.1.0 would ignore a key in TriggerJobRequest.
+    """
+    GetOccurrence: _aio.UnaryUnaryMultiCallable[_job_pb2.GetOccurrenceRequest, _job_pb2.GetOccurrenceResponse]  # type: ignore[assignment]
+    """Returns one occurrence with its result, and can wait for its outcome. Requires the agent role, but no session."""
     BackfillJob: _aio.UnaryUnaryMultiCallable[_job_pb2.BackfillJobRequest, _job_pb2.BackfillJobResponse]  # type: ignore[assignment]
     """Runs past occurrences that did not succeed, oldest first."""
     RetryOccurrence: _aio.UnaryUnaryMultiCallable[_job_pb2.RetryOccurrenceRequest, _job_pb2.RetryOccurrenceResponse]  # type: ignore[assignment]
@@ -133,6 +149,10 @@ class JobServiceAsyncStub(JobServiceStub):
     """
     GetStep: _aio.UnaryUnaryMultiCallable[_job_pb2.GetStepRequest, _job_pb2.GetStepResponse]  # type: ignore[assignment]
     """Returns the stored result of a step of the run's occurrence."""
+    ReportCalls: _aio.UnaryUnaryMultiCallable[_job_pb2.ReportCallsRequest, _job_pb2.ReportCallsResponse]  # type: ignore[assignment]
+    """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs. Requires
+    feature level 4.
+    """
     CompleteRun: _aio.UnaryUnaryMultiCallable[_job_pb2.CompleteRunRequest, _job_pb2.CompleteRunResponse]  # type: ignore[assignment]
     FailRun: _aio.UnaryUnaryMultiCallable[_job_pb2.FailRunRequest, _job_pb2.FailRunResponse]  # type: ignore[assignment]
     AcknowledgeInterrupt: _aio.UnaryUnaryMultiCallable[_job_pb2.AcknowledgeInterruptRequest, _job_pb2.AcknowledgeInterruptResponse]  # type: ignore[assignment]
@@ -207,6 +227,24 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_job_pb2.TriggerJobResponse, _abc.Awaitable[_job_pb2.TriggerJobResponse]]:
         """Runs a job now, subject to its overlap policy."""
+
+    @_abc_1.abstractmethod
+    def TriggerJobOnce(
+        self,
+        request: _job_pb2.TriggerJobOnceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_job_pb2.TriggerJobOnceResponse, _abc.Awaitable[_job_pb2.TriggerJobOnceResponse]]:
+        """Triggers a job unless the key has already done so. Requires feature level 4. This is a method of its own because
+        release 0.1.0 would ignore a key in TriggerJobRequest.
+        """
+
+    @_abc_1.abstractmethod
+    def GetOccurrence(
+        self,
+        request: _job_pb2.GetOccurrenceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_job_pb2.GetOccurrenceResponse, _abc.Awaitable[_job_pb2.GetOccurrenceResponse]]:
+        """Returns one occurrence with its result, and can wait for its outcome. Requires the agent role, but no session."""
 
     @_abc_1.abstractmethod
     def BackfillJob(
@@ -295,6 +333,16 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_job_pb2.GetStepResponse, _abc.Awaitable[_job_pb2.GetStepResponse]]:
         """Returns the stored result of a step of the run's occurrence."""
+
+    @_abc_1.abstractmethod
+    def ReportCalls(
+        self,
+        request: _job_pb2.ReportCallsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_job_pb2.ReportCallsResponse, _abc.Awaitable[_job_pb2.ReportCallsResponse]]:
+        """Describes the calls of a run for people (StoryService). Reports are optional, and never affect what runs. Requires
+        feature level 4.
+        """
 
     @_abc_1.abstractmethod
     def CompleteRun(

@@ -578,6 +578,7 @@ class Operation(_message.Message):
     EXTEND_SHARE_FIELD_NUMBER: _builtins.int
     SAVE_STEP_FIELD_NUMBER: _builtins.int
     GET_STEP_FIELD_NUMBER: _builtins.int
+    REPORT_CALLS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The client chooses the id. Ids start at 1, increase, and are unique within the session. Together, the session and
     the id take the place of `request_id`. The body may leave `session_id` and `tenant` empty, because the stream
@@ -633,6 +634,8 @@ class Operation(_message.Message):
     def save_step(self) -> _job_pb2.SaveStepRequest: ...
     @_builtins.property
     def get_step(self) -> _job_pb2.GetStepRequest: ...
+    @_builtins.property
+    def report_calls(self) -> _job_pb2.ReportCallsRequest: ...
     def __init__(
         self,
         *,
@@ -659,12 +662,13 @@ class Operation(_message.Message):
         extend_share: _budget_pb2.ExtendShareRequest | None = ...,
         save_step: _job_pb2.SaveStepRequest | None = ...,
         get_step: _job_pb2.GetStepRequest | None = ...,
+        report_calls: _job_pb2.ReportCallsRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "release_lease", b"release_lease", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "release_lease", b"release_lease", "report_calls", b"report_calls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "release_lease", b"release_lease", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "timeout_ms", b"timeout_ms", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "body", b"body", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "release_lease", b"release_lease", "report_calls", b"report_calls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "timeout_ms", b"timeout_ms", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
@@ -861,6 +865,7 @@ class OperationResult(_message.Message):
     EXTEND_SHARE_FIELD_NUMBER: _builtins.int
     SAVE_STEP_FIELD_NUMBER: _builtins.int
     GET_STEP_FIELD_NUMBER: _builtins.int
+    REPORT_CALLS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     @_builtins.property
     def error(self) -> _error_pb2.OperationError: ...
@@ -906,6 +911,8 @@ class OperationResult(_message.Message):
     def save_step(self) -> _job_pb2.SaveStepResponse: ...
     @_builtins.property
     def get_step(self) -> _job_pb2.GetStepResponse: ...
+    @_builtins.property
+    def report_calls(self) -> _job_pb2.ReportCallsResponse: ...
     def __init__(
         self,
         *,
@@ -932,12 +939,13 @@ class OperationResult(_message.Message):
         extend_share: _budget_pb2.ExtendShareResponse | None = ...,
         save_step: _job_pb2.SaveStepResponse | None = ...,
         get_step: _job_pb2.GetStepResponse | None = ...,
+        report_calls: _job_pb2.ReportCallsResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "outcome", b"outcome", "release_lease", b"release_lease", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "outcome", b"outcome", "release_lease", b"release_lease", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge_interrupt", b"acknowledge_interrupt", "acquire_lease", b"acquire_lease", "apply_jobs", b"apply_jobs", "begin_record", b"begin_record", "check_lease", b"check_lease", "checkpoint_run", b"checkpoint_run", "close_session", b"close_session", "complete_record", b"complete_record", "complete_run", b"complete_run", "error", b"error", "extend_share", b"extend_share", "fail_record", b"fail_record", "fail_run", b"fail_run", "get_job", b"get_job", "get_lease", b"get_lease", "get_record", b"get_record", "get_step", b"get_step", "id", b"id", "outcome", b"outcome", "release_lease", b"release_lease", "report_calls", b"report_calls", "save_step", b"save_step", "serve_jobs", b"serve_jobs", "transfer_lease", b"transfer_lease", "trigger_job", b"trigger_job"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["error", "acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step"]  # noqa: Y015
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["error", "acquire_lease", "release_lease", "transfer_lease", "check_lease", "get_lease", "begin_record", "complete_record", "fail_record", "get_record", "close_session", "serve_jobs", "checkpoint_run", "complete_run", "fail_run", "acknowledge_interrupt", "apply_jobs", "trigger_job", "get_job", "extend_share", "save_step", "get_step", "report_calls"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 

@@ -4,7 +4,7 @@
 
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
-import type { ApplyJobsRequest, ApplyJobsResponse, Cost, RollbackJobRequest, RollbackJobResponse, Share } from "./job_pb.js";
+import type { ApplyJobsRequest, ApplyJobsResponse, Cost, CostCause, RollbackJobRequest, RollbackJobResponse, Share } from "./job_pb.js";
 import { file_tenure_v1_job } from "./job_pb.js";
 import type { Consistency, ReadInfo } from "./lease_pb.js";
 import { file_tenure_v1_lease } from "./lease_pb.js";
@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/budget.proto.
  */
 export const file_tenure_v1_budget: GenFile = /*@__PURE__*/
-  fileDesc("ChZ0ZW51cmUvdjEvYnVkZ2V0LnByb3RvEgl0ZW51cmUudjEiaQoJQnVkZ2V0Q2FwEiMKBHVuaXQYASABKA4yFS50ZW51cmUudjEuQnVkZ2V0VW5pdBInCgZ3aW5kb3cYAiABKA4yFy50ZW51cmUudjEuQnVkZ2V0V2luZG93Eg4KBmFtb3VudBgDIAEoAyLpAQoKQnVkZ2V0U3BlYxIiCgRjYXBzGAEgAygLMhQudGVudXJlLnYxLkJ1ZGdldENhcBIMCgR6b25lGAIgASgJEg4KBnBhcmVudBgDIAEoCRIQCghhbGxfam9icxgEIAEoCBIoCgp3aGVuX3NwZW50GAUgASgOMhQudGVudXJlLnYxLldoZW5TcGVudBIpChBkZWZhdWx0X2VzdGltYXRlGAYgASgLMg8udGVudXJlLnYxLkNvc3QSDQoFb3duZXIYByABKAkSEwoLcnVuYm9va191cmwYCCABKAkSDgoGbm90aWZ5GAkgASgJIuoBCglCdWRnZXRVc2USIQoDY2FwGAEgASgLMhQudGVudXJlLnYxLkJ1ZGdldENhcBIOCgZyYWlzZWQYAiABKAMSDQoFc3BlbnQYAyABKAMSEAoIaW5fZG91YnQYBCABKAMSEAoIcmVzZXJ2ZWQYBSABKAMSDAoEbGVmdBgGIAEoAxIWCg5zdGFydHNfd2FsbF9tcxgHIAEoAxIUCgxlbmRzX3dhbGxfbXMYCCABKAMSDwoHb3ZlcnJ1bhgJIAEoAxIqCghvdmVycnVucxgKIAMoCzIYLnRlbnVyZS52MS5UZW5hbnRPdmVycnVuIi8KDVRlbmFudE92ZXJydW4SDgoGdGVuYW50GAEgASgJEg4KBmFtb3VudBgCIAEoAyKSAQoJQnVkZ2V0UnVuEg4KBnRlbmFudBgBIAEoCRILCgNqb2IYAiABKAkSDgoGcnVuX2lkGAMgASgJEh4KBXNwZW50GAQgASgLMg8udGVudXJlLnYxLkNvc3QSIQoIaW5fZG91YnQYBSABKAsyDy50ZW51cmUudjEuQ29zdBIVCg1lbmRlZF93YWxsX21zGAYgASgDIncKDkJ1ZGdldFJldmlzaW9uEhAKCHJldmlzaW9uGAEgASgDEiMKBHNwZWMYAiABKAsyFS50ZW51cmUudjEuQnVkZ2V0U3BlYxINCgVhY3RvchgDIAEoCRIOCgZyZWFzb24YBCABKAkSDwoHd2FsbF9tcxgFIAEoAyKXAQoMVW5zZXR0bGVkUnVuEg4KBnRlbmFudBgBIAEoCRILCgNqb2IYAiABKAkSDgoGcnVuX2lkGAMgASgJEiEKCHJlcG9ydGVkGAQgASgLMg8udGVudXJlLnYxLkNvc3QSIQoIaW5fZG91YnQYBSABKAsyDy50ZW51cmUudjEuQ29zdBIUCgxsb3N0X3dhbGxfbXMYBiABKAMiTAoNQnVkZ2V0U3BlbmRlchIOCgZ0ZW5hbnQYASABKAkSCwoDam9iGAIgASgJEh4KBXNwZW50GAMgASgLMg8udGVudXJlLnYxLkNvc3QihwQKBkJ1ZGdldBIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCRIjCgRzcGVjGAMgASgLMhUudGVudXJlLnYxLkJ1ZGdldFNwZWMSIgoEdXNlcxgEIAMoCzIULnRlbnVyZS52MS5CdWRnZXRVc2USDgoGc291cmNlGAUgASgJEiwKCXJldmlzaW9ucxgGIAMoCzIZLnRlbnVyZS52MS5CdWRnZXRSZXZpc2lvbhIcChRyYWlzZWRfdW50aWxfd2FsbF9tcxgHIAEoAxIRCglyYWlzZWRfYnkYCCABKAkSFQoNcmFpc2VkX3JlYXNvbhgJIAEoCRIPCgd3YWl0aW5nGAogASgFEhUKDXNraXBwZWRfdG90YWwYCyABKAMSKgoJdW5zZXR0bGVkGAwgAygLMhcudGVudXJlLnYxLlVuc2V0dGxlZFJ1bhIqCghzcGVuZGVycxgNIAMoCzIYLnRlbnVyZS52MS5CdWRnZXRTcGVuZGVyEiwKDmNvc3RsaWVzdF9ydW5zGA4gAygLMhQudGVudXJlLnYxLkJ1ZGdldFJ1bhIuCgt1bmNvbmZpcm1lZBgUIAMoCzIZLnRlbnVyZS52MS5VbmNvbmZpcm1lZFJ1bhIXCg91bnNldHRsZWRfdG90YWwYFSABKAMSGQoRdW5jb25maXJtZWRfdG90YWwYFiABKAMiPQoOVW5jb25maXJtZWRSdW4SDgoGdGVuYW50GAEgASgJEgsKA2pvYhgCIAEoCRIOCgZydW5faWQYAyABKAkiUQoSTGlzdEJ1ZGdldHNSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIrCgtjb25zaXN0ZW5jeRgCIAEoDjIWLnRlbnVyZS52MS5Db25zaXN0ZW5jeSJcChNMaXN0QnVkZ2V0c1Jlc3BvbnNlEiIKB2J1ZGdldHMYASADKAsyES50ZW51cmUudjEuQnVkZ2V0EiEKBHJlYWQYAiABKAsyEy50ZW51cmUudjEuUmVhZEluZm8iqQEKEFNldEJ1ZGdldFJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSIwoEc3BlYxgDIAEoCzIVLnRlbnVyZS52MS5CdWRnZXRTcGVjEg0KBWFjdG9yGAQgASgJEg4KBnJlYXNvbhgFIAEoCRISCgpyZXF1ZXN0X2lkGAYgASgJEg4KBnNvdXJjZRgHIAEoCRIPCgdkcnlfcnVuGAggASgIIiUKEVNldEJ1ZGdldFJlc3BvbnNlEhAKCHJldmlzaW9uGAEgASgDIooCChBBcHBseUZpbGVSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRISCgpyZXF1ZXN0X2lkGAIgASgJEioKBmxpbWl0cxgDIAMoCzIaLnRlbnVyZS52MS5TZXRMaW1pdFJlcXVlc3QSLAoHYnVkZ2V0cxgEIAMoCzIbLnRlbnVyZS52MS5TZXRCdWRnZXRSZXF1ZXN0EiwKBWFwcGx5GAUgASgLMhsudGVudXJlLnYxLkFwcGx5Sm9ic1JlcXVlc3RIABIxCghyb2xsYmFjaxgGIAEoCzIdLnRlbnVyZS52MS5Sb2xsYmFja0pvYlJlcXVlc3RIABIPCgdkcnlfcnVuGAcgASgIQgYKBGpvYnMifgoRQXBwbHlGaWxlUmVzcG9uc2USLQoFYXBwbHkYASABKAsyHC50ZW51cmUudjEuQXBwbHlKb2JzUmVzcG9uc2VIABIyCghyb2xsYmFjaxgCIAEoCzIeLnRlbnVyZS52MS5Sb2xsYmFja0pvYlJlc3BvbnNlSABCBgoEam9icyKSAQoSUmFpc2VCdWRnZXRSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEhsKAmJ5GAMgASgLMg8udGVudXJlLnYxLkNvc3QSDgoGZm9yX21zGAQgASgDEg0KBWFjdG9yGAUgASgJEg4KBnJlYXNvbhgGIAEoCRISCgpyZXF1ZXN0X2lkGAcgASgJIicKE1JhaXNlQnVkZ2V0UmVzcG9uc2USEAoIcmV2aXNpb24YASABKAMiqAIKEkV4dGVuZFNoYXJlUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEgoKc2Vzc2lvbl9pZBgCIAEoCRIOCgZydW5faWQYAyABKAkSDQoFdG9rZW4YBCABKAMSHgoFc3BlbnQYBSABKAsyDy50ZW51cmUudjEuQ29zdBIfCgZuZWVkZWQYBiABKAsyDy50ZW51cmUudjEuQ29zdBIfCgZ3YW50ZWQYByABKAsyDy50ZW51cmUudjEuQ29zdBISCgpyZXF1ZXN0X2lkGAggASgJEiEKCGluX2RvdWJ0GAkgASgLMg8udGVudXJlLnYxLkNvc3QSFQoNc2hhcmVfdmVyc2lvbhgMIAEoAxIfCgZpbl91c2UYDSABKAsyDy50ZW51cmUudjEuQ29zdCKTAQoTRXh0ZW5kU2hhcmVSZXNwb25zZRIfCgVzaGFyZRgBIAEoCzIQLnRlbnVyZS52MS5TaGFyZRISCgpyZWZ1c2VkX2J5GAIgASgJEhMKC2V4cGxhbmF0aW9uGAMgASgJEhoKEm5ld193aW5kb3dfd2FsbF9tcxgEIAEoAxIWCg5oZWxkX2J5X290aGVycxgFIAEoCCLhAQoQU2V0dGxlUnVuUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSDgoGcnVuX2lkGAIgASgJEh4KBXNwZW50GAMgASgLMg8udGVudXJlLnYxLkNvc3QSEgoKc2Vzc2lvbl9pZBgEIAEoCRINCgVhY3RvchgFIAEoCRIOCgZyZWFzb24YBiABKAkSEgoKcmVxdWVzdF9pZBgHIAEoCRIhCghpbl9kb3VidBgIIAEoCzIPLnRlbnVyZS52MS5Db3N0EiMKBWV4YWN0GAkgASgLMhQudGVudXJlLnYxLkV4YWN0Q29zdCJTCglFeGFjdENvc3QSFwoKdXNkX21pY3JvcxgBIAEoA0gAiAEBEhMKBnRva2VucxgCIAEoA0gBiAEBQg0KC191c2RfbWljcm9zQgkKB190b2tlbnMiZgoRU2V0dGxlUnVuUmVzcG9uc2USEAoIcmV2aXNpb24YASABKAMSHwoGYmVmb3JlGAIgASgLMg8udGVudXJlLnYxLkNvc3QSHgoFYWZ0ZXIYAyABKAsyDy50ZW51cmUudjEuQ29zdCp1CgxCdWRnZXRXaW5kb3cSHQoZQlVER0VUX1dJTkRPV19VTlNQRUNJRklFRBAAEhYKEkJVREdFVF9XSU5ET1dfSE9VUhABEhUKEUJVREdFVF9XSU5ET1dfREFZEAISFwoTQlVER0VUX1dJTkRPV19NT05USBADKl0KCkJ1ZGdldFVuaXQSGwoXQlVER0VUX1VOSVRfVU5TUEVDSUZJRUQQABIaChZCVURHRVRfVU5JVF9VU0RfTUlDUk9TEAESFgoSQlVER0VUX1VOSVRfVE9LRU5TEAIqZQoJV2hlblNwZW50EhoKFldIRU5fU1BFTlRfVU5TUEVDSUZJRUQQABITCg9XSEVOX1NQRU5UX1NLSVAQARITCg9XSEVOX1NQRU5UX1dBSVQQAhISCg5XSEVOX1NQRU5UX0FTSxADMtEDCg1CdWRnZXRTZXJ2aWNlEkwKC0xpc3RCdWRnZXRzEh0udGVudXJlLnYxLkxpc3RCdWRnZXRzUmVxdWVzdBoeLnRlbnVyZS52MS5MaXN0QnVkZ2V0c1Jlc3BvbnNlEkYKCVNldEJ1ZGdldBIbLnRlbnVyZS52MS5TZXRCdWRnZXRSZXF1ZXN0GhwudGVudXJlLnYxLlNldEJ1ZGdldFJlc3BvbnNlEkYKCUFwcGx5RmlsZRIbLnRlbnVyZS52MS5BcHBseUZpbGVSZXF1ZXN0GhwudGVudXJlLnYxLkFwcGx5RmlsZVJlc3BvbnNlEkwKC1JhaXNlQnVkZ2V0Eh0udGVudXJlLnYxLlJhaXNlQnVkZ2V0UmVxdWVzdBoeLnRlbnVyZS52MS5SYWlzZUJ1ZGdldFJlc3BvbnNlEkwKC0V4dGVuZFNoYXJlEh0udGVudXJlLnYxLkV4dGVuZFNoYXJlUmVxdWVzdBoeLnRlbnVyZS52MS5FeHRlbmRTaGFyZVJlc3BvbnNlEkYKCVNldHRsZVJ1bhIbLnRlbnVyZS52MS5TZXR0bGVSdW5SZXF1ZXN0GhwudGVudXJlLnYxLlNldHRsZVJ1blJlc3BvbnNlQmgKCXRlbnVyZS52MUILQnVkZ2V0UHJvdG9QAVoSdGVudXJlL3YxO3RlbnVyZXYxqgIJVGVudXJlLlYxygIJVGVudXJlXFYx4gISVGVudXJlXFYxXE1ldGFkYXRh6gIKVGVudXJlOjpWMWIGcHJvdG8z", [file_tenure_v1_job, file_tenure_v1_lease, file_tenure_v1_limit]);
+  fileDesc("ChZ0ZW51cmUvdjEvYnVkZ2V0LnByb3RvEgl0ZW51cmUudjEiaQoJQnVkZ2V0Q2FwEiMKBHVuaXQYASABKA4yFS50ZW51cmUudjEuQnVkZ2V0VW5pdBInCgZ3aW5kb3cYAiABKA4yFy50ZW51cmUudjEuQnVkZ2V0V2luZG93Eg4KBmFtb3VudBgDIAEoAyLpAQoKQnVkZ2V0U3BlYxIiCgRjYXBzGAEgAygLMhQudGVudXJlLnYxLkJ1ZGdldENhcBIMCgR6b25lGAIgASgJEg4KBnBhcmVudBgDIAEoCRIQCghhbGxfam9icxgEIAEoCBIoCgp3aGVuX3NwZW50GAUgASgOMhQudGVudXJlLnYxLldoZW5TcGVudBIpChBkZWZhdWx0X2VzdGltYXRlGAYgASgLMg8udGVudXJlLnYxLkNvc3QSDQoFb3duZXIYByABKAkSEwoLcnVuYm9va191cmwYCCABKAkSDgoGbm90aWZ5GAkgASgJIpACCglCdWRnZXRVc2USIQoDY2FwGAEgASgLMhQudGVudXJlLnYxLkJ1ZGdldENhcBIOCgZyYWlzZWQYAiABKAMSDQoFc3BlbnQYAyABKAMSEAoIaW5fZG91YnQYBCABKAMSEAoIcmVzZXJ2ZWQYBSABKAMSDAoEbGVmdBgGIAEoAxIWCg5zdGFydHNfd2FsbF9tcxgHIAEoAxIUCgxlbmRzX3dhbGxfbXMYCCABKAMSDwoHb3ZlcnJ1bhgJIAEoAxIqCghvdmVycnVucxgKIAMoCzIYLnRlbnVyZS52MS5UZW5hbnRPdmVycnVuEiQKBmNhdXNlcxgLIAMoCzIULnRlbnVyZS52MS5Db3N0Q2F1c2UiLwoNVGVuYW50T3ZlcnJ1bhIOCgZ0ZW5hbnQYASABKAkSDgoGYW1vdW50GAIgASgDIpIBCglCdWRnZXRSdW4SDgoGdGVuYW50GAEgASgJEgsKA2pvYhgCIAEoCRIOCgZydW5faWQYAyABKAkSHgoFc3BlbnQYBCABKAsyDy50ZW51cmUudjEuQ29zdBIhCghpbl9kb3VidBgFIAEoCzIPLnRlbnVyZS52MS5Db3N0EhUKDWVuZGVkX3dhbGxfbXMYBiABKAMidwoOQnVkZ2V0UmV2aXNpb24SEAoIcmV2aXNpb24YASABKAMSIwoEc3BlYxgCIAEoCzIVLnRlbnVyZS52MS5CdWRnZXRTcGVjEg0KBWFjdG9yGAMgASgJEg4KBnJlYXNvbhgEIAEoCRIPCgd3YWxsX21zGAUgASgDIqgBCgxVbnNldHRsZWRSdW4SDgoGdGVuYW50GAEgASgJEgsKA2pvYhgCIAEoCRIOCgZydW5faWQYAyABKAkSIQoIcmVwb3J0ZWQYBCABKAsyDy50ZW51cmUudjEuQ29zdBIhCghpbl9kb3VidBgFIAEoCzIPLnRlbnVyZS52MS5Db3N0EhQKDGxvc3Rfd2FsbF9tcxgGIAEoAxIPCgdidWRnZXRzGAcgAygJIn4KGExpc3RVbnNldHRsZWRSdW5zUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSKwoLY29uc2lzdGVuY3kYAiABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kSEQoJcGFnZV9zaXplGAMgASgFEhIKCnBhZ2VfdG9rZW4YBCABKAkifgoZTGlzdFVuc2V0dGxlZFJ1bnNSZXNwb25zZRIlCgRydW5zGAEgAygLMhcudGVudXJlLnYxLlVuc2V0dGxlZFJ1bhIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkSIQoEcmVhZBgDIAEoCzITLnRlbnVyZS52MS5SZWFkSW5mbyJvCg1CdWRnZXRTcGVuZGVyEg4KBnRlbmFudBgBIAEoCRILCgNqb2IYAiABKAkSHgoFc3BlbnQYAyABKAsyDy50ZW51cmUudjEuQ29zdBIhCghpbl9kb3VidBgEIAEoCzIPLnRlbnVyZS52MS5Db3N0IpkECgZCdWRnZXQSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSIwoEc3BlYxgDIAEoCzIVLnRlbnVyZS52MS5CdWRnZXRTcGVjEiIKBHVzZXMYBCADKAsyFC50ZW51cmUudjEuQnVkZ2V0VXNlEg4KBnNvdXJjZRgFIAEoCRIsCglyZXZpc2lvbnMYBiADKAsyGS50ZW51cmUudjEuQnVkZ2V0UmV2aXNpb24SHAoUcmFpc2VkX3VudGlsX3dhbGxfbXMYByABKAMSEQoJcmFpc2VkX2J5GAggASgJEhUKDXJhaXNlZF9yZWFzb24YCSABKAkSDwoHd2FpdGluZxgKIAEoBRIVCg1za2lwcGVkX3RvdGFsGAsgASgDEhAKCHdhcm5pbmdzGA8gAygJEioKCXVuc2V0dGxlZBgMIAMoCzIXLnRlbnVyZS52MS5VbnNldHRsZWRSdW4SKgoIc3BlbmRlcnMYDSADKAsyGC50ZW51cmUudjEuQnVkZ2V0U3BlbmRlchIsCg5jb3N0bGllc3RfcnVucxgOIAMoCzIULnRlbnVyZS52MS5CdWRnZXRSdW4SLgoLdW5jb25maXJtZWQYFCADKAsyGS50ZW51cmUudjEuVW5jb25maXJtZWRSdW4SFwoPdW5zZXR0bGVkX3RvdGFsGBUgASgDEhkKEXVuY29uZmlybWVkX3RvdGFsGBYgASgDIj0KDlVuY29uZmlybWVkUnVuEg4KBnRlbmFudBgBIAEoCRILCgNqb2IYAiABKAkSDgoGcnVuX2lkGAMgASgJIlEKEkxpc3RCdWRnZXRzUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSKwoLY29uc2lzdGVuY3kYAiABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kiXAoTTGlzdEJ1ZGdldHNSZXNwb25zZRIiCgdidWRnZXRzGAEgAygLMhEudGVudXJlLnYxLkJ1ZGdldBIhCgRyZWFkGAIgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvIqkBChBTZXRCdWRnZXRSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIMCgRuYW1lGAIgASgJEiMKBHNwZWMYAyABKAsyFS50ZW51cmUudjEuQnVkZ2V0U3BlYxINCgVhY3RvchgEIAEoCRIOCgZyZWFzb24YBSABKAkSEgoKcmVxdWVzdF9pZBgGIAEoCRIOCgZzb3VyY2UYByABKAkSDwoHZHJ5X3J1bhgIIAEoCCI3ChFTZXRCdWRnZXRSZXNwb25zZRIQCghyZXZpc2lvbhgBIAEoAxIQCgh3YXJuaW5ncxgCIAMoCSKKAgoQQXBwbHlGaWxlUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEgoKcmVxdWVzdF9pZBgCIAEoCRIqCgZsaW1pdHMYAyADKAsyGi50ZW51cmUudjEuU2V0TGltaXRSZXF1ZXN0EiwKB2J1ZGdldHMYBCADKAsyGy50ZW51cmUudjEuU2V0QnVkZ2V0UmVxdWVzdBIsCgVhcHBseRgFIAEoCzIbLnRlbnVyZS52MS5BcHBseUpvYnNSZXF1ZXN0SAASMQoIcm9sbGJhY2sYBiABKAsyHS50ZW51cmUudjEuUm9sbGJhY2tKb2JSZXF1ZXN0SAASDwoHZHJ5X3J1bhgHIAEoCEIGCgRqb2JzIpABChFBcHBseUZpbGVSZXNwb25zZRItCgVhcHBseRgBIAEoCzIcLnRlbnVyZS52MS5BcHBseUpvYnNSZXNwb25zZUgAEjIKCHJvbGxiYWNrGAIgASgLMh4udGVudXJlLnYxLlJvbGxiYWNrSm9iUmVzcG9uc2VIABIQCgh3YXJuaW5ncxgDIAMoCUIGCgRqb2JzIpIBChJSYWlzZUJ1ZGdldFJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgwKBG5hbWUYAiABKAkSGwoCYnkYAyABKAsyDy50ZW51cmUudjEuQ29zdBIOCgZmb3JfbXMYBCABKAMSDQoFYWN0b3IYBSABKAkSDgoGcmVhc29uGAYgASgJEhIKCnJlcXVlc3RfaWQYByABKAkiJwoTUmFpc2VCdWRnZXRSZXNwb25zZRIQCghyZXZpc2lvbhgBIAEoAyKoAgoSRXh0ZW5kU2hhcmVSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRISCgpzZXNzaW9uX2lkGAIgASgJEg4KBnJ1bl9pZBgDIAEoCRINCgV0b2tlbhgEIAEoAxIeCgVzcGVudBgFIAEoCzIPLnRlbnVyZS52MS5Db3N0Eh8KBm5lZWRlZBgGIAEoCzIPLnRlbnVyZS52MS5Db3N0Eh8KBndhbnRlZBgHIAEoCzIPLnRlbnVyZS52MS5Db3N0EhIKCnJlcXVlc3RfaWQYCCABKAkSIQoIaW5fZG91YnQYCSABKAsyDy50ZW51cmUudjEuQ29zdBIVCg1zaGFyZV92ZXJzaW9uGAwgASgDEh8KBmluX3VzZRgNIAEoCzIPLnRlbnVyZS52MS5Db3N0IpMBChNFeHRlbmRTaGFyZVJlc3BvbnNlEh8KBXNoYXJlGAEgASgLMhAudGVudXJlLnYxLlNoYXJlEhIKCnJlZnVzZWRfYnkYAiABKAkSEwoLZXhwbGFuYXRpb24YAyABKAkSGgoSbmV3X3dpbmRvd193YWxsX21zGAQgASgDEhYKDmhlbGRfYnlfb3RoZXJzGAUgASgIIuEBChBTZXR0bGVSdW5SZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIOCgZydW5faWQYAiABKAkSHgoFc3BlbnQYAyABKAsyDy50ZW51cmUudjEuQ29zdBISCgpzZXNzaW9uX2lkGAQgASgJEg0KBWFjdG9yGAUgASgJEg4KBnJlYXNvbhgGIAEoCRISCgpyZXF1ZXN0X2lkGAcgASgJEiEKCGluX2RvdWJ0GAggASgLMg8udGVudXJlLnYxLkNvc3QSIwoFZXhhY3QYCSABKAsyFC50ZW51cmUudjEuRXhhY3RDb3N0IlMKCUV4YWN0Q29zdBIXCgp1c2RfbWljcm9zGAEgASgDSACIAQESEwoGdG9rZW5zGAIgASgDSAGIAQFCDQoLX3VzZF9taWNyb3NCCQoHX3Rva2VucyJmChFTZXR0bGVSdW5SZXNwb25zZRIQCghyZXZpc2lvbhgBIAEoAxIfCgZiZWZvcmUYAiABKAsyDy50ZW51cmUudjEuQ29zdBIeCgVhZnRlchgDIAEoCzIPLnRlbnVyZS52MS5Db3N0KnUKDEJ1ZGdldFdpbmRvdxIdChlCVURHRVRfV0lORE9XX1VOU1BFQ0lGSUVEEAASFgoSQlVER0VUX1dJTkRPV19IT1VSEAESFQoRQlVER0VUX1dJTkRPV19EQVkQAhIXChNCVURHRVRfV0lORE9XX01PTlRIEAMqXQoKQnVkZ2V0VW5pdBIbChdCVURHRVRfVU5JVF9VTlNQRUNJRklFRBAAEhoKFkJVREdFVF9VTklUX1VTRF9NSUNST1MQARIWChJCVURHRVRfVU5JVF9UT0tFTlMQAiplCglXaGVuU3BlbnQSGgoWV0hFTl9TUEVOVF9VTlNQRUNJRklFRBAAEhMKD1dIRU5fU1BFTlRfU0tJUBABEhMKD1dIRU5fU1BFTlRfV0FJVBACEhIKDldIRU5fU1BFTlRfQVNLEAMysQQKDUJ1ZGdldFNlcnZpY2USTAoLTGlzdEJ1ZGdldHMSHS50ZW51cmUudjEuTGlzdEJ1ZGdldHNSZXF1ZXN0Gh4udGVudXJlLnYxLkxpc3RCdWRnZXRzUmVzcG9uc2USRgoJU2V0QnVkZ2V0EhsudGVudXJlLnYxLlNldEJ1ZGdldFJlcXVlc3QaHC50ZW51cmUudjEuU2V0QnVkZ2V0UmVzcG9uc2USRgoJQXBwbHlGaWxlEhsudGVudXJlLnYxLkFwcGx5RmlsZVJlcXVlc3QaHC50ZW51cmUudjEuQXBwbHlGaWxlUmVzcG9uc2USTAoLUmFpc2VCdWRnZXQSHS50ZW51cmUudjEuUmFpc2VCdWRnZXRSZXF1ZXN0Gh4udGVudXJlLnYxLlJhaXNlQnVkZ2V0UmVzcG9uc2USTAoLRXh0ZW5kU2hhcmUSHS50ZW51cmUudjEuRXh0ZW5kU2hhcmVSZXF1ZXN0Gh4udGVudXJlLnYxLkV4dGVuZFNoYXJlUmVzcG9uc2USRgoJU2V0dGxlUnVuEhsudGVudXJlLnYxLlNldHRsZVJ1blJlcXVlc3QaHC50ZW51cmUudjEuU2V0dGxlUnVuUmVzcG9uc2USXgoRTGlzdFVuc2V0dGxlZFJ1bnMSIy50ZW51cmUudjEuTGlzdFVuc2V0dGxlZFJ1bnNSZXF1ZXN0GiQudGVudXJlLnYxLkxpc3RVbnNldHRsZWRSdW5zUmVzcG9uc2VCaAoJdGVudXJlLnYxQgtCdWRnZXRQcm90b1ABWhJ0ZW51cmUvdjE7dGVudXJldjGqAglUZW51cmUuVjHKAglUZW51cmVcVjHiAhJUZW51cmVcVjFcTWV0YWRhdGHqAgpUZW51cmU6OlYxYgZwcm90bzM", [file_tenure_v1_job, file_tenure_v1_lease, file_tenure_v1_limit]);
 
 /**
  * The maximum amount that may be spent in each window.
@@ -189,6 +189,13 @@ export type BudgetUse = Message<"tenure.v1.BudgetUse"> & {
    * @generated from field: repeated tenure.v1.TenantOverrun overruns = 10;
    */
   overruns: TenantOverrun[];
+
+  /**
+   * Why `in_doubt` is unconfirmed. Set from feature level 4 on.
+   *
+   * @generated from field: repeated tenure.v1.CostCause causes = 11;
+   */
+  causes: CostCause[];
 };
 
 /**
@@ -304,7 +311,7 @@ export const BudgetRevisionSchema: GenMessage<BudgetRevision> = /*@__PURE__*/
   messageDesc(file_tenure_v1_budget, 5);
 
 /**
- * A lost run whose real cost is unknown.
+ * A run with an unconfirmed cost. `reported` is the confirmed rest.
  *
  * @generated from message tenure.v1.UnsettledRun
  */
@@ -335,9 +342,18 @@ export type UnsettledRun = Message<"tenure.v1.UnsettledRun"> & {
   inDoubt?: Cost | undefined;
 
   /**
+   * The time at which the run ended, or 0 if it is active.
+   *
    * @generated from field: int64 lost_wall_ms = 6;
    */
   lostWallMs: bigint;
+
+  /**
+   * The budgets that were charged, as "TENANT/NAME", or as "/NAME" for the fleet. Only ListUnsettledRuns sets this field.
+   *
+   * @generated from field: repeated string budgets = 7;
+   */
+  budgets: string[];
 };
 
 /**
@@ -346,6 +362,69 @@ export type UnsettledRun = Message<"tenure.v1.UnsettledRun"> & {
  */
 export const UnsettledRunSchema: GenMessage<UnsettledRun> = /*@__PURE__*/
   messageDesc(file_tenure_v1_budget, 6);
+
+/**
+ * @generated from message tenure.v1.ListUnsettledRunsRequest
+ */
+export type ListUnsettledRunsRequest = Message<"tenure.v1.ListUnsettledRunsRequest"> & {
+  /**
+   * Empty means all tenants that the caller may see.
+   *
+   * @generated from field: string tenant = 1;
+   */
+  tenant: string;
+
+  /**
+   * @generated from field: tenure.v1.Consistency consistency = 2;
+   */
+  consistency: Consistency;
+
+  /**
+   * @generated from field: int32 page_size = 3;
+   */
+  pageSize: number;
+
+  /**
+   * @generated from field: string page_token = 4;
+   */
+  pageToken: string;
+};
+
+/**
+ * Describes the message tenure.v1.ListUnsettledRunsRequest.
+ * Use `create(ListUnsettledRunsRequestSchema)` to create a new message.
+ */
+export const ListUnsettledRunsRequestSchema: GenMessage<ListUnsettledRunsRequest> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_budget, 7);
+
+/**
+ * @generated from message tenure.v1.ListUnsettledRunsResponse
+ */
+export type ListUnsettledRunsResponse = Message<"tenure.v1.ListUnsettledRunsResponse"> & {
+  /**
+   * Sorted by tenant and run id.
+   *
+   * @generated from field: repeated tenure.v1.UnsettledRun runs = 1;
+   */
+  runs: UnsettledRun[];
+
+  /**
+   * @generated from field: string next_page_token = 2;
+   */
+  nextPageToken: string;
+
+  /**
+   * @generated from field: tenure.v1.ReadInfo read = 3;
+   */
+  read?: ReadInfo | undefined;
+};
+
+/**
+ * Describes the message tenure.v1.ListUnsettledRunsResponse.
+ * Use `create(ListUnsettledRunsResponseSchema)` to create a new message.
+ */
+export const ListUnsettledRunsResponseSchema: GenMessage<ListUnsettledRunsResponse> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_budget, 8);
 
 /**
  * @generated from message tenure.v1.BudgetSpender
@@ -365,6 +444,13 @@ export type BudgetSpender = Message<"tenure.v1.BudgetSpender"> & {
    * @generated from field: tenure.v1.Cost spent = 3;
    */
   spent?: Cost | undefined;
+
+  /**
+   * The unconfirmed part of `spent`.
+   *
+   * @generated from field: tenure.v1.Cost in_doubt = 4;
+   */
+  inDoubt?: Cost | undefined;
 };
 
 /**
@@ -372,7 +458,7 @@ export type BudgetSpender = Message<"tenure.v1.BudgetSpender"> & {
  * Use `create(BudgetSpenderSchema)` to create a new message.
  */
 export const BudgetSpenderSchema: GenMessage<BudgetSpender> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 7);
+  messageDesc(file_tenure_v1_budget, 9);
 
 /**
  * @generated from message tenure.v1.Budget
@@ -446,7 +532,15 @@ export type Budget = Message<"tenure.v1.Budget"> & {
   skippedTotal: bigint;
 
   /**
-   * The 20 most recent lost runs whose real cost is unknown. This list and `spenders` include only tenants that the
+   * Warnings about the definition, such as a `notify` that will not be called. Each names the budget. Set only by
+   * ListBudgets.
+   *
+   * @generated from field: repeated string warnings = 15;
+   */
+  warnings: string[];
+
+  /**
+   * The 20 most recent ended runs with an unconfirmed cost. This list and `spenders` include only tenants that the
    * caller may see.
    *
    * @generated from field: repeated tenure.v1.UnsettledRun unsettled = 12;
@@ -494,7 +588,7 @@ export type Budget = Message<"tenure.v1.Budget"> & {
  * Use `create(BudgetSchema)` to create a new message.
  */
 export const BudgetSchema: GenMessage<Budget> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 8);
+  messageDesc(file_tenure_v1_budget, 10);
 
 /**
  * @generated from message tenure.v1.UnconfirmedRun
@@ -521,7 +615,7 @@ export type UnconfirmedRun = Message<"tenure.v1.UnconfirmedRun"> & {
  * Use `create(UnconfirmedRunSchema)` to create a new message.
  */
 export const UnconfirmedRunSchema: GenMessage<UnconfirmedRun> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 9);
+  messageDesc(file_tenure_v1_budget, 11);
 
 /**
  * @generated from message tenure.v1.ListBudgetsRequest
@@ -545,7 +639,7 @@ export type ListBudgetsRequest = Message<"tenure.v1.ListBudgetsRequest"> & {
  * Use `create(ListBudgetsRequestSchema)` to create a new message.
  */
 export const ListBudgetsRequestSchema: GenMessage<ListBudgetsRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 10);
+  messageDesc(file_tenure_v1_budget, 12);
 
 /**
  * @generated from message tenure.v1.ListBudgetsResponse
@@ -569,7 +663,7 @@ export type ListBudgetsResponse = Message<"tenure.v1.ListBudgetsResponse"> & {
  * Use `create(ListBudgetsResponseSchema)` to create a new message.
  */
 export const ListBudgetsResponseSchema: GenMessage<ListBudgetsResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 11);
+  messageDesc(file_tenure_v1_budget, 13);
 
 /**
  * @generated from message tenure.v1.SetBudgetRequest
@@ -627,7 +721,7 @@ export type SetBudgetRequest = Message<"tenure.v1.SetBudgetRequest"> & {
  * Use `create(SetBudgetRequestSchema)` to create a new message.
  */
 export const SetBudgetRequestSchema: GenMessage<SetBudgetRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 12);
+  messageDesc(file_tenure_v1_budget, 14);
 
 /**
  * @generated from message tenure.v1.SetBudgetResponse
@@ -637,6 +731,13 @@ export type SetBudgetResponse = Message<"tenure.v1.SetBudgetResponse"> & {
    * @generated from field: int64 revision = 1;
    */
   revision: bigint;
+
+  /**
+   * As in Budget.warnings.
+   *
+   * @generated from field: repeated string warnings = 2;
+   */
+  warnings: string[];
 };
 
 /**
@@ -644,7 +745,7 @@ export type SetBudgetResponse = Message<"tenure.v1.SetBudgetResponse"> & {
  * Use `create(SetBudgetResponseSchema)` to create a new message.
  */
 export const SetBudgetResponseSchema: GenMessage<SetBudgetResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 13);
+  messageDesc(file_tenure_v1_budget, 15);
 
 /**
  * Each nested request names its own tenant and actor, and requires the same permissions as a separate call. The request
@@ -712,7 +813,7 @@ export type ApplyFileRequest = Message<"tenure.v1.ApplyFileRequest"> & {
  * Use `create(ApplyFileRequestSchema)` to create a new message.
  */
 export const ApplyFileRequestSchema: GenMessage<ApplyFileRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 14);
+  messageDesc(file_tenure_v1_budget, 16);
 
 /**
  * @generated from message tenure.v1.ApplyFileResponse
@@ -734,6 +835,13 @@ export type ApplyFileResponse = Message<"tenure.v1.ApplyFileResponse"> & {
     value: RollbackJobResponse;
     case: "rollback";
   } | { case: undefined; value?: undefined };
+
+  /**
+   * The Budget.warnings of the request's budgets.
+   *
+   * @generated from field: repeated string warnings = 3;
+   */
+  warnings: string[];
 };
 
 /**
@@ -741,7 +849,7 @@ export type ApplyFileResponse = Message<"tenure.v1.ApplyFileResponse"> & {
  * Use `create(ApplyFileResponseSchema)` to create a new message.
  */
 export const ApplyFileResponseSchema: GenMessage<ApplyFileResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 15);
+  messageDesc(file_tenure_v1_budget, 17);
 
 /**
  * @generated from message tenure.v1.RaiseBudgetRequest
@@ -796,7 +904,7 @@ export type RaiseBudgetRequest = Message<"tenure.v1.RaiseBudgetRequest"> & {
  * Use `create(RaiseBudgetRequestSchema)` to create a new message.
  */
 export const RaiseBudgetRequestSchema: GenMessage<RaiseBudgetRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 16);
+  messageDesc(file_tenure_v1_budget, 18);
 
 /**
  * @generated from message tenure.v1.RaiseBudgetResponse
@@ -813,7 +921,7 @@ export type RaiseBudgetResponse = Message<"tenure.v1.RaiseBudgetResponse"> & {
  * Use `create(RaiseBudgetResponseSchema)` to create a new message.
  */
 export const RaiseBudgetResponseSchema: GenMessage<RaiseBudgetResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 17);
+  messageDesc(file_tenure_v1_budget, 19);
 
 /**
  * All amounts are totals since the start of the run, so a repeated or delayed request is never counted twice.
@@ -899,7 +1007,7 @@ export type ExtendShareRequest = Message<"tenure.v1.ExtendShareRequest"> & {
  * Use `create(ExtendShareRequestSchema)` to create a new message.
  */
 export const ExtendShareRequestSchema: GenMessage<ExtendShareRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 18);
+  messageDesc(file_tenure_v1_budget, 20);
 
 /**
  * @generated from message tenure.v1.ExtendShareResponse
@@ -945,7 +1053,7 @@ export type ExtendShareResponse = Message<"tenure.v1.ExtendShareResponse"> & {
  * Use `create(ExtendShareResponseSchema)` to create a new message.
  */
 export const ExtendShareResponseSchema: GenMessage<ExtendShareResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 19);
+  messageDesc(file_tenure_v1_budget, 21);
 
 /**
  * @generated from message tenure.v1.SettleRunRequest
@@ -963,7 +1071,7 @@ export type SettleRunRequest = Message<"tenure.v1.SettleRunRequest"> & {
 
   /**
    * The total cost of the run. A session cannot go below what the run has reported. From an operator, 0 in a unit means
-   * the amount that the run has reported; use `exact` to set a unit to 0 or to leave it in doubt.
+   * the amount that the run has reported; use `exact` to set a unit to 0 or to leave it unconfirmed.
    *
    * @generated from field: tenure.v1.Cost spent = 3;
    */
@@ -993,7 +1101,7 @@ export type SettleRunRequest = Message<"tenure.v1.SettleRunRequest"> & {
   requestId: string;
 
   /**
-   * The part of `spent` that remains in doubt. See ExtendShareRequest.in_doubt.
+   * The part of `spent` that remains unconfirmed. See ExtendShareRequest.in_doubt.
    *
    * @generated from field: tenure.v1.Cost in_doubt = 8;
    */
@@ -1013,7 +1121,7 @@ export type SettleRunRequest = Message<"tenure.v1.SettleRunRequest"> & {
  * Use `create(SettleRunRequestSchema)` to create a new message.
  */
 export const SettleRunRequestSchema: GenMessage<SettleRunRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 20);
+  messageDesc(file_tenure_v1_budget, 22);
 
 /**
  * @generated from message tenure.v1.ExactCost
@@ -1035,7 +1143,7 @@ export type ExactCost = Message<"tenure.v1.ExactCost"> & {
  * Use `create(ExactCostSchema)` to create a new message.
  */
 export const ExactCostSchema: GenMessage<ExactCost> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 21);
+  messageDesc(file_tenure_v1_budget, 23);
 
 /**
  * @generated from message tenure.v1.SettleRunResponse
@@ -1064,7 +1172,7 @@ export type SettleRunResponse = Message<"tenure.v1.SettleRunResponse"> & {
  * Use `create(SettleRunResponseSchema)` to create a new message.
  */
 export const SettleRunResponseSchema: GenMessage<SettleRunResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_budget, 22);
+  messageDesc(file_tenure_v1_budget, 24);
 
 /**
  * @generated from enum tenure.v1.BudgetWindow
@@ -1223,6 +1331,16 @@ export const BudgetService: GenService<{
     methodKind: "unary";
     input: typeof SettleRunRequestSchema;
     output: typeof SettleRunResponseSchema;
+  },
+  /**
+   * Lists the runs that have an unconfirmed cost, with or without a budget.
+   *
+   * @generated from rpc tenure.v1.BudgetService.ListUnsettledRuns
+   */
+  listUnsettledRuns: {
+    methodKind: "unary";
+    input: typeof ListUnsettledRunsRequestSchema;
+    output: typeof ListUnsettledRunsResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_tenure_v1_budget, 0);
