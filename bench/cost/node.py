@@ -168,5 +168,6 @@ async def running_node(folder: Path, **settings: Any) -> AsyncIterator[Node]:
     async with contextlib.AsyncExitStack() as cleanup:
         cleanup.push_async_callback(assembly.stop)
         assembly.build()
+        await assembly.transport.stop()  # its timer follows the real clock, and would fire during an arbitrary call
         cleanup.callback(assembly.runtime.proposer.stop)
         yield Node(assembly, clock)

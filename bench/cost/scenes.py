@@ -71,6 +71,7 @@ class Agent:
 async def run_with_step(agent: Agent) -> None:
     run = await agent.start(RUN_WITH_STEP)
     await agent.report("SaveStep", run, RUN_WITH_STEP, key=f"{run.idempotency_key}-ask", result=b"answer")
+    await agent.report("ReportCalls", run, RUN_WITH_STEP, calls=[{"number": 1, "kind": 1, "state": 2}])
     await agent.report("CompleteRun", run, RUN_WITH_STEP, spent={"tokens": 10})
 
 
@@ -86,6 +87,9 @@ async def run_and_retry(agent: Agent) -> None:
     await agent.report("FailRun", run, error="broken", spent={"tokens": 20})
     await agent.operate("SettleRun", run_id=run.run_id, spent={"tokens": 10})
     await agent.call("ExplainOccurrence", "failed", job=agent.job, due_wall_ms=run.due_wall_ms)
+    await agent.call("GetStory", **agent.occurrence_of(run))
+    await agent.call("GetOccurrence", **agent.occurrence_of(run))
+    await agent.call("GetStoredValue", **agent.occurrence_of(run), key=step)
     for dry_run in (True, False):
         await agent.operate("RetryOccurrence", **agent.occurrence_of(run), dry_run=dry_run)
     run = await agent.claim()
@@ -96,7 +100,8 @@ async def run_and_retry(agent: Agent) -> None:
 
 
 async def effects(agent: Agent) -> None:
-    run = await agent.start()
+    await agent.operate("TriggerJobOnce", name=agent.job, key=agent.unique("request"))
+    run = await agent.claim()
     sent, paid = f"{run.idempotency_key}-send", f"{run.idempotency_key}-pay"
     for key in (sent, paid):
         await agent.work("BeginRecord", key=key, owner_loss="OWNER_LOSS_POLICY_UNKNOWN")
@@ -231,7 +236,7 @@ async def settings(agent: Agent) -> None:
 async def listings(agent: Agent) -> None:
     for method in ("ListSessions", "ListLeases", "ListRecords", "ListJobs", "ListSwitches", "ListChanges"):
         await agent.list(method)
-    for method in ("ListBudgets", "ListLimits", "ListTokens", "ListApprovals"):
+    for method in ("ListBudgets", "ListUnsettledRuns", "ListLimits", "ListTokens", "ListApprovals"):
         await agent.call(method)
     await agent.node.call("ListTenants")
     await agent.list("ListRecords", "rare state", state="RECORD_STATE_RETRYABLE")

@@ -26,7 +26,7 @@ CUSTOMER = re.compile(r"[\w-]+@example\.\w+")
 HEADING = re.compile(r"\s*(new call|in doubt) ")
 COMMAND = re.compile(r"\s*(tenure dedup resolve .* --as (completed|retry)\b.*)")
 RETRY_OCCURRENCE = re.compile(r"tenure job retry .*")
-CRASH_LOOP = "workers lost too often"
+CRASH_LOOP = "its worker was stopped or lost)"
 FINAL_STATES = ("succeeded", "failed", "cancelled", "missed", "skipped")
 JOB_SPEC = {
     "name": JOB,
@@ -86,7 +86,8 @@ class Operator:
     def state(self) -> str:
         """The state of the occurrence, from the first line of the latest explanation."""
         found = re.match(rf"\S*{JOB}: (\w+)", self.explanation)
-        return found[1] if found else "not started"
+        state = found[1] if found else "not started"
+        return "unknown" if state in ("held", "outcome") else state  # "held for review" or "outcome unknown"
 
     async def start_job(self, customers: Sequence[str], file: Path) -> None:
         await asyncio.to_thread(file.write_text, json.dumps({"jobs": [{**JOB_SPEC, "payload_json": customers}]}))
@@ -106,7 +107,8 @@ class Operator:
         self.changed_paths.update(each.customer for each in changed)
         await follow_advice(self._shell, changed, self._has_delivered)
         self.settled += await follow_advice(self._shell, doubts, self._has_delivered)
-        if not advice and CRASH_LOOP in output.partition("\n")[0] and (printed := RETRY_OCCURRENCE.search(output)):
+        why = output.partition("\nwhy ")[2].partition("\n")[0]
+        if not advice and CRASH_LOOP in why and (printed := RETRY_OCCURRENCE.search(output)):
             command = printed[0].replace("'...'", "'agents are back'")
             succeeded, _ = await self._shell.run(command)
             self.restarts += succeeded

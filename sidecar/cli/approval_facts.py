@@ -41,7 +41,7 @@ def fact_lines(approval: approval_pb2.Approval, flags: str) -> Iterator[str]:
 
 
 def _describe_requester(who: approval_pb2.Requester) -> str:
-    identity = display.one_line(who.identity) or "an unrecorded identity"
+    identity = display.author(who.identity, "") or "an unrecorded identity"
     reason = f", reason {_quote(who.reason)}" if who.reason else ""
     return f"by {identity} (unverified name {_quote(who.unverified_actor)}){reason}"
 

@@ -73,7 +73,9 @@ async def trust(
     request = approval_pb2.TrustApprovalTargetRequest(
         tenant=tenant, job=name, notify=url, actor=actor, reason=reason, request_id=calls.new_request_id()
     )
-    calls.print_result(target, await calls.send(target, request), f"{name}: approval.notify now gets approval links")
+    response: approval_pb2.TrustApprovalTargetResponse = await calls.send(target, request)
+    result = "is now trusted" if response.warnings else "now gets approval links"
+    calls.print_result(target, response, f"{name}: approval.notify {result}")
 
 
 @calling

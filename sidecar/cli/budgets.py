@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Annotated
 
+from sidecar.cli.jobs import unbilled_costs
 from sidecar.cli.jobs.budget_changes import (
     Change,
     build_request,
@@ -13,16 +15,25 @@ from sidecar.cli.jobs.budget_changes import (
     warn_of_unconfirmed_runs,
     with_spec,
 )
-from sidecar.cli.terminal import calls, job_helpers, output
+from sidecar.cli.terminal import calls, job_helpers, output, patterns, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.dry_runs import DryRuns, reason_of
 from sidecar.cli.terminal.failures import CliError, UsageError
-from sidecar.cli.terminal.job_helpers import DryRun, ReasonUnlessDryRun, format_cost, format_utc, label
-from sidecar.cli.terminal.options import Actor, AllTenants, Reason, ToRevision, duration
+from sidecar.cli.terminal.job_helpers import (
+    DryRun,
+    ReasonUnlessDryRun,
+    format_cost,
+    format_unconfirmed,
+    format_utc,
+    label,
+)
+from sidecar.cli.terminal.options import Actor, AllTenants, EndedSince, Reason, ToRevision, duration
 from sidecar.cli.terminal.stubs import Channel, budget_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
-from sidecar.core.kernel.costs import Cost, Unit, format_amount, format_change
+from sidecar.core.extensions.budgets import unconfirmed
+from sidecar.core.jobs.reasons import ADVICE
+from sidecar.core.kernel.costs import Causes, Cost, Unit, format_amount, format_change
 from sidecar.files.budgets import UNITS, parse_amount
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
@@ -47,7 +58,7 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
 
 
 def _format_spent(use: budget_pb2.BudgetUse) -> str:
-    in_doubt = f" ({format_amount(use.cap.unit, use.in_doubt)} in doubt)" if use.in_doubt else ""
+    in_doubt = f" ({format_amount(use.cap.unit, use.in_doubt)} unconfirmed)" if use.in_doubt else ""
     return f"{format_amount(use.cap.unit, use.spent)}{in_doubt}"
 
 
@@ -61,6 +72,26 @@ def print_budgets(target: Target, budgets: Sequence[budget_pb2.Budget]) -> None:
     )  # fmt: skip
     target.table(headings, ("when spent", "reserved", "scope", "new window (UTC)")).print(rows)
     output.lines(_describe_overrun(budget, use) for budget in budgets for use in budget.uses if use.overrun)
+    for budget in budgets:
+        if use := max(budget.uses, key=lambda each: each.in_doubt / max(1, each.cap.amount), default=None):
+            output.lines(_describe_unconfirmed(budget, use))
+    if hit := [budget for budget in budgets if any(use.in_doubt for use in budget.uses)]:
+        tenants = {budget.tenant for budget in hit}
+        causes = unconfirmed.combine(each for budget in hit for use in budget.uses for each in _causes(use))
+        output.line(ADVICE.rstrip())
+        output.line(
+            unconfirmed.settle_command(min(tenants) if len(tenants) == 1 else "", causes) + target.connection_flags
+        )
+
+
+def _causes(use: budget_pb2.BudgetUse) -> Causes:
+    return tuple((each.code, each.count) for each in use.causes)
+
+
+def _describe_unconfirmed(budget: budget_pb2.Budget, use: budget_pb2.BudgetUse) -> Iterator[str]:
+    if use.in_doubt:
+        amount = format_amount(use.cap.unit, use.in_doubt)
+        yield f"in {budget.name} ({_format_cap(use)}), {unconfirmed.describe(amount, _causes(use))}"
 
 
 def _describe_overrun(budget: budget_pb2.Budget, use: budget_pb2.BudgetUse) -> str:
@@ -81,7 +112,7 @@ def _format_cap(use: budget_pb2.BudgetUse) -> str:
 
 @calling
 async def show(target: Target, name: Name, fleet: Fleet = False) -> None:
-    """Show a budget: spending by job, the most expensive runs, costs in doubt, and revisions."""
+    """Show a budget: spending by job, the most expensive runs, unconfirmed costs, and revisions."""
     async with target.channel() as channel:
         budget = await _find(target, channel, name, fleet=fleet)
     if target.json:
@@ -96,28 +127,31 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
     yield "covers", "all jobs" if spec.all_jobs else "the jobs that name it, or a budget whose parent it is"
     yield from (("parent", spec.parent), ("zone", spec.zone), ("owner", spec.owner), ("runbook", spec.runbook_url))
     yield "file", budget.source
+    yield from (("warning", each) for each in budget.warnings)
     if until_ms := budget.raised_until_wall_ms:
         yield "raised", f"until {format_utc(until_ms)} by {budget.raised_by}: {budget.raised_reason}"
     if budget.skipped_total:
         yield "skipped", display.pluralize(budget.skipped_total, "occurrence")
     for spender in budget.spenders:
-        yield "spent", f"{format_cost(spender.spent)} by {spender.tenant}/{spender.job}"
+        note = format_unconfirmed(spender.in_doubt, "; ")
+        yield "spent", f"{format_cost(spender.spent)} by {spender.tenant}/{spender.job}{note}"
     for costly in budget.costliest_runs:
         ended = f"{costly.run_id} of {costly.tenant}/{costly.job}, ended {format_utc(costly.ended_wall_ms)}"
-        yield "run", f"{format_cost(costly.spent)} by {ended}"
+        yield "run", f"{format_cost(costly.spent)} by {ended}{format_unconfirmed(costly.in_doubt, '; ')}"
     if budget.waiting or not all(use.left for use in budget.uses):
-        yield "do", "To allow more spending for a while, adapt and run:"
+        first = "If the unconfirmed cost was billed, and you want" if any(use.in_doubt for use in budget.uses) else ""
+        yield "do", f"{first} to allow more spending for a while, adapt and run:".strip().capitalize()
         yield "", _raise_command(budget, flags)
     in_doubt = {run.run_id for run in budget.unsettled}
     for costly in [each for each in budget.costliest_runs if each.run_id not in in_doubt][:1]:
         yield "do", "If a run's cost is wrong, set its real total:"
         yield "", _settle_command(costly.run_id, costly.tenant, costly.spent, costly.spent, flags)
     for run in budget.unsettled:
-        yield "in doubt", f"{format_cost(run.in_doubt)} of run {run.run_id} of {run.job}"
-        yield "do", "Look up the run's real total in the provider's bill. If it is only the reported cost, run:"
+        yield "unsettled", f"run {run.run_id} of {run.job}: {format_unconfirmed(run.in_doubt)}"
+        yield "do", "Look up the run's real total in the provider's bill. If it is only the confirmed cost, run:"
         yield "", _settle_command(run.run_id, run.tenant, run.reported, run.in_doubt, flags)
     if (more := budget.unsettled_total - len(budget.unsettled)) > 0:
-        yield "in doubt", f"and {more} more, which are listed once these are settled"
+        yield "unsettled", f"and {more} more, which are listed once these are settled"
     for each in budget.revisions:
         yield (
             "revision",
@@ -182,16 +216,69 @@ async def raise_(
 @calling
 async def settle(
     target: Target,
-    run: Annotated[str, Argument("RUN", help="An ended run, as 'tenure budget show' or 'tenure explain' lists it.")],
-    reason: Reason,
     actor: Actor,
+    run: Annotated[
+        str, Argument("RUN", help="An ended run, as 'tenure budget show' or 'tenure explain' lists it.")
+    ] = "",
+    reason: ReasonUnlessDryRun = "",
     usd: Usd = "",
     tokens: Tokens = "",
+    not_billed: Annotated[
+        bool, Option("--not-billed", help="Instead of RUN: remove the unconfirmed costs of many runs.")
+    ] = False,
+    cause: Annotated[
+        str,
+        Option(
+            "--cause", metavar="CAUSES", help="Only those with no other causes than these, such as http_500,timeout."
+        ),
+    ] = "",
+    job: Annotated[
+        str, Option("--job", metavar="JOB", help="Only those of this job, or of a pattern such as 'digest-*'.")
+    ] = "",
+    budget: Annotated[
+        str, Option("--budget", metavar="BUDGET", help="Only those that were charged to this budget.")
+    ] = "",
+    fleet: Fleet = False,
+    since: EndedSince = "",
+    until: Annotated[str, Option("--until", metavar="WHEN", help="Only those that ended until then.")] = "",
+    everywhere: AllTenants = False,
+    dry_run: DryRun = False,
+    yes: Annotated[bool, Option("--yes", help="Do not ask before settling many runs.")] = False,
 ) -> None:
     """Set the real total cost of a run that has ended, in the budget windows that it was charged to.
 
     If you omit the dollars or the tokens, that amount does not change.
+
+    After an outage, --not-billed removes the unconfirmed costs of all selected runs, and keeps their confirmed costs.
+    It shows a preview and asks for confirmation.
     """
+    if not reason and not dry_run:
+        raise UsageError("missing option '--reason'")
+    if not not_billed:
+        if not run or any((cause, job, budget, fleet, since, until, everywhere, dry_run)):
+            raise UsageError("pass RUN with --usd or --tokens, or pass --not-billed to select many runs")
+        await _settle_run(target, run, actor, reason, usd=usd, tokens=tokens)
+        return
+    if run or usd or tokens:
+        raise UsageError("--not-billed selects many runs, so it cannot be used with RUN, --usd or --tokens")
+    if fleet and not budget:
+        raise UsageError("--fleet needs --budget")
+    causes = unbilled_costs.parse_causes(cause)
+    async with target.channel() as channel:
+        if since or until:
+            await sidecar_clock.adopt(target, channel)
+        since_ms = job_helpers.parse_since(since, "") if since else 0
+        until_ms = job_helpers.parse_since(until, "", "--until") if until else 0
+        found = await _find(target, channel, budget, fleet=fleet) if budget else None
+        jobs = await patterns.select(target, channel, job or "*")
+        tenant = jobs.tenant if found is None else found.tenant or jobs.tenant
+        jobs = replace(jobs, tenant="" if everywhere else tenant)
+        name = "" if found is None else f"{found.tenant}/{found.name}"
+        filters = unbilled_costs.Filters(jobs, name, causes, since_ms, until_ms)
+        await unbilled_costs.settle_all(target, channel, filters, actor, reason, dry_run=dry_run, yes=yes)
+
+
+async def _settle_run(target: Target, run: str, actor: str, reason: str, *, usd: str, tokens: str) -> None:
     cost = _parse_cost(usd=usd, tokens=tokens)
     exact = budget_pb2.ExactCost(usd_micros=cost.usd_micros if usd else None, tokens=cost.tokens if tokens else None)
     request = budget_pb2.SettleRunRequest(
@@ -233,10 +320,11 @@ async def rollback(
             raise CliError(message, reason="NOT_FOUND")
         change = Change(budget, with_spec(budget, spec))
         if dry_run:
-            await DryRuns(target, channel).send(build_request(change.after, actor, reason))
+            response = await DryRuns(target, channel).send(build_request(change.after, actor, reason))
         else:
-            await store(target, channel, [change.after], actor, reason)
+            response = await calls.send(target, build_request(change.after, actor, reason), channel)
             await warn_of_unconfirmed_runs(target, channel)
+    change.after.warnings.extend(response.warnings if response else ())
     calls.print_result(target, change.after, *change.lines(dry_run=dry_run))
 
 
@@ -246,6 +334,7 @@ async def delete(target: Target, name: Name, reason: Reason, actor: Actor, fleet
     async with target.channel() as channel:
         budget = await _find(target, channel, name, fleet=fleet)
         await store(target, channel, [with_spec(budget, None)], actor, reason)
+    budget.ClearField("warnings")
     calls.print_result(target, budget, f"deleted budget {name}")
 
 

@@ -10,11 +10,13 @@ from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
+from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
 from sidecar.cli.terminal.options import Actor, AllTenants, Attempt, Limit, OneOf, Reason
 from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
-from sidecar.text import display
+from sidecar.text import display, sentences
+from sidecar.text.reasons import in_words
 
 Key = Annotated[str, Argument("KEY", help="The idempotency key.")]
 
@@ -102,7 +104,7 @@ async def get(target: Target, key: Key) -> None:
     listed = (await calls.send(target, listing)).records if prefix else ()
     if earlier := next((each for each in listed if each.key == prefix), None):
         known = f"{describe(earlier.name or prefix, earlier.detail)}: {display.enum(earlier, 'state')}"
-        output.lines(review.changed_path_lines(*subject, known))
+        output.lines(review.changed_path_lines(*subject, known, record.error))
     else:
         output.lines(review.settle_lines(*subject))
 
@@ -125,11 +127,19 @@ async def resolve(
     reason: Reason,
     actor: Actor,
     result: Annotated[
-        str, Option("--result", help="The result, for --as completed, in the agent's format (usually JSON).")
+        str,
+        Option(
+            "--result",
+            help="The result, for --as completed: JSON for an effect, otherwise in the agent's format. Without one, "
+            "the agent receives None.",
+        ),
     ] = "",
     error: Annotated[str, Option("--error", help="The error, for --as failed.")] = "",
 ) -> None:
-    """Settle a record that is in doubt. If an occurrence was held because of this record, it continues."""
+    """Settle a record that is in doubt. If an occurrence was held because of this record, it continues.
+
+    A record that was settled as completed without a result can get one later. An existing result never changes.
+    """
     new_path, as_ = as_ is ResolveAs.NEW_PATH, ResolveAs.RETRY if as_ is ResolveAs.NEW_PATH else as_
     request = dedup_pb2.ResolveRecordRequest(
         tenant=target.tenant, key=key, attempt=attempt, result=result.encode(), error=error, actor=actor,
@@ -137,14 +147,12 @@ async def resolve(
         request_id=calls.new_request_id(), new_path=new_path,
     )  # fmt: skip
     async with target.channel() as channel:
-        forgotten = None
-        # Read the record before it is forgotten. The response to a forget does not name the record's occurrence, which
-        # is needed below.
-        if as_ is ResolveAs.FORGET:
-            lookup = dedup_pb2.GetRecordRequest(tenant=target.tenant, key=key)
-            forgotten = (await calls.send(target, lookup, channel)).record
+        # The response to a forget does not name the record's occurrence, so read the record first.
+        before = (await calls.send(target, dedup_pb2.GetRecordRequest(tenant=target.tenant, key=key), channel)).record
+        if result and before.name:  # Only an effect has a name. Other records may have their own serializer.
+            _require_json(result)
         response: dedup_pb2.ResolveRecordResponse = await calls.send(target, request, channel)
-        found = await fetch_occurrence(target, channel, forgotten or response.record)
+        found = await fetch_occurrence(target, channel, before)
     if target.json:
         if found:
             del found[0].progress.entries[:]
@@ -152,12 +160,27 @@ async def resolve(
         return
     output.line(f"forgot {key}" if as_ is ResolveAs.FORGET else f"{key} is {display.enum(response.record, 'state')}")
     record = response.record
-    if as_ is ResolveAs.COMPLETED and record.placement.stands_for and not result:
+    if as_ is ResolveAs.COMPLETED and sentences.is_held_turn(before.error):
+        output.line("A turn cannot be skipped, so the model is asked. Its next new effect is held for review.")
+    elif as_ is ResolveAs.COMPLETED and record.placement.stands_for and not result:
         output.line(f"It is skipped, and returns the result that {record.placement.stands_for} has now.")
+    elif as_ is ResolveAs.COMPLETED and not result:
+        output.line("It has no result, so the agent receives None. To add one, repeat this command with --result JSON.")
     elif new_path and record.cleared:
         output.line("It may start, and the handler need no longer reach the effects of its earlier attempts.")
     if found:
         output.lines(continuation_lines(*found, target.connection_flags, key))
+
+
+def _require_json(result: str) -> None:
+    """Reject a result that a client could not read, because it could never be replaced."""
+    import msgspec
+
+    try:
+        msgspec.json.decode(result)
+    except (ValueError, RecursionError) as error:
+        todo = """Text needs its own quotes: --result '"sent"'. An object looks like this: --result '{"id": 7}'"""
+        raise UsageError(f"the result of an effect must be JSON ({error})", todo=todo) from None
 
 
 async def fetch_occurrence(
@@ -199,7 +222,8 @@ def continuation_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: 
         doubts = f"{subject} {held}still has {display.pluralize(left, 'effect')} in doubt:"
         return [doubts, review.explain_command(occurrence, flags)]
     if occurrence.held:
-        return [f"{subject} stays held ({occurrence.reason}).", *review.outcome_lines(occurrence, job, flags)]
+        return [f"{subject} stays held ({in_words(occurrence.reason)}).", *review.outcome_lines(occurrence, job, flags)]
     if occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         return [f"{subject} continues{f' once switch {job.switch_id} allows it' if job.switch_id else ''}."]
-    return [f"{subject} has ended: {format_outcome(occurrence)}."]
+    retry = review.retry_lines(occurrence, job, flags, "To continue it:") if occurrence.can_retry else []
+    return [f"{subject} has ended: {format_outcome(occurrence)}.", *retry]

@@ -78,8 +78,6 @@ async def share(
             raise UsageError(message) from error
     response: tenant_pb2.SetTenantSharesResponse = await calls.send(target, request)
     calls.print_result(target, response, f"set: {', '.join(shares or ['the default quotas'])}")
-    for warning in response.warnings:
-        target.print_notice(f"warning: {warning}")
 
 
 @calling

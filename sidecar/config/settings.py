@@ -160,7 +160,9 @@ class Settings:
         "URL prefixes that webhooks may be sent to, such as https://hooks.example.org/tenure",
     )
     hooks_key: Path | None = _setting(
-        parse_optional_path, None, "file with the keys that sign webhooks in the generic format: base64, one per line"
+        parse_optional_path,
+        None,
+        "file with the keys that sign generic webhooks, and with receivers' credentials: one per line",
     )
     otlp_endpoint: str = _setting(
         parse_text,

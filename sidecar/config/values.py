@@ -160,6 +160,8 @@ def parse_base_url(value: object) -> str:
 def parse_urls(value: object) -> tuple[str, ...]:
     addresses = parse_list(value)
     for each in addresses:
+        if "@" in each and not HTTP_URL.fullmatch(each):
+            raise ValueError("must be URLs without a user name; credentials belong in the file hooks_key")
         if not HTTP_URL.fullmatch(each):
             raise ValueError(f"must be URLs such as https://hooks.example.org/tenure; {each!r} is not")
     return addresses

@@ -35,6 +35,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
+from sidecar.core.jobs.runs.call_log import CallLog, LoggedCall
 from sidecar.core.jobs.runs.rows import Run, Worker
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.runs.table import Runs
@@ -248,6 +249,10 @@ class Reads:
     def occurrence(self, tenant: str, job: str, due_ms: int, sequence: int) -> Occurrence | None:
         return self._occurrences.table.get((tenant, job, due_ms, sequence))
 
+    def recent_occurrence(self, key: OccurrenceKey) -> Occurrence | None:
+        """Like ``occurrence``, but also find a trigger that has only just left the history (trimmed.py)."""
+        return self.occurrence(*key) or self._occurrences.trimmed.find(key, self._context.now_ms)
+
     def is_accepted(self, row: Occurrence) -> bool:
         """Return whether the occurrence is accepted work, such as a trigger, which a pause keeps queued."""
         return self._occurrences.is_accepted(row)
@@ -332,6 +337,16 @@ class Reads:
 
     def steps_of(self, row: Occurrence | Run) -> Mapping[str, StoredStep]:
         return self._steps.of(progress_key(row))
+
+    def sharing_progress(self, row: Occurrence) -> list[Occurrence]:
+        return self._occurrences.sharing_progress(progress_key(row))
+
+    def calls_of(self, row: Occurrence) -> list[LoggedCall]:
+        """Return the reported calls of all attempts, in order."""
+        return self._context.part(CallLog).of(row_key(row))
+
+    def steps_since(self, first: StoredStep) -> list[StoredStep]:
+        return self._steps.since(first)
 
     def loss_of(self, occurrence: ProgressKey) -> Loss | None:
         return self._steps.losses.get(occurrence)
@@ -418,8 +433,11 @@ class Reads:
 
     def cost_of_active_runs(self, tenant: str, job: str) -> Cost:
         """Return the cost that the job's active runs have reported. The job's total gains it when each run ends."""
-        runs = self._runs.page(tenant, job, 0, self._runs.count_of_job(tenant, job))
-        return sum((run.share.spent for run in runs), NOTHING)
+        return sum((run.share.spent for run in self.runs_of_job(tenant, job)), NOTHING)
+
+    def runs_of_job(self, tenant: str, job: str) -> list[Run]:
+        """Return all active runs of a job. Job "" means all jobs."""
+        return self._runs.page(tenant, job, 0, len(self._runs.table))
 
     def runs(self, tenant: str, job: str, after: int, limit: int) -> list[Run]:
         """Return a page of runs, sorted by fencing token. ``after`` is an exclusive cursor. Job "" means all jobs."""

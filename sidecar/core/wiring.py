@@ -47,6 +47,7 @@ from sidecar.core.jobs.reasons import Waiting, Why
 from sidecar.core.jobs.repeats import Repeats
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
+from sidecar.core.jobs.runs.call_log import CallLog
 from sidecar.core.jobs.runs.ends import RunEnds
 from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.jobs.runs.starts import RunStarts
@@ -79,7 +80,7 @@ PARTS: tuple[PartFactory, ...] = (
     # jobs
     StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), Restoration, Repeats,
     with_callbacks(Level1Occurrences), Holds, Retries, Runs, RunEnds, Workers, Level1RunStarts, Progress, Tombstones,
-    Definitions, LimitQueues,
+    Definitions, LimitQueues, CallLog,
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
     # notifications, approvals and access

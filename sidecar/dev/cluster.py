@@ -144,6 +144,7 @@ class DevCluster:
             "TENURE_OPERATOR_SOCKET": str(self.folder.socket(name)),
             "TENURE_AGENT_SOCKET": str(self.folder.agent_socket(name)),
             "TENURE_PAGE_LISTEN": f"127.0.0.1:{self.page_ports[name]}",
+            "TENURE_PAGE_URL": f"http://127.0.0.1:{self.page_ports[name]}",
             **(self._settings or {}),
         }
         return Sidecar(name, CLUSTER_ID, self.mesh.peers(name), self.folder, self._on_exit, settings)

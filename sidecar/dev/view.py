@@ -18,6 +18,7 @@ from sidecar.dev.control import describe
 from sidecar.dev.observer import Observed
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.reasons import describe_event, in_words
 from sidecar.text.wrapping import shorten, width
 
 KEYS = (
@@ -215,7 +216,7 @@ def event_line(event: watch_pb2.Event) -> str:
     if event.due_wall_ms:
         details.insert(0, f"due {clock(event.due_wall_ms)}")
     details += [f"{event.count} occurrences"] if event.count > 1 else []
-    details += [text for text in (event.cause, event.reason) if text]
+    details += filter(None, describe_event(kind, event.cause, event.reason))
     more = f"  ({', '.join(details)})" if details else ""
     return display.one_line(f"{clock(event.wall_ms)}  {kind:<18} {event.subject}{more}")
 
@@ -264,7 +265,7 @@ class PlainView:
             before = self._last_due.get(job["name"], 0)
             for each in reversed(job["last"]):
                 if each["due_ms"] > before:
-                    why = f" ({each['reason']})" if each["reason"] else ""
+                    why = f" ({in_words(each['reason'])})" if each["reason"] else ""
                     tried = f", attempt {each['attempt']}" if each["attempt"] > 1 else ""
                     yield f"{job['name']} due {clock(each['due_ms'])}: {each['outcome']}{why}{tried}"
             self._last_due[job["name"]] = max([before, *(each["due_ms"] for each in job["last"])])

@@ -9,15 +9,18 @@ from sidecar.core.extensions.approvals.approvals import describe_change
 from sidecar.core.extensions.approvals.facts import format_payload
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.webhooks import is_job
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.specification import notify_of
 from sidecar.core.jobs.waits import ApprovalCause
 from sidecar.core.machine import Machine
+from sidecar.duties.approval_links import UNTRUSTED, why_no_link
 
 
-def add_facts(machine: Machine, notification: Notification) -> tuple[Notification, bool]:
-    """Return the notification with the facts of its open request, and whether its target may decide the request.
+def add_facts(machine: Machine, notification: Notification, page_url: str) -> tuple[Notification, bool]:
+    """Return the notification with the facts of its open request, and whether its target gets a link.
 
-    Only such a target gets the payload, the arguments and the changed values. A job never may, because agents must not
-    approve.
+    Only a trusted URL gets the payload, the arguments and the changed values.
     """
     row, job = machine.approval(notification.approval), machine.job(notification.tenant, notification.job)
     if row is None or job is None:
@@ -43,6 +46,17 @@ def add_facts(machine: Machine, notification: Notification) -> tuple[Notificatio
         data |= {"arguments": facts.arguments} if trusted else {}
     if trusted:
         data["payload_text"] = format_payload(facts.payload)
+    reasons = [why_no_link(notification.target, page_url)]
+    if not trusted and not is_job(notification.target):
+        reasons.insert(0, _why_untrusted(machine, row, job, notification.target))
+    if no_link := ", and ".join(filter(None, reasons)):
+        data["no_link_reason"] = no_link
     if row.approval_request()[1].cause is ApprovalCause.CHANGE:
         notification = replace(notification, reason=describe_change(job))
-    return replace(notification, facts=msgspec.json.encode(data)), trusted
+    return replace(notification, facts=msgspec.json.encode(data)), not no_link
+
+
+def _why_untrusted(machine: Machine, row: Occurrence, job: Job, target: str) -> str:
+    if row.approval_request()[0].concerns_fleet or machine.trusted_approval_target(row) != job.trusted_notify:
+        return "only the budget's own notify target gets one"
+    return UNTRUSTED if target == notify_of(job.spec) else "the job now names another webhook"

@@ -212,12 +212,12 @@ class Notifier:
         if not rows:
             record_attempt(Attempt())
         elif is_job(row.target):
-            self._trigger(add_facts(self._machine, row)[0], record_attempt, release_queue)
+            self._trigger(add_facts(self._machine, row, self._page_url)[0], record_attempt, release_queue)
         elif receiver in PAGERS or not row.approval:
             self._post(rows, record_attempt)
         else:
-            row, may_decide = add_facts(self._machine, rows[-1])
-            if may_decide and (receiver is Receiver.GENERIC or self._page_url):
+            row, gets_link = add_facts(self._machine, rows[-1], self._page_url)
+            if gets_link:
                 self._send_with_link(row, record_attempt)
             else:
                 self._post([row], record_attempt)
@@ -273,8 +273,8 @@ class Notifier:
             else:
                 record_attempt(Attempt(outcome.message if isinstance(outcome, Rejected) else ""))
 
-        why = f"{row.job or row.budget} {row.what}"
-        command = TriggerJob(tenant=row.tenant, name=row.target, actor=BY_HOOK, reason=why, payload=encode_payload(row))
+        why, payload = f"{row.job or row.budget} {row.what}", encode_payload(row, self._page_url)
+        command = TriggerJob(tenant=row.tenant, name=row.target, actor=BY_HOOK, reason=why, payload=payload)
         self._propose(command, on_triggered, key)
 
     def _post(self, rows: Sequence[Notification], done: Callable[[Attempt], None]) -> None:
@@ -289,9 +289,10 @@ class Notifier:
         def on_link_added(outcome: Outcome) -> None:
             if isinstance(outcome, Failed):
                 record_attempt(Attempt("the cluster could not store the link"))
+            elif isinstance(outcome, Rejected):  # The request was decided in the meantime.
+                record_attempt(Attempt())
             else:
-                # The state machine rejects the link if the approval was decided in the meantime.
-                self._post([row if isinstance(outcome, Rejected) else replace(row, link=link)], record_attempt)
+                self._post([replace(row, link=link)], record_attempt)
 
         # For a fleet budget, the only trusted target is the budget's own, which an operator of all tenants has set.
         command = AddApprovalLink(

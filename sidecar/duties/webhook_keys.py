@@ -1,15 +1,20 @@
-"""The keys in the file ``hooks_key``, and signatures as https://www.standardwebhooks.com defines them.
+"""The keys and credentials in the file ``hooks_key``, and signatures as https://www.standardwebhooks.com defines them.
 
 Each line has a key, optionally followed by the URL prefix of the receiver that it belongs to. A message is signed with
 all keys of the longest prefix that covers its URL. Keys without a prefix sign all other messages.
+
+A line that starts with Basic or Bearer has the credentials for a prefix. They are kept here and not in a webhook's URL,
+so that they never enter the cluster's state, from which they could be shown.
 """
 
 from __future__ import annotations
 
 import base64
 import hmac
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -24,10 +29,11 @@ FILE_BYTES_MAX = 262_144
 class Key:
     secret: bytes = field(repr=False)
     url_prefix: str = field(repr=False)
+    is_credential: bool = False  # ``secret`` is then the value of the header Authorization
 
 
 def read_keys(file: Path) -> list[Key]:
-    """Read the signing keys. Raise ValueError, with a message for the user, if that fails."""
+    """Read the keys and credentials. Raise ValueError, with a message for the user, if that fails."""
     try:
         with file.open("rb") as opened:
             content = opened.read(FILE_BYTES_MAX + 1)
@@ -35,7 +41,12 @@ def read_keys(file: Path) -> list[Key]:
         raise ValueError(f"hooks_key cannot be read: {error.strerror}") from error
     if len(content) > FILE_BYTES_MAX:
         raise ValueError(f"hooks_key must not be larger than {FILE_BYTES_MAX // 1024} KiB")
-    lines = enumerate(content.decode("ascii", "replace").splitlines(), 1)
+    return _parse_file(content)
+
+
+@lru_cache(maxsize=1)
+def _parse_file(content: bytes) -> list[Key]:
+    lines = enumerate(content.decode(errors="replace").splitlines(), 1)
     keys = [_parse_key(line, f"line {number} of hooks_key") for number, line in lines if line.strip()]
     if not keys:
         raise ValueError("hooks_key is empty; 'openssl rand -base64 32' writes a key")
@@ -44,6 +55,8 @@ def read_keys(file: Path) -> list[Key]:
 
 def _parse_key(line: str, where: str) -> Key:
     encoded, *rest = line.split()
+    if encoded.lower() in ("basic", "bearer"):
+        return _parse_credentials(line, where)
     try:
         secret = base64.b64decode(encoded.removeprefix(SECRET_PREFIX), validate=True)
     except ValueError:
@@ -56,15 +69,39 @@ def _parse_key(line: str, where: str) -> Key:
     return Key(secret, url_prefix)
 
 
-def sign(keys: Sequence[Key], url: str, message_id: str, at_s: int, body: bytes) -> str:
-    """Return the value of the header Webhook-Signature. Raise ValueError if there is no key for the URL."""
-    fitting = [key for key in keys if not key.url_prefix or covers(key.url_prefix, url)]
-    if not fitting:
+def _parse_credentials(line: str, where: str) -> Key:
+    found = re.fullmatch(r"\s*(?:basic\s+([^:]*:.*?)|bearer\s+([!-~]+))\s+(\S+)\s*", line, re.IGNORECASE)
+    if found is None or check_url(found[3]):
+        raise ValueError(f"{where} must be 'Basic USER:PASSWORD URL' or 'Bearer TOKEN URL', where URL is a prefix")
+    header = f"Basic {base64.b64encode(found[1].encode()).decode()}" if found[1] else f"Bearer {found[2]}"
+    return Key(header.encode(), found[3], is_credential=True)
+
+
+def keys_for(file: Path | None, url: str) -> list[Key]:
+    """Return the keys that sign a message to a URL. Raise ValueError if there are none."""
+    if file is None:
+        raise ValueError("the generic format is signed, and the setting hooks_key is not set")
+    if not (keys := _best_matches((key for key in read_keys(file) if not key.is_credential), url)):
         raise ValueError("hooks_key has no key for this URL; add one with its prefix, or one without a prefix")
-    longest = max(map(_specificity, fitting))
+    return keys
+
+
+def authorization_for(file: Path | None, url: str) -> str:
+    """Return the value of the header Authorization, or "" for none. Raise ValueError if the file is unusable."""
+    found = _best_matches((key for key in read_keys(file) if key.is_credential), url) if file else []
+    return found[-1].secret.decode() if found else ""
+
+
+def sign(keys: Iterable[Key], message_id: str, at_s: int, body: bytes) -> str:
+    """Return the value of the header Webhook-Signature."""
     signed = b".".join((message_id.encode(), str(at_s).encode(), body))
-    digests = (hmac.digest(key.secret, signed, "sha256") for key in fitting if _specificity(key) == longest)
-    return " ".join(f"v1,{base64.b64encode(digest).decode()}" for digest in digests)
+    return " ".join(f"v1,{base64.b64encode(hmac.digest(key.secret, signed, 'sha256')).decode()}" for key in keys)
+
+
+def _best_matches(keys: Iterable[Key], url: str) -> list[Key]:
+    fitting = [key for key in keys if not key.url_prefix or covers(key.url_prefix, url)]
+    longest = max(map(_specificity, fitting), default=0)
+    return [key for key in fitting if _specificity(key) == longest]
 
 
 def _specificity(key: Key) -> int:

@@ -64,6 +64,8 @@ def interpret(response: Response, now_wall_ms: int) -> Attempt:
     cause = text if text in _KNOWN_BODIES else _DISCORD_CODES.get(code, "")
     if 300 <= status < 400:
         cause = "redirects are not followed"
+    elif status == 401 and "www-authenticate" in response.headers and not cause:
+        cause = "check the credentials for this URL in the file hooks_key"
     return Attempt(
         error=f"the answer was {describe_status(status)}" + (f": {cause}" if cause else ""),
         retry_after_ms=_retry_after_ms(response, fields, now_wall_ms),

@@ -41,9 +41,16 @@ def _split_url(url: str) -> SplitResult:
     parts = urlsplit(url)
     if parts.scheme not in PORTS or not parts.hostname or not url.isascii() or not url.isprintable() or " " in url:
         raise ValueError("it is not an http or https URL")
-    if parts.username is not None or "/../" in f"{parts.path}/" or "/./" in f"{parts.path}/" or "%2e" in url.lower():
-        raise ValueError("a webhook URL must not contain a user name, or '.' or '..' path segments")
-    port_of(parts)
+    if parts.username is not None:
+        raise ValueError(
+            "a webhook URL must not contain a user name; put credentials into the sidecar's hooks_key file"
+        )
+    if "/../" in f"{parts.path}/" or "/./" in f"{parts.path}/" or "%2e" in url.lower():
+        raise ValueError("a webhook URL must not contain '.' or '..' path segments")
+    try:
+        port_of(parts)
+    except ValueError:  # Its message quotes the text, which is a password if that contains a '/'.
+        raise ValueError("its port is not a number from 0 to 65535") from None
     return parts
 
 

@@ -5,19 +5,19 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from sidecar.consensus.ports import Clock
+from sidecar.core.extensions.notifications.receivers import Receiver, receiver_of
 from sidecar.duties.http_client import HttpClient, HttpError
 from sidecar.duties.proxies import find_proxy
-from sidecar.duties.webhook_keys import read_keys, sign
+from sidecar.duties.webhook_keys import authorization_for, keys_for, read_keys, sign
 from sidecar.duties.webhook_responses import Attempt as Attempt
 from sidecar.duties.webhook_responses import interpret
 from sidecar.duties.webhook_urls import check_allowed
-
-NEEDS_KEY = "the generic format is signed, and the setting hooks_key is not set"
 
 
 @dataclass(frozen=True)
@@ -28,6 +28,18 @@ class Message:
     url: str
     body: bytes
     signed: bool
+    follow_up: bytes = b""  # a second body, which is sent once the first is accepted
+
+
+def why_not_sent(url: str, allowed: Sequence[str], key_file: Path | None) -> str:
+    """Return the reason why a sidecar with these settings sends nothing to a URL, or "" if it does."""
+    why = check_allowed(url, allowed)
+    if not why and receiver_of(url) is Receiver.GENERIC:
+        try:
+            keys_for(key_file, url)
+        except ValueError as error:
+            return str(error)
+    return why
 
 
 class Webhooks:
@@ -59,7 +71,7 @@ class Webhooks:
             if self._allowed and self._key_file is not None:
                 read_keys(self._key_file)
         except ValueError as error:
-            found.append(f"no signed webhooks are sent: {error}")
+            found.append(f"no signed webhooks are sent, and others go without credentials: {error}")
         try:
             for entry in self._allowed:
                 find_proxy(urlsplit(entry), self._environment)
@@ -84,15 +96,26 @@ class Webhooks:
             response = await self._client.post(url, headers, message.body, proxy)
         except HttpError as error:
             return Attempt(str(error), in_doubt=error.was_sent)
-        return interpret(response, self._clock.wall_ms())
+        result = interpret(response, self._clock.wall_ms())
+        if response.status in (401, 403):
+            try:
+                authorization_for(self._key_file, message.url)
+            except ValueError as error:
+                result = replace(result, error=f"the answer was {response.status}, and {error}")
+        if message.follow_up and not result.error:
+            return await self.attempt(replace(message, body=message.follow_up, follow_up=b""))
+        # A receiver's response may repeat the credentials.
+        return replace(result, excerpt="") if "Authorization" in dict(headers) else result
 
     def _headers(self, message: Message) -> list[tuple[str, str]]:
         headers = [("User-Agent", "tenure"), ("Content-Type", "application/json"), ("Webhook-Id", message.id)]
+        # The file is read for each message, so that it can change without a restart. A broken file must not silence
+        # the receivers that need nothing from it.
+        with suppress(ValueError):
+            if authorization := authorization_for(self._key_file, message.url):
+                headers.append(("Authorization", authorization))
         if not message.signed:
             return headers
-        if self._key_file is None:
-            raise ValueError(NEEDS_KEY)
         at_s = self._clock.wall_ms() // 1_000
-        # The file is read for each message, so that keys change without a restart.
-        signature = sign(read_keys(self._key_file), message.url, message.id, at_s, message.body)
+        signature = sign(keys_for(self._key_file, message.url), message.id, at_s, message.body)
         return [*headers, ("Webhook-Timestamp", str(at_s)), ("Webhook-Signature", signature)]

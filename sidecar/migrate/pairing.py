@@ -21,9 +21,9 @@ from sidecar.files import times
 from sidecar.files.errors import FileError
 from sidecar.scheduling.schedules import clock_change_marks, compile_schedule
 from sidecar.services.translate import job_specs
-from sidecar.services.translate.reasons import describe
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.reasons import describe
 
 DUE_TIMES_MIN, DUE_TIMES_MAX = 3, 200_000
 # A start may be logged this long before its due time, because the old scheduler's clock may be ahead.

@@ -57,8 +57,15 @@ ALLOWED = (
 )
 ONE_VALUE = "a range of one value cannot have a step"
 FORMS = "also *, lists (1,2), ranges (1-5) and steps (*/5)"
-
-
+_AT = r"At (\d\d:\d\d(?:,? (?:and )?\d\d:\d\d)*)"
+# The usual schedules in cronsim's words, and as a calendar would name them.
+_REWORDINGS = {
+    "At the start of every hour": "Hourly",
+    f"{_AT} every day": r"Daily at \1",
+    f"{_AT} on Monday through Friday": r"Weekdays at \1",
+    rf"{_AT} (on \w+day(?:,? (?:and |through )?\w+day)*)": r"Weekly \2 at \1",
+    rf"{_AT} (on the [\w ,]+) of (?:every |the )?month": r"Monthly \2 at \1",
+}
 NAMES = "five fields: minute hour day-of-month month day-of-week"
 
 
@@ -186,7 +193,15 @@ class Pattern:
 
     @cached_property
     def words(self) -> str:
-        return CronSim(" ".join(self.fields), ANY_DAY).explain()
+        words = CronSim(" ".join(self.fields), ANY_DAY).explain()
+        for index, start in enumerate((r"^Every \w+ minute( of every hour)?", r"^At minute 0 past every \w+ hour")):
+            step = self.fields[index].removeprefix("*/")
+            # A step such as */7 starts again in each hour, so it is not "every 7 minutes".
+            if self.fields[index] != step and step.isdecimal() and not SIZES[index] % int(step):
+                words = re.sub(start, f"Every {step} {FIELDS[index]}s", words)
+        for old, new in _REWORDINGS.items():
+            words = re.sub(f"^{old}$", new, words)
+        return words
 
 
 @lru_cache(maxsize=4096)

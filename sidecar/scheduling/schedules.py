@@ -27,7 +27,7 @@ from sidecar.scheduling.changes import Rule, Times, ZonedPattern
 from sidecar.scheduling.days import EveryDays
 from sidecar.scheduling.exclusions import ALLOWED as EXCLUDE_ALLOWED
 from sidecar.scheduling.exclusions import Exclusions, TimesWithExclusions
-from sidecar.scheduling.zones import DAY_MS, UnknownZoneError, Zone, tzdata_version, zone
+from sidecar.scheduling.zones import DAY_MS, UnknownZoneError, Zone, zone
 from sidecar.text.durations import exact_duration
 
 COMPILED_MAX = 16_384
@@ -35,17 +35,12 @@ COMPILED_MAX = 16_384
 # search from 1970 would use obsolete time zone rules.
 RECENT_MS = 1_767_225_600_000
 
-DST_WORDS = {
-    DstPolicy.SKIP: "skip: times in the gap of a clock change are left out, of two equal times the first counts",
-    DstPolicy.TWICE: "twice: times in the gap of a clock change are left out, of two equal times both count",
-    DstPolicy.SHIFT: "shift: times in the gap of a clock change are later by its length, "
-    "of two equal times the first counts",
+CLOCK_CHANGE_WORDS = {
+    Rule.GAP_END: "a skipped time runs right after the change, and a repeated time runs once",
+    Rule.FIRST: "a skipped time does not run, and a repeated time runs once",
+    Rule.PLAIN: "a skipped time does not run, and a repeated time runs twice",
+    Rule.SHIFT: "a skipped time runs later by the length of the change, and a repeated time runs once",
 }
-VIXIE_FIXED = "vixie: times in the gap of a clock change are due once at its end, of two equal times the first counts"
-VIXIE_WILDCARD = (
-    "vixie: with a * in minute or hour it follows elapsed time through a clock change: "
-    "times in the gap are left out, of two equal times both count"
-)
 
 
 class Problem(msgspec.Struct, frozen=True):
@@ -168,35 +163,45 @@ class Compiled:
         return max(after_ms + 1, self._start), min(until_ms + 1, self._end)
 
     def brief(self) -> str:
-        """Return a short description of the schedule."""
-        spec = self.spec
+        """Return a short description of the schedule, such as "Daily at 07:00, Asia/Tokyo"."""
+        spec, at = self.spec, zone(self.spec.zone)
+        days, rest_ms = divmod(spec.interval_ms, DAY_MS)
+        if spec.kind is ScheduleKind.MANUAL:
+            return "Only when triggered"
+        if spec.after_ms >= 0:
+            return f"Once, {exact_duration(spec.after_ms) or '0 s'} after it is applied"
+        if spec.kind is ScheduleKind.ONCE:
+            return f"Once at {self._local(spec.at_ms)}"
         if spec.kind is ScheduleKind.CRON:
-            return cron.pattern(spec.cron).words + (f", {spec.zone}" if spec.zone not in ("", "UTC") else "")
-        if spec.kind is ScheduleKind.INTERVAL:
-            return f"Every {exact_duration(spec.interval_ms)}"
-        return f"Once, at {_utc(spec.at_ms)}" if spec.kind is ScheduleKind.ONCE else "When it is triggered"
+            pattern = cron.pattern(spec.cron)
+            words = pattern.words + ("" if at.name == "UTC" and set(pattern.fields[1:]) == {"*"} else f", {at.name}")
+        elif rest_ms:
+            words = f"Every {exact_duration(spec.interval_ms)}"
+        else:
+            clock = at.clock(self.whole.first(RECENT_MS, WALL_MAX_MS) or spec.anchor_ms)
+            words = f"{'Daily' if days == 1 else f'Every {days} days'} at {clock:%H:%M}, {at.name}"
+        return words + (", with exceptions" if spec.exclude else "")
 
     def describe(self) -> str:
-        """Return a full description of the schedule in plain English."""
-        spec = self.spec
-        if spec.kind is ScheduleKind.MANUAL:
-            return "never due by itself, runs when it is triggered"
-        if spec.kind is ScheduleKind.CRON:
-            assert isinstance(self.whole, ZonedPattern)
-            words = [_describe_cron(spec, self.whole)]
-        elif spec.kind is ScheduleKind.INTERVAL:
-            words = [f"every {exact_duration(spec.interval_ms)}, counted from {_utc(spec.anchor_ms)}"]
-            if isinstance(self.whole, ZonedPattern):
-                at = self.whole.zone.clock(self.next_after(RECENT_MS) or spec.anchor_ms)
-                words.append(f"at {at:%H:%M} on the clocks of {spec.zone}, also after clock changes")
-        elif spec.after_ms >= 0:
-            words = [f"once, {exact_duration(spec.after_ms) or '0 s'} after it is applied"]
-        else:
-            words = [f"once, at {_utc(spec.at_ms)}"]
-        words += [f"from {_utc(spec.start_ms)} on"] if spec.start_ms else []
-        words += [f"until before {_utc(spec.end_ms)}"] if spec.end_ms else []
+        """Return the short description, followed by the details that apply to this schedule."""
+        spec, times, words = self.spec, self.whole, [self.brief()]
         words += [f"not on {', '.join(spec.exclude)}"] if spec.exclude else []
+        words += [f"counted from {self._local(spec.anchor_ms)}"] if spec.anchor_ms else []
+        words += [f"starts at {self._local(spec.start_ms)}"] if spec.start_ms else []
+        words += [f"ends before {self._local(spec.end_ms)}"] if spec.end_ms else []
+        if spec.kind is ScheduleKind.CRON:
+            pattern = cron.pattern(spec.cron)
+            words.append(f"cron expression {spec.cron}")
+            if "*" not in (pattern.fields[2], pattern.fields[4]):
+                joint = "OR" if pattern.day_fields_or else "AND"
+                words.append(f"a day must match the day of the month {joint} the day of the week")
+        if isinstance(times, ZonedPattern) and times.zone.changes(RECENT_MS, RECENT_MS + 366 * DAY_MS):
+            words.append(f"when clocks change, {CLOCK_CHANGE_WORDS[times.rule]}")
         return "; ".join(words)
+
+    def _local(self, at_ms: int) -> str:
+        at = zone(self.spec.zone)
+        return f"{str(at.clock(at_ms)).removesuffix(':00')}, {at.name}"
 
 
 @lru_cache(maxsize=COMPILED_MAX)
@@ -326,25 +331,3 @@ def _rule(policy: DstPolicy, *, fixed_time: bool) -> Rule:
     if policy is DstPolicy.VIXIE:
         return Rule.GAP_END if fixed_time else Rule.PLAIN
     return {DstPolicy.SKIP: Rule.FIRST, DstPolicy.TWICE: Rule.PLAIN, DstPolicy.SHIFT: Rule.SHIFT}[policy]
-
-
-def _describe_cron(spec: Schedule, times: ZonedPattern) -> str:
-    pattern = cron.pattern(spec.cron)
-    _, _, dom, _, dow = pattern.fields
-    words = [f"cron {spec.cron!r} as Debian's cron reads it (five fields, and L, LW, #): {pattern.words}"]
-    if pattern.day_fields_or:
-        words.append("a day counts if its day of the month OR its day of the week fits")
-    elif dom != "*" and dow != "*":
-        words.append(
-            "a day counts if its day of the month AND its day of the week fit, as one of the two starts with *"
-        )
-    words.append(f"zone {times.zone.name} (tzdata {tzdata_version()})")
-    if spec.dst is DstPolicy.VIXIE:
-        words.append(VIXIE_FIXED if pattern.fixed_time else VIXIE_WILDCARD)
-    else:
-        words.append(DST_WORDS[spec.dst])
-    return "; ".join(words)
-
-
-def _utc(at_ms: int) -> str:
-    return zone("UTC").local(at_ms)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from sidecar.consensus.connection import TransportCounters
 from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.log_store import SqliteLogStore
+from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.duties.timer import round_to_beat
 from sidecar.observability.logs import Log
@@ -17,7 +18,6 @@ from sidecar.server.budget_metrics import BudgetMetrics
 from sidecar.server.cert_reload import CertReload
 from sidecar.server.job_metrics import JobMetrics
 from sidecar.server.limit_metrics import LimitMetrics
-from sidecar.services.translate.reasons import metric_label
 from sidecar.version import VERSION
 
 PROBE_S = 0.1
@@ -245,3 +245,9 @@ class Sampler:
         metrics.scheduler_running.set(leads and not scheduler.held_reason)
         metrics.schedule_lag.set(scheduler.lag_ms() / 1000)
         metrics.tzdata_mismatch.set(scheduler.other_rules())
+
+
+def metric_label(stored: str) -> str:
+    """Return the keyword as a label. An unknown one becomes "other", to keep the cardinality low."""
+    why = parse(stored).why
+    return why.replace(" ", "_") if why and why not in (Why.OVER_CAP, Why.RESOLVED) else "other" if stored else ""

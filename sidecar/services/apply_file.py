@@ -24,6 +24,7 @@ from sidecar.services.calls.resource import respond_to_outcome
 from sidecar.services.calls.waiting import Running
 from sidecar.services.jobs import Jobs, RetryWhileBehind, growth_in
 from sidecar.services.limits import limit_command
+from sidecar.services.translate.webhooks import budget_warnings
 
 
 class Files:
@@ -51,7 +52,7 @@ class Files:
             return None
 
         def build_response(result: results.Result) -> Message:
-            response = budget_pb2.ApplyFileResponse()
+            response = self._new_response(command)
             if part is not None:
                 getattr(response, part).CopyFrom(build_jobs_response(result))
             return response
@@ -61,11 +62,19 @@ class Files:
         return RetryWhileBehind(proposer, command, key, caller.timeout_ms, done, by)
 
     def _preview(self, command: commands.ApplyFile, caller: Caller, earlier: Growth) -> Message:
+        response = self._new_response(command)
         if isinstance(command.jobs, commands.ApplyJobs):
-            return budget_pb2.ApplyFileResponse(apply=self._jobs.preview_apply(command.jobs, caller, earlier))
-        if isinstance(command.jobs, commands.RollbackJob):
-            return budget_pb2.ApplyFileResponse(rollback=self._jobs.preview_rollback(command.jobs))
-        return budget_pb2.ApplyFileResponse()
+            response.apply.CopyFrom(self._jobs.preview_apply(command.jobs, caller, earlier))
+        elif isinstance(command.jobs, commands.RollbackJob):
+            response.rollback.CopyFrom(self._jobs.preview_rollback(command.jobs))
+        return response
+
+    def _new_response(self, command: commands.ApplyFile) -> budget_pb2.ApplyFileResponse:
+        response = budget_pb2.ApplyFileResponse()
+        for each in command.budgets:
+            if each.spec is not None:
+                response.warnings.extend(budget_warnings(self._runtime, each.tenant, each.name, each.spec.notify))
+        return response
 
     def _without_jobs(self, request: budget_pb2.ApplyFileRequest, caller: Caller) -> commands.ApplyFile:
         check.number(len(request.limits) + len(request.budgets), "limits and budgets", 1, field_bounds.APPLY_JOBS_MAX)

@@ -5,6 +5,8 @@ Only an operator of all tenants may let a run exceed a fleet budget, or create a
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 from tenure.v1 import approval_pb2 as pb
 from tenure.v1 import lease_pb2
@@ -21,7 +23,7 @@ from sidecar.services.calls.caller import Access, Answer, Caller, allows_empty_t
 from sidecar.services.calls.errors import rejection
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
-from sidecar.services.translate import approval_views
+from sidecar.services.translate import approval_views, webhooks
 
 LISTED_MAX = 500
 ID_BYTES_MAX, LINK_BYTES_MAX = 64, 256
@@ -79,7 +81,12 @@ class Approvals(Resource):
             notify=check.required_text(request.notify, "notify", URL_BYTES_MAX),
             **caller.attribution(request, needs_reason=False),
         )
-        self._change(command, request, caller, answer, revision_response(pb.TrustApprovalTargetResponse))
+        warnings = [
+            *webhooks.warnings(self._runtime, caller.tenant, {"approval.notify": command.notify}),
+            *webhooks.no_link_warnings(self._runtime, command.notify),
+        ]
+        respond = partial(pb.TrustApprovalTargetResponse, warnings=warnings)
+        self._change(command, request, caller, answer, revision_response(respond))
 
     def open_approval_link(self, request: pb.OpenApprovalLinkRequest, caller: Caller, answer: Answer) -> None:
         link = check.required_text(request.link, "link", LINK_BYTES_MAX)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 from tenure.v1 import budget_pb2, job_pb2, lease_pb2
 
@@ -10,11 +12,14 @@ from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.costs import AMOUNT_MAX, Cost
 from sidecar.core.kernel.levels import Feature
 from sidecar.services.calls import fields as check
+from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, problem
+from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
-from sidecar.services.translate import budget_views
-from sidecar.services.translate.budget_specs import budget_of, cost_message, cost_of, doubt_of, offsets_of
+from sidecar.services.translate import budget_views, webhooks
+from sidecar.services.translate.budget_specs import budget_of, causes_of, cost_message, cost_of, doubt_of, offsets_of
+from sidecar.services.translate.unconfirmed_costs import list_unsettled, unsettled_message
 
 
 class Budgets(Resource):
@@ -23,15 +28,33 @@ class Budgets(Resource):
         def produce(info: lease_pb2.ReadInfo) -> budget_pb2.ListBudgetsResponse:
             found = budget_views.budgets(self._machine, caller.tenants, self._runtime.clock.wall_ms(), details=True)
             budget_views.add_unconfirmed(self._machine, found, caller.tenants)
+            for each in found:
+                each.warnings.extend(self._warnings(each.tenant, each.name, each.spec.notify))
             budget_views.hide_targets(each for each in found if caller.peer.access.tenant and not each.tenant)
             return budget_pb2.ListBudgetsResponse(budgets=found, read=info)
+
+        self._read(request, caller, answer, produce)
+
+    @list_across_tenants("runs")
+    def list_unsettled_runs(self, request: budget_pb2.ListUnsettledRunsRequest, caller: Caller, answer: Answer) -> None:
+        page = Page(("unsettled", caller.tenant), request.page_size, request.page_token)
+
+        def produce(info: lease_pb2.ReadInfo) -> budget_pb2.ListUnsettledRunsResponse:
+            rows = (row for row in list_unsettled(self._machine, caller.tenant) if row.run > page.after)
+            runs = page.fill(rows, lambda row: row.run, lambda row: unsettled_message(row, with_budgets=True))
+            return budget_pb2.ListUnsettledRunsResponse(runs=runs, next_page_token=page.next_token, read=info)
 
         self._read(request, caller, answer, produce)
 
     @allows_empty_tenant
     def set_budget(self, request: budget_pb2.SetBudgetRequest, caller: Caller, answer: Answer) -> None:
         command = budget_command(request, caller, self._runtime.clock.wall_ms())
-        self._change_or_dry_run(command, request, caller, answer, budget_pb2.SetBudgetResponse)
+        warnings = self._warnings(command.tenant, command.name, request.spec.notify)
+        respond = partial(budget_pb2.SetBudgetResponse, warnings=warnings)
+        self._change_or_dry_run(command, request, caller, answer, respond)
+
+    def _warnings(self, tenant: str, name: str, notify: str) -> list[str]:
+        return list(webhooks.budget_warnings(self._runtime, tenant, name, notify))
 
     @allows_empty_tenant
     def raise_budget(self, request: budget_pb2.RaiseBudgetRequest, caller: Caller, answer: Answer) -> None:
@@ -49,6 +72,7 @@ class Budgets(Resource):
             **caller.as_holder(request),
             spent=cost_of(request.spent, "spent"),
             in_doubt=doubt_of(request, self._machine.level),
+            causes=causes_of(request, self._machine.level),
             needed=cost_of(request.needed, "needed"),
             wanted=cost_of(request.wanted, "wanted"),
             share_version=check.number(request.share_version, "share_version", 0, field_bounds.COUNT_MAX),
@@ -78,6 +102,7 @@ class Budgets(Resource):
             run=check.run_id(request.run_id),
             spent=cost_of(request.spent, "spent"),
             in_doubt=doubt_of(request, self._machine.level),
+            causes=causes_of(request, self._machine.level),
             session=session,
             actor="" if session else caller.actor_of(request.actor),
             reason="" if session else check.reason(request.reason),

@@ -12,19 +12,19 @@ from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
-from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause, Waiting, Why
+from sidecar.core.jobs.reasons import OVERLAPPED, WaitCause, Waiting, Why, without_advice
 from sidecar.core.jobs.runs.rows import Run, Worker
 from sidecar.core.jobs.specification import Decision, JobSpec, ScheduleKind
 from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest
-from sidecar.core.kernel.identity import describe_author
 from sidecar.core.kernel.levels import Feature
 from sidecar.runtime import Runtime
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
 from sidecar.services.calls.access.secret_text import mark_stored, secret
 from sidecar.services.translate import job_specs
-from sidecar.services.translate.reasons import WORDS, describe
+from sidecar.text.display import author
 from sidecar.text.durations import duration, shorten, utc
+from sidecar.text.reasons import WORDS, describe
 from sidecar.text.redacted import cut_command
 
 WORKERS_SHOWN_MAX = 3
@@ -76,7 +76,7 @@ class Explainer:
         return f"there is no record of {at} any more: {kept}{changed}"
 
     def _describe_last_change(self, job: Job) -> str:
-        by = describe_author(self._machine.changed_identity(job), job.changed_by)
+        by = author(self._machine.changed_identity(job), job.changed_by)
         return f" (last changed by {by})" if by else ""
 
     def _not_due(self, job: Job, compiled: Compiled, due_ms: int) -> str:
@@ -84,7 +84,7 @@ class Explainer:
         beside = " and ".join(utc(at) for at in (before, after) if at is not None)
         if compiled.leaves_out(due_ms):
             return f"{utc(due_ms)} is excluded by the schedule: not on {', '.join(job.spec.schedule.exclude)}"
-        text = f"{utc(due_ms)} is not a due time of this job ({job_specs.schedule_text(job.spec.schedule)})"
+        text = f"{utc(due_ms)} is not a due time of this job ({job_specs.brief(job.spec.schedule)})"
         if due_ms <= job.changed_wall_ms and job.revision > 1:
             text += (
                 f"; the schedule may have been different before revision {job.revision} ({utc(job.changed_wall_ms)})"
@@ -161,18 +161,18 @@ class Explainer:
 
     def _explain_ended(self, job: Job | None, row: Occurrence) -> str:
         reason = reasons.parse(mark_stored(row.reason))
-        text = row.state.name.lower()
+        text = "outcome unknown" if row.state is OccurrenceState.UNKNOWN else row.state.name.lower()
         if row.count > 1:
             text += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"
         if reason.switch:
             known = self._switch(row.tenant, reason.switch)
-            text += f": {switch_text(known)}" if known is not None else f": {row.reason}"
+            text += f": {switch_text(known)}" if known is not None else f": {describe(reason)}"
         elif reason.why is Why.STARTING_DEADLINE and reason.detail in DEADLINE_CAUSES:
             text += f": {WORDS[reason.why]}, because {_describe_deadline_cause(row, reason.detail)}"
         elif reason.head:
             text += f": {describe(reason)}"
             text += self._describe_blocker(job, row) if reason.why in OVERLAPPED else ""
-        text += _error(row)
+        text += _error(row, "; the last attempt ended")
         if row.held and row.reason == Why.IN_DOUBT:
             return f"{text}; it is held for review until every doubt is settled"
         if row.held and not row.attempt and reason.why not in (Why.RESTORED, Why.RECORD_UNKNOWN):
@@ -225,7 +225,9 @@ class Explainer:
             most = self._machine.limits.starts_per_second_max
             return f"it waits for its turn, by priority: starts are limited to {most} per second across all jobs"
         if what.cause in (WaitCause.LIMIT, WaitCause.BUDGET, WaitCause.APPROVAL):
-            return f"it waits for the {mark_stored(str(what))}"
+            # More clauses follow, which would become part of a pasted command.
+            text = without_advice(str(what), ", and settling that would let it start")
+            return f"it waits for the {mark_stored(text)}"
         return self._free_slot(job, row)
 
     def _overlap(self, job: Job, row: Occurrence) -> str:
@@ -320,7 +322,7 @@ def explain_ineligible(spec: JobSpec, session: Session, worker: Worker) -> str:
 def switch_text(row: Switch) -> str:
     """Describe a switch, as in "paused by token ops since 2026-03-01 10:00:00Z (tenant switch k12): too expensive"."""
     mode, since = _MODES[row.mode.name], utc(row.set_wall_ms)
-    by = describe_author(row.identity, row.actor)
+    by = author(row.identity, row.actor)
     return f"{mode} by {by} since {since} ({row.scope} switch {row.switch}): {mark_stored(row.reason)}"
 
 
@@ -337,7 +339,7 @@ def _describe_deadline_cause(row: Occurrence, detail: str) -> str:
 
 def _describe_interrupt(run: Run, left: str, now_ms: int) -> str:
     since = duration(now_ms - run.interrupted_ms)
-    why = run.interrupt_cause + (f", {run.interrupt_reason}" if run.interrupt_reason else "")
+    why = describe(reasons.parse(run.interrupt_cause)) + (f", {run.interrupt_reason}" if run.interrupt_reason else "")
     return f"it was asked to stop {since} ago ({why}), and has {left} to acknowledge"
 
 
@@ -374,8 +376,8 @@ def describe_deferral(row: Occurrence) -> str:
     return f"{reasons.parse(row.reason).detail} deferred it{_error(row)}"
 
 
-def _error(row: Occurrence) -> str:
+def _error(row: Occurrence, start: str = "") -> str:
     # Remove any command that the error suggests. The error is truncated and quoted here, so the command would no longer
     # work when pasted.
     quoted = repr(shorten(cut_command(row.error, "...")))
-    return f" with {secret(quoted, 'an error')}" if row.error else ""
+    return f"{start} with {secret(quoted, 'an error')}" if row.error else ""

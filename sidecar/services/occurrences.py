@@ -1,8 +1,12 @@
-"""Occurrence calls: trigger, backfill, retry, list, explain and resolve."""
+"""Occurrence calls: trigger, backfill, retry, wait, list, explain and resolve."""
 
 from __future__ import annotations
 
+import asyncio
+import unicodedata
 from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import blake2b
 from itertools import chain
 
 from google.protobuf.message import Message
@@ -11,7 +15,7 @@ from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceKey, OccurrenceState
 from sidecar.core.jobs.repeats import SUPERSEDED
 from sidecar.core.jobs.specification import PAYLOAD_BYTES_MAX
 from sidecar.core.kernel import field_bounds, results
@@ -19,18 +23,20 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.scheduling import schedules
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import write_audit_line
+from sidecar.services.calls.access.secret_text import reveal
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller
-from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem
+from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem, rejection
 from sidecar.services.calls.pages import SCAN_STEP, Page
 from sidecar.services.calls.resource import Resource
 from sidecar.services.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
-from sidecar.services.progress import describe_loss, list_progress
+from sidecar.services.progress import describe_loss, list_progress, preview_drop
 from sidecar.services.translate import traces, webhooks
 from sidecar.services.translate.job_views import Views
 from sidecar.text import durations
 
+WAIT_MAX_MS = 60_000
 _NAME_FORM = r"-?\d{1,18}/\d{1,18}/.*"
 
 
@@ -41,7 +47,16 @@ class Occurrences(Resource):
 
     # ---- trigger and backfill ---------------------------------------------------------------------------------------
 
-    def trigger_job(self, request: job_pb2.TriggerJobRequest, caller: Caller, answer: Answer) -> None:
+    def trigger_job_once(self, request: job_pb2.TriggerJobOnceRequest, caller: Caller, answer: Answer) -> None:
+        self.trigger_job(request, caller, answer, _record_key(request.name, request.key))
+
+    def trigger_job(
+        self,
+        request: job_pb2.TriggerJobRequest | job_pb2.TriggerJobOnceRequest,
+        caller: Caller,
+        answer: Answer,
+        key: str = "",
+    ) -> None:
         payload = check.payload(request.payload, "payload", PAYLOAD_BYTES_MAX) if request.HasField("payload") else None
         for_fleet = request.despite_pause and not caller.peer.access.tenant
         command = commands.TriggerJob(
@@ -52,10 +67,14 @@ class Occurrences(Resource):
             despite_pause=bool(request.despite_pause),
             traceparent=traces.check_traceparent(request.traceparent) if self._machine.level >= Feature.TRACING else "",
             for_fleet=for_fleet and self._machine.level >= Feature.OPERATOR_RIGHTS,
+            key=key,
         )
 
         def build_response(result: results.OccurrenceCreated) -> Message:
             shown = self._occurrence_message(caller.tenant, command.name, result.due_ms, result.sequence)
+            if key:
+                repeated = isinstance(result, results.TriggerRepeated)
+                return job_pb2.TriggerJobOnceResponse(occurrence=shown, revision=result.revision, repeated=repeated)
             return job_pb2.TriggerJobResponse(occurrence=shown, revision=result.revision)
 
         def check_and_propose(left: Caller) -> None:
@@ -136,18 +155,53 @@ class Occurrences(Resource):
             **caller.attribution(request),
             repeat_at_most_once=request.repeat_at_most_once,
             nothing_since_backup=request.nothing_since_backup,
+            drop_from_step=check.text(request.drop_from_step, "drop_from_step", field_bounds.KEY_BYTES_MAX),
         )
 
         def build_response(result: results.Done) -> Message:
             occurrence = self._occurrence_message(caller.tenant, command.job, command.due_ms, command.sequence)
-            return job_pb2.RetryOccurrenceResponse(occurrence=occurrence, revision=result.revision)
+            response = job_pb2.RetryOccurrenceResponse(occurrence=occurrence, revision=result.revision)
+            row = self._machine.occurrence(caller.tenant, command.job, command.due_ms, command.sequence)
+            if row is not None and request.dry_run and (key := command.drop_from_step):
+                response.from_step.CopyFrom(preview_drop(self._machine, row, key, self._views.now_ms()))
+            return response
 
         if request.dry_run:
             self.dry_run(command, caller, answer, lambda: build_response(results.Done(revision=self._machine.revision)))
         else:
             self._change(command, request, caller, answer, build_response)
 
-    # ---- list, explain and resolve ----------------------------------------------------------------------------------
+    # ---- wait, list, explain and resolve ----------------------------------------------------------------------------
+
+    async def get_occurrence(self, request: job_pb2.GetOccurrenceRequest, caller: Caller) -> Message:
+        wait_ms = min(check.number(request.wait_ms, "wait_ms", 0, WAIT_MAX_MS), caller.timeout_ms)
+        until_s = asyncio.get_running_loop().time() + wait_ms / 1000
+        await self._reads.wait_until_current(caller.timeout_ms)
+        key, ended = self._select(request, caller.tenant), asyncio.Event()
+        stop_listening = self._notices.outcomes.add(key, lambda _: ended.set())
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(until_s):
+                    while (row := self._machine.occurrence(*key)) is not None and row.state in UNFINISHED:
+                        ended.clear()
+                        await ended.wait()
+        finally:
+            stop_listening()
+        explanation = "it is no longer in the history, so its outcome and result are no longer kept"
+        if (row := self._machine.recent_occurrence(key)) is not None:
+            explanation = reveal(self._explainer.explain_occurrence(self._machine.job(row.tenant, row.job), row))
+        return job_pb2.GetOccurrenceResponse(occurrence=self._occurrence_message(*key), explanation=explanation)
+
+    def _select(self, request: job_pb2.GetOccurrenceRequest, tenant: str) -> OccurrenceKey:
+        job = check.job_name(request.job, "job")
+        if not request.HasField("key"):
+            sequence = check.number(request.sequence, "sequence", 0, field_bounds.COUNT_MAX)
+            return tenant, job, check.wall_ms(request.due_wall_ms, "due_wall_ms"), sequence
+        record = self._machine.record(tenant, _record_key(job, request.key))
+        if record is None or record.triggered is None:
+            causes = "it was not used yet, has expired, or is newer than a backup that was restored"
+            raise rejection(results.Reason.RECORD_NOT_FOUND, f"job {job} has no trigger with this key: {causes}")
+        return record.triggered
 
     @list_across_tenants("occurrences")
     def list_occurrences(self, request: job_pb2.ListOccurrencesRequest, caller: Caller, answer: Answer) -> None:
@@ -254,12 +308,18 @@ class Occurrences(Resource):
     def _occurrence_message(self, tenant: str, job: str, due_ms: int, sequence: int) -> job_pb2.Occurrence:
         """Build the message for an occurrence in its current state.
 
-        If a request is retried so late that the occurrence has been lost, the message contains only the ids.
+        If the occurrence has left the history, the message contains only the ids.
         """
-        row = self._machine.occurrence(tenant, job, due_ms, sequence)
+        row = self._machine.recent_occurrence((tenant, job, due_ms, sequence))
         if row is None:
             return job_pb2.Occurrence(tenant=tenant, job=job, due_wall_ms=due_ms, sequence=sequence)
         return self._views.occurrence(row)
+
+
+def _record_key(job: str, key: str) -> str:
+    """Return the key of a trigger's record. Viewers can list records, so it has only a hash of the caller's key."""
+    digest = blake2b(unicodedata.normalize("NFC", check.key(key)).encode(), digest_size=16)
+    return f"trigger/{job}/{digest.hexdigest()}"
 
 
 def _out_of_range(field: str, at_ms: int, why: str) -> ApiError:

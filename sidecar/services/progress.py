@@ -82,7 +82,18 @@ def describe_loss(machine: Machine, occurrence: ProgressKey) -> str:
 
 def list_progress(machine: Machine, row: Occurrence, now_ms: int) -> list[job_pb2.ProgressEntry]:
     """Return the steps and effects in the order in which they started."""
-    items: list[StoredStep | Record] = [*machine.steps_of(row).values(), *machine.effects_of(row)]
+    return _list_entries(machine, [*machine.steps_of(row).values(), *machine.effects_of(row)], now_ms)
+
+
+def preview_drop(machine: Machine, row: Occurrence, key: str, now_ms: int) -> job_pb2.Progress:
+    """Return the steps that a retry from a step would drop, and the effects that followed that step."""
+    first = machine.steps_of(row)[key]
+    steps, effects = machine.steps_since(first), list(filter(first.precedes, machine.effects_of(row)))
+    entries = _list_entries(machine, [*steps, *effects], now_ms)
+    return job_pb2.Progress(steps=len(steps), effects=len(effects), entries=entries)
+
+
+def _list_entries(machine: Machine, items: list[StoredStep | Record], now_ms: int) -> list[job_pb2.ProgressEntry]:
     if len(items) > ENTRIES_MAX:
         items = heapq.nlargest(ENTRIES_MAX, items, key=lambda item: (_is_in_doubt(item), _start(item)))
     items.sort(key=_start)
@@ -126,5 +137,6 @@ def _effect_entry(record: Record, now_ms: int, earlier: Record | None = None) ->
         started_wall_ms=effect.begun_wall_ms,
         duration_ms=max(0, (effect.stopped_ms or record.ended_ms or now_ms) - record.begun_ms),
         error=shorten(record.error),
+        lacks_result=record.lacks_result,
         stands_for=None if earlier is None else _effect_entry(earlier, now_ms),
     )

@@ -25,6 +25,7 @@ from tenure.v1 import (
     limit_pb2,
     overview_pb2,
     session_pb2,
+    story_pb2,
     switch_pb2,
     tenant_pb2,
     watch_pb2,
@@ -59,6 +60,7 @@ from sidecar.services.records import Records
 from sidecar.services.runs import Runs
 from sidecar.services.sessions.operations import Sessions
 from sidecar.services.sessions.stream import Streams
+from sidecar.services.stories import Stories
 from sidecar.services.switches import Switches
 from sidecar.services.tenants import Tenants
 from sidecar.services.watch import Watches
@@ -66,11 +68,11 @@ from sidecar.services.webhooks import TestMessages
 
 RESOURCES = (
     Sessions, Leases, Records, Jobs, Occurrences, Runs, Switches, Watches, Cluster, Levels, Tenants, Overviews,
-    AccessControl, Audit, Limits, Budgets, Approvals, Members, Steps, TestMessages,
+    AccessControl, Audit, Limits, Budgets, Approvals, Members, Steps, Stories, TestMessages,
 )  # fmt: skip
 API = (
     session_pb2, lease_pb2, dedup_pb2, job_pb2, switch_pb2, tenant_pb2, watch_pb2, cluster_pb2, overview_pb2,
-    access_pb2, audit_pb2, limit_pb2, budget_pb2, approval_pb2,
+    access_pb2, audit_pb2, limit_pb2, budget_pb2, approval_pb2, story_pb2,
 )  # fmt: skip
 
 

@@ -20,6 +20,7 @@ from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import ClaimRun, FailRun, RequestKey
+from sidecar.core.jobs.occurrence_rows import ResultType
 from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.costs import NOTHING, Cost
@@ -36,7 +37,7 @@ from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import BuildResponse, Resource, respond_to_outcome, revision_response
 from sidecar.services.calls.waiting import Running, WaitingCall, propose_until_decided, recall_outcome
 from sidecar.services.ended_runs import EndedRuns
-from sidecar.services.translate.budget_specs import cost_of, doubt_of
+from sidecar.services.translate.budget_specs import causes_of, cost_of, doubt_of
 from sidecar.services.translate.job_views import Views
 
 POLL_S = 0.5
@@ -105,6 +106,8 @@ class Runs(Resource):
             not_kept=not_kept if self._machine.level >= Feature.LARGE_RESULTS else "",
             spent=self._cost(request, "spent"),
             in_doubt=doubt_of(request, self._machine.level),
+            causes=causes_of(request, self._machine.level),
+            result_type=ResultType(check.number(request.result_type, "result_type", 0, ResultType.BYTES)),
         )
         self._end(command, request, caller, answer, revision_response(job_pb2.CompleteRunResponse))
 
@@ -123,6 +126,7 @@ class Runs(Resource):
             not_now=request.not_now and self._may_defer(request),
             spent=self._cost(request, "spent"),
             in_doubt=doubt_of(request, self._machine.level),
+            causes=causes_of(request, self._machine.level),
             needed=self._cost(request, "needed") or NOTHING,
             nothing_done=request.nothing_done and self._machine.level >= Feature.STOPPED_RUNS,
             delay_source=self._delay_source(request),
@@ -164,6 +168,7 @@ class Runs(Resource):
             detail=check.text(request.detail, "detail", field_bounds.DETAIL_BYTES_MAX),
             spent=self._cost(request, "spent"),
             in_doubt=doubt_of(request, self._machine.level),
+            causes=causes_of(request, self._machine.level),
         )
         self._end(command, request, caller, answer, revision_response(job_pb2.AcknowledgeInterruptResponse))
 

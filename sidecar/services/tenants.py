@@ -71,7 +71,9 @@ class Tenants(Resource):
             hooks=WebhookTargets(**{name: webhooks.target(text, f"hooks.{name}") for name, text in targets.items()}),
             **caller.attribution(request),
         )
-        self._change(command, request, caller, answer, revision_response(tenant_pb2.SetTenantHooksResponse))
+        warnings = list(webhooks.warnings(self._runtime, caller.tenant, targets))
+        respond = partial(tenant_pb2.SetTenantHooksResponse, warnings=warnings)
+        self._change(command, request, caller, answer, revision_response(respond))
 
     def _tenant(self, tenant: str) -> tenant_pb2.Tenant:
         shown = tenant_pb2.Tenant(tenant=tenant, uses=self._uses(tenant), hooks=self._webhooks(tenant))

@@ -20,6 +20,8 @@ def as_json(value: Any, *, ascii_only: bool = False) -> str:
 
 def author(identity: str, actor: str) -> str:
     """Name who did something. The unverified ``actor`` is quoted, so that it cannot pass for an identity."""
+    if identity == "anybody":  # all callers on a listener without authentication
+        return "an unknown user" if actor in ("", identity) else as_json(actor)
     if actor in ("", identity):
         return one_line(identity)
     return f"{one_line(identity)} as {as_json(actor)}" if identity else as_json(actor)

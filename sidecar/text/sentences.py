@@ -6,6 +6,8 @@ function reads one of them. The stored reasons of occurrences have their own par
 
 from __future__ import annotations
 
+import re
+
 from sidecar.text.redacted import cut_command
 
 
@@ -16,7 +18,12 @@ def without_command(error: str) -> str:
     """
     if " is in doubt" in error:
         error = error.partition(" If it happened, run `")[0]
-    return cut_command(error, "…")
+    return without_code(cut_command(error, "…"))
+
+
+def without_code(text: str) -> str:
+    """Remove the reason code that ends a client's error about an effect, also where the error is quoted."""
+    return re.sub(r" \((RECORD|APPROVAL)_[A-Z]+\)(?=['\"]?$)", "", text, flags=re.MULTILINE)
 
 
 def clauses(text: str) -> list[str]:
@@ -32,6 +39,16 @@ def is_moved_from_gap(clock_change: str) -> bool:
 def is_temporary_obstacle(why_no_retry: str) -> bool:
     """Return whether a retry only has to wait until no effect is in doubt and no kill switch is active."""
     return " is killed by switch " in why_no_retry or "has effects in doubt" in why_no_retry
+
+
+def is_rejected_approval(error: str) -> bool:
+    """Return whether a handler has failed because a reviewer rejected one of its calls."""
+    return re.search(r" was not performed, because .+ rejected it", error) is not None
+
+
+def is_held_turn(error: str) -> bool:
+    """Return whether a hold has stopped a turn of an agent loop, and not an effect."""
+    return "The model was not asked" in error
 
 
 def after_field(message: str, field: str) -> str:

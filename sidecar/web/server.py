@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 from collections import deque
@@ -85,7 +86,7 @@ class DashboardServer(HttpServer):
         self._hosts = ("localhost", "127.0.0.1", "::1", *hosts)
         self._overviews: deque[tuple[Message, bytes]] = deque(maxlen=OVERVIEWS_MAX)
         directory = Path(__file__).with_name("page")
-        self._files = {f"/{each.name}": each.read_bytes() for each in directory.iterdir() if each.name[-1] != "_"}
+        self._files = {f"/{each.relative_to(directory)}": each.read_bytes() for each in directory.rglob("*.*")}
         self._files["/"] = self._files["/index.html"]
         self._files |= {f"/{name}": (DOCS / name).read_bytes() for name in RUNBOOKS}
 
@@ -145,7 +146,7 @@ class DashboardServer(HttpServer):
     def _peer(self, address: str, authorization: str) -> Peer:
         scheme, _, token = authorization.partition(" ")
         has_token = scheme.lower() == "bearer" and token.startswith(TOKEN_PREFIX)
-        access = Access("somebody at the page", Role.VIEWER, self._tenant)
+        access = Access("a dashboard visitor without an access token", Role.VIEWER, self._tenant)
         return Peer(address, access, token=sha256(token.encode()).digest() if has_token else b"")
 
     async def _call(self, operation: Operation, body: bytes, peer: Peer, *, local: bool) -> bytes:
@@ -165,7 +166,8 @@ class DashboardServer(HttpServer):
         caller = self._api.admission.admit(operation, request, peer, CALL_MS)
         result = await serve_unary(operation, request, caller)
         if not isinstance(result, overview_pb2.GetOverviewResponse):
-            return json.dumps(MessageToDict(result)).encode()
+            # A long story takes a tenth of a second to convert, which would delay heartbeats on the event loop.
+            return json.dumps(await asyncio.to_thread(MessageToDict, result)).encode()
         # The overview is large and shared by all open dashboards, so encode it only once.
         if not any(result is known for known, _ in self._overviews):
             self._overviews.append((result, json.dumps(MessageToDict(result)).encode()))

@@ -139,6 +139,12 @@ class Repairer:
             what = "changed call" if record.placement.stands_for else "doubt"
             self._world.reach(f"{what} settled as {'done' if happened else 'not done'}")
 
+    async def _choose_step(self, row: job_pb2.Occurrence) -> str:
+        request = job_pb2.ExplainOccurrenceRequest(tenant=TENANT, job=row.job, due_wall_ms=row.due_wall_ms)
+        entries = (entry for each in (await self._call(request)).occurrences for entry in each.progress.entries)
+        keys: list[str] = [each.key for each in entries if each.kind == job_pb2.PROGRESS_KIND_STEP]
+        return self._world.rng.choice(keys or [""])
+
     async def _retry(self) -> None:
         world = self._world
         rows = (await self._call(job_pb2.ListOccurrencesRequest(tenant=TENANT, page_size=1_000))).occurrences
@@ -152,7 +158,10 @@ class Repairer:
             with suppress(grpc.aio.AioRpcError):
                 if row.can_retry and (retries_all or world.chance(700 if row.held else 300)):
                     vouches = row.restored and self._effects.did_nothing_since_backup(work) and world.chance(700)
-                    await self._call(job_pb2.RetryOccurrenceRequest(nothing_since_backup=vouches, **which))
+                    step = await self._choose_step(row) if not world.calm and world.chance(300) else ""
+                    await self._call(
+                        job_pb2.RetryOccurrenceRequest(nothing_since_backup=vouches, drop_from_step=step, **which)
+                    )
                     if vouches:
                         world.reach("retried with nothing since the backup")
                 elif row.held and self._effects.has_succeeded(work):

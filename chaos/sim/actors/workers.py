@@ -714,6 +714,8 @@ class Worker(Agent):
         # If jobs use the shared limit, omit the 60 s delay. It would block that limit for all jobs for too long.
         if self._world.shape.limited_per_thousand:
             times = times[:4]
+        elif self._world.calm:  # Two delays of a minute would use up the time in which all work must end.
+            times = (*times[:4], times[3])
         later = FailRun(
             tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, error="429", retryable=True,
             retry_after_ms=self._world.rng.choice(times), not_now=True,

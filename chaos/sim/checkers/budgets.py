@@ -402,7 +402,10 @@ class BudgetChecker:
             amounts.append(
                 max(int(bool(cap_amounts)), min([total // len(job.recent), *cap_amounts]) if job.recent else stated)
             )
-        return Cost(*amounts).at_least(self._approval_state(event).needed) if caps else NOTHING
+        estimate, needed = Cost(*amounts), self._approval_state(event).needed
+        if self._level >= 4:
+            estimate = estimate.replacing({unit: 0 for unit in Unit if needed.of(unit)})
+        return estimate.at_least(needed) if caps else NOTHING
 
     def _check_fits(self, host: str, start: Event, budgets: Sequence[Key], more: Cost) -> None:
         for key in budgets:

@@ -12,9 +12,10 @@ from typing import Generic, NamedTuple, TypeVar
 from chaos.sim.checkers.leases import Applied
 from chaos.sim.nodes.sidecar import TENANT
 from chaos.sim.world.world import World
-from sidecar.core.commands import SaveStep
+from sidecar.core.commands import RetryOccurrence, SaveStep
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, progress_key
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.results import StepsDropped
 from sidecar.core.machine import Machine
 
 SCHEDULED, TRIGGERED = "news", "orders"
@@ -75,7 +76,9 @@ class EffectsChecker:
 
     def on_apply(self, host: str, index: int, batch: list[Applied], machine: Machine) -> None:
         self._index = index
-        for _, request, _, events in batch:
+        for _, request, result, events in batch:
+            if isinstance(request.command, RetryOccurrence) and isinstance(result, StepsDropped) and events:
+                self._note_drop(machine, request.command)
             if isinstance(request.command, SaveStep) and request.command.not_stored:
                 self._not_stored.add((request.command.run, request.command.detail))
                 self._world.reach("step not stored")
@@ -126,6 +129,15 @@ class EffectsChecker:
                     if self._stored.holds((work, name)):
                         self._world.reach("step evicted")
                         self._stored.set((work, name), self._index, False)
+
+    def _note_drop(self, machine: Machine, retry: RetryOccurrence) -> None:
+        """Excuse the steps that an operator has dropped."""
+        work = Work.of(retry.job, retry.due_ms, retry.sequence)
+        row = machine.occurrence(TENANT, retry.job, retry.due_ms, retry.sequence)
+        kept = {step.detail for step in machine.steps_of(row).values()} if row is not None else set()
+        for name in (name for name in work.effects if name not in kept):
+            self._world.reach("step dropped after its effect" if self.has_received(work, name) else "step dropped")
+            self._stored.set((work, name), self._index, False)
 
     def on_restore(self, index: int) -> None:
         """Expect a cluster that knows the log up to ``index``."""

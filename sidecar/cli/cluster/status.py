@@ -14,6 +14,7 @@ from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.reasons import describe_event
 
 if TYPE_CHECKING:
     from tenure import Event
@@ -175,6 +176,7 @@ def print_event(target: Target, event: Event) -> None:
         # Flush after each event. Otherwise the reader of a pipe would get events only when the buffer fills.
         print(end="", flush=True)
     else:
+        facts["cause"], facts["reason"] = describe_event(kind, event.cause, event.reason)
         facts["actor"] = display.author(event.identity, event.actor)
         details = " ".join(f"{name}={value}" for name, value in facts.items() if value and value != event.subject)
         line = f"{event.revision:>6}  {display.wall(event.wall_ms)}  {kind:<18} {event.subject}  {details}"

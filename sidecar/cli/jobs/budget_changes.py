@@ -107,7 +107,17 @@ def find_changes(found: BudgetsByKey, wanted: Iterable[budget_pb2.Budget]) -> li
     """Return the changes from ``found`` to ``wanted``. Parents come before their children, as the cluster requires."""
     after = parents_first({**found, **{(each.tenant, each.name): each for each in wanted}})
     pairs = ((found.get((each.tenant, each.name)), each) for each in after)
-    return [Change(old, new) for old, new in pairs if old is None or (old.spec, old.source) != (new.spec, new.source)]
+    return [Change(old, new) for old, new in pairs if old is None or _differs(old, new)]
+
+
+def warnings_of_unchanged(found: BudgetsByKey, wanted: Iterable[budget_pb2.Budget]) -> list[str]:
+    """Return the warnings about a file's budgets that are not sent to the sidecar, because it has them already."""
+    pairs = ((found.get((each.tenant, each.name)), each) for each in wanted)
+    return [text for old, new in pairs if old is not None and not _differs(old, new) for text in old.warnings]
+
+
+def _differs(old: budget_pb2.Budget, new: budget_pb2.Budget) -> bool:
+    return (old.spec, old.source) != (new.spec, new.source)
 
 
 def with_spec(budget: budget_pb2.Budget, spec: budget_pb2.BudgetSpec | None) -> budget_pb2.Budget:

@@ -25,6 +25,7 @@ from sidecar.cli.terminal.job_helpers import (
     format_cost,
     format_outcome,
     format_relative,
+    format_unconfirmed,
     format_utc,
     format_zoned_time,
 )
@@ -78,9 +79,8 @@ async def apply(
     for budget in budgets:
         budget.source = source_label(budget.source)
     async with target.channel() as channel:
-        changes = (
-            budget_changes.find_changes(await budget_changes.fetch_budgets(target, channel), budgets) if budgets else []
-        )
+        stored = await budget_changes.fetch_budgets(target, channel) if budgets else {}
+        changes = budget_changes.find_changes(stored, budgets)
         limit_changes = await limits.find_changes(target, channel, wanted, dry_run=dry_run)
         file_request = budget_changes.build_apply_request(changes, actor, reason)
         file_request.limits.extend(limits.build_request(limit, actor, reason) for limit, _ in limit_changes)
@@ -93,16 +93,19 @@ async def apply(
     drop_missing_budgets(done.jobs, changes)
     if crowded := crowds.warning((each.definition for each in located), times.now_ms()):
         target.print_notice(f"tenure: warning: {crowded}")
+    warnings = [*parts.warnings, *budget_changes.warnings_of_unchanged(stored, budgets)]
     if target.json:
         hide_secrets(done.jobs)
-        extra = {"budgets": [calls.as_dict(each.without_secrets().after) for each in changes]} if budgets else {}
+        changed = [calls.as_dict(each.without_secrets().after) for each in changes]
+        extra = {"budgets": changed, "warnings": warnings} if budgets else {}
         target.print({key: value for key, value in calls.as_dict(done).items() if key != "growth"} | extra)
     elif output is OutputFormat.MARKDOWN:
         from sidecar.cli.jobs.markdown import markdown
 
-        print(markdown(done.jobs, changes, dry_run=dry_run))
+        print(markdown(done.jobs, changes, dry_run=dry_run), *(f"* Warning: {each}" for each in warnings), sep="\n")
     else:
         budget_lines = [line for change in changes for line in change.lines(dry_run=dry_run)]
+        budget_lines += [f"warning: {each}" for each in warnings]
         print_applied(done.jobs, dry_run, [*budget_lines, *(line for _, line in limit_changes)])
 
 
@@ -234,21 +237,10 @@ def format_row(job: job_pb2.Job, *, everywhere: bool = False) -> tuple[object, .
     now_ms = times.now_ms()
     slots = f"{job.free_slots}/{job.workers}" if job.workers else "NONE"
     return (
-        display.qualified_name(job, job.name, everywhere=everywhere), format_schedule(job.spec.schedule),
+        display.qualified_name(job, job.name, everywhere=everywhere), sentences.clauses(job.schedule_text)[0],
         format_next_due(job, now_ms), job.running, job.pending,
         slots, format_last_outcome(job, now_ms), job.spec.owner,
     )  # fmt: skip
-
-
-def format_schedule(schedule: job_pb2.Schedule) -> str:
-    kind = schedule.WhichOneof("kind")
-    if kind == "interval":
-        return f"every {times.write_duration(schedule.interval.every_ms)}"
-    if kind == "once_wall_ms":
-        return f"once {times.rfc3339(schedule.once_wall_ms)}"
-    if kind == "manual":
-        return "manual"
-    return schedule.cron + (f" {schedule.zone}" if schedule.zone not in ("", "UTC") else "")
 
 
 def format_next_due(job: job_pb2.Job, now_ms: int) -> str:
@@ -319,7 +311,8 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     output.line(f"{line('totals')}{format_totals(job)}")
     if job.HasField("cost"):
         total, last, estimate = map(format_cost, (job.cost.total, job.cost.last, job.cost.estimate))
-        output.line(f"{line('cost')}{total} so far; last run {last}; estimate {estimate}")
+        in_doubt = format_unconfirmed(job.cost.in_doubt, "; ")
+        output.line(f"{line('cost')}{total} so far; last run {last}; estimate {estimate}{in_doubt}")
     if spec.protected:
         output.line(f"{line('protected')}only an operator can change, delete or stop it")
     if spec.free:
@@ -341,7 +334,9 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
 
 
 def run_line(run: job_pb2.Run) -> str:
-    state = f", interrupted ({run.interrupt_cause})" if run.interrupted else ""
+    from sidecar.text.reasons import in_words
+
+    state = f", interrupted ({in_words(run.interrupt_cause)})" if run.interrupted else ""
     who = f"{run.agent or 'an agent without a name'} on {run.host or 'an unknown host'}"
     return f"{run.run_id}: {who}, attempt {run.attempt}{state}, {rounded_duration(run.remaining_ms)} left"
 
@@ -528,13 +523,16 @@ async def rollback(
         file_request = budget_changes.build_apply_request(changes, actor, reason)
         file_request.rollback.CopyFrom(request)
         if dry_run:
-            await DryRuns(target, channel).send(file_request if changes else request)
+            checked = await DryRuns(target, channel).send(file_request if changes else request)
+            calls.print_warnings(target, getattr(checked, "warnings", ()))
             print_rollback(
                 target, job, lines, f"would roll back from revision {now} to revision {wanted}", kept[wanted]
             )
             return
         if changes:
-            response = (await calls.send(target, file_request, channel)).rollback
+            whole = await calls.send(target, file_request, channel)
+            calls.print_warnings(target, whole.warnings)
+            response = whole.rollback
         else:
             response = await calls.send(target, request, channel)
         if changes or kept[now].spec.budget != kept[wanted].spec.budget:
@@ -543,6 +541,9 @@ async def rollback(
     print_rollback(
         target, job, lines, f"rolled back from revision {now} to {wanted}, as revision {done.revision}", response
     )
+    from sidecar.files.job_files import to_file_notation
+
+    calls.print_warnings(target, map(to_file_notation, done.warnings))
 
 
 def diff_revisions(name: str, before: job_pb2.JobRevision, after: job_pb2.JobRevision) -> list[str]:

@@ -7,18 +7,25 @@ from typing import Annotated, Any
 
 from sidecar.cli.approval_facts import fact_lines
 from sidecar.cli.jobs import review
-from sidecar.cli.jobs.progress import loss_lines, progress_lines
-from sidecar.cli.jobs.retry_selection import is_unsuccessful
+from sidecar.cli.jobs.progress import describe, loss_lines
+from sidecar.cli.jobs.timeline import failed_call_lines, timeline_lines
 from sidecar.cli.terminal import calls, job_helpers, output, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import UsageError
-from sidecar.cli.terminal.job_helpers import JobName, format_cap, format_cost, format_outcome, format_zoned_time, label
+from sidecar.cli.terminal.job_helpers import (
+    JobName,
+    format_cap,
+    format_cost,
+    format_unconfirmed,
+    format_zoned_time,
+    label,
+)
 from sidecar.cli.terminal.options import OutputFormat
-from sidecar.cli.terminal.stubs import Channel, approval_pb2, job_pb2
+from sidecar.cli.terminal.stubs import Channel, approval_pb2, job_pb2, story_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs import reasons
-from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why
+from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why, without_advice
 from sidecar.files import times
 from sidecar.text import display, sentences
 
@@ -26,10 +33,9 @@ from sidecar.text import display, sentences
 # times are fetched to find that time.
 PREVIEW_COUNT = 200
 OTHER_HELD_MAX = 5
-DATE_LENGTH = len("2026-03-29")
-ORIGINS = {
-    1: "by its schedule", 2: "caught up after a delay", 3: "triggered manually", 4: "backfilled manually",
-}  # fmt: skip
+APPROVALS_SHOWN_MAX = 10  # for each occurrence
+# An occurrence that was skipped or missed for one of these reasons may only have lacked a worker.
+NO_WORKER_REASONS = (*OVERLAPPED, Why.STARTING_DEADLINE)
 
 
 @calling
@@ -56,22 +62,43 @@ async def explain(
         response = await job_helpers.explain_at(target, channel, tenant, name, due_ms)
         flags = target.connection_flags
         approvals = await fetch_approvals(target, channel, response)
+        stories = [await fetch_story(target, channel, response, each) for each in response.occurrences]
         if target.json:
             pending = {"approvals": [calls.as_dict(each) for each in approvals]} if approvals else {}
-            target.print(as_json(response, flags) | pending)
+            target.print(as_json(response, stories, flags) | pending)
             return
         listed = job_pb2.ListOccurrencesResponse()
         if not time or lacks_definer(response.job):
             held = job_pb2.ListOccurrencesRequest(tenant=tenant, job=name, held_only=True, page_size=OTHER_HELD_MAX)
             listed = await calls.send(target, held, channel)
         complete, has_held = target.output is OutputFormat.WIDE, bool(listed.occurrences)
-        output.lines(
-            explanation_lines(
-                response, f"{tenant}/{name}", due_ms, flags, complete=complete, has_held=has_held, approvals=approvals
-            )
-        )
+        about = (response, stories, f"{tenant}/{name}", due_ms, flags)
+        output.lines(explanation_lines(*about, complete=complete, has_held=has_held, approvals=approvals))
         if not time:
             output.lines(other_held_lines(response, listed, flags))
+
+
+async def fetch_story(
+    target: Target, channel: Channel, response: job_pb2.ExplainOccurrenceResponse, occurrence: job_pb2.Occurrence
+) -> story_pb2.Story:
+    """Return the story that the occurrence's page shows. If the sidecar has none, build it without reported calls."""
+    import grpc
+
+    from sidecar.story.story import build_story
+
+    request = story_pb2.GetStoryRequest(
+        tenant=occurrence.tenant, job=occurrence.job, due_wall_ms=occurrence.due_wall_ms, sequence=occurrence.sequence
+    )
+    try:
+        told: story_pb2.GetStoryResponse = await calls.send(target, request, channel)
+    except grpc.aio.AioRpcError as error:
+        if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.NOT_FOUND):
+            raise
+    else:
+        # The advice must fit the occurrence that is printed, which may have moved on since it was read.
+        if (told.occurrence.state, told.occurrence.attempt) == (occurrence.state, occurrence.attempt):
+            return told.story
+    return build_story(occurrence, response.job, response.occurrences, sidecar_clock.now_ms())
 
 
 async def fetch_approvals(
@@ -86,10 +113,13 @@ async def fetch_approvals(
     return [each for each in listed if (each.due_wall_ms, each.sequence) in explained]
 
 
-def as_json(response: job_pb2.ExplainOccurrenceResponse, flags: str) -> dict[str, Any]:
-    """Return the response as JSON. Add the commands that record whether each effect in doubt happened."""
+def as_json(
+    response: job_pb2.ExplainOccurrenceResponse, stories: Sequence[story_pb2.Story], flags: str
+) -> dict[str, Any]:
+    """Return the response as JSON. Add the stories, and the commands that settle each effect in doubt."""
     value = calls.as_dict(response)
-    for occurrence in value["occurrences"]:
+    for occurrence, story in zip(value["occurrences"], stories, strict=True):
+        occurrence["story"] = calls.as_dict(story)
         for entry in occurrence.get("progress", {}).get("entries", ()):
             if entry["state"] == "PROGRESS_STATE_IN_DOUBT":
                 tenant, key = occurrence["tenant"], entry["key"]
@@ -143,6 +173,7 @@ async def resolve_due_time(target: Target, channel: Channel, job: tuple[str, str
 
 def explanation_lines(
     response: job_pb2.ExplainOccurrenceResponse,
+    stories: Sequence[story_pb2.Story],
     name: str,
     due_ms: int,
     flags: str = "",
@@ -160,9 +191,11 @@ def explanation_lines(
     if not response.occurrences:
         requested = format_zoned_time(due_ms, zone) if due_ms else "no time so far"
         lines.append(f"{name}: {requested}")
-    for occurrence in response.occurrences:
-        lines += [*([""] if lines else []), *occurrence_lines(occurrence, zone, response.explanation)]
-        lines += progress_lines(occurrence.progress, complete=complete)
+    for occurrence, story in zip(response.occurrences, stories, strict=True):
+        lines += [
+            *([""] if lines else []),
+            *occurrence_lines(occurrence, story, zone, response.explanation, complete=complete),
+        ]
         lines += [f"  {line}" for line in loss_lines([occurrence])]
         key = (occurrence.due_wall_ms, occurrence.sequence)
         own = [each for each in approvals if (each.due_wall_ms, each.sequence) == key]
@@ -177,16 +210,19 @@ def explanation_lines(
         display.enum(each, "state") for each in response.occurrences
     ):
         lines.append(
-            f"{label('why' if not response.occurrences or all_ended(response) else 'now')}{response.explanation}"
+            f"{label('why' if not response.occurrences or all_ended(response) else 'now')}"
+            + sentences.without_code(response.explanation)
         )
-    advice = advice_lines(response, flags, has_held=has_held)
+    advice = advice_lines(response, stories, flags, has_held=has_held)
     return [*lines, *adjacent_due_lines(response, zone), *advice, *review_lines(response, flags)]
 
 
 def review_lines(response: job_pb2.ExplainOccurrenceResponse, flags: str) -> list[str]:
+    from sidecar.story.advice import needs_review
+
     lines: list[str] = []
     listed = set()
-    for occurrence in filter(review.needs_review, response.occurrences):
+    for occurrence in filter(needs_review, response.occurrences):
         # A backfill shares its idempotency key, and so its effects, with the scheduled occurrence that it repeats. List
         # the effects only once for each key.
         if occurrence.idempotency_key not in listed:
@@ -201,65 +237,38 @@ def all_ended(response: job_pb2.ExplainOccurrenceResponse) -> bool:
     return all(each.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED for each in response.occurrences)
 
 
-def occurrence_lines(occurrence: job_pb2.Occurrence, zone: str, explanation: str) -> list[str]:
-    """Return the occurrence's timeline and outcome, without the text that ``explanation`` or a deferral repeats."""
+def occurrence_lines(
+    occurrence: job_pb2.Occurrence, story: story_pb2.Story, zone: str, explanation: str, *, complete: bool
+) -> list[str]:
+    """Return the occurrence's timeline, its totals and its outcome."""
     flags = "".join(f", {flag}" for flag in ("canary", "shadow") if getattr(occurrence, flag))
-    number = f" (sequence {occurrence.sequence})" if occurrence.sequence else ""
-    due = format_zoned_time(occurrence.due_wall_ms, zone)
+    number = f"sequence {occurrence.sequence}, " if occurrence.sequence else ""
+    due, progress = format_zoned_time(occurrence.due_wall_ms, zone), occurrence.progress
     if occurrence.count > 1:
         due = f"{format_zoned_time(occurrence.first_due_wall_ms, zone)} to {due}, {occurrence.count} times"
-    origin = ORIGINS.get(occurrence.origin, "")
     lines = [
-        f"{occurrence.tenant}/{occurrence.job}: {format_outcome(occurrence)}",
+        f"{occurrence.tenant}/{occurrence.job}: {story.status.lower()}",
         f"{label('due')}{due}",
-        f"{label('origin')}{origin}{number}{flags}, revision {occurrence.job_revision} of the job",
+        f"{label('timeline')}{number}revision {occurrence.job_revision} of the job{flags}",
+        *timeline_lines(story, occurrence.due_wall_ms, explanation, complete=complete),
     ]
-    # Only the step that assigns a run names the agent. Index those steps by run, so that the run's other steps can show
-    # the agent too.
-    agents = {step.run_id: step for step in occurrence.steps if step.agent or step.host}
-    day = display.wall(occurrence.due_wall_ms)[:DATE_LENGTH]
-    for step in occurrence.steps:
-        before, day = day, display.wall(step.wall_ms)[:DATE_LENGTH]
-        brief = step.what == Why.OVER_BUDGET and step.reason in explanation
-        lines += [*([f"  {day}"] if day != before else []), step_line(step, agents.get(step.run_id), brief=brief)]
-    if occurrence.error not in ("", *(step.reason for step in occurrence.steps if step.cause == EndCause.DEFERRED)):
-        error = sentences.without_command(occurrence.error) if occurrence.progress.effects else occurrence.error
-        lines.append(f"{label('error')}{error}")
-    if occurrence.result:
-        lines.append(f"{label('result')}{display.content(occurrence.result)}")
-    if occurrence.HasField("cost"):
-        lines.append(f"{label('cost')}{format_cost(occurrence.cost)}")
+    if progress.steps or progress.effects:
+        doubts = f", {progress.effects_in_doubt} in doubt" if progress.effects_in_doubt else ""
+        counts = f"{display.pluralize(progress.steps, 'step')}, {display.pluralize(progress.effects, 'effect')}"
+        lines.append(f"{label('progress')}{counts}{doubts}")
+    if occurrence.HasField("cost") or occurrence.HasField("in_doubt"):
+        lines.append(f"{label('cost')}{format_cost(occurrence.cost)}{format_unconfirmed(occurrence.in_doubt, '; ')}")
     if occurrence.attempt > 1:
         lines.append(f"{label('attempts')}{occurrence.attempt}")
+    if occurrence.result:
+        lines.append(f"{label('result')}{display.content(occurrence.result)}")
+    lines += failed_call_lines(story)
+    deferrals = (step.reason for step in occurrence.steps if step.cause == EndCause.DEFERRED)
+    if occurrence.error not in ("", *deferrals):
+        error = sentences.without_command(occurrence.error) if progress.effects else occurrence.error
+        error = sentences.without_code(without_advice(error))
+        lines.append(f"{label('error')}{error}")
     return lines
-
-
-APPROVALS_SHOWN_MAX = 10  # for each occurrence
-# An occurrence that was skipped or missed for one of these reasons may only have lacked a worker.
-NO_WORKER_REASONS = (*OVERLAPPED, Why.STARTING_DEADLINE)
-STEPS = {
-    "created": "created", "assigned": "attempt {attempt} assigned to {who}", "checkpointed": "checkpoint by {who}",
-    "interrupted": "{who} was interrupted", "acknowledged": "{who} has stopped",
-    "run_ended": "attempt {attempt} ended", "retrying": "will be retried", "ended": "ended",
-    "resolved": "settled manually", "over_budget": "waits for its budget", "retried": "queued again by a retry",
-}  # fmt: skip
-
-
-def step_line(
-    step: job_pb2.OccurrenceStep, assigned: job_pb2.OccurrenceStep | None = None, *, brief: bool = False
-) -> str:
-    """Format a step, such as ``09:00:01.250Z  attempt 1 assigned to crawler on host-3 (session s12, run r7)``."""
-    holder = assigned or step
-    who = display.one_line(f"{holder.agent or 'an agent'}{f' on {holder.host}' if holder.host else ''}")
-    text = STEPS.get(step.what, step.what.replace("_", " ")).format(attempt=step.attempt, who=who)
-    ids = [f"session {step.session_id}" if step.session_id else "", f"run {step.run_id}" if step.run_id else ""]
-    known = ", ".join(filter(None, ids))
-    about = f" ({known})" if known else ""
-    why = f": {step.cause}" if step.cause and step.what != "created" else ""
-    why += "; its work may still be running" if reasons.parse(step.cause).unacknowledged else ""
-    by = f", by {display.author(step.identity, step.actor)}" if step.actor else ""
-    reason = f": {sentences.without_command(step.reason)}" if step.reason and not brief else ""
-    return f"  {display.wall(step.wall_ms)[DATE_LENGTH + 1 :]}  {text}{about}{why}{by}{reason}"
 
 
 def adjacent_due_lines(response: job_pb2.ExplainOccurrenceResponse, zone: str) -> list[str]:
@@ -273,7 +282,9 @@ def adjacent_due_lines(response: job_pb2.ExplainOccurrenceResponse, zone: str) -
     return lines
 
 
-def advice_lines(response: job_pb2.ExplainOccurrenceResponse, flags: str, *, has_held: bool) -> list[str]:
+def advice_lines(
+    response: job_pb2.ExplainOccurrenceResponse, stories: Sequence[story_pb2.Story], flags: str, *, has_held: bool
+) -> list[str]:
     """Return the job's runbook and owner, and the suggested commands. Each command has a line to itself."""
     job = response.job
     if not job.name:
@@ -287,20 +298,8 @@ def advice_lines(response: job_pb2.ExplainOccurrenceResponse, flags: str, *, has
     if lacks_worker(response) or (has_work and lacks_definer(job)):
         lines += [f"{do}No worker can run the job now. Start its agent. To list the connected agents:"]
         lines += [f"tenure session ls --tenant {display.quote(job.tenant)}{flags}"]
-    for occurrence in response.occurrences:
-        if occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
-            lines += unfinished_lines(occurrence, flags)
-            # An attempt that a budget has stopped shows that the job has a cost.
-            if waits_for_budget(occurrence) and not (
-                occurrence.attempt or job.spec.free or job.cost.total.ListFields()
-            ):
-                lines += ["  The job has never reported a cost. If it has none, set its option `free`."]
-        elif needs_repair(occurrence, response.occurrences):
-            reason = reasons.parse(occurrence.reason)
-            if Why.OVER_CAP in (reason.why, reason.detail) and (job.spec.max_cost_micros or job.spec.max_tokens):
-                lines += [f"{do}The job's cap is {format_cap(job.spec)}, over all attempts."]
-                lines += ["  Raise its max_cost_micros or max_tokens before a retry."]
-            lines += repair_lines(occurrence, job, flags)
+    for occurrence, story in zip(response.occurrences, stories, strict=True):
+        lines += action_lines(occurrence, story, job, flags)
     if lacks_definer(job) and not has_work:  # a delete would cancel queued work, and held work could not continue
         lines += [f"{do}No running code defines the job. If its agents are down, start them."]
         lines += ["  Only if the job was removed from the code, delete it:"]
@@ -325,48 +324,44 @@ def lacks_worker(response: job_pb2.ExplainOccurrenceResponse) -> bool:
     return bool(response.job.name) and not response.job.workers and any(affected)
 
 
-def waits_for_budget(occurrence: job_pb2.Occurrence) -> bool:
-    return bool(occurrence.steps) and occurrence.steps[-1].what == Why.OVER_BUDGET
-
-
-def unfinished_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
-    do, tenant = label("do"), display.quote(occurrence.tenant)
-    if occurrence.approval_id:
-        approval = f"{tenant}/{occurrence.approval_id}{flags}"
-        approve, reject = f"tenure approval approve {approval}", f"tenure approval reject {approval}"
-        return [f"{do}To approve it:", approve, "  To reject it:", reject]
-    if waits_for_budget(occurrence):
-        advice = "Raise the budget, or wait for a window that can hold the run. To list the budgets:"
-        return [f"{do}{advice}", f"tenure budget ls --tenant {tenant}{flags}"]
-    if occurrence.run_id:
-        return [f"{do}To stop it:", f"tenure interrupt {occurrence.run_id} --tenant {tenant} --reason '...'{flags}"]
+def action_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story, job: job_pb2.Job, flags: str) -> list[str]:
+    """Return the story's advice with its commands. review.py has those for occurrences that need review."""
+    tenant, advice = display.quote(occurrence.tenant), f"{label('do')}{story.advice}"
+    ended = occurrence.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED
+    settling = ["  If it was not billed:", story.settle_command + flags] if story.settle_command else []
+    match display.enum(story, "next_action"):
+        case "decide approval":
+            approval = f"{tenant}/{occurrence.approval_id}{flags}"
+            return [advice, f"tenure approval approve {approval}", f"tenure approval reject {approval}"]
+        case "settle cost":
+            return [advice, *settling]
+        case "raise budget":
+            lines = [f"{advice} To list the budgets:", f"tenure budget ls --tenant {tenant}{flags}"]
+            # An attempt that a budget has stopped shows that the job has a cost.
+            if not (occurrence.attempt or job.spec.free or job.cost.total.ListFields()):
+                lines += ["  The job has never reported a cost. If it has none, set its option `free`."]
+            return lines
+        case "interrupt":
+            return [advice, f"tenure interrupt {occurrence.run_id} --tenant {tenant} --reason '...'{flags}"]
+        case "retry" | "add result" | "end switch" if ended:
+            reason = reasons.parse(occurrence.reason)
+            capped = Why.OVER_CAP in (reason.why, reason.detail) and (job.spec.max_cost_micros or job.spec.max_tokens)
+            cap = [f"  The job's cap is {format_cap(job.spec)}, over all attempts."] if capped else []
+            heading = "  To continue it:" if occurrence.attempt else "  To run it:"
+            missing = review.missing_result_lines(occurrence, flags)
+            lines = [advice, *cap, *settling, *missing, *review.retry_lines(occurrence, job, flags, heading)]
+            if story.HasField("last_input"):
+                step = story.last_input
+                options = " --repeat-at-most-once" * review.repeats_at_most_once(occurrence, job)
+                options += f" --from-step {display.pasteable(step.key)}"
+                lines.append(f"  To run {describe(step.name, step.detail)} and the later steps again:")
+                lines.append(review.retry_command(occurrence, flags, options))
+            return lines
+        case "backfill":
+            return [advice, review.backfill_command(occurrence, flags)]
+        case "trigger":
+            command = f"tenure job trigger {display.quote(f'{job.tenant}/{job.name}')} --reason '...'{flags}"
+            return [f"{advice} It uses the job's payload unless you add --payload:", command]
+        case "unspecified" if ended and story.advice:
+            return [advice]
     return []
-
-
-def needs_repair(occurrence: job_pb2.Occurrence, same_time: Sequence[job_pb2.Occurrence]) -> bool:
-    """Return whether to advise running the occurrence again.
-
-    If its due time was later backfilled, the advice applies only to the latest backfill.
-    """
-    sharing = [each for each in same_time if each.idempotency_key == occurrence.idempotency_key]
-    if any(review.needs_review(each) or not is_unsuccessful(each) for each in sharing):
-        return False
-    return occurrence.sequence == max(each.sequence for each in sharing)
-
-
-def repair_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) -> list[str]:
-    """Advise a retry. Advise a backfill or a trigger only if a retry cannot work."""
-    do = label("do")
-    if review.supports_retry(occurrence):
-        what = "continue it without repeating its completed steps and effects" if occurrence.attempt else "run it"
-        return review.retry_lines(occurrence, job, flags, f"{do}To {what}:")
-    if occurrence.count > 1:
-        return [f"{do}To run these due times:", review.backfill_command(occurrence, flags)]
-    why = f"{do}It cannot be retried: {occurrence.why_no_retry or 'the sidecar is older than release 0.3.0'}."
-    if occurrence.origin != job_pb2.OCCURRENCE_ORIGIN_TRIGGER:
-        backfill = review.backfill_command(occurrence, flags)
-        return [why, "  To run it again with the same keys, but without its checkpoint:", backfill]
-    warning = (
-        "  A new trigger has new keys, so it repeats any effects. It uses the job's payload unless you add --payload:"
-    )
-    return [why, warning, f"tenure job trigger {display.quote(f'{job.tenant}/{job.name}')} --reason '...'{flags}"]

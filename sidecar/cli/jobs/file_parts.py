@@ -40,12 +40,13 @@ class FileParts:
         self._target, self._channel, self._actor, self._reason = target, channel, actor, reason
         self._beside = beside if beside.limits or beside.budgets else None
         self._parts = job_files.parts_of(jobs, len(actor.encode()) + len(reason.encode()) + beside.ByteSize())
+        self.warnings: Sequence[str] = ()  # about the budgets in ``beside``, once they have been sent
 
     async def check(self) -> job_pb2.ApplyJobsResponse:
         """Send every part as a dry run. Each is checked as if the parts before it had been applied."""
         dry_runs, done = DryRuns(self._target, self._channel), job_pb2.ApplyJobsResponse()
         if self._beside is not None and not self._parts:
-            await dry_runs.send(self._beside)
+            self._keep_warnings(await dry_runs.send(self._beside))
         growth: Sequence[job_pb2.JobGrowth] = ()
         for part in self._parts:
             request = self._build_request(part)
@@ -53,6 +54,7 @@ class FileParts:
             try:
                 whole = self._with_beside(request) if part is self._parts[0] else None
                 checked = None if whole is None else await dry_runs.send(whole)
+                self._keep_warnings(checked)
                 request.dry_run = True
                 response = await calls.send(self._target, request, self._channel) if checked is None else checked.apply
             except Exception as error:
@@ -67,7 +69,7 @@ class FileParts:
         if len(self._parts) > 1:
             await self.check()
         if self._beside is not None and not self._parts:
-            await calls.send(self._target, self._beside, self._channel)
+            self._keep_warnings(await calls.send(self._target, self._beside, self._channel))
         for part in self._parts:
             request = self._build_request(part)
             whole = self._with_beside(request) if part is self._parts[0] else None
@@ -80,10 +82,15 @@ class FileParts:
                         f"tenure: {len(done.jobs)} of {sum(map(len, self._parts))} jobs {message}"
                     )
                 raise locate_error(error, part) or error from error
+            self._keep_warnings(sent)
             response = sent if whole is None else sent.apply
             done.jobs.extend(response.jobs)
             done.revision = response.revision
         return done
+
+    def _keep_warnings(self, response: object) -> None:
+        if isinstance(response, budget_pb2.ApplyFileResponse):
+            self.warnings = response.warnings
 
     def _build_request(self, part: Sequence[Located]) -> job_pb2.ApplyJobsRequest:
         jobs = [each.definition for each in part]

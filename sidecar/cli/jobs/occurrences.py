@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Annotated
 
 from sidecar.cli.jobs import bulk_backfill, repairs, retry_advice, retry_selection, review
+from sidecar.cli.jobs.left_out import unless_unsupported
 from sidecar.cli.jobs.progress import loss_lines
 from sidecar.cli.terminal import calls, job_groups, job_helpers, output, patterns, sidecar_clock
 from sidecar.cli.terminal.calls import calling
@@ -65,6 +66,9 @@ async def trigger(
     payload_file: Annotated[
         Path | None, Option("--payload-file", metavar="FILE", help="Read the payload from a file.")
     ] = None,
+    key: Annotated[
+        str | None, Option("--key", metavar="TEXT", help="An idempotency key. A repeat shows the first occurrence.")
+    ] = None,
     despite_pause: Annotated[
         bool, Option("--despite-pause", help="Make one attempt even if the job is paused, if you may end the pause.")
     ] = False,
@@ -81,21 +85,21 @@ async def trigger(
 ) -> None:
     """Run a job once now, outside of its schedule. Active switches still apply.
 
-    If you give a payload, the occurrence is queued. Otherwise the job's overlap policy applies.
+    If you give a payload or a key, the occurrence is queued. Otherwise the job's overlap policy applies.
 
     A trigger is new work with new idempotency keys. To repair a failure, use 'tenure job retry' instead.
     """
     if payload is not None and payload_file is not None:
         raise UsageError("give either --payload or --payload-file, not both")
     tenant, name = job_helpers.split_name(target, job)
-    request = job_pb2.TriggerJobRequest(
-        tenant=tenant, name=name, actor=actor, reason=reason, request_id=calls.new_request_id(),
-        despite_pause=despite_pause,
-    )  # fmt: skip
+    request = job_pb2.TriggerJobRequest() if key is None else job_pb2.TriggerJobOnceRequest(key=key)
+    request.tenant, request.name, request.actor, request.reason = tenant, name, actor, reason
+    request.request_id, request.despite_pause = calls.new_request_id(), despite_pause
     if payload is not None or payload_file is not None:
         request.payload = payload.encode() if payload is not None else read_file(payload_file) or b""
     async with target.channel() as channel:
-        await repairs.warn_before_trigger(target, channel, Selection(tenant, name, is_pattern=False), ask=not yes)
+        if key is None:  # a key states which work is new
+            await repairs.warn_before_trigger(target, channel, Selection(tenant, name, is_pattern=False), ask=not yes)
         response = await calls.send(target, request, channel)
         occurrence = response.occurrence
         if wait and not has_ended(occurrence):
@@ -103,13 +107,16 @@ async def trigger(
             occurrence, why = await wait_for_outcome(target, channel, occurrence, wait_max)
         else:
             occurrence, why = await fetch_explanation(target, channel, occurrence)
-    report_triggered(target, job, occurrence, why, waited=wait)
+    report_triggered(target, job, occurrence, why, waited=wait, repeated=key is not None and response.repeated)
 
 
 async def fetch_explanation(
     target: Target, channel: Channel, occurrence: job_pb2.Occurrence
 ) -> tuple[job_pb2.Occurrence, str]:
     """Return the current state of the occurrence and the sidecar's explanation of it."""
+    where = {name: getattr(occurrence, name) for name in ("tenant", "job", "due_wall_ms", "sequence")}
+    if found := await unless_unsupported(calls.send(target, job_pb2.GetOccurrenceRequest(**where), channel), None):
+        return found.occurrence, found.explanation
     response = await job_helpers.explain_at(target, channel, occurrence.tenant, occurrence.job, occurrence.due_wall_ms)
     fitting = [each for each in response.occurrences if each.sequence == occurrence.sequence]
     if not fitting:  # the job was deleted, and its history has expired
@@ -141,14 +148,19 @@ async def wait_for_outcome(
 
 
 def has_ended(occurrence: job_pb2.Occurrence) -> bool:
-    return occurrence.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED
+    return not occurrence.state or occurrence.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED
 
 
-def report_triggered(target: Target, job: str, occurrence: job_pb2.Occurrence, why: str, *, waited: bool) -> None:
+def report_triggered(
+    target: Target, job: str, occurrence: job_pb2.Occurrence, why: str, *, waited: bool, repeated: bool
+) -> None:
     if target.json:
-        target.print(calls.as_dict(occurrence))
+        target.print(calls.as_dict(occurrence) | {"repeated": repeated})
     else:
-        output.line(f"{job}: due {format_utc(occurrence.due_wall_ms)}, {format_outcome(occurrence)}")
+        outcome = format_outcome(occurrence) if occurrence.state else "ended"
+        output.line(f"{job}: due {format_utc(occurrence.due_wall_ms)}, {outcome}")
+        if repeated:
+            output.line("  this key was used before, so nothing new was started")
         if why and not occurrence.run_id and why != display.enum(occurrence, "state"):
             output.line(f"  {why}")
         if occurrence.error:
@@ -162,7 +174,7 @@ def report_triggered(target: Target, job: str, occurrence: job_pb2.Occurrence, w
 
 
 def exit_status(occurrence: job_pb2.Occurrence, *, waited: bool) -> int:
-    if not has_ended(occurrence):
+    if not occurrence.state or not has_ended(occurrence):
         return UNKNOWN if waited else DONE
     if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         return DONE

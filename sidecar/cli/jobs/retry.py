@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from sidecar.cli.jobs import retry_advice, retry_batch, retry_selection, review
+from sidecar.cli.jobs import retry_advice, retry_batch, retry_from_step, retry_selection, review
 from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, Outcome
 from sidecar.cli.terminal import calls, failures, job_helpers, output, patterns, sidecar_clock
 from sidecar.cli.terminal.calls import calling
@@ -49,13 +49,23 @@ async def retry(
             help="After a restore: you checked that the work did nothing after the backup, so no effect is in doubt.",
         ),
     ] = False,
+    from_step: Annotated[
+        str,
+        Option(
+            "--from-step",
+            metavar="STEP",
+            help="Drop this stored step and all later ones, so that they run again. STEP is a name as `tenure explain` "
+            "shows it, or a key.",
+        ),
+    ] = "",
     dry_run: DryRun = False,
     yes: Annotated[bool, Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Continue occurrences that did not succeed, without repeating their completed steps and effects.
 
-    An occurrence keeps its idempotency key, payload and checkpoint, and gets new attempts. With a pattern or --all, the
-    command shows a preview and asks for confirmation. It exits with status 1 if any occurrence cannot be retried.
+    An occurrence keeps its idempotency key, payload and checkpoint, and gets new attempts. With a pattern, --all or
+    --from-step, the command shows a preview and asks for confirmation. It exits with status 1 if any occurrence cannot
+    be retried.
     """
     if not reason and not dry_run:
         raise _usage("missing option '--reason'")
@@ -71,6 +81,8 @@ async def retry(
         many = all_ or selection.is_pattern
         if time and (many or outcomes or since):
             raise _usage("TIME selects one occurrence, so it cannot be used with a pattern, --all, --state or --since")
+        if from_step and many:
+            raise _usage("--from-step applies to one occurrence, so it cannot be used with a pattern or --all")
         definition = job_pb2.Job()
         if time or since:
             await sidecar_clock.adopt(target, channel)
@@ -94,8 +106,10 @@ async def retry(
             raise _usage(f"{len(found)} occurrences of {selection} match: add --all, or select one with TIME")
         else:
             if repeat_at_most_once and review.repeats_at_most_once(found[0], definition):
-                retry_advice.confirm_repeat(target, ask=not yes and not dry_run)
-            await retry_one(target, channel, found[0], template)
+                retry_advice.confirm_repeat(target, ask=not (yes or dry_run or from_step))
+            if from_step:
+                template.drop_from_step = await retry_from_step.find_step(target, channel, found[0], from_step)
+            await retry_one(target, channel, found[0], template, yes=yes)
 
 
 async def require_retries(target: Target, channel: Channel) -> None:
@@ -115,7 +129,12 @@ async def require_retries(target: Target, channel: Channel) -> None:
 
 
 async def retry_one(
-    target: Target, channel: Channel, occurrence: job_pb2.Occurrence, template: job_pb2.RetryOccurrenceRequest
+    target: Target,
+    channel: Channel,
+    occurrence: job_pb2.Occurrence,
+    template: job_pb2.RetryOccurrenceRequest,
+    *,
+    yes: bool,
 ) -> None:
     import grpc
 
@@ -124,6 +143,12 @@ async def retry_one(
     # report an error although the retry had succeeded.
     notes = [] if target.json else await retry_advice.notes(target, channel, [occurrence], template)
     try:
+        if template.drop_from_step:
+            preview = await calls.send(target, retry_batch.build_request(template, occurrence, dry_run=True), channel)
+            if not target.json:
+                output.lines(retry_from_step.preview_lines(preview.from_step))
+            if not yes and not template.dry_run:
+                retry_batch.confirm(target, 1)
         request = retry_batch.build_request(template, occurrence, dry_run=template.dry_run)
         response = await calls.send(target, request, channel)
     except grpc.RpcError as error:
@@ -134,12 +159,15 @@ async def retry_one(
         raise CliError(
             f"{name}: {failure.message}", reason=failure.reason, status=failure.status, todo=todo, facts=failure.facts
         ) from error
+    if template.drop_from_step:
+        response.from_step.CopyFrom(preview.from_step)
+    kept = "The other steps and completed effects" if template.drop_from_step else "Completed steps and effects"
     start = f"dry run, nothing is changed: {name} would be" if template.dry_run else f"{name} is"
     calls.print_result(
         target,
         response,
         f"{start} queued again. It was {format_outcome(occurrence)}.",
-        "It keeps its key, payload and checkpoint. Completed steps and effects are not repeated.",
+        f"It keeps its key, payload and checkpoint. {kept} are not repeated.",
         *notes,
     )
     if not target.json and not template.dry_run:

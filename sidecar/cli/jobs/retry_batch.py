@@ -19,6 +19,7 @@ from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display, sentences
+from sidecar.text.reasons import in_words
 
 # The number of groups, and of single occurrences, that a preview shows without -o wide.
 GROUPS_MAX, EXAMPLES_MAX = 8, 5
@@ -79,7 +80,7 @@ async def retry_all(
             output.line(f"Warning for at_most_once jobs: {review.REPEAT_WARNING}")
     if accepted and not template.dry_run:
         if not yes:
-            _confirm(target, len(accepted))
+            confirm(target, len(accepted))
         await _send_all(target, channel, accepted, template, dry_run=False)
         if not target.json:
             output.lines(_rejection_lines(target, [item for item in accepted if item.failure]))
@@ -138,7 +139,7 @@ async def _send_with_backoff(target: Target, channel: Channel, request: job_pb2.
         await asyncio.sleep(delay_s)
 
 
-def _confirm(target: Target, count: int) -> None:
+def confirm(target: Target, count: int) -> None:
     what = display.pluralize(count, "occurrence")
     if not prompts.is_interactive(target):
         todo = "add --yes to confirm, or --dry-run to see only the preview"
@@ -170,7 +171,7 @@ def _preview_lines(target: Target, items: Sequence[Item]) -> list[str]:
 def _cause(occurrence: job_pb2.Occurrence) -> str:
     state = "held" if occurrence.held else display.enum(occurrence, "state")
     error = sentences.without_command(occurrence.error).partition("\n")[0]
-    text = f"{state}: {error or occurrence.reason}" if error or occurrence.reason else state
+    text = f"{state}: {error or in_words(occurrence.reason)}" if error or occurrence.reason else state
     return text if len(text) <= CAUSE_CHARS_MAX else f"{text[:CAUSE_CHARS_MAX].rpartition(' ')[0]} …"
 
 

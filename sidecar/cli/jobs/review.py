@@ -10,6 +10,7 @@ from sidecar.core.jobs.reasons import Why
 from sidecar.files import times
 from sidecar.text import display, sentences
 
+MISSING_RESULTS_MAX = 5
 REPEAT_WARNING = (
     "The handler starts again from the beginning. Stored steps and completed effects are not repeated, but anything "
     "else that it has already done happens twice."
@@ -49,15 +50,6 @@ def list_doubts(occurrence: job_pb2.Occurrence) -> list[job_pb2.ProgressEntry]:
     return [entry for entry in occurrence.progress.entries if entry.state == job_pb2.PROGRESS_STATE_IN_DOUBT]
 
 
-def needs_review(occurrence: job_pb2.Occurrence) -> bool:
-    """Return whether an operator must record the occurrence's outcome or continue it.
-
-    A trigger or a backfill could repeat the effects of such an occurrence.
-    """
-    continuable = occurrence.state == job_pb2.OCCURRENCE_STATE_UNKNOWN and occurrence.reason in _CONTINUABLE
-    return occurrence.held or continuable or occurrence.progress.effects_in_doubt > 0
-
-
 def settle_commands(tenant: str, key: str, attempt: int, flags: str, *, changed_path: bool = False) -> dict[str, str]:
     """Return two commands: one records that an effect happened, and the other that it did not.
 
@@ -70,7 +62,11 @@ def settle_commands(tenant: str, key: str, attempt: int, flags: str, *, changed_
     # A key that looks like an option must follow "--".
     first, last = ("", f" -- {display.pasteable(key)}") if key.startswith("-") else (f" {display.pasteable(key)}", "")
     start = f"tenure dedup resolve{first} --tenant {display.quote(tenant)} --attempt {attempt}"
-    choices = {"happened": ("completed", yes), "not_happened": ("retry", no)}
+    # An empty result is no result, so the command is also right if it is pasted unchanged.
+    choices = {
+        "happened": ("completed" if changed_path else "completed --result ''", yes),
+        "not_happened": ("retry", no),
+    }
     if changed_path:
         choices["new_path"] = ("new-path", "the earlier calls are obsolete")
     return {name: f"{start} --as {as_} --reason 'checked: {why}'{flags}{last}" for name, (as_, why) in choices.items()}
@@ -79,16 +75,44 @@ def settle_commands(tenant: str, key: str, attempt: int, flags: str, *, changed_
 def settle_lines(tenant: str, key: str, attempt: int, flags: str) -> list[str]:
     commands = settle_commands(tenant, key, attempt, flags)
     return [
-        "  If it happened (the handler receives None for it, unless you add --result JSON):",
+        "  If it happened, put its result as JSON after --result. Without one, the handler receives None:",
         commands["happened"],
         "  If it did not happen:",
         commands["not_happened"],
     ]
 
 
-def changed_path_lines(tenant: str, key: str, attempt: int, flags: str, earlier: str) -> list[str]:
+def missing_result_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
+    """Return the commands that add the results of the latest settled effects, unless the occurrence has succeeded."""
+    entries = [each for each in occurrence.progress.entries if each.lacks_result]
+    if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
+        return []
+    lines = []
+    for entry in entries[-MISSING_RESULTS_MAX:]:
+        what, answer = describe(entry.name or entry.key, entry.detail), "an error" if entry.error else "None"
+        lines += [
+            "",
+            f"{label('no result')}{what} is done, and gives the handler {answer}.",
+            "  If the handler needs the result, put it as JSON after --result, before you retry:",
+            settle_commands(occurrence.tenant, entry.key, entry.record_attempt, flags)["happened"],
+        ]
+    if len(entries) > MISSING_RESULTS_MAX:
+        lines.append(f"  {len(entries) - MISSING_RESULTS_MAX} earlier effects have no result either.")
+    return lines
+
+
+def changed_path_lines(tenant: str, key: str, attempt: int, flags: str, earlier: str, error: str) -> list[str]:
     """Explain an effect that is held because it may repeat the call ``earlier``, and return the ways to settle it."""
     commands = settle_commands(tenant, key, attempt, flags, changed_path=True)
+    if sentences.is_held_turn(error):
+        return [
+            f"{label('earlier')}{earlier}",
+            "  The model has not been asked again, because it may choose that work in another form.",
+            "  To ask it, and hold its next new effect for review:",
+            commands["not_happened"],
+            "  To ask it, and perform whatever it chooses, which may repeat that work:",
+            commands["new_path"],
+        ]
     return [
         f"{label('earlier')}{earlier}",
         "  The new call has not started. Its attempt did not reach the earlier call, so it may be the same work.",
@@ -111,7 +135,7 @@ def doubt_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
             earlier = entry.stands_for
             known = f"{describe(earlier.name, earlier.detail)}: {display.enum(earlier, 'state')}"
             lines += ["", f"{label('new call')}{what}"]
-            lines += changed_path_lines(occurrence.tenant, entry.key, entry.record_attempt, flags, known)
+            lines += changed_path_lines(occurrence.tenant, entry.key, entry.record_attempt, flags, known, entry.error)
             if occurrence.restored:
                 lines.append(
                     "  Warning: the new call may have run after the backup that this cluster was restored from."
@@ -129,6 +153,8 @@ def doubt_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
 
 def outcome_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) -> list[str]:
     """Return what happens to the occurrence next, with a complete command for each choice that an operator has."""
+    from sidecar.story.advice import supports_retry  # It loads protobuf, which --help does not need.
+
     if occurrence.state != job_pb2.OCCURRENCE_STATE_UNKNOWN:
         return []
     if reasons.parse(occurrence.reason).why is Why.IN_DOUBT:
@@ -150,14 +176,6 @@ def outcome_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) 
         return [*lines, *retry_lines(occurrence, job, flags, "  To continue it:", reason), *ends]
     warning = [f"  Warning: {AT_MOST_ONCE_WARNING}"] if is_at_most_once(job) else []
     return [*lines, *warning, "  To continue it:", f"{start} --as retry --reason {display.quote(reason)}{flags}", *ends]
-
-
-def supports_retry(occurrence: job_pb2.Occurrence) -> bool:
-    """Return whether the occurrence can be retried.
-
-    The retry may have to wait until no effect is in doubt and no kill switch is active.
-    """
-    return occurrence.can_retry or sentences.is_temporary_obstacle(occurrence.why_no_retry)
 
 
 def retry_lines(

@@ -15,6 +15,7 @@ from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
+from sidecar.text.reasons import in_words
 
 
 async def fetch_runs(target: Target, channel: Channel, tenant: str, job: str, limit: int = 0) -> list[job_pb2.Run]:
@@ -38,7 +39,7 @@ async def runs(
     rows = (
         (r.run_id, display.qualified_name(r, r.job, everywhere=not tenant),
          times.rfc3339(r.due_wall_ms), r.attempt, r.agent or "-", r.host or "-",
-         r.session_id, f"stopping: {r.interrupt_cause}" if r.interrupted else "running",
+         r.session_id, f"stopping: {in_words(r.interrupt_cause)}" if r.interrupted else "running",
          rounded_duration(r.remaining_ms))
         for r in found
     )  # fmt: skip

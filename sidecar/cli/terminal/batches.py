@@ -36,6 +36,7 @@ class JobRequest:
     response: Any = None
     failure: CliError | None = None
     unchanged: str = ""
+    note: str = ""  # follows the name in lists
 
 
 @dataclass
@@ -48,6 +49,7 @@ class Batch:
     verb: str
     items: list[JobRequest]
     dry_run: bool
+    noun: str = "job"  # what the items name
 
     @property
     def active(self) -> list[JobRequest]:
@@ -64,16 +66,17 @@ class Batch:
 
     def preview(self, *details: str) -> None:
         """Print the jobs that the command will change, followed by ``details``, and the jobs that need no change."""
-        count = display.pluralize(len(self.active), "job")
-        self.print(f"{self.selection}: {count} to {self.verb}", *self._name_lines(self.active), *details)
+        count = display.pluralize(len(self.active), self.noun)
+        scope = self.selection if self.selection.tenant else f"*{self.selection}"
+        self.print(f"{scope}: {count} to {self.verb}", *self._name_lines(self.active), *details)
         for why, items in _group(self.items, lambda item: item.unchanged).items():
-            self.print(f"{display.pluralize(len(items), 'job')} left unchanged: {why}", *self._name_lines(items))
+            self.print(f"{display.pluralize(len(items), self.noun)} left unchanged: {why}", *self._name_lines(items))
 
     def confirm(self, *, yes: bool) -> None:
         """Raise CliError unless the user agrees. A dry run and an empty batch need no confirmation."""
         if yes or self.dry_run or not self.active:
             return
-        action = f"{self.verb} {display.pluralize(len(self.active), 'job')}"
+        action = f"{self.verb} {display.pluralize(len(self.active), self.noun)}"
         if not prompts.is_interactive(self.target):
             todo = "add --yes to confirm, or --dry-run to see only the preview"
             raise CliError(
@@ -130,7 +133,7 @@ class Batch:
         failed = [item.failure for item in self.items if item.failure is not None]
         if self.target.json:
             self.target.print(self._as_json() | extra)
-        count = display.pluralize(len(self.active), "job")
+        count = display.pluralize(len(self.active), self.noun)
         summary = f"dry run, nothing is changed: {count} would be {state}" if self.dry_run else f"{count} {state}"
         self.print(summary + (f", {len(failed)} failed" if failed else ""), *details)
         for items in _group(self.items, lambda item: (item.failure.reason or "?") if item.failure else "").values():
@@ -144,12 +147,14 @@ class Batch:
         assert failure is not None
         what = "the outcome is unknown" if failure.status == UNKNOWN else f"cannot {self.verb}"
         preposition = " for" if failure.status == UNKNOWN else ""
-        heading = f"{what}{preposition} {display.pluralize(len(items), 'job')}: {failure.message} [{failure.reason}]"
+        heading = (
+            f"{what}{preposition} {display.pluralize(len(items), self.noun)}: {failure.message} [{failure.reason}]"
+        )
         return [heading, *self._name_lines(items), *([f"  {failure.todo}"] if failure.todo else [])]
 
     def _name_lines(self, items: Sequence[JobRequest]) -> list[str]:
         shown = items if self.target.output is OutputFormat.WIDE else items[:NAMES_MAX]
-        lines = [f"  {display.quote(item.job)}" for item in shown]
+        lines = [f"  {display.quote(item.job)}{item.note}" for item in shown]
         more = len(items) - len(shown)
         return [*lines, f"  and {more} more (-o wide lists all)"] if more else lines
 
@@ -158,13 +163,13 @@ class Batch:
             "dry_run": self.dry_run,
             "tenant": self.selection.tenant,
             "changed": [
-                {"job": item.job} | ({} if item.response is None else calls.as_dict(item.response))
+                {self.noun: item.job} | ({} if item.response is None else calls.as_dict(item.response))
                 for item in self.active
             ],
-            "unchanged": [{"job": item.job, "message": item.unchanged} for item in self.items if item.unchanged],
+            "unchanged": [{self.noun: item.job, "message": item.unchanged} for item in self.items if item.unchanged],
             "failed": [
                 {
-                    "job": item.job,
+                    self.noun: item.job,
                     "reason": item.failure.reason,
                     "message": item.failure.message,
                     "outcome": item.failure.outcome,

@@ -151,11 +151,17 @@ def _report_cut(target: Target, notice: str) -> None:
 
 
 def print_result(target: Target, message: Message, *lines: str) -> None:
-    """Print ``message`` if the user asked for JSON or YAML, and otherwise ``lines``."""
+    """Print ``message`` if the user asked for JSON or YAML, and otherwise ``lines`` and its warnings."""
     if target.json:
         target.print(as_dict(message))
     else:
         output.lines(lines)
+        print_warnings(target, getattr(message, "warnings", ()))
+
+
+def print_warnings(target: Target, warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        target.print_notice(f"warning: {warning}")
 
 
 def print_list(

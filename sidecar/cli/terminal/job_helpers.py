@@ -100,12 +100,14 @@ def format_relative(ms: int, now_ms: int) -> str:
 
 
 def format_outcome(occurrence: job_pb2.Occurrence) -> str:
-    """Format an occurrence's state and reason, such as ``skipped (overlap)``."""
+    """Format an occurrence's state and reason, such as ``skipped (the job was paused)``."""
     from sidecar.core.jobs.reasons import split_not_done
+    from sidecar.text.reasons import in_words
 
     state = display.enum(occurrence, "state")
     why, not_done = split_not_done(occurrence.reason)
-    why += f"{display.pluralize(not_done, 'effect')} not done" if not_done else ""
+    undone = f"{display.pluralize(not_done, 'effect')} not done" if not_done else ""
+    why = "; ".join(filter(None, (in_words(why.rstrip("; ")), undone)))
     count = f"{occurrence.count} times " if occurrence.count > 1 else ""
     reason = f" ({why})" if why else ""
     held = ", HELD for review" if occurrence.held else ""
@@ -116,9 +118,16 @@ def format_cost(amounts: job_pb2.Cost) -> str:
     """Format a cost, such as ``$0.40 and 4,000 tokens``."""
     from sidecar.core.kernel.costs import Unit, format_amount
 
-    return (
-        " and ".join(format_amount(Unit[field.name.upper()], each) for field, each in amounts.ListFields()) or "nothing"
-    )
+    stated = zip(Unit, (amounts.usd_micros, amounts.tokens), strict=True)
+    return " and ".join(format_amount(unit, each) for unit, each in stated if each) or "nothing"
+
+
+def format_unconfirmed(in_doubt: job_pb2.Cost, before: str = "") -> str:
+    """Format an unconfirmed cost with its causes, after ``before``. Return "" if there is none."""
+    from sidecar.core.extensions.budgets import unconfirmed
+
+    causes = tuple((each.code, each.count) for each in in_doubt.causes)
+    return before + unconfirmed.describe(format_cost(in_doubt), causes) if in_doubt.ByteSize() else ""
 
 
 def format_cap(spec: job_pb2.JobSpec) -> str:

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
         limit_pb2,
         overview_pb2,
         session_pb2,
+        story_pb2,
         switch_pb2,
         tenant_pb2,
     )
@@ -33,7 +34,7 @@ else:
 
 __all__ = [
     "Channel", "access_pb2", "approval_pb2", "audit_pb2", "budget_pb2", "cluster_pb2", "dedup_pb2", "find_rpc",
-    "job_pb2", "lease_pb2", "limit_pb2", "overview_pb2", "session_pb2", "switch_pb2", "tenant_pb2",
+    "job_pb2", "lease_pb2", "limit_pb2", "overview_pb2", "session_pb2", "story_pb2", "switch_pb2", "tenant_pb2",
 ]  # fmt: skip
 
 

@@ -9,7 +9,8 @@ Rules
   * When the session of a running attempt expires or closes, the record's policy decides the outcome: the record becomes
     retryable, or stays unknown until an operator resolves it. An attempt that reports its effect as in doubt also
     leaves the record unknown.
-  * An operator can delete a completed record, but cannot change its result.
+  * An operator can delete a completed record, but cannot change its result. One that was resolved without a result, or
+    whose result was not kept, can still get one.
   * The retention starts when an attempt has an outcome. Retryable records expire too. After that, the key's next
     attempt has the number 1 again. Running and unknown records never expire.
   * Records are never evicted early. At a limit, new keys are rejected.
@@ -21,6 +22,7 @@ Rules
   * An expired record is invisible to all requests and reads from the exact millisecond of its expiry. If many records
     expire together, their rows are removed gradually, so that no apply takes long.
   * The record of an occurrence's effect (progress.py) is kept past its retention while the occurrence can continue.
+  * The key of a trigger is a completed record, which is kept past its retention while its occurrence is in the table.
   * An effect can stand for an earlier one (progress.py). If an operator resolves it as completed without a result, it
     gets the result of that effect. If the operator resolves it for a retry and accepts the new path, it is *cleared*.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
@@ -30,6 +32,7 @@ Rules
 from __future__ import annotations
 
 import heapq
+from collections.abc import Container
 from enum import IntEnum, unique
 from itertools import islice
 from typing import Annotated, Any
@@ -54,7 +57,7 @@ from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.deadlines import Deadlines
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.field_bounds import ERROR_BYTES_MAX, RETENTION_LONG_MS
+from sidecar.core.kernel.field_bounds import ERROR_BYTES_MAX, RETENTION_DEFAULT_MS, RETENTION_LONG_MS
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import SortedKeys, unindex
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
@@ -136,6 +139,17 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     fence_lease: str = ""
     fence_token: int = 0
     effect: Annotated[Effect | None, Since(Feature.EFFECTS)] = None
+    # True if an operator, and not the owner, has given this attempt its outcome.
+    resolved: Annotated[bool, Since(Feature.REPAIRS)] = False
+    # The occurrence that a trigger with this key created.
+    triggered: Annotated[ProgressKey | None, Since(Feature.TRIGGER_KEYS)] = None
+
+    @property
+    def lacks_result(self) -> bool:
+        """True if the work is done and its result is unknown. An empty result from the owner is a result."""
+        was_in_doubt = self.effect is not None and self.effect.stopped_ms > 0  # ``resolved`` may be unset
+        is_unknown = self.resolved or was_in_doubt or bool(self.error)
+        return self.state is RecordState.COMPLETED and not self.result and is_unknown
 
 
 RecordKey = tuple[str, str]  # tenant, idempotency key
@@ -170,6 +184,7 @@ class Records(Part):
         self._doubts: dict[ProgressKey, dict[RecordKey, None]] = {}
         self._decorated: dict[ProgressKey, dict[RecordKey, None]] = {}
         self.retained: dict[ProgressKey, int] = {}
+        self.occurrences: Container[ProgressKey] = ()  # the table of occurrences, once it is constructed
         self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
         for key, row in self.table.items():
             self._rows.add(row.tenant, 1)
@@ -233,6 +248,28 @@ class Records(Part):
         self._put(record)
         revision = self._emit(Kind.RECORD_BEGUN, record)
         return RecordBegun(outcome=BeginOutcome.NEW, attempt=record.attempt, owner=record.owner, revision=revision)
+
+    def add_trigger_key(self, key: str, fingerprint: bytes, occurrence: ProgressKey) -> Rejected | None:
+        """Store an unused key as that of the trigger that is about to create ``occurrence``."""
+        tenant = occurrence[0]
+        self._current(tenant, key)  # removes an expired record
+        record = Record(
+            tenant=tenant,
+            key=key,
+            state=RecordState.IN_PROGRESS,
+            attempt=1,
+            owner="",
+            fingerprint=fingerprint,
+            owner_loss=OwnerLoss.RETRY,
+            retention_ms=RETENTION_LONG_MS if self._has_ample_capacity() else RETENTION_DEFAULT_MS,
+            begun_ms=self._context.now_ms,
+            triggered=occurrence,
+        )
+        record = self._with_outcome(record, RecordState.COMPLETED)
+        refusal = self._rows.refusal(tenant, 1) or self._check_capacity(record)
+        if refusal is None:
+            self._put(record)
+        return refusal
 
     def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
         """Mark a record as an effect of an occurrence. ``begun`` is the result of ``begin``, and is returned."""
@@ -302,10 +339,13 @@ class Records(Part):
             return _not_found(command.key)
         if record.attempt != command.attempt:
             return _attempt_stale(record, command.attempt)
-        audit = {"actor": command.actor, "reason": command.reason}
         if command.resolution is Resolution.FORGET:
+            audit = {"actor": command.actor, "reason": command.reason}
             self._remove(record)
             return Done(revision=self._emit(Kind.RECORD_FORGOTTEN, record, cause="operator", **audit))
+        can_repair = self._context.has(Feature.REPAIRS)
+        if can_repair and record.lacks_result and command.resolution is Resolution.COMPLETED:
+            return self._store_resolution(replace(record, result=command.result, error="", resolved=True), command)
         if record.state is RecordState.COMPLETED:
             message = "the record is completed, and completes once: it can only be forgotten"
             return reject(Reason.RECORD_NOT_RUNNING, message, state=record.state.name)
@@ -323,12 +363,15 @@ class Records(Part):
         if earlier is not None and not result and state is earlier.state is RecordState.COMPLETED:
             result, error = earlier.result, earlier.error
         ended = self._with_outcome(record, state, result=result, error=error)
-        refusal = self._check_capacity(ended)
+        return self._store_resolution(replace(ended, resolved=can_repair), command)
+
+    def _store_resolution(self, record: Record, command: ResolveRecord) -> Done | Rejected:
+        refusal = self._check_capacity(record)
         if refusal is not None:
             return refusal
-        self._put(ended)
-        cause = command.resolution.name.lower()
-        return Done(revision=self._emit(Kind.RECORD_RESOLVED, ended, cause=cause, **audit))
+        self._put(record)
+        facts = {"cause": command.resolution.name.lower(), "actor": command.actor, "reason": command.reason}
+        return Done(revision=self._emit(Kind.RECORD_RESOLVED, record, **facts))
 
     def refill(self, command: BeginRecord, begun: RecordBegun) -> Result:
         """Rebuild the result of a retried ``begin`` from the record, because the cached result omits the payload."""
@@ -393,7 +436,9 @@ class Records(Part):
         return 0 < record.expires_ms <= self._context.now_ms and not self._is_retained(record)
 
     def _is_retained(self, record: Record) -> bool:
-        return record.effect is not None and record.effect.occurrence in self.retained
+        if record.effect is None:
+            return record.triggered in self.occurrences
+        return record.effect.occurrence in self.retained
 
     def effects(self, occurrence: ProgressKey) -> list[Record]:
         return [self.table[key] for key in self._effects.get(occurrence, ())]
@@ -409,11 +454,16 @@ class Records(Part):
         """Return whether an occurrence has a decorated effect."""
         return occurrence in self._decorated
 
-    def require_path(self, occurrence: ProgressKey) -> None:
-        """Make later attempts reach each effect of an occurrence, as if it were decorated and had no key."""
-        for record in self.effects(occurrence):
+    def require_path(self, effects: list[Record]) -> None:
+        """Make later attempts reach each of these effects, as if it were decorated and had no key.
+
+        A hold that was settled as the same work becomes such an effect too. The answer was about the old step results.
+        """
+        for record in effects:
             assert record.effect is not None
             placement = replace(record.effect.placement, decorated=True, key_definition="")
+            if record.state is RecordState.COMPLETED:
+                placement = replace(placement, stands_for="")
             self._put(replace(record, effect=replace(record.effect, placement=placement)))
 
     def stood_for(self, record: Record) -> Record | None:

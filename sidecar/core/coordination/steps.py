@@ -1,13 +1,14 @@
 """Steps: results that a run has stored, so that later attempts at its occurrence need not compute them again.
 
 Rules
-  * A stored result is never overwritten.
+  * A stored result is never overwritten. An operator's retry can drop it, with all steps that were saved after it.
   * Results are kept while the occurrence can continue. After that, only names and durations remain, until the
     occurrence leaves the history or new steps need the space.
   * Steps have their own size limit, so they never take space from records. At the limit, the steps of occurrences that
     have ended are evicted (step_space.py). If that is not enough, new results are rejected.
-  * A step that runs again may return something else, so the same work may become another effect. After an eviction, a
-    later attempt must therefore reach every earlier effect before it starts a new one (``Records.require_path``).
+  * A step that runs again may return something else, so the same work may become another effect. After an eviction or a
+    drop, a later attempt must therefore reach the earlier effects before it starts a new one
+    (``Records.require_path``). A drop spares a keyed effect that finished before the step, outside all other calls.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.records import ProgressKey, Records
+from sidecar.core.coordination.records import ProgressKey, Record, Records
 from sidecar.core.coordination.step_space import Need, StepSpace
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature, Since
@@ -43,6 +44,14 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     not_stored: str = ""
     # The number of steps that the occurrence had when this one was first saved.
     position: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
+    # The revision of the first event after the step was saved. It orders the step among effects and checkpoints.
+    revision: Annotated[int, Since(Feature.REPAIRS)] = 0
+
+    def precedes(self, record: Record) -> bool:
+        """Return whether the step was saved before an effect stopped running."""
+        assert record.effect is not None
+        stopped = (record.effect.stopped_ms or record.ended_ms, record.effect.ended_revision)
+        return not record.ended_ms or stopped >= (self.ended_ms, self.revision)
 
 
 class Loss(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -81,7 +90,8 @@ class Steps(Part):
         if before is not None and before.result is not None:
             return None
         if self._context.has(Feature.RECORDED_PATHS):
-            step = replace(step, position=len(self.of(step.occurrence)) if before is None else before.position)
+            position = len(self.of(step.occurrence)) if before is None else before.position
+            step = replace(step, position=position, revision=self._context.revision + 1)
         if step.not_stored and self._context.has(Feature.STEP_EVICTION):
             self._note_loss([step], run)
         (tenant, job, _, _), growth = step.occurrence, _size(step) - (0 if before is None else _size(before))
@@ -92,6 +102,28 @@ class Steps(Part):
         if refusal is None:
             self._put(step)
         return refusal
+
+    def since(self, first: StoredStep) -> list[StoredStep]:
+        """Return a step and those that were saved after it, which include the steps that enclose it."""
+        steps = self.of(first.occurrence).values()
+        return [each for each in steps if (each.ended_ms, each.position) >= (first.ended_ms, first.position)]
+
+    def drop_since(self, first: StoredStep) -> int:
+        """Remove a step and the later ones, so that they run again. Return their number."""
+        occurrence, steps = first.occurrence, self.since(first)
+
+        def may_change(record: Record) -> bool:
+            assert record.effect is not None
+            placement = record.effect.placement
+            # Only clients know which call an effect is inside of, and older ones do not even report that it is.
+            return first.precedes(record) or bool(placement.inside) or not placement.key_definition
+
+        self._records.require_path(list(filter(may_change, self._records.effects(occurrence))))
+        for step in steps:
+            self._space.grow(occurrence, -_size(self._table[occurrence].pop(step.key)))
+        if not self.of(occurrence):
+            self.forget(occurrence)
+        return len(steps)
 
     def set_need(self, occurrence: ProgressKey, need: Need) -> None:
         """Set how much an occurrence that has steps needs them. Until this is called, it counts as unfinished."""
@@ -111,7 +143,7 @@ class Steps(Part):
 
     def _evict(self, occurrence: ProgressKey) -> None:
         if occurrence in self._records.retained:
-            self._records.require_path(occurrence)
+            self._records.require_path(self._records.effects(occurrence))
             if steps := [step for step in self.of(occurrence).values() if step.result is not None]:
                 self._note_loss(steps, "")
         self.forget(occurrence)

@@ -3,6 +3,7 @@
 Rules
   * A run starts only if its estimated cost fits into every budget that covers it. An occurrence that fails a check is
     set aside, so it does not block other jobs.
+  * After a budget stopped an attempt, the need that it reported replaces the estimate, which covers a whole run.
   * If the budget has enough left but other runs have reserved it, the occurrence waits for those runs to end. It waits
     until its starting deadline, whatever the budget's policy.
   * If the budget is spent, its policy applies: skip, wait or ask. For a waiting occurrence, the starting deadline
@@ -25,6 +26,8 @@ from sidecar.core.extensions.approvals.approvals import Approvals
 from sidecar.core.extensions.budgets import run_caps
 from sidecar.core.extensions.budgets.budgets import Budgets, Shortage
 from sidecar.core.extensions.budgets.estimates import Estimates
+from sidecar.core.extensions.budgets.portions import total
+from sidecar.core.extensions.budgets.run_costs import RunCosts
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.extensions.notifications.blocked_jobs import BlockedJobs
@@ -39,7 +42,8 @@ from sidecar.core.jobs.runs.commands import ActionRequest
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.waits import Wait, Waiter
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NO_ALLOWANCE, UNCAPPED, Allowance, Cost
+from sidecar.core.kernel.costs import NO_ALLOWANCE, UNCAPPED, Allowance, Cost, Unit
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 
@@ -51,7 +55,7 @@ class Gates(Part, StartChecks):
         self._budgets, self._spending = context.part(Budgets), context.part(Spending)
         self._estimates, self._starts = context.part(Estimates), context.part(RunStarts)
         self._blocked_jobs, self._budget_alerts = context.part(BlockedJobs), context.part(BudgetAlerts)
-        self._actions = context.part(Actions)
+        self._actions, self._costs = context.part(Actions), context.part(RunCosts)
 
     def review(self, row: Occurrence, job: Job) -> None:
         self._approvals.review(row, job)
@@ -71,7 +75,8 @@ class Gates(Part, StartChecks):
     def admit(self, row: Occurrence, job: Job) -> Allowance | None:
         """Return the budget allowance for the run, or None if the occurrence must wait or has ended."""
         if (unit := run_caps.exhausted_unit(job.spec, row)) is not None:
-            error = run_caps.describe_exhaustion(unit, job.spec, row)
+            booked = total(each.booked for each in self._costs.unconfirmed_of(row))
+            error = run_caps.describe_exhaustion(unit, job.spec, row, booked)
             self._occurrences.end(row, OccurrenceState.FAILED, Why.OVER_CAP, error=error)
             return None
         if self._approvals.review(row, job):
@@ -85,7 +90,10 @@ class Gates(Part, StartChecks):
         allowance = self._spending.estimate(job) if self._budgets.table else NO_ALLOWANCE
         if not allowance.budgets:
             return NO_ALLOWANCE if cap == UNCAPPED else Allowance(cap=cap)
-        granted = (row.needed if row.may_exceed else allowance.granted.at_least(row.needed)).at_most(cap)
+        wanted = allowance.granted.at_least(row.needed)
+        if self._context.has(Feature.EXACT_NEEDS):
+            wanted = Cost(*(row.needed.of(unit) or wanted.of(unit) for unit in Unit))
+        granted = (row.needed if row.may_exceed else wanted).at_most(cap)
         need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
         binding = (key for key in allowance.budgets if key not in row.may_exceed)
         shortage = self._budgets.shortage(job.tenant, binding, need)

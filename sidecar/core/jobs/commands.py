@@ -14,7 +14,18 @@ from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.specification_checks import job_name_problem, specification_problem
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.field_bounds import Actor, Bound, Error, JobName, Name, Outcome, ReasonText, SessionId, Tenant
+from sidecar.core.kernel.field_bounds import (
+    Actor,
+    Bound,
+    Error,
+    JobName,
+    Key,
+    Name,
+    Outcome,
+    ReasonText,
+    SessionId,
+    Tenant,
+)
 from sidecar.core.kernel.levels import Feature, Since
 
 
@@ -213,6 +224,8 @@ class TriggerJob(Command, frozen=True, tag=45):
     traceparent: Annotated[str, Since(Feature.TRACING), Bound(0, bounds.TRACEPARENT_BYTES)] = ""
     # True if the caller's role applies to all tenants, which ``despite_pause`` needs during a pause of the fleet.
     for_fleet: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
+    # The key of the idempotency record that makes a repeat return the first occurrence.
+    key: Annotated[str, Since(Feature.TRIGGER_KEYS), Bound(0, bounds.KEY_BYTES_MAX)] = ""
 
     def normalized(self) -> Self:
         return replace(self, for_fleet=False)
@@ -312,3 +325,4 @@ class RetryOccurrence(Command, frozen=True, tag=49):
     attempt: int | None = None
     repeat_at_most_once: bool = False
     nothing_since_backup: bool = False
+    drop_from_step: Annotated[Key, Since(Feature.REPAIRS)] = ""

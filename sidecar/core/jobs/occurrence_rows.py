@@ -63,6 +63,14 @@ class Origin(IntEnum):
     BACKFILL = 4
 
 
+@unique
+class ResultType(IntEnum):
+    INFERRED = 0
+    TEXT = 1
+    BYTES = 2
+    NOT_KEPT = 3
+
+
 class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """One entry in the timeline of an occurrence. Not to be confused with a handler's stored steps (steps.py)."""
 
@@ -183,6 +191,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     forgotten: Annotated[Spans, Since(Feature.SAFE_REPEATS)] = ()
     # True if the outcome is unknown, and ``history_count`` spares the row as it spares a ``resumable`` one.
     spared: Annotated[bool, Since(Feature.SAFE_REPEATS)] = False
+    result_type: Annotated[ResultType, Since(Feature.RESULT_TYPES)] = ResultType.INFERRED
 
     @property
     def needs_newer_client(self) -> bool:

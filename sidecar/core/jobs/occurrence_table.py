@@ -35,10 +35,12 @@ from sidecar.core.jobs.occurrence_rows import (
     OccurrenceKey,
     OccurrenceState,
     Origin,
+    ResultType,
     progress_key,
 )
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import JobSpec
+from sidecar.core.jobs.trimmed import Trimmed
 from sidecar.core.jobs.waits import Wait, Waiter
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
@@ -103,6 +105,7 @@ class OccurrenceTable(Part, ABC):
         self._start_by = context.agenda.kind(Rank.OCCURRENCE_START, self._start_due_ms, self._on_start_deadline)
         self._becomes_ready = context.agenda.kind(Rank.OCCURRENCE_READY, self._ready_due_ms, self._become_ready)
         self.table: dict[OccurrenceKey, Occurrence] = {}
+        self._records.occurrences, self.trimmed = self.table, Trimmed()
         # The remaining attributes are derived from the table.
         self._tenants = context.part(Tenants)
         self._rows, self._bytes = self._tenants.usage["occurrences"], self._tenants.usage["job_bytes"]
@@ -440,7 +443,9 @@ class OccurrenceTable(Part, ABC):
             return
         for positions in index.counted.values():
             while len(positions) > job.spec.history_count:
-                self._remove(self.table[(*key, *positions[0][1:])])
+                row = self.table[(*key, *positions[0][1:])]
+                self._remove(row)
+                self.trimmed.add(row, self._context.now_ms)
 
     def _drop_oldest(self, key: Key) -> None:
         _, due_ms, sequence = self.by_job[key].history[0]
@@ -530,6 +535,7 @@ class OccurrenceTable(Part, ABC):
                     row,
                     result=b"",
                     reason=row.reason or reasons.write(Why.RESULT_NOT_KEPT, "it has made room for later ones"),
+                    result_type=ResultType.NOT_KEPT if self._context.has(Feature.RESULT_TYPES) else row.result_type,
                 )
             )
 

@@ -18,6 +18,8 @@ Rules
   * The overlap policy is applied at creation, against all unfinished occurrences of the job, catch-ups included.
     For a trigger with ``despite_pause``, only running ones count. Catch-ups and backfills are always queued.
   * A trigger with its own payload and a one-shot job are always queued too.
+  * A trigger with a key has its own payload, by default a copy of the job's. While its record lasts (records.py), a
+    repeat returns the first occurrence, whatever has become of it or of the job. A rejected trigger stores no key.
   * A job runs one occurrence at a time, or up to ``concurrent_max`` with the policy ALLOW. An occurrence that waits for
     a retry keeps its slot.
   * With the policy SKIP, a scheduled occurrence that overlaps with just one run is not skipped at once. It waits up to
@@ -50,6 +52,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Container, Iterable
+from hashlib import blake2b
 from typing import Any, Protocol
 
 from msgspec.structs import replace
@@ -92,7 +95,16 @@ from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers
-from sidecar.core.kernel.results import Backfilled, Done, OccurrenceCreated, PauseOverridden, Rejected
+from sidecar.core.kernel.results import (
+    Backfilled,
+    Done,
+    OccurrenceCreated,
+    PauseOverridden,
+    Reason,
+    Rejected,
+    TriggerRepeated,
+    reject,
+)
 from sidecar.core.kernel.snapshot import Saved, Value
 
 # How long to keep an occurrence that ended after its job was deleted.
@@ -185,6 +197,12 @@ class Occurrences(OccurrenceTable):
         return Done(revision=self._context.revision)
 
     def trigger(self, command: TriggerJob) -> OccurrenceCreated | Rejected:
+        if command.key and (record := self._records.find(command.tenant, command.key)):
+            if record.triggered is None or record.fingerprint != _fingerprint(command):
+                message = f"job {command.name} was already triggered with this key and another payload"
+                return reject(Reason.RECORD_MISMATCH, f"{message}: send the same payload, or use a new key")
+            *_, due_ms, sequence = record.triggered
+            return TriggerRepeated(due_ms=due_ms, sequence=sequence, revision=self._context.revision)
         job = self._find_startable(command.tenant, command.name, despite_pause=command.despite_pause)
         if isinstance(job, Rejected):
             return job
@@ -194,16 +212,20 @@ class Occurrences(OccurrenceTable):
         overrides = command.despite_pause and self._context.has(Feature.OPERATOR_RIGHTS)
         if overrides and by is not None:
             refusal = refusal or self._switches.check_override(job.tenant, job.name, by, for_fleet=command.for_fleet)
-        refusal = refusal or self._reserve(command.tenant, 1, len(command.payload or b""))
+        payload = job.spec.payload if command.key and command.payload is None else command.payload
+        refusal = refusal or self._reserve(command.tenant, 1, len(payload or b""))
+        due_ms, sequence = self._context.stamp.wall_ms, self._context.revision + 1
+        if command.key and refusal is None:
+            created = (job.tenant, job.name, due_ms, sequence)
+            refusal = self._records.add_trigger_key(command.key, _fingerprint(command), created)
         if refusal is not None:
             return refusal
-        due_ms, sequence = self._context.stamp.wall_ms, self._context.revision + 1
         self._create(
             job,
             due_ms,
             sequence,
             Origin.TRIGGER,
-            command.payload,
+            payload,
             actor=command.actor,
             reason=command.reason,
             despite_pause=command.despite_pause,
@@ -857,6 +879,10 @@ class Occurrences(OccurrenceTable):
 
     def emit(self, kind: Kind, row: Occurrence, **facts: Any) -> int:
         return self._context.emit(kind, row.tenant, row.job, due_ms=row.due_ms, sequence=row.sequence, **facts)
+
+
+def _fingerprint(command: TriggerJob) -> bytes:
+    return b"" if command.payload is None else blake2b(command.payload, digest_size=16).digest()
 
 
 def _stopped_by(switch: Switch) -> str:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 
 class Why(StrEnum):
-    """The keywords of ``Occurrence.reason``. services/translate/reasons.py describes them for users."""
+    """The keywords of ``Occurrence.reason``. text/reasons.py describes them for users."""
 
     # The causes of an interrupt. With a subject, KILLED names the switch that ended a waiting occurrence.
     KILLED = auto()
@@ -112,6 +112,8 @@ def write(keyword: str, detail: str = "", *, subject: str = "") -> str:
 IN_DOUBT_CANCELLED = write(Why.IN_DOUBT, "cancelled")
 SETTLED_AT_MOST_ONCE, SETTLED_KILLED = write(Why.SETTLED, Why.AT_MOST_ONCE), write(Why.SETTLED, Why.KILLED)
 DEFERRED_AT_MOST_ONCE, STOPPED_AT_MOST_ONCE = write(Why.AT_MOST_ONCE, "deferred"), write(Why.AT_MOST_ONCE, "stopped")
+# With these reasons, an occurrence is known to be unfinished, and waits for an operator to continue it.
+CONTINUABLE = (SETTLED_AT_MOST_ONCE, SETTLED_KILLED, DEFERRED_AT_MOST_ONCE, STOPPED_AT_MOST_ONCE, Why.KEY_FORMAT)
 
 
 class Waiting(NamedTuple):
@@ -154,3 +156,13 @@ def split_not_done(stored: str) -> tuple[str, int]:
     """Return the text before the count that ``add_not_done`` has appended, and that count."""
     before, found, count = stored.rpartition(f"{Why.EFFECTS_NOT_DONE}: ")
     return (before, int(count)) if found and count.isdecimal() else (stored, 0)
+
+
+# The start and the end of the advice that a budget adds to a reason or an error (extensions/budgets/unconfirmed.py).
+ADVICE, ADVICE_END = "If the unconfirmed cost was not billed, run: ", "--reason '...'"
+
+
+def without_advice(text: str, instead: str = "") -> str:
+    """Remove a budget's advice. Its command may be outdated, or truncated by a limit on the text's length."""
+    before, found, rest = text.partition("). If the unconfirmed")
+    return f"{before}){instead}{rest.partition(ADVICE_END)[2]}" if found else text

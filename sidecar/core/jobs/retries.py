@@ -7,6 +7,8 @@ Rules
   * A retry is rejected if the payload and checkpoint are gone, or if repeats.py finds an obstacle: an effect is in
     doubt, or another occurrence of the same due time has succeeded, is unfinished or is forgotten.
   * An at-most-once occurrence that may have started runs again only if the command explicitly asks for that.
+  * An operator can drop a stored step and the later ones (steps.py). That is rejected if a checkpoint followed the
+    step, because the handler would continue with what it made of the old result.
   * An agent may retry only failed and missed occurrences. Any other outcome either resulted from an operator's decision
     or requires one. An approval does not cover an agent's retry: if the job needs approvals, it asks again.
 """
@@ -15,6 +17,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from sidecar.core.coordination.steps import Steps
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import RetryOccurrence
@@ -31,7 +34,7 @@ from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, Reason, Rejected
+from sidecar.core.kernel.results import Done, Reason, Rejected, StepsDropped
 
 
 class Retries(Part):
@@ -39,7 +42,7 @@ class Retries(Part):
         super().__init__(context)
         self._jobs, self._switches = context.part(Jobs), context.part(Switches)
         self._occurrences, self._repeats = context.part(Occurrences), context.part(Repeats)
-        self._restoration = context.part(Restoration)
+        self._restoration, self._steps = context.part(Restoration), context.part(Steps)
 
     def handlers(self) -> Handlers:
         return {RetryOccurrence: self.retry}
@@ -53,8 +56,12 @@ class Retries(Part):
         key = (row.tenant, row.job)
         if row.state is OccurrenceState.UNKNOWN:
             self._jobs.count(key, row.state.name.lower(), -1)
+        step = self._steps.of(progress_key(row)).get(command.drop_from_step)
+        dropped, name = (self._steps.drop_since(step), step.name or step.key) if step else (0, "")
         row = replace(
-            self._occurrences.with_timeline_entry(row, "retried", actor=command.actor, reason=command.reason),
+            self._occurrences.with_timeline_entry(
+                row, "retried", cause=name, actor=command.actor, reason=command.reason
+            ),
             state=OccurrenceState.PENDING,
             reason="",
             result=b"",
@@ -79,11 +86,12 @@ class Retries(Part):
             nothing_since_backup=row.nothing_since_backup or command.nothing_since_backup,
         )
         self._occurrences.queue(replace(row, parked=self._occurrences.is_switched_off(row)))
-        return Done(
-            revision=self._occurrences.emit(
-                Kind.OCCURRENCE_RESOLVED, row, cause="retry", actor=command.actor, reason=command.reason
-            )
+        revision = self._occurrences.emit(
+            Kind.OCCURRENCE_RESOLVED, row, cause="retry", actor=command.actor, reason=command.reason
         )
+        if dropped:
+            return StepsDropped(revision=revision, summary=f"steps dropped: {dropped}, starting with {name}")
+        return Done(revision=revision)
 
     def check(self, command: RetryOccurrence, role: Role) -> Occurrence | Rejected:
         """Return the occurrence that the command would retry, or the rejection for a caller with ``role``."""
@@ -102,6 +110,8 @@ class Retries(Part):
         if command.nothing_since_backup and 0 < row.due_ms <= self._restoration.earlier_wall_ms:
             message = "the occurrence was due before an earlier restore, which may have lost some of its effects too"
             return not_retryable(row, "earlier_restore", message)
+        if command.drop_from_step and (refusal := self._check_drop(row, command.drop_from_step)):
+            return refusal
         if command.repeat_at_most_once:
             return row
         if not self._context.has(Feature.SAFE_REPEATS):
@@ -109,6 +119,20 @@ class Retries(Part):
         restored = self._restoration.may_have_run(row) and not command.nothing_since_backup
         rows = self._occurrences.sharing_progress(progress_key(row))
         return self._repeats.refusal(row, rows, REVIEWED, restored=restored) or row
+
+    def _check_drop(self, row: Occurrence, key: str) -> Rejected | None:
+        step = self._steps.of(progress_key(row)).get(key)
+        if step is None or step.result is None:
+            return not_retryable(
+                row, "no_step", "the occurrence has no stored result of that step, so a plain retry runs it again"
+            )
+        rows = self._occurrences.sharing_progress(step.occurrence)
+        if any(each.checkpoint and each.checkpoint_revision >= step.revision for each in rows):
+            message = (
+                "a checkpoint was saved after that step, and the retry would continue from it: choose a later step"
+            )
+            return not_retryable(row, "checkpoint", message)
+        return None
 
     def check_occurrence(self, row: Occurrence) -> Rejected | None:
         """Return the rejection that any caller would get for a retry of this occurrence, or None."""
@@ -143,7 +167,7 @@ def _has_inputs(row: Occurrence) -> bool:
 
 
 def _needs_operator(row: Occurrence, command: RetryOccurrence) -> bool:
-    if command.repeat_at_most_once or command.nothing_since_backup:
+    if command.repeat_at_most_once or command.nothing_since_backup or command.drop_from_step:
         return True
     decided = reasons.parse(row.reason).why in (Why.NOT_APPROVED, Why.RESOLVED)
     return decided or row.state not in (OccurrenceState.FAILED, OccurrenceState.MISSED)

@@ -15,6 +15,10 @@ AMOUNT_MAX = 10**15
 # A sum that would exceed this value is capped at it, so that every amount fits into 64 bits.
 SUM_MAX = 2**62
 MICROS = 1_000_000
+CAUSES_MAX, CAUSE_BYTES_MAX = 8, 16
+
+# Why a cost is unconfirmed: codes, each with its number of calls or runs (extensions/budgets/unconfirmed.py).
+Causes = tuple[tuple[str, int], ...]
 
 
 @unique
@@ -73,6 +77,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # The most that the job's own cap lets the run spend, and whether it denied the last extension (run_caps.py).
     cap: Annotated[Cost, Since(Feature.RUN_CAPS)] = UNCAPPED
     cap_reached: Annotated[bool, Since(Feature.RUN_CAPS)] = False
+    causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()  # of ``in_doubt``
 
     @property
     def held(self) -> Cost:
@@ -107,7 +112,9 @@ def format_amount(unit: int, amount: int) -> str:
     return f"${whole:,}" + (f".{micros:06}".rstrip("0").ljust(3, "0") if micros else "")
 
 
-def costs_problem(*costs: Cost | None) -> str | None:
+def costs_problem(*costs: Cost | None, causes: Causes = ()) -> str | None:
+    if len(causes) > CAUSES_MAX or not all(len(code) <= CAUSE_BYTES_MAX and 0 < n <= SUM_MAX for code, n in causes):
+        return f"causes must be at most {CAUSES_MAX} short codes, each with a positive count"
     for cost in costs:
         if cost is not None and not (0 <= cost.usd_micros <= AMOUNT_MAX and 0 <= cost.tokens <= AMOUNT_MAX):
             return f"amounts must be 0 to {AMOUNT_MAX}"

@@ -80,7 +80,7 @@ class Reason(IntEnum):
     TOKENS_FULL = 73
     OCCURRENCE_NOT_RETRYABLE = 74
     OCCURRENCE_PROTECTED = 75  # only an operator may retry the occurrence
-    RUN_ACTIVE = 78  # the cost of a run cannot be corrected before the run has ended
+    RUN_ACTIVE = 78  # a cost cannot be corrected, nor an effect's result added, before the run has ended
     JOB_PROTECTED = 93  # only an operator may do this to the job (protection.py)
     TOKEN_CREATOR_INVALID = 96
     TOKEN_AMBIGUOUS = 97
@@ -245,6 +245,16 @@ class PauseOverridden(OccurrenceCreated, frozen=True, tag=45):
     switches: tuple[str, ...]
 
 
+class StepsDropped(Done, frozen=True, tag=46):
+    """The result of a retry that dropped stored steps. ``summary`` goes to the audit log."""
+
+    summary: str = ""
+
+
+class TriggerRepeated(OccurrenceCreated, frozen=True, tag=47):
+    """The occurrence that an earlier trigger with the same key created."""
+
+
 class Backfilled(_Result, frozen=True, tag=43):
     """The result of a backfill, with one (due time, sequence, reason) entry per due time.
 
@@ -330,6 +340,8 @@ Result = (
     | JobDeleted
     | OccurrenceCreated
     | PauseOverridden
+    | StepsDropped
+    | TriggerRepeated
     | Backfilled
     | RunClaimed
     | RunFailed

@@ -2,10 +2,16 @@
 
 Features that level 3 lacks
   * ACTION_APPROVALS: a report's actions are dropped, so it is an ordinary failure.
+  * COST_CAUSES: unconfirmed costs have no causes, and the texts of budgets do not mention them.
+  * EXACT_NEEDS: an occurrence that a budget stopped also waits for the estimate of a whole run.
   * EXPIRING_COSTS: the cost of an old run stays until a limit on their number evicts it.
   * LARGE_SNAPSHOTS: a snapshot may have only 1 GiB, and the step store has 64 MiB by default.
+  * NAMED_REQUESTS: the notification about a blocked job does not mention its approval request.
   * RECORDED_PATHS: effects have no placement, and do not record the revision at which they ended. Every step has
     position 0. A checkpoint has no revision, and a success does not count the effects that are not done.
+  * REPAIRS: a completed record cannot get a result, and a record does not note that it was resolved. A step has no
+    revision, so every checkpoint counts as later.
+  * RESULT_TYPES: a result has no type, and its eviction leaves no mark on a row that already has a reason.
   * STEP_EVICTION: a full step store evicts only the names of finished steps, of the largest tenant or of the tenant in
     need. One job may fill the store.
   * SAFE_REPEATS: a row that leaves the history leaves no trace, so the services treat a due time as forgotten unless a

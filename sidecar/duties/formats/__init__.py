@@ -35,9 +35,15 @@ def render(rows: Sequence[Notification], sender: Sender) -> Message:
     receiver = receiver_of(url)
     if receiver is Receiver.GENERIC:
         (row,) = rows
-        return Message(name, url, generic.encode_payload(row), signed=True)
-    body = json.dumps(_BODIES[receiver](rows, sender), ensure_ascii=False, separators=(",", ":")).encode()
-    return Message(name, discord.confirmed(url) if receiver is Receiver.DISCORD else url, body, signed=False)
+        return Message(name, url, generic.encode_payload(row, sender.page_url), signed=True)
+    url = discord.confirmed(url) if receiver is Receiver.DISCORD else url
+    ended = alertmanager.backdated_resolutions(rows, sender) if receiver is Receiver.ALERTMANAGER else []
+    body = _encode(_BODIES[receiver](rows, sender))
+    return Message(name, url, body, signed=False, follow_up=_encode(ended) if ended else b"")
+
+
+def _encode(body: object) -> bytes:
+    return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def render_test(url: str, tenant: str, job: str, reason: str, sender: Sender) -> list[Message]:

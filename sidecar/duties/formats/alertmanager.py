@@ -1,11 +1,16 @@
 """Alerts for Alertmanager's API v2: one for each job or budget, because Alertmanager groups them itself.
 
 The labels identify an alert, so they hold only facts that cannot change while it is open.
+
+Alertmanager judges ``endsAt`` by its own clock, and an end in its future does not replace the alert's expiry. So each
+resolution is sent twice: with the true time, and then dated back by the tolerated clock skew. If both lie in its past,
+Alertmanager keeps the true one. Some versions ignore an end before the alert's start, so the first message also moves
+the start back. Firing alerts keep their true start, because Alertmanager skips ``group_wait`` for an old one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from sidecar.core.extensions.notifications.notifications import (
     BUDGET_EXHAUSTED,
@@ -13,13 +18,13 @@ from sidecar.core.extensions.notifications.notifications import (
     NEEDS_APPROVAL,
     Notification,
 )
+from sidecar.duties.formats.decisions import decision_lines
 from sidecar.duties.formats.escaping import escape_slack
 from sidecar.duties.formats.wording import NAME_MAX, TEST, Sender, cause_of, headline, iso, links, shorten
 
 # An alert expires this long after it was last sent. It is long, so that an outage of Tenure resolves nothing.
 EXPIRY_MS = 86_400_000
-# A test alert outlasts the default group_wait of 30 s, so that it reaches a receiver.
-TEST_EXPIRY_MS = 120_000
+SKEW_MAX_MS = 900_000
 _JOB = ("TenureJobNeedsAttention", "critical")
 _NAME_AND_SEVERITY = {
     BUDGET_WARNING: ("TenureBudgetWarning", "warning"),
@@ -30,10 +35,30 @@ _NAME_AND_SEVERITY = {
 
 
 def body(rows: Sequence[Notification], sender: Sender) -> object:
-    return [_alert(row, sender) for row in {row.alert: row for row in rows}.values()]
+    return [_alert(row, sender) | _times(row, sender) for row in _latest(rows)]
 
 
-def _alert(row: Notification, sender: Sender) -> object:
+def backdated_resolutions(rows: Sequence[Notification], sender: Sender) -> list[object]:
+    """Return the body of the second request. In the same request, Alertmanager might process them in either order."""
+    ended = (row for row in _latest(rows) if row.is_ending)
+    return [_alert(row, sender) | _times(row, sender) | {"endsAt": iso(row.wall_ms - SKEW_MAX_MS)} for row in ended]
+
+
+def _latest(rows: Sequence[Notification]) -> Iterable[Notification]:
+    return {row.alert: row for row in rows}.values()
+
+
+def _times(row: Notification, sender: Sender) -> dict[str, str]:
+    if row.what == TEST:  # Alertmanager uses its own clock, and ends the alert after its resolve_timeout.
+        return {}
+    starts_ms, ends_ms = row.wall_ms if row.budget else row.since_ms, sender.wall_ms + EXPIRY_MS
+    if row.is_ending:
+        # Alertmanager merges only intervals that overlap, so the backdated one must not be empty.
+        starts_ms, ends_ms = min(starts_ms, row.wall_ms - SKEW_MAX_MS - 1_000), row.wall_ms
+    return {"startsAt": iso(min(starts_ms, ends_ms)), "endsAt": iso(ends_ms)}
+
+
+def _alert(row: Notification, sender: Sender) -> dict[str, object]:
     name, severity = _NAME_AND_SEVERITY.get(row.ends or row.what, _JOB)
     labels = {"alertname": name, "severity": severity, "tenure_cluster": sender.cluster, "tenant": row.tenant}
     labels |= {"job_name": row.job, "budget": row.budget, "unit": row.unit, "window": row.window}
@@ -42,12 +67,9 @@ def _alert(row: Notification, sender: Sender) -> object:
     # Alertmanager's templates copy annotations into chats without escaping them.
     texts = {"summary": headline([row]), "description": cause_of(row), "owner": shorten(row.owner, NAME_MAX)}
     annotations = {key: escape_slack(text) for key, text in texts.items()} | {"runbook_url": found.get("Runbook", "")}
-    expiry_ms = TEST_EXPIRY_MS if row.what == TEST else EXPIRY_MS
-    ends_ms = row.wall_ms if row.is_ending else sender.wall_ms + expiry_ms
-    alert = {
+    annotations["description"] = "\n".join([annotations["description"], *decision_lines([row], escape_slack)]).strip()
+    alert: dict[str, object] = {
         "labels": {key: value for key, value in labels.items() if value},
         "annotations": {key: value for key, value in annotations.items() if value},
-        "startsAt": iso(min(row.wall_ms if row.budget else row.since_ms, ends_ms)),
-        "endsAt": iso(ends_ms),
     }
     return alert | ({"generatorURL": found["Dashboard"]} if "Dashboard" in found else {})

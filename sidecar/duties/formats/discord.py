@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from urllib.parse import urlsplit
 
 from sidecar.core.extensions.notifications.notifications import Notification
+from sidecar.duties.formats.decisions import decision_lines
 from sidecar.duties.formats.escaping import escape_markdown
 from sidecar.duties.formats.wording import Sender, describe, join_fitting, links
 
@@ -16,7 +17,7 @@ SUPPRESS_EMBEDS = 1 << 2
 
 def body(rows: Sequence[Notification], sender: Sender) -> object:
     linked = (f" [{label}](<{url}>)" for label, url in links(rows, sender).items())
-    footer = join_fitting(linked, LINKS_MAX)
+    footer = join_fitting(linked, LINKS_MAX - sum(map(len, decision_lines(rows, escape_markdown))))
     first, *rest = describe(rows, escape_markdown, CONTENT_MAX - len(footer))
     return {"content": "\n".join([first + footer, *rest]), "allowed_mentions": {"parse": []}, "flags": SUPPRESS_EMBEDS}
 

@@ -6,8 +6,9 @@ import hashlib
 import json
 
 from sidecar.core.extensions.notifications.notifications import LATE, Notification
+from sidecar.duties.formats.decisions import decision_lines
 from sidecar.duties.formats.escaping import escape_slack
-from sidecar.duties.formats.wording import TEST, headline, iso
+from sidecar.duties.formats.wording import TEST, dashboard_url, headline, iso
 
 
 def message_id(row: Notification) -> str:
@@ -16,13 +17,16 @@ def message_id(row: Notification) -> str:
     return f"msg_{hashlib.blake2b(named.encode(), digest_size=15).hexdigest()}"
 
 
-def encode_payload(row: Notification) -> bytes:
+def encode_payload(row: Notification, page_url: str = "") -> bytes:
     if row.budget:
         kind, facts = row.what.replace("_", "."), _budget_facts(row)
     else:
         kind, facts = TEST if row.what == TEST else f"job.{row.what}", _job_facts(row)
+    if page_url:
+        facts["dashboard_url"] = dashboard_url([row], page_url)
     # Slack-compatible receivers display ``text``, so it is escaped for them.
-    message = {"type": kind, "timestamp": iso(row.wall_ms), "data": facts, "text": escape_slack(headline([row]))}
+    text = "\n".join([escape_slack(headline([row])), *decision_lines([row], escape_slack)])
+    message = {"type": kind, "timestamp": iso(row.wall_ms), "data": facts, "text": text}
     return json.dumps(message, ensure_ascii=False, separators=(",", ":")).encode()
 
 

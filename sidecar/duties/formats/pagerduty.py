@@ -25,7 +25,7 @@ def body(rows: Sequence[Notification], sender: Sender) -> object:
     }
     if last.is_ending:
         return event | {"event_action": "resolve"}
-    lines = describe(rows, break_links, DETAILS_MAX)
+    lines = describe(rows, break_links, DETAILS_MAX, code="")
     # An incident keeps its first title, so the title must also fit the jobs that join later.
     summary = f"Many jobs of tenant {break_links(last.tenant)} need attention. " * bool(last.shared_ms) + lines[0]
     payload = {

@@ -20,7 +20,7 @@ def body(rows: Sequence[Notification], sender: Sender) -> object:
         # Unlike a TextBlock, a TextRun is not read as Markdown.
         "body": [
             {"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]}
-            for line in describe(rows, _escape, TEXT_MAX)
+            for line in describe(rows, _escape, TEXT_MAX, code="")
         ],
         "actions": [
             {"type": "Action.OpenUrl", "title": label, "url": url} for label, url in links(rows, sender).items()

@@ -11,8 +11,12 @@ from itertools import groupby
 from urllib.parse import quote
 
 from sidecar.core.extensions.approvals.actions import NOTIFIED_MAX
+from sidecar.core.extensions.budgets import unconfirmed
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification, Subject
+from sidecar.core.jobs.reasons import Why, parse, without_advice
+from sidecar.duties.formats.decisions import decision_lines
+from sidecar.text.reasons import in_words
 
 TEST = "test"
 NAME_MAX, CAUSE_MAX, ARGUMENTS_MAX = 150, 300, 600
@@ -57,9 +61,13 @@ def cause_of(row: Notification) -> str:
         return f"no success by {_EPOCH + timedelta(milliseconds=row.due_ms):%Y-%m-%d %H:%M} UTC"
     if row.what == kinds.RECOVERED:
         return ""
+    reason, error = map(without_advice, (row.reason, row.error))
+    reason = in_words(reason) if row.what in (kinds.FAILED, kinds.MISSED) else reason
+    if row.what == kinds.HELD and (parsed := parse(reason)).why is Why.KEY_FORMAT:
+        reason = parsed.detail  # The other causes of a blocked job are ordinary words.
     # Each part is shortened by itself, so that a long reason cannot push out the error.
-    parts = [part for part in (row.reason, row.error) if part]
-    if len(parts) == 2 and row.error in row.reason[:CAUSE_MAX]:
+    parts = [part for part in (reason, error) if part]
+    if len(parts) == 2 and error in reason[:CAUSE_MAX]:
         parts.pop()
     return ": ".join(shorten(part, CAUSE_MAX // len(parts)) for part in parts)
 
@@ -77,7 +85,24 @@ def headline(rows: Sequence[Notification]) -> str:
         line = f"{_noun(last).capitalize()} {name_of(last)} {_story(rows)}"
     cause = next(filter(None, map(cause_of, reversed(rows))), "").rstrip(".")
     line += "." if not cause else f": {cause}." if cause_of(last) else f". The cause was: {cause}."
-    return line + (f" Owner: {shorten(last.owner, NAME_MAX)}." if last.owner else "") + _time(last.wall_ms)
+    line += f" Owner: {shorten(last.owner, NAME_MAX)}." if last.owner else ""
+    return line + _time(last.wall_ms) + _advise_settling([last])
+
+
+def _advise_settling(rows: Iterable[Notification]) -> str:
+    """Return one sentence that settles the unconfirmed costs of all rows. It is last, so that it can be copied."""
+    tenants, causes = set(), list[tuple[str, int]]()
+    for row in rows:
+        for tenant, found in map(unconfirmed.read_advice, (row.reason, row.error)):
+            # An error is an agent's text, which must not name another tenant.
+            if found and tenant in ("", row.tenant):
+                tenants.add(tenant)
+                causes += found
+    return (
+        f" {unconfirmed.advise(min(tenants) if len(tenants) == 1 else '', unconfirmed.combine(causes))}"
+        if causes
+        else ""
+    )
 
 
 def _time(wall_ms: int) -> str:
@@ -105,11 +130,14 @@ def by_subject(rows: Sequence[Notification]) -> list[list[Notification]]:
     return list(subjects.values())
 
 
-def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: int) -> list[str]:
+def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: int, code: str = "`") -> list[str]:
     """Return the escaped lines of a message. Together they take at most ``most`` UTF-16 code units.
 
-    The first line is complete by itself. The others get equal parts of the remaining space, as far as they need it.
+    The first line is complete by itself. The lines for deciding a request stay whole, and the others get equal parts of
+    the remaining space, as far as they need it. ``code`` is the format's mark for literal text.
     """
+    decision = decision_lines(rows, escape, code)
+    most -= sum(length(line) + 1 for line in decision)
     subjects = by_subject(rows)
     if len(subjects) <= DETAILED_MAX:
         lines = [headline(each) for each in subjects] + _approval_facts(rows[-1])
@@ -118,7 +146,7 @@ def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: i
     for done, at in enumerate(sorted(range(len(lines)), key=lambda at: len(lines[at]))):
         lines[at] = _fit(lines[at], escape, most // (len(lines) - done) - 1)
         most -= length(lines[at]) + 1
-    return lines
+    return [lines[0], *decision, *lines[1:]]
 
 
 def length(text: str) -> int:
@@ -149,7 +177,8 @@ def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
     owners = Counter(shorten(each[-1].owner, NAME_MAX) for each in subjects if each[-1].owner)
     first_line = "; ".join(counts) + "." + _most_common("Cause", causes, 1) + _most_common("Owner", owners, 5)
     lists = (f"{count}: {', '.join(names)}" for count, names in zip(counts, outcomes.values(), strict=True))
-    return [first_line + _time(max(each[-1].wall_ms for each in subjects)), *lists]
+    first_line += _time(max(each[-1].wall_ms for each in subjects)) + _advise_settling(each[-1] for each in subjects)
+    return [first_line, *lists]
 
 
 def _most_common(label: str, counts: Counter[str], most: int) -> str:
@@ -192,9 +221,23 @@ def links(rows: Sequence[Notification], sender: Sender) -> dict[str, str]:
     if runbooks := Counter(row.runbook_url for row in rows if row.runbook_url):
         found["Runbook" if len(runbooks) == 1 else "Runbook (one of several)"] = runbooks.most_common(1)[0][0]
     if page:
-        view = f"job/{quote(last.tenant, safe='')}/{quote(last.job, safe='')}" if last.job else ""
-        found["Dashboard"] = f"{page}/#/{'' if len(by_subject(rows)) > 1 else 'budgets' if last.budget else view}"
+        found["Dashboard"] = dashboard_url(rows, page)
     return {label: _encode_url(url) for label, url in found.items()}
+
+
+def dashboard_url(rows: Sequence[Notification], page_url: str) -> str:
+    """Return the URL of the narrowest view that covers all notifications of a message."""
+    last, start = rows[-1], f"{page_url.rstrip('/')}/#/"
+    if len({(row.job, row.budget) for row in rows}) > 1 or not last.job:
+        return start + "budgets" * all(row.budget for row in rows)
+    job = f"{quote(last.tenant, safe='')}/{quote(last.job, safe='')}"
+    # A notification that counts repeats has the due time of the last one, and the sequence of the first.
+    is_single = {(row.due_ms, row.sequence, row.times, row.count) for row in rows} == {
+        (last.due_ms, last.sequence, 1, 1)
+    }
+    if is_single and last.what not in (kinds.LATE, kinds.HELD, TEST):
+        return f"{start}occurrence/{job}/{last.due_ms}/{last.sequence}"
+    return f"{start}job/{job}"
 
 
 def _encode_url(url: str) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from typing import Generic, Protocol, TypeVar
 
+from sidecar.core.jobs.occurrence_rows import OccurrenceKey
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.proposer import AsyncProposer
 
@@ -82,6 +83,7 @@ class EventDispatcher:
         self.waiters: Registry[str] = Registry()  # by waiter name, the unique name of a waiting call
         self.records: Registry[NameKey] = Registry()
         self.leases: Registry[NameKey] = Registry()
+        self.outcomes: Registry[OccurrenceKey] = Registry()
         self.work: Registry[str] = Registry()  # by tenant
         self.switches: Registry[str] = Registry()  # by tenant, with "" for the fleet
         self.streams: dict[str, StreamSink] = {}  # by session
@@ -106,6 +108,8 @@ class EventDispatcher:
     def _dispatch_job_event(self, event: Event) -> None:
         if event.kind in _SWITCH_EVENTS:
             self.switches.notify(event.tenant, event)
+        elif event.kind is Kind.OCCURRENCE_ENDED:
+            self.outcomes.notify((event.tenant, event.subject, event.due_ms, event.sequence), event)
         if event.kind not in _WORK_EVENTS:
             return
         if event.tenant == FLEET:
@@ -118,6 +122,7 @@ class EventDispatcher:
         self.work.notify_all()
         self.leases.notify_all()
         self.records.notify_all()
+        self.outcomes.notify_all()
         self.switches.notify_all()
         for sink in list(self.streams.values()):
             sink.on_event(None)

@@ -19,7 +19,7 @@ from sidecar.core.machine import Machine
 from sidecar.core.wiring import CLUSTER_ACTOR
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.translate.job_views import Views
-from sidecar.services.translate.reasons import describe
+from sidecar.text.reasons import describe, in_words
 
 # An occurrence that has waited longer than this is late.
 LATE_MS = 60_000
@@ -178,7 +178,7 @@ class HealthCheck:
             return JobHealth(job, _LATE, JobCause.JOB_CAUSE_NO_FREE_SLOT, waiting, waiting.due_ms)
         if not is_late:
             return None
-        detail = reasons.write(cause, subject=subject)
+        detail = in_words(reasons.write(cause, subject=subject))
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_WAITING, waiting, waiting.due_ms, detail)
 
     def _list_finished(self, job: Job) -> Iterator[Occurrence]:

@@ -269,6 +269,9 @@ class Overviews(Resource):
             return "its work stays queued until an operator ends the pause"
         if health.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
             return "it does not run until the budget is created"
+        if health.shortage is not None and health.shortage.is_unconfirmed:
+            end = utc(health.shortage.ends_wall_ms)
+            return f"it can run again when the budget's unconfirmed cost is settled, or its window ends at {end}"
         if health.shortage is not None and health.shortage.can_ever_fit:
             return f"it can run again when the budget's window ends at {utc(health.shortage.ends_wall_ms)}"
         if health.shortage is not None:

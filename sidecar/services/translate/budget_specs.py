@@ -6,10 +6,10 @@ from typing import Any
 
 from tenure.v1 import budget_pb2, job_pb2
 
-from sidecar.core.extensions.budgets import windows
+from sidecar.core.extensions.budgets import unconfirmed, windows
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.jobs import specification as s
-from sidecar.core.kernel.costs import AMOUNT_MAX, NOTHING, Cost, Unit
+from sidecar.core.kernel.costs import AMOUNT_MAX, NOTHING, Causes, Cost, Unit
 from sidecar.core.kernel.levels import Feature
 from sidecar.scheduling import zones
 from sidecar.services.calls import fields as check
@@ -18,6 +18,7 @@ from sidecar.services.translate import webhooks
 
 # When a budget is set, it stores the UTC offsets of its time zone from PAST_MS before that moment to AHEAD_MS after it.
 PAST_MS, AHEAD_MS = 40 * windows.DAY_MS, 3_660 * windows.DAY_MS
+REPORTED_CAUSES_MAX = 64
 
 
 def check_enum(message: Any, name: str, at: str, default: int = 0) -> int:
@@ -35,13 +36,23 @@ def cost_of(message: job_pb2.Cost, at: str) -> Cost:
 
 
 def doubt_of(request: Any, level: int) -> Cost:
-    """Validate and return the part of a report's ``spent`` that is in doubt. Below feature level 3 it is dropped."""
+    """Validate and return the part of a report's ``spent`` that is unconfirmed. Below feature level 3 it is dropped."""
     in_doubt, spent = request.in_doubt, request.spent
     amount = Cost(
         check.number(in_doubt.usd_micros, "in_doubt.usd_micros", 0, max(0, spent.usd_micros)),
         check.number(in_doubt.tokens, "in_doubt.tokens", 0, max(0, spent.tokens)),
     )
     return amount if level >= Feature.COST_LEDGER else NOTHING
+
+
+def causes_of(request: Any, level: int) -> Causes:
+    """Return why a report's cost is unconfirmed. A cause that is not understood must not get the report rejected."""
+    in_doubt = request.in_doubt
+    if level < Feature.COST_CAUSES or not (in_doubt.usd_micros or in_doubt.tokens):
+        return ()
+    stated = (each for each in in_doubt.causes[:REPORTED_CAUSES_MAX] if each.count > 0)
+    known = ((each.code if unconfirmed.is_code(each.code) else unconfirmed.UNKNOWN, each.count) for each in stated)
+    return unconfirmed.combine(known) or ((unconfirmed.UNKNOWN, 1),)
 
 
 def cost_message(cost: Cost) -> job_pb2.Cost | None:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from tenure.v1 import budget_pb2, job_pb2
 
 from sidecar.core.extensions.budgets import overruns
-from sidecar.core.extensions.budgets.budgets import Budget
+from sidecar.core.extensions.budgets.budgets import Budget, Spender
 from sidecar.core.extensions.budgets.run_caps import OPTIONS
 from sidecar.core.extensions.budgets.run_costs import RunCost
 from sidecar.core.extensions.budgets.specification import Cap
@@ -19,6 +19,13 @@ from sidecar.core.kernel.costs import NOTHING, UNCAPPED, Cost, Unit, format_amou
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.machine import Machine
 from sidecar.services.translate.budget_specs import budget_message, cap_message, cost_message
+from sidecar.services.translate.unconfirmed_costs import (
+    booked_by,
+    cause_messages,
+    unconfirmed_message,
+    unconfirmed_of_job,
+    unsettled_message,
+)
 
 UNSETTLED_SHOWN_MAX, SPENDERS_SHOWN_MAX, RUNS_SHOWN_PER_CAP = 20, 10, 5
 UNCONFIRMED_SHOWN_MAX = 20
@@ -86,7 +93,7 @@ def _costliest_runs(
             job=run.occurrence[1],
             run_id=run.run,
             spent=cost_message(run.booked.spent),
-            in_doubt=cost_message(run.booked.in_doubt),
+            in_doubt=unconfirmed_message([run.booked]),
             ended_wall_ms=run.wall_ms,
         )
 
@@ -113,12 +120,22 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
         raised_reason=row.raised.reason,
         waiting=machine.count_budget_waiters(row.key),
         skipped_total=row.skipped,
-        unsettled=map(_unsettled_message, heapq.nlargest(UNSETTLED_SHOWN_MAX, counted, key=lambda each: each.revision)),
+        unsettled=map(unsettled_message, heapq.nlargest(UNSETTLED_SHOWN_MAX, counted, key=lambda each: each.revision)),
         unsettled_total=len(counted),
         spenders=[
-            budget_pb2.BudgetSpender(tenant=each.job[0], job=each.job[1], spent=cost_message(each.spent))
+            _spender(machine, row, each)
             for each in heapq.nlargest(SPENDERS_SHOWN_MAX, seen, key=lambda each: each.spent.of(first.unit))
         ],
+    )
+
+
+def _spender(machine: Machine, row: Budget, spender: Spender) -> budget_pb2.BudgetSpender:
+    first, (tenant, job) = row.spec.caps[0], spender.job
+    ended = (each for each in machine.run_costs.unconfirmed_of_job(spender.job) if row.key in each.charge.budgets)
+    held = [each.held_by(row.key, first.window) for each in ended if each.revision > row.account(first).opened]
+    held += (booked_by(run) for run in machine.runs_of_job(tenant, job) if row.key in run.share.budgets)
+    return budget_pb2.BudgetSpender(
+        tenant=tenant, job=job, spent=cost_message(spender.spent), in_doubt=unconfirmed_message(held)
     )
 
 
@@ -130,6 +147,7 @@ def _use(row: Budget, cap: Cap, reserved: Cost, tenants: Collection[str]) -> bud
         raised=row.raised.by.of(cap.unit),
         spent=account.spent.of(cap.unit),
         in_doubt=account.in_doubt.of(cap.unit),
+        causes=cause_messages(account.causes) if account.in_doubt.of(cap.unit) else (),
         reserved=reserved.of(cap.unit),
         left=row.seen_by("").remaining_under(cap, reserved),
         overrun=overruns.total(account.overruns).of(cap.unit),
@@ -140,17 +158,6 @@ def _use(row: Budget, cap: Cap, reserved: Cost, tenants: Collection[str]) -> bud
         ],
         starts_wall_ms=account.start_ms,
         ends_wall_ms=account.end_ms,
-    )
-
-
-def _unsettled_message(row: RunCost) -> budget_pb2.UnsettledRun:
-    return budget_pb2.UnsettledRun(
-        tenant=row.occurrence[0],
-        job=row.occurrence[1],
-        run_id=row.run,
-        reported=cost_message(row.booked.certain),
-        in_doubt=cost_message(row.booked.in_doubt),
-        lost_wall_ms=row.wall_ms,
     )
 
 
@@ -210,6 +217,7 @@ def job_cost(machine: Machine, job: Job) -> job_pb2.JobCost | None:
     return job_pb2.JobCost(
         total=cost_message(known.total + active),
         last=cost_message(known.last),
+        in_doubt=unconfirmed_of_job(machine, key),
         estimate=cost_message(estimate.granted),
         unreported=known.unreported,
         budgets=[name for _, name in estimate.budgets],

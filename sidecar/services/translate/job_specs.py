@@ -323,7 +323,7 @@ def schedule_message(schedule: Schedule) -> job_pb2.Schedule:
 
 
 def schedule_text(schedule: Schedule) -> str:
-    """Describe a schedule, including its cron dialect, time zone and daylight saving behaviour."""
+    """Describe a schedule, including its time zone and daylight saving behaviour."""
     try:
         return schedules.compile_schedule(schedule).describe()
     except schedules.ScheduleError as error:
@@ -355,7 +355,8 @@ def text_of(spec: JobSpec) -> str:
         s.Overlap.ALLOW: f"up to {spec.concurrent_max} run at once, more are skipped",
     }[spec.overlap]
     spread = f"; spread over {durations.duration(spec.jitter_ms)}" if spec.jitter_ms else ""
-    return f"{schedule_text(spec.schedule)}{spread}; {late}; {overlap}"
+    late = "" if spec.schedule.kind is ScheduleKind.MANUAL else f"; {late}"
+    return f"{schedule_text(spec.schedule)}{spread}{late}; {overlap}"
 
 
 def differences(wanted: JobSpec | Schedule | Retry, there: JobSpec | Schedule | Retry, at: str = "") -> list[str]:

@@ -8,6 +8,7 @@ from sidecar.core.commands import JobDefinition, SwitchMode
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs.jobs import Job, JobRevision
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin, TimelineEntry, progress_key
+from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.specification import JobSpec, Overlap
 from sidecar.core.kernel.results import AppliedJob, JobChange
@@ -17,6 +18,7 @@ from sidecar.scheduling.expected import expected_ms
 from sidecar.services.progress import count_progress, describe_loss
 from sidecar.services.translate import budget_views, job_specs, limit_warnings, traces, webhooks
 from sidecar.services.translate.budget_specs import cost_message
+from sidecar.services.translate.unconfirmed_costs import booked_by, unconfirmed_message, unconfirmed_of_occurrence
 
 RECENT_MAX = 5
 # The number of occurrences to scan for a job's recent results. Unfinished occurrences are skipped.
@@ -32,8 +34,7 @@ class Views:
 
     def __init__(self, runtime: Runtime) -> None:
         self._clock, self._proposer = runtime.clock, runtime.proposer
-        self._machine, self._hooks_allowed = runtime.proposer.machine, runtime.settings.hooks_allowed
-        self._has_hooks_key = runtime.settings.hooks_key is not None
+        self._machine, self._runtime = runtime.proposer.machine, runtime
         self._spans = runtime.spans
 
     def now_ms(self) -> int:
@@ -77,6 +78,7 @@ class Views:
             warnings=[
                 *job_specs.warnings_of(row.spec, wall_ms, row.flag_since_ms),
                 *budget_views.warnings(machine, row.tenant, row.name, row.spec),
+                *(() if listed else webhooks.job_warnings(self._runtime, row.tenant, row.name, row.spec)),
                 *webhooks.link_warnings(row, row.spec),
             ],
             missed_total=row.missed,
@@ -123,7 +125,7 @@ class Views:
                 *job_specs.warnings_of(
                     definition.spec, self.wall_ms(), flag_since_ms, applied=done.change is not JobChange.UNCHANGED
                 ),
-                *webhooks.warnings(self._machine, self._hooks_allowed, definition, has_key=self._has_hooks_key),
+                *webhooks.job_warnings(self._runtime, done.tenant, done.name, definition.spec),
                 *webhooks.link_warnings(job, definition.spec),
                 *budget_views.warnings(self._machine, done.tenant, done.name, definition.spec),
                 *limit_warnings.warnings(self._machine, done.tenant, definition.spec),
@@ -135,9 +137,9 @@ class Views:
         if done.change is JobChange.CREATED:
             return None
         wanted = done.revision - (done.change is JobChange.CHANGED)
-        return self._spec_of(done.tenant, done.name, wanted)
+        return self.spec_of(done.tenant, done.name, wanted)
 
-    def _spec_of(self, tenant: str, name: str, revision: int) -> JobSpec | None:
+    def spec_of(self, tenant: str, name: str, revision: int) -> JobSpec | None:
         job = self._machine.job(tenant, name)
         if job is not None and job.revision == revision:
             return job.spec
@@ -164,6 +166,9 @@ class Views:
             session_id=run.session if run is not None else "",
             error=row.error,
             result=b"" if listed else row.result,
+            result_type=job_pb2.RESULT_TYPE_NOT_KEPT
+            if _lacks_result(row)
+            else job_pb2.ResultType.ValueType(row.result_type),
             ended_wall_ms=row.ended_wall_ms,
             first_due_wall_ms=row.first_due_ms or row.due_ms,
             count=row.count,
@@ -175,6 +180,7 @@ class Views:
             shadow=row.shadow,
             steps=() if listed else map(_step, row.steps),
             cost=cost_message(row.cost if run is None else row.cost + run.share.spent),
+            in_doubt=unconfirmed_of_occurrence(self._machine, row),
             approval_id=row.question.approval if row.question else "",
             progress=count_progress(self._machine, row),
             lost_steps=describe_loss(self._machine, progress_key(row)),
@@ -191,7 +197,7 @@ class Views:
         now_ms = self.now_ms()
         session = self._machine.session(row.session)
         occurrence = self._machine.occurrence(row.tenant, row.job, row.due_ms, row.sequence)
-        spec = self._spec_of(row.tenant, row.job, row.job_revision)
+        spec = self.spec_of(row.tenant, row.job, row.job_revision)
         payload = occurrence.payload if occurrence is not None else None
         if payload is None:
             payload = spec.payload if spec is not None else b""
@@ -234,6 +240,7 @@ class Views:
             may_overlap=spec is not None and spec.overlap is Overlap.ALLOW,
             share=budget_views.run_allowance(self._machine, row),
             spent=cost_message(row.share.spent),
+            in_doubt=unconfirmed_message([booked_by(row)]),
             feature_level=self._machine.level,
             limits=row.limits,
             retries=occurrence.retries if occurrence is not None else 0,
@@ -313,6 +320,12 @@ def _brief_switch(row: Switch) -> switch_pb2.Switch:
     return switch_pb2.Switch(
         switch_id=row.switch, scope=scope, job=row.job, mode=mode, set_wall_ms=row.set_wall_ms, active=True
     )
+
+
+def _lacks_result(row: Occurrence) -> bool:
+    """Return whether the reason of a success shows that its empty result is not what the handler returned."""
+    lost = (Why.RESULT_NOT_KEPT, Why.RESOLVED, Why.RECORD_COMPLETED)
+    return row.state is OccurrenceState.SUCCEEDED and not row.result and parse(row.reason).why in lost
 
 
 def _step(row: TimelineEntry) -> job_pb2.OccurrenceStep:

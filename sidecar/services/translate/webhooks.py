@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from shlex import quote
 from urllib.parse import urlsplit
 
-from sidecar.core.commands import JobDefinition
 from sidecar.core.extensions.notifications.notifications import Notification
-from sidecar.core.extensions.notifications.receivers import Receiver, check_options, has_unknown_options, receiver_of
+from sidecar.core.extensions.notifications.receivers import (
+    CHATS,
+    PAGERS,
+    check_options,
+    has_unknown_options,
+    receiver_of,
+)
 from sidecar.core.extensions.notifications.webhooks import is_job
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.specification import URL_BYTES_MAX, JobSpec, notify_of
 from sidecar.core.machine import Machine
 from sidecar.duties import webhook_urls
-from sidecar.duties.webhooks import NEEDS_KEY
+from sidecar.duties.approval_links import why_no_link
+from sidecar.duties.webhooks import why_not_sent
+from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.calls.errors import Problem
-from sidecar.text.redacted import hide_url, is_placeholder
+from sidecar.text.redacted import HIDDEN, hide_url, is_placeholder
 
 
 def target(text: str, field: str) -> str:
@@ -31,7 +38,8 @@ def target(text: str, field: str) -> str:
     reject_placeholder(text, field)
     if wrong := webhook_urls.check_url(text) or check_options(text):
         allowed = f"an http or https URL, or the name of a job; {wrong}"
-        raise check.invalid(Problem.FIELD_INVALID, field, hide_url(text), allowed)
+        # A password with a '/' would be taken for a part of the host.
+        raise check.invalid(Problem.FIELD_INVALID, field, HIDDEN if "@" in text else hide_url(text), allowed)
     return text
 
 
@@ -42,24 +50,48 @@ def reject_placeholder(value: str | bytes, field: str) -> None:
         raise check.invalid(Problem.FIELD_INVALID, field, value, remedy)
 
 
-def warnings(machine: Machine, allowed: Sequence[str], job: JobDefinition, *, has_key: bool) -> Iterator[str]:
-    """Yield a warning for each of a job's notification targets that is missing or not allowed."""
-    notify = {"approval.notify": job.spec.approval.notify} if job.spec.approval else {}
-    for name, target_name in (job.spec.hooks._asdict() | notify).items():
-        if target_name and is_job(target_name) and machine.job(job.tenant, target_name) is None:
-            yield f"{name}: there is no job {target_name} yet"
-        elif target_name and not is_job(target_name) and (why := webhook_urls.check_allowed(target_name, allowed)):
+def warnings(runtime: Runtime, tenant: str, targets: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each target that will not be notified. ``targets`` is keyed by the options' names."""
+    machine, settings = runtime.proposer.machine, runtime.settings
+    for name, target_name in targets.items():
+        if not target_name:
+            continue
+        if is_job(target_name):
+            # The fleet's target job is another one in each tenant.
+            if tenant and machine.job(tenant, target_name) is None:
+                yield f"{name}: there is no job {target_name} yet"
+            continue
+        if why := why_not_sent(target_name, settings.hooks_allowed, settings.hooks_key):
             yield f"{name}: nothing will be sent there, because {why}"
-        elif not (is_job(target_name) or has_key) and receiver_of(target_name) is Receiver.GENERIC:
-            yield f"{name}: nothing will be sent there, because {NEEDS_KEY}"
         if has_unknown_options(target_name):
             yield f"{name}: a part after '#' is ignored. The options are format=NAME and routing_key=KEY"
+
+
+def job_warnings(runtime: Runtime, tenant: str, name: str, spec: JobSpec) -> Iterator[str]:
+    notify = notify_of(spec)
+    yield from warnings(runtime, tenant, spec.hooks._asdict() | {"approval.notify": notify})
+    yield from (f"{hook}: no job notifies itself" for hook, each in spec.hooks._asdict().items() if each == name)
+    # The target of a fleet budget is hidden from tenants.
+    if (budget := runtime.proposer.machine.budgets.table.get((tenant, spec.budget))) is not None:
+        yield from budget_warnings(runtime, tenant, budget.name, budget.spec.notify)
+    if receiver_of(notify) in CHATS:
+        yield from no_link_warnings(runtime, notify)
+
+
+def budget_warnings(runtime: Runtime, tenant: str, name: str, notify: str) -> Iterator[str]:
+    return warnings(runtime, tenant, {f"budget {name}: notify": notify})
+
+
+def no_link_warnings(runtime: Runtime, notify: str) -> Iterator[str]:
+    if why := why_no_link(notify, runtime.settings.page_url):
+        yield f"approval.notify: its messages have no approval links, because {why}"
 
 
 def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:
     """Yield a warning if the job's ``approval.notify`` gets no approval links, or is not the operator's."""
     notify = notify_of(spec)
-    if job is not None and notify and not is_job(notify) and notify == notify_of(job.spec) != job.trusted_notify:
+    takes_links = notify and not is_job(notify) and receiver_of(notify) not in PAGERS
+    if job is not None and takes_links and notify == notify_of(job.spec) != job.trusted_notify:
         yield (
             "approval.notify: this address gets no approval links and no payloads, because it was set by an agent, "
             "from code, or before the upgrade to 0.3.0 was finished. An operator can confirm the address: "

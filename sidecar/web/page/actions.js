@@ -3,8 +3,8 @@
 import { call, canAct, listAll } from './api.js'
 import { button, checkbox, choice, confirmAction, field, showNotice } from './dialog.js'
 import { differences } from './differences.js'
-import { author, h, pluralize } from './dom.js'
-import { doubtCount } from './progress.js'
+import { author, h, occurrenceUrl, pluralize } from './dom.js'
+import { doubtCount } from './occurrence/doubts.js'
 import { isContinuable, needsNewerClient } from './reasons.js'
 import { retry } from './retry.js'
 import { duration, renderTime } from './units.js'
@@ -146,11 +146,8 @@ export async function settle(job, reload, one) {
   const held = () => listAll('JobService.ListOccurrences', { tenant: job.tenant, job: job.name, heldOnly: true }, 'occurrences')
   const row = one ?? (await held()).at(-1)
   if (!row) return showNotice('No occurrence of this job needs review any more.')
-  if (doubtCount(row)) {
-    // Effects in doubt must be settled first, so go to the job's page, which lists them.
-    location.hash = `#/job/${encodeURIComponent(job.tenant)}/${encodeURIComponent(job.name)}`
-    return document.querySelector('.doubts button')?.focus()
-  }
+  // Effects in doubt must be settled first, and the occurrence's page lists them.
+  if (doubtCount(row)) return location.assign(occurrenceUrl(row))
   // Where Retry is available, it is the only way to continue the occurrence.
   const resolutions = choice('resolution', row.canRetry ? { SUCCEEDED: RESOLUTIONS.SUCCEEDED, FAILED: RESOLUTIONS.FAILED } : RESOLUTIONS)
   if (isContinuable(row)) resolutions.value = row.canRetry ? 'FAILED' : 'RETRY'

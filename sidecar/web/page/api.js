@@ -5,11 +5,15 @@ import { escapeInvisible } from './dom.js'
 const TOKEN = 'tenure-token'
 
 // The token arrives in the URL fragment, which browsers never send to a server. It is stored for this tab only.
-const given = /^#token=([\w-]+)$/.exec(location.hash)
-if (given) {
+// A link that is pasted into an open tab leads back to the view that the tab showed.
+function takeToken(event) {
+  const given = /^#token=([\w-]+)$/.exec(location.hash)
+  if (!given) return
   sessionStorage.setItem(TOKEN, given[1])
-  history.replaceState(null, '', location.pathname)
+  history.replaceState(null, '', event?.oldURL ?? location.pathname)
 }
+takeToken()
+addEventListener('hashchange', takeToken)
 
 // True while the dashboard shows a last known state. Reads then do not wait for a majority, and actions are disabled.
 let stale = false
@@ -31,7 +35,7 @@ export async function call(method, request = {}, timeoutMs = 15_000) {
     throw new Error('the sidecar is not responding', { cause: error })
   }
   const answer = await response.json()
-  if (!response.ok) throw Object.assign(new ApiError(escapeInvisible(answer.message)), { unavailable: response.status >= 500 })
+  if (!response.ok) throw Object.assign(new ApiError(escapeInvisible(answer.message)), { status: response.status })
   return answer
 }
 

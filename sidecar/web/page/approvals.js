@@ -2,25 +2,32 @@
 
 import { call, canAct } from './api.js'
 import { button, confirmAction } from './dialog.js'
-import { h, jobLink, link, pluralize, section, state } from './dom.js'
+import { author, h, jobLink, link, occurrenceUrl, pluralize, section, state } from './dom.js'
 import { cost, renderTime, renderTimes } from './units.js'
+import { formatJson } from './values.js'
+
+// A longer list is folded into one row, which names this many jobs.
+const UNFOLDED_MAX = 2
 
 export const describeDefault = approval => [approval.otherwise === 'DECISION_APPROVE' ? 'it runs ' : 'it is rejected ', renderTime(approval.deadlineWallMs),
   approval.cause === 'APPROVAL_CAUSE_BUDGET' && ', unless the budget can cover it before then']
 
-const requester = who => [h('b', null, who.identity || 'an unrecorded identity'), ' (unverified name ', h('q', null, who.unverifiedActor), ')',
+const requester = who => [h('b', null, who.identity ? author(who.identity) : 'an unrecorded identity'), ' (unverified name ', h('q', null, who.unverifiedActor), ')',
   who.reason && [', reason ', h('q', null, who.reason)]]
 
 export const describeSubject = approval => `this ${approval.function ? 'action' : 'run'} of ${approval.tenant}/${approval.job}`
 
 export const describeActionOutcome = approved => `${approved ? 'The call will be made once, with exactly these arguments.' : 'The call will not be made, and the agent gets your reason.'} The run continues when all its requests are decided.`
 
+// Only plain JSON is formatted, because the clients' tagged format is printed without some of its parts.
+const value = (text = '') => h('pre', null, /^[[{]/.test(text) ? formatJson(text) : text)
+
 // The facts for an approver. Values wrap and never scroll, so that no part of them is out of sight.
 export function renderFacts(approval) {
   const { warnings = [], triggeredBy, changedBy = [], changes = [], approvedRevision, revisionsOmitted, changesOmitted } = approval
   const size = Number(approval.payloadSizeBytes ?? 0)
   return h('div', { class: 'approval-facts' },
-    approval.function && [h('p', null, 'Call of ', h('b', null, approval.function), ' with these arguments:'), h('pre', null, approval.arguments)],
+    approval.function && [h('p', null, 'Call of ', h('b', null, approval.function), ' with these arguments:'), value(approval.arguments)],
     warnings.map(text => h('p', { class: 'wrong' }, 'Warning: ', text)),
     triggeredBy && h('p', null, 'Triggered by ', requester(triggeredBy)),
     changedBy.map(each => h('p', null, `Revision ${each.jobRevision} by `, requester(each))),
@@ -28,22 +35,30 @@ export function renderFacts(approval) {
     approvedRevision && h('p', null, `Changes since approved revision ${approvedRevision}:`, !changes.length && ' none.'),
     changes.length > 0 && h('div', { class: 'diff' }, changes.map(each => h('span', { class: 'change' }, h('b', null, each.field), ' ',
       each.before && h('del', null, each.before), ' ', each.after && h('ins', null, each.after))), changesOmitted && `And ${pluralize(Number(changesOmitted), 'more field')}.`),
-    (size > 0 || approval.payloadDiffers) && [h('p', null, `Payload (${pluralize(size, 'byte')}):`), h('pre', null, approval.payloadText)],
+    (size > 0 || approval.payloadDiffers) && [h('p', null, `Payload (${pluralize(size, 'byte')}):`), value(approval.payloadText)],
     !approval.function && h('p', null, `Estimated cost: ${cost(approval.estimate, '') || 'not known'}.`),
     approval.shortened && h('p', { class: 'soft' }, 'Some facts are shortened here. They are shown in full before a decision.'))
 }
 
 export function approvals(waiting, total, reload) {
   const actionButton = (approval, verb) => Object.assign(button(`${verb}…`, () => decide(approval, verb, reload)), { ariaLabel: `${verb}… ${approval.tenant}/${approval.job}, ${approval.approvalId}` })
-  const rows = waiting.map(each => h('li', { class: 'need' },
-    h('div', null, state('held', 'Pending'), h('div', { class: 'soft' }, 'due ', renderTime(each.dueWallMs))),
+  const rows = waiting.map(each => h('li', { class: 'need', 'data-key': each.approvalId },
+    h('div', null, state('held', 'Pending'), h('div', null, h('a', { href: occurrenceUrl(each) }, 'due ', renderTime(each.dueWallMs)))),
     h('div', null, jobLink({ tenant: each.tenant, name: each.job }), h('div', { class: 'soft' }, 'owner ', each.owner)),
     h('div', null, h('p', null, renderTimes(each.explanation)), renderFacts(each), h('p', { class: 'soft' }, 'If no one acts: ', describeDefault(each), '.')),
     h('div', { class: 'acts' }, canAct() && [actionButton(each, 'Approve'), actionButton(each, 'Reject')], link(each.runbookUrl, 'Job runbook'))))
-  return section('Awaiting approval', total > waiting.length && h('span', { class: 'soft' }, `showing the first ${waiting.length} of ${total}`), h('ul', null, rows))
+  return section('Awaiting approval', total > waiting.length && h('span', { class: 'soft' }, `showing the first ${waiting.length} of ${total}`),
+    total > UNFOLDED_MAX ? h('details', { class: 'folded' }, summarize(waiting, total), h('ul', null, rows)) : h('ul', null, rows))
 }
 
-function decide(approval, verb, reload) {
+function summarize(waiting, total) {
+  const jobs = [...new Set(waiting.map(each => `${each.tenant}/${each.job}`))]
+  const first = waiting.reduce((one, other) => Number(other.deadlineWallMs) < Number(one.deadlineWallMs) ? other : one)
+  return h('summary', null, h('b', null, pluralize(total, 'request')), ` of ${jobs.slice(0, UNFOLDED_MAX).join(', ')}${jobs.length > UNFOLDED_MAX ? ' and others' : ''}. `,
+    h('span', { class: 'soft' }, 'If no one acts on the most urgent: ', describeDefault(first), '.'))
+}
+
+export function decide(approval, verb, reload) {
   const { tenant, approvalId } = approval
   confirmAction({
     question: `${verb} ${describeSubject(approval)}?`, submitLabel: verb, reload,

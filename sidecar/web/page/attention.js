@@ -3,7 +3,7 @@
 import { jobActions } from './actions.js'
 import { call, canAct } from './api.js'
 import { button, confirmAction } from './dialog.js'
-import { condition, h, jobLink, link, pluralize, section } from './dom.js'
+import { condition, h, jobLink, link, occurrenceUrl, pluralize, section } from './dom.js'
 import { describeRejections, listMembers, retryGroup, sendAll } from './retry.js'
 import { renderTime, renderTimes } from './units.js'
 
@@ -33,6 +33,7 @@ export function attentionList({ groups, groupsTotal }, showJobs, reload) {
 }
 
 const links = ({ example, budget }) => [budget && h('a', { href: '#/budgets' }, 'Budgets'), runbookLink(example), link(example.runbookUrl, 'Job runbook')]
+const explanation = job => [renderTimes(job.explanation), job.dueWallMs && ['. ', h('a', { href: occurrenceUrl({ ...job, job: job.name }) }, 'What happened', h('span', { class: 'hidden' }, ` to ${job.name}`))]]
 const otherwise = job => h('p', { class: 'soft' }, 'If no one acts: ', renderTimes(job.otherwise), '.')
 
 function jobRow(group, reload) {
@@ -40,7 +41,7 @@ function jobRow(group, reload) {
   return h('li', { class: 'need', 'data-job': `${job.tenant}/${job.name}` },
     h('div', null, condition(job), h('div', { class: 'soft' }, renderTime(job.sinceWallMs, ''))),
     h('div', null, jobLink(job), h('div', { class: 'soft' }, 'owner ', job.owner)),
-    h('div', null, h('p', null, renderTimes(job.explanation)), otherwise(job)),
+    h('div', null, h('p', null, explanation(job)), otherwise(job)),
     h('div', { class: 'acts' }, jobActions(job, reload, Number(job.failedTriggers) > 0 && (() => retryGroup(group, reload))), links(group)))
 }
 
@@ -52,7 +53,7 @@ function groupRow(group, index, showJobs, reload) {
     h('div', null, condition(job), h('div', { class: 'soft' }, renderTime(group.sinceWallMs, ''))),
     h('div', null, h('b', null, jobs), h('div', { class: 'soft' }, group.names.join(', '), more > 0 && ` and ${more.toLocaleString('en')} more`),
       h('div', { class: 'soft' }, group.owners > 1 ? `${group.owners} owners` : `owner ${job.owner}`)),
-    h('div', null, h('p', null, h('b', null, group.summary)), h('p', null, 'For example, ', jobLink(job), ': ', renderTimes(job.explanation)), otherwise(job)),
+    h('div', null, h('p', null, h('b', null, group.summary)), h('p', null, 'For example, ', jobLink(job), ': ', explanation(job)), otherwise(job)),
     h('div', { class: 'acts' },
       canAct() && group.retryState && action('Retry all…', () => retryGroup(group, reload)),
       canAct() && job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume all…', () => resumeGroup(group, reload)),

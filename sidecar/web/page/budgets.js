@@ -5,7 +5,7 @@ import { call, canAct } from './api.js'
 import { approvals } from './approvals.js'
 import { button, choice, confirmAction, field } from './dialog.js'
 import { author, h, jobLink, link, pluralize, section, state, table } from './dom.js'
-import { cost, count, dollars, duration, now, number, renderTime, tokens } from './units.js'
+import { cost, count, dollars, duration, now, number, renderTime, tokens, unconfirmed } from './units.js'
 
 const HOUR = 3_600_000
 const WINDOWS = { BUDGET_WINDOW_HOUR: 'this hour', BUDGET_WINDOW_DAY: 'today', BUDGET_WINDOW_MONTH: 'this month' }
@@ -19,6 +19,8 @@ const isMoney = use => use.cap.unit === 'BUDGET_UNIT_USD_MICROS'
 const amount = (use, value) => (isMoney(use) ? dollars : tokens)(value)
 const capWithRaise = use => number(use.cap.amount) + number(use.raised)
 const actionButton = (text, what, onclick) => canAct() && Object.assign(button(text, onclick), { ariaLabel: `${text} ${what}` })
+const unconfirmedNote = of => cost(of, '') && h('div', { class: 'soft' }, unconfirmed(of))
+export const unconfirmedIn = use => ({ [isMoney(use) ? 'usdMicros' : 'tokens']: use.inDoubt, causes: use.causes })
 // An overrun is spent, but counts only against its own tenant.
 const counted = use => number(use.spent) - number(use.overrun)
 const isExhausted = use => counted(use) >= capWithRaise(use)
@@ -51,12 +53,12 @@ export function show({ budgets = [], sharedLimits: limits = [], costliest = [], 
         section('Budgets', h('a', { href: '#/runbook/TenureBudgetSpent' }, 'What to do'),
           budgets.length ? h('ul', null, budgets.map(each => budget(each, reload))) : none('Add a budget to your job file: ', 'budgets: [{name: all, usd: 10/day, all_jobs: true}]'),
           more(budgetsTotal, budgets, 'tenure budget ls --all-tenants')),
-        lost.length > 0 && section('Costs in doubt', h('span', { class: 'soft' }, 'they count as spent until they are settled'), table([['Run'], ['Ended', 'wide'], ['In doubt'], ['']],
-          lost.map(run => [[`${run.runId} of `, rowJobLink(run)], renderTime(run.lostWallMs), cost(run.inDoubt), actionButton('Settle…', run.runId, () => settle(run, reload))]), 'numbers')),
+        lost.length > 0 && section('Unconfirmed costs', h('span', { class: 'soft' }, 'they count as spent until they are settled'), table([['Run'], ['Ended', 'wide'], ['Unconfirmed'], ['']],
+          lost.map(run => [[`${run.runId} of `, rowJobLink(run), run.inDoubt?.causes && h('div', { class: 'soft' }, run.inDoubt.causes.map(each => each.text).join(', '))], renderTime(run.lostWallMs), cost(run.inDoubt), actionButton('Settle…', run.runId, () => settle(run, reload))]), 'numbers')),
         dearest.length > 0 && section('Most expensive runs', null, table([['Run'], ['Ended', 'wide'], ['Cost'], ['']],
-          dearest.map(run => [[`${run.runId} of `, rowJobLink(run)], renderTime(run.endedWallMs), cost(run.spent), actionButton('Correct…', run.runId, () => settle(run, reload))]), 'numbers')),
+          dearest.map(run => [[`${run.runId} of `, rowJobLink(run), unconfirmedNote(run.inDoubt)], renderTime(run.endedWallMs), cost(run.spent), actionButton('Correct…', run.runId, () => settle(run, reload))]), 'numbers')),
         costliest.length > 0 && section('Most expensive jobs', null, table([['Job'], ['Last run'], ['All runs', 'wide'], ['']],
-          costliest.map(job => [[jobLink(job), number(job.cost.unreported) > 0 && h('div', { class: 'late' }, 'This job reports no cost, so its estimate is charged.')],
+          costliest.map(job => [[jobLink(job), unconfirmedNote(job.cost.inDoubt), number(job.cost.unreported) > 0 && h('div', { class: 'late' }, 'This job reports no cost, so its estimate is charged.')],
             cost(job.cost.last), cost(job.cost.total), actionButton('Stop…', fullName(job), () => stop(job, reload))]), 'numbers'))),
       section('Shared limits', h('span', { class: 'soft' }, 'last minute'),
         limits.length ? h('ul', null, limits.map(each => limit(each, reload))) : none('Create a limit with ', 'tenure limit set'),
@@ -87,9 +89,15 @@ function capUsage(use, { spec, waiting }) {
   return h('div', null, h('p', null, h('b', null, (isMoney(use) ? dollars : count)(use.spent)), ` of ${amount(use, capWithRaise(use))} ${WINDOWS[use.cap.window]}`,
     h('span', { class: 'soft' }, number(use.reserved) > 0 && `, ${amount(use, use.reserved)} reserved`, ', resets ', renderTime(use.endsWallMs))),
   bar(kind, capWithRaise(use), counted(use), use.reserved),
+  number(use.inDoubt) > 0 && state('late', `${unconfirmed(unconfirmedIn(use))}.`),
   number(use.overrun) > 0 && state('late', `${amount(use, use.overrun)} of it is beyond tenants' own caps, and counts only against them${
     (use.overruns ?? []).map((each, at) => `${at ? ',' : ':'} ${each.tenant} ${amount(use, each.amount)}`).join('')}.`),
   kind !== 'soft' && !waiting && state(kind, isExhausted(use) ? `Exhausted. Runs ${then}.` : ['At this rate it runs out ', renderTime(out), `. Then runs ${then}.`]))
+}
+
+function settleCommand({ tenant, uses }) {
+  const codes = [...new Set(uses.flatMap(use => use.causes ?? []).map(each => each.code))].join(',')
+  return `tenure budget settle --not-billed ${codes && `--cause ${codes} `}${tenant ? `--tenant ${tenant}` : '--all-tenants'} --reason '...'`
 }
 
 function budget(each, reload) {
@@ -97,11 +105,12 @@ function budget(each, reload) {
   return h('li', { class: 'budget' },
     h('div', null, h('b', null, fullName(each)), [spec.owner && `owner ${spec.owner}`, spec.parent && `part of ${spec.parent}`, spec.runbookUrl && link(spec.runbookUrl, 'Budget runbook')].map(line => line && h('div', { class: 'soft' }, line))),
     h('div', { class: 'uses' }, each.uses.map(use => capUsage(use, each)),
+      each.uses.some(use => number(use.inDoubt) > 0) && h('p', null, 'If the unconfirmed cost was not billed, run: ', h('code', null, settleCommand(each))),
       each.waiting > 0 && state('late', `${pluralize(each.waiting, 'occurrence')} waiting for this budget.`),
-      number(each.unsettledTotal) > each.unsettled?.length && h('p', null, `${count(number(each.unsettledTotal) - each.unsettled.length)} more runs with a cost in doubt are listed once these are settled.`),
+      number(each.unsettledTotal) > each.unsettled?.length && h('p', null, `${count(number(each.unsettledTotal) - each.unsettled.length)} more runs with an unconfirmed cost are listed once these are settled.`),
       number(each.skippedTotal) > 0 && h('p', null, `${pluralize(number(each.skippedTotal), 'occurrence')} skipped so far.`),
       number(each.raisedUntilWallMs) > 0 && h('p', null, `${each.raisedBy} raised it: `, h('q', null, each.raisedReason), '. The raise ends ', renderTime(each.raisedUntilWallMs), '.'),
-      spenders.length > 0 && h('details', null, h('summary', null, 'Top spenders'), h('ul', null, spenders.map(row => h('li', null, rowJobLink(row), ` ${cost(row.spent)}`))))),
+      spenders.length > 0 && h('details', null, h('summary', null, 'Top spenders'), h('ul', null, spenders.map(row => h('li', null, rowJobLink(row), ` ${cost(row.spent)}${unconfirmed(row.inDoubt, '; ')}`))))),
     h('div', null, actionButton('Raise…', fullName(each), () => raise(each, reload))))
 }
 
@@ -121,7 +130,7 @@ const describeHold = (ms, identity, actor, reason) =>
 const input = (name, value, step) => h('input', { name, value, step, type: 'number', min: 0, required: true })
 const enteredCost = values => ({ usdMicros: String(Math.round(number(values.usd) * 1e6)), tokens: String(number(values.tokens)) })
 
-function raise(each, reload) {
+export function raise(each, reload) {
   const of = { tenant: each.tenant, name: each.name }, money = each.uses.find(isMoney), other = each.uses.find(use => !isMoney(use))
   const suggestRaise = use => number(use.raised) + Math.ceil(number(use.cap.amount) / 2)
   confirmAction({
@@ -129,7 +138,7 @@ function raise(each, reload) {
     fields: [money && field('Additional dollars', input('usd', suggestRaise(money) / 1e6, 'any')), other && field('Additional tokens', input('tokens', suggestRaise(other), 1)),
       field('Duration', choice('hours', { 1: 'an hour', 4: '4 hours', 24: 'a day', 168: '7 days' }))].filter(Boolean),
     preview: async values => [
-      ...each.uses.map(use => `The budget will allow ${amount(use, number(use.cap.amount) + number(enteredCost(values)[isMoney(use) ? 'usdMicros' : 'tokens']))} ${WINDOWS[use.cap.window]}. Spent so far: ${amount(use, use.spent)}.`),
+      ...each.uses.map(use => `The budget will allow ${amount(use, number(use.cap.amount) + number(enteredCost(values)[isMoney(use) ? 'usdMicros' : 'tokens']))} ${WINDOWS[use.cap.window]}. Spent so far: ${amount(use, use.spent)}${unconfirmed(unconfirmedIn(use), '; ')}.`),
       number(each.raisedUntilWallMs) > 0 && `This replaces the raise by ${each.raisedBy}.`, each.spec.parent && `The parent budget ${each.spec.parent} still applies.`, 'Waiting occurrences will start if the budget covers them.'],
     perform: async (by, values) => {
       await call('BudgetService.RaiseBudget', { ...by, ...of, by: enteredCost(values), forMs: values.hours * HOUR })
@@ -143,7 +152,7 @@ function settle(run, reload) {
   confirmAction({
     question: `What did run ${run.runId} of ${run.tenant}/${run.job} cost?`, submitLabel: 'Settle', reload,
     fields: [field('Total dollars', input('usd', most('usdMicros') / 1e6, 'any')), field('Total tokens', input('tokens', most('tokens'), 1))],
-    preview: async () => [h('span', null, 'The run ended ', renderTime(run.endedWallMs ?? run.lostWallMs), `. In doubt: ${cost(run.inDoubt, 'nothing')}.`), 'The budget windows that it was charged to will count the new total.'],
+    preview: async () => [h('span', null, 'The run ended ', renderTime(run.endedWallMs ?? run.lostWallMs), `${unconfirmed(run.inDoubt, '; ')}.`), 'The budget windows that it was charged to will count the new total.'],
     perform: async (by, values) => { await call('BudgetService.SettleRun', { ...by, tenant: run.tenant, runId: run.runId, exact: enteredCost(values) }) },
   })
 }

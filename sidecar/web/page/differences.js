@@ -12,8 +12,11 @@ function decodePayload(payload) {
   }
 }
 
+const ENUM_VALUE = /^(?:\w+_POLICY|DELIVERY|JOB_MODE|DECISION|APPROVAL_REQUIRED)_([A-Z_]+)$/
+const inWords = text => text.replace(ENUM_VALUE, (_, value) => value.toLowerCase().replaceAll('_', ' '))
+
 function flatten(value, name = '') {
-  if (value === null || typeof value !== 'object') return { [name]: String(value) }
+  if (value === null || typeof value !== 'object') return { [name]: name.startsWith('payload') ? String(value) : inWords(String(value)) }
   return Object.assign({}, ...Object.entries(value).map(([key, inner]) => flatten(key === 'payload' && !name ? decodePayload(inner) : inner, name ? `${name}.${key}` : key)))
 }
 

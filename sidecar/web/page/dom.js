@@ -11,12 +11,39 @@ export function h(tag, attributes, ...children) {
   const element = tag === 'svg' || tag === 'path' ? document.createElementNS(SVG, tag) : document.createElement(tag)
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (value == null || value === false) continue
-    if (name.startsWith('on')) element.addEventListener(name.slice(2), value)
+    if (name.startsWith('on')) element[name] = value
     else element.setAttribute(name, value === true ? '' : value)
   }
   const given = children.flat(Infinity).filter(child => child != null && child !== false && child !== '')
   element.append(...given.map(child => (typeof child === 'string' ? escapeInvisible(child) : child)))
   return element
+}
+
+const keyOf = node => `${node.nodeName} ${node.dataset?.key ?? node.ariaLabel ?? node.classList?.[0]}`
+
+// Make the children of `parent` equal to `wanted`. Nodes are updated in place, so that the focus, the selection, scroll
+// positions and open <details> survive. Siblings are matched by their tag and their `data-key`, label or first class.
+export function patch(parent, wanted) {
+  const spare = Map.groupBy(parent.childNodes, keyOf)
+  const nodes = wanted.map(fresh => {
+    const node = spare.get(keyOf(fresh))?.shift()
+    if (!node) return fresh
+    if (node.nodeValue !== fresh.nodeValue) node.nodeValue = fresh.nodeValue
+    if (!node.attributes) return node
+    for (const name of new Set([...node.getAttributeNames(), ...fresh.getAttributeNames()])) {
+      const value = fresh.getAttribute(name)
+      if (name === 'open' || value === node.getAttribute(name)) continue
+      if (name === 'style') node.style.cssText = fresh.style.cssText // The CSP forbids setting the attribute.
+      else if (name === 'value') node.value = node.defaultValue = value
+      else if (value === null) node.removeAttribute(name)
+      else node.setAttribute(name, value)
+    }
+    for (const name of ['onclick', 'onchange', 'onfocus', 'ontoggle']) node[name] = fresh[name]
+    patch(node, [...fresh.childNodes])
+    return node
+  })
+  for (const node of [...spare.values()].flat()) node.remove()
+  nodes.forEach((node, at) => parent.childNodes[at] === node || parent.insertBefore(node, parent.childNodes[at]))
 }
 
 export const $ = (selector, within = document) => within.querySelector(selector)
@@ -30,9 +57,15 @@ export function link(address, text) {
 }
 
 const jobAddress = job => `#/job/${encodeURIComponent(job.tenant)}/${encodeURIComponent(job.name)}`
+export const occurrenceUrl = row => `#/occurrence/${[row.tenant, row.job, row.dueWallMs, row.sequence ?? 0].map(encodeURIComponent).join('/')}`
 export const jobLink = job => h('a', { class: 'job', href: jobAddress(job) }, h('i', null, `${job.tenant}/`), job.name)
 
-export const section = (title, beside, ...content) => h('section', null, h('div', { class: 'head' }, h('h2', null, title), beside), ...content)
+export const section = (title, beside, ...content) => h('section', { 'data-key': title }, h('div', { class: 'head' }, h('h2', null, title), beside), ...content)
+
+export const facts = values => h('dl', { class: 'facts' }, Object.entries(values).map(([name, value]) => h('div', null, h('dt', null, name), h('dd', null, value))))
+
+// Name a step or an effect.
+export const describe = entry => `${entry.name || entry.key}${entry.detail ? ` (${entry.detail})` : ''}`
 
 // Build a table. Each heading is [text, class], and the class applies to the whole column.
 export function table(headings, rows, kind) {
@@ -53,6 +86,7 @@ const SHAPES = {
   failing: 'M2 1h12v14H2zM5.600 4L4 5.600 6.400 8 4 10.400 5.600 12 8 9.600l2.400 2.400L12 10.400 9.600 8 12 5.600 10.400 4 8 6.400z',
   held: 'M8 0l8 8-8 8-8-8zM7 4v5h2V4zM7 10v2h2v-2z',
   skipped: 'M3 7h10v2H3z',
+  reused: 'M7 2L1 7l6 5V9c4 0 6 1 8 5 0-6-3-9-8-9z',
   ran: 'M7 2h2v12H7z',
 }
 const OUTCOME_SHAPES = {
@@ -77,9 +111,9 @@ export function condition(job) {
   return state(name, name[0].toUpperCase() + name.slice(1))
 }
 
-export function outcome(row) {
+export function outcome(row, text) {
   const name = row.state.replace('OCCURRENCE_STATE_', '')
-  return state(name === 'SUCCEEDED' ? 'fine' : OUTCOME_SHAPES[name], row.held ? 'Held' : name[0] + name.slice(1).toLowerCase())
+  return state(name === 'SUCCEEDED' ? 'fine' : OUTCOME_SHAPES[name], text ?? (row.held ? 'Held' : name[0] + name.slice(1).toLowerCase()))
 }
 
 // Render recent outcomes as a row of icons, with a text equivalent for screen readers.
@@ -90,4 +124,5 @@ export function recent(states = []) {
 }
 
 // Names who did something. The unverified `actor` is quoted, so that it cannot pass for an authenticated identity.
-export const author = (identity, actor) => [identity, actor && actor !== identity && JSON.stringify(actor)].filter(Boolean).join(' as ') || 'an unknown user'
+// "anybody" is the identity of all callers on a listener without authentication.
+export const author = (identity, actor) => [identity !== 'anybody' && identity, actor && actor !== identity && JSON.stringify(actor)].filter(Boolean).join(' as ') || 'an unknown user'

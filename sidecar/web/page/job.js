@@ -6,12 +6,12 @@ import { approvals } from './approvals.js'
 import { runbookLink } from './attention.js'
 import { button } from './dialog.js'
 import { differences } from './differences.js'
-import { author, condition, h, link, outcome, pluralize, recent, section, state } from './dom.js'
-import { doubts, explainOccurrence, loadDoubts } from './doubts.js'
-import { lossNote, renderProgress, totals } from './progress.js'
-import { describeReason, isContinuable, withoutCommand } from './reasons.js'
+import { author, condition, facts, h, link, occurrenceUrl, outcome, pluralize, recent, section, state } from './dom.js'
+import { doubtCount } from './occurrence/doubts.js'
+import { describeNotDone, isContinuable, withoutCommand, withoutHidden } from './reasons.js'
 import { retry } from './retry.js'
-import { cost, duration, now, renderTime, renderTimes } from './units.js'
+import { cost, duration, now, renderTime, renderTimes, unconfirmed } from './units.js'
+import { prepareValue } from './values.js'
 
 export async function load(tenant, name) {
   const of = { tenant, name }
@@ -26,36 +26,35 @@ export async function load(tenant, name) {
     listAll('JobService.ListOccurrences', { tenant, job: name, heldOnly: true }, 'occurrences'),
   ])
   const summary = overview.jobs?.find(each => each.name === name) ?? { ...of, condition: 'JOB_CONDITION_FINE' }
-  return { job, occurrences, hasOlder, revisions, runs, next: upcoming.due ?? [], summary, waiting: pending.approvals ?? [], waitingTotal: Number(pending.total ?? 0), held, inDoubt: await loadDoubts([...occurrences, ...held]) }
+  return { job, occurrences, hasOlder, revisions, runs, next: upcoming.due ?? [], summary, waiting: pending.approvals ?? [], waitingTotal: Number(pending.total ?? 0), held }
 }
 
-export function show({ job, occurrences, hasOlder, revisions, runs, next, summary, waiting, waitingTotal, held, inDoubt }, reload) {
+export function show({ job, occurrences, hasOlder, revisions, runs, next, summary, waiting, waitingTotal, held }, reload) {
   document.title = `${job.name} · Tenure`
   const { spec } = job, total = name => Number(job[`${name}Total`] ?? 0)
   const wanted = total('succeeded') + total('failed') + total('missed') + total('unknown')
-  const facts = {
+  const about = {
     Owner: spec.owner, 'Last success': renderTime(summary.lastSuccessWallMs, 'never'), 'Next due': renderTime(job.nextDueWallMs, 'not scheduled'),
     Succeeded: wanted ? `${total('succeeded')} of ${wanted}` : 'none yet', Agents: `${job.workers ?? 0}, ${pluralize(job.freeSlots ?? 0, 'slot')} free`, Revision: `${job.revision} by ${author(job.changedIdentity, job.changedBy)}`,
   }
-  if (spec.protected) facts.Protected = 'Only operators can change it'
-  if (job.cost) Object.assign(facts, { 'Cost of last run': cost(job.cost.last), 'Total cost': cost(job.cost.total) })
-  if (job.cost?.budgets) facts.Budget = h('a', { href: '#/budgets' }, job.cost.budgets.join(', '))
+  if (spec.protected) about.Protected = 'Only operators can change it'
+  if (job.cost) Object.assign(about, { 'Cost of last run': cost(job.cost.last), 'Total cost': cost(job.cost.total) + unconfirmed(job.cost.inDoubt, '; ') })
+  if (job.cost?.budgets) about.Budget = h('a', { href: '#/budgets' }, job.cost.budgets.join(', '))
   const actions = jobActions(summary, reload).filter(each => each.textContent !== 'Backfill…')
   // Do not offer a trigger or a backfill while an occurrence is held, because either could repeat its effects.
-  const mayRun = canAct() && !held.length && !inDoubt.total
+  const mayRun = canAct() && !held.length && !occurrences.some(doubtCount)
   return [
     h('p', null, h('a', { href: '#/' }, 'All jobs'), ` / ${job.tenant}`),
     h('div', { class: 'head job-head' }, h('h1', { tabindex: -1 }, job.name), waiting.length > 0 && summary.condition === 'JOB_CONDITION_FINE' ? state('held', 'Needs approval') : condition(summary),
       h('div', { class: 'acts' }, actions, mayRun && [button('Backfill a period…', () => backfill(job, reload)), button('Run now…', () => trigger(job, reload))], runbookLink(summary), link(spec.runbookUrl, 'Job runbook'))),
     summary.explanation && h('p', { class: 'say' }, renderTimes(summary.explanation), '. If no one acts: ', renderTimes(summary.otherwise), '.'),
-    h('dl', { class: 'facts' }, Object.entries(facts).map(([name, value]) => h('div', null, h('dt', null, name), h('dd', null, value)))),
-    inDoubt.total > 0 && doubts(inDoubt, reload),
+    facts(about),
     waiting.length > 0 && approvals(waiting, waitingTotal, reload),
     h('div', { class: 'columns' },
       section('Occurrences', recent(summary.recent), h('ol', { class: 'due' }, occurrenceList(job, occurrences, held, revisions, next, reload)),
         hasOlder && h('p', { class: 'soft pages' }, 'Older occurrences are not shown. ', h('code', null, 'tenure job occurrences'), ' lists them.')),
       h('div', null, activeRuns(runs, reload),
-        section('Definition', null, spec.description && h('p', null, spec.description), h('p', null, job.scheduleText)),
+        definition(job),
         revisionList(job, revisions, reload))),
   ]
 }
@@ -77,11 +76,6 @@ const BACKFILLABLE = ['MISSED', 'SKIPPED', 'FAILED', 'CANCELLED']
 
 function due(job, row, held, reload) {
   const many = Number(row.count ?? 0) > 1
-  const details = h('details', { ontoggle: async event => {
-    if (!event.target.open || event.target.dataset.loaded) return
-    event.target.dataset.loaded = 'yes'
-    event.target.append(await loadDetails(row))
-  } }, h('summary', null, withoutCommand(row.error) || describeReason(row.reason) || 'Details'))
   const subject = `the occurrence due ${new Date(Number(row.dueWallMs)).toISOString()}${Number(row.sequence) ? `, sequence ${row.sequence}` : ''}`
   const canBackfill = !row.canRetry && BACKFILLABLE.includes(row.state.replace('OCCURRENCE_STATE_', '')) && !Number(row.sequence) && !held.some(each => each.dueWallMs === row.dueWallMs)
   const actions = [
@@ -89,21 +83,23 @@ function due(job, row, held, reload) {
     (row.held || isContinuable(row)) && button('Settle…', () => settle(job, reload, row), subject),
     canBackfill && button('Backfill…', () => backfill(job, reload, row), subject),
   ].filter(Boolean)
-  return h('li', null, h('div', null, renderTime(row.dueWallMs), many && h('div', { class: 'soft' }, `and ${row.count - 1} earlier`)), outcome(row), h('div', { class: 'story' }, details, row.progress && h('div', { class: 'soft' }, totals(row.progress)), cost(row.cost, '') && h('div', { class: 'soft' }, cost(row.cost)), canAct() && actions.length > 0 && h('div', { class: 'acts' }, actions)))
+  const { steps = 0, effects = 0 } = row.progress ?? {}
+  const totals = [row.attempt > 1 && `${row.attempt} attempts`, steps > 0 && pluralize(Number(steps), 'step'), effects > 0 && pluralize(Number(effects), 'effect'), doubtCount(row) && `${doubtCount(row)} in doubt`, cost(row.cost, ''), unconfirmed(row.inDoubt)]
+  return h('li', { 'data-key': subject }, h('div', null, renderTime(row.dueWallMs), many && h('div', { class: 'soft' }, `and ${row.count - 1} earlier`)), outcome(row),
+    h('div', { class: 'story' }, h('a', { href: occurrenceUrl(row) }, withoutCommand(withoutHidden(row).error) || describeNotDone(row) || 'What happened', h('span', { class: 'hidden' }, `: ${subject}`)),
+      h('div', { class: 'soft' }, totals.filter(Boolean).join(', ')), canAct() && actions.length > 0 && h('div', { class: 'acts' }, actions)))
 }
 
-async function loadDetails(row) {
-  try {
-    const { explanation, occurrence = {} } = await explainOccurrence(row), steps = occurrence.steps ?? []
-    return h('div', null, h('p', null, renderTimes(explanation)), h('ol', null, steps.map(step =>
-      h('li', null, renderTime(step.wallMs), ' ', [step.what.replaceAll('_', ' '), step.cause, step.agent, step.host, step.actor && `by ${author(step.identity, step.actor)}`, withoutCommand(step.reason)].filter(Boolean).join(', ')))), renderProgress(occurrence), occurrence.lostSteps && h('p', { class: 'soft' }, lossNote([occurrence])))
-  } catch (error) {
-    return h('p', { class: 'wrong' }, error.message)
-  }
+function definition({ spec, scheduleText }) {
+  const [schedule, ...rules] = scheduleText.split('; '), { attemptsMax = 1 } = spec.retry ?? {}
+  rules.push(spec.delivery === 'DELIVERY_AT_MOST_ONCE' || attemptsMax === 1 ? 'an occurrence gets one attempt' : `an occurrence gets up to ${attemptsMax} attempts`,
+    `an attempt times out after ${duration(Number(spec.timeoutMs))}`)
+  return section('Definition', null, h('div', { class: 'definition' }, h('p', null, h('b', null, schedule)), spec.description && h('p', null, spec.description),
+    h('ul', { class: 'soft' }, rules.map(rule => h('li', null, rule))), canAct() && spec.payload && [h('p', null, 'Payload:'), prepareValue(spec.payload)()]))
 }
 
 function activeRuns(runs, reload) {
-  const rows = runs.map(run => h('li', null, h('b', null, run.agent || run.sessionId), ` on ${run.host || 'an unknown host'}, attempt ${run.attempt}, due `, renderTime(run.dueWallMs),
+  const rows = runs.map(run => h('li', null, h('a', { href: occurrenceUrl(run) }, run.agent || run.sessionId), ` on ${run.host || 'an unknown host'}, attempt ${run.attempt}, due `, renderTime(run.dueWallMs),
     `, ${duration(Number(run.remainingMs ?? 0))} left `, canAct() && button('Interrupt…', () => interrupt(run, reload), run.runId)))
   return section('Active runs', null, rows.length ? h('ul', null, rows) : h('p', { class: 'soft' }, 'None.'))
 }

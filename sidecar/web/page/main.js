@@ -3,16 +3,18 @@
 import { stop } from './actions.js'
 import { ApiError, canAct } from './api.js'
 import * as budgets from './budgets.js'
-import { $ } from './dom.js'
+import { showNotice } from './dialog.js'
+import { $, h, patch } from './dom.js'
 import * as job from './job.js'
 import * as leases from './leases.js'
+import * as occurrence from './occurrence/view.js'
 import * as overview from './overview.js'
 import * as runbook from './runbook.js'
 import { checkStaleness, isStale } from './stale.js'
 import { setClock, tick, toggleTimeFormat } from './units.js'
 
-const EVERY_MS = 5_000
-let currentAddress = '', lastResponseAt = 0, latestRequest = 0, redraw = () => {}
+const EVERY_MS = 5_000, LIVE_MS = 1_000
+let currentAddress = '', lastResponseAt = 0, latestRequest = 0, liveTimer = 0, redraw = () => {}
 
 function route() {
   const [, page, ...rest] = location.hash.split('/')
@@ -20,13 +22,12 @@ function route() {
   if (page === 'runbook' || page === 'cluster') return [runbook, page, ...of]
   if (page === 'budgets') return [budgets]
   if (page === 'leases') return [leases]
+  if (page === 'occurrence' && of[2]) return [occurrence, ...of]
   return page === 'job' && of[1] ? [job, ...of] : [overview]
 }
 
-// Reload the view's data and redraw if it has changed. Unless `force` is set, skip the redraw while the user has
-// expanded details or is typing.
-async function refresh(force = false) {
-  const number = ++latestRequest, [page, ...of] = route(), address = location.hash
+async function refresh() {
+  const number = ++latestRequest, [page, ...of] = route(), address = location.hash, started = Date.now()
   if (await checkStaleness()) {
     redraw()
     updateActions()
@@ -40,37 +41,40 @@ async function refresh(force = false) {
       setClock(Number(data.wallMs))
       $('#cluster').textContent = data.status.clusterId
     }
-    const fingerprint = JSON.stringify({ ...data, wallMs: 0, status: { ...data.status, wallMs: 0, clusterMs: 0, uptimeMs: 0, commitIndex: 0, appliedIndex: 0, lastIndex: 0, revision: 0, peers: data.status?.peers?.map(peer => peer.connected) } })
-    const busy = $('main details[open]') || document.activeElement?.closest('main input')
-    redraw = () => draw(page.show(data, refreshAfterAction, of[0]), address)
-    if (force || currentAddress !== address || (fingerprint !== refresh.fingerprint && !busy)) redraw()
-    refresh.fingerprint = fingerprint
+    redraw = () => address === location.hash && draw(page.show(data, refreshAfterAction, of[0], () => redraw()), address)
+    redraw()
+    // A slow response delays the next request, so that a long story does not keep the sidecar busy.
+    clearTimeout(liveTimer)
+    if (data.live) liveTimer = setTimeout(poll, LIVE_MS + 2 * (Date.now() - started))
   } catch (error) {
     if (number !== latestRequest) return
-    if (error instanceof ApiError && currentAddress !== address) $('main').replaceChildren(Object.assign(document.createElement('p'), { className: 'wrong', textContent: error.message }))
+    if (error instanceof ApiError && currentAddress !== address) $('main').replaceChildren(h('p', { class: 'wrong' }, error.message))
     $('#live').dataset.wrong = error.message
   }
   updateLiveStatus()
 }
 
+const poll = () => document.hidden || refresh()
+
 // Refresh twice after an action. The sidecar caches the overview for a second, so the first response may miss the change.
 function refreshAfterAction() {
   setTimeout(refresh, 1_500)
-  return refresh(true)
+  return refresh()
 }
 
 function draw(elements, address) {
   const nameOf = element => element.ariaLabel ?? element.textContent
-  const place = nameOf(document.activeElement ?? document.body), top = scrollY
-  $('main').replaceChildren(...elements.flat(Infinity).filter(Boolean))
+  const focused = document.activeElement, place = focused.matches('main :is(a, button)') && nameOf(focused)
+  if (currentAddress !== address) $('main').replaceChildren()
+  patch($('main'), [elements].flat(Infinity).filter(Boolean))
   if (currentAddress !== address) {
     const here = $('main [data-here]')
     scrollTo(0, 0)
     if (currentAddress || here) (here ?? $('h1'))?.focus({ preventScroll: true })
     here?.scrollIntoView()
-  } else {
-    scrollTo(0, top)
-    if (place) [...document.querySelectorAll('main a, main button')].find(each => nameOf(each) === place)?.focus({ preventScroll: true })
+  } else if (place && place !== nameOf(document.activeElement)) {
+    // The focused row has moved within its list.
+    [...document.querySelectorAll('main a, main button')].find(each => nameOf(each) === place)?.focus({ preventScroll: true })
   }
   currentAddress = address
   for (const view of document.querySelectorAll('header nav a')) view.ariaCurrent = view.hash === (address || '#/') ? 'page' : null
@@ -102,10 +106,12 @@ addEventListener('keydown', event => {
     action()
   }
 })
-addEventListener('hashchange', () => refresh(true))
-document.addEventListener('visibilitychange', () => document.hidden || refresh())
+// Some buttons need a response before they can open their dialog.
+addEventListener('unhandledrejection', event => showNotice(event.reason.message))
+addEventListener('hashchange', () => { $('dialog').close(); updateActions(); refresh() })
+document.addEventListener('visibilitychange', poll)
 updateActions()
 $('#stop').addEventListener('click', () => stop(null, refreshAfterAction))
-setInterval(() => document.hidden || refresh(), EVERY_MS)
+setInterval(poll, EVERY_MS)
 setInterval(() => { $('#clock').textContent = tick(); updateLiveStatus() }, 1_000)
 refresh()

@@ -4,12 +4,12 @@ import { jobActions, resume } from './actions.js'
 import { call, canAct } from './api.js'
 import { approvals } from './approvals.js'
 import { attentionList, describeCauses } from './attention.js'
-import { isSpent } from './budgets.js'
+import { isSpent, unconfirmedIn } from './budgets.js'
 import { cluster, teams } from './cluster.js'
 import { button } from './dialog.js'
 import { author, condition, h, jobLink, link, pluralize, recent, section, state, table } from './dom.js'
 import { isOutage } from './reasons.js'
-import { now as clock, renderTime, renderTimes } from './units.js'
+import { now as clock, renderTime, renderTimes, unconfirmed } from './units.js'
 import { timeline } from './timeline.js'
 
 const filter = { search: '', conditions: [], page: '', group: null }
@@ -45,8 +45,8 @@ export function show(now, reload) {
     h('h1', { tabindex: -1 }, title),
     summary(now),
     !total && h('p', { class: 'soft' }, 'Define a job in a file and run ', h('code', null, 'tenure job apply -f jobs.yaml'), '.'),
-    pending > 0 && approvals(now.approvals, pending, reload),
     troubled > 0 && attentionList(now, showJobs, reload),
+    pending > 0 && approvals(now.approvals, pending, reload),
     now.postponed?.length > 0 && deferredList(now.postponed, now.postponedTotal, reload),
     now.switches?.length > 0 && switchList(now.switches, now.switchesTotal, reload),
     lately && section('Last three hours', h('span', { class: 'soft' }, 'all occurrences still in job histories'), lately),
@@ -73,7 +73,7 @@ function summary(now) {
       switches > 0 && `${switches.toLocaleString('en')} ${switches === 1 ? 'switch is' : 'switches are'} active. `,
       unreachable.length > 0 && `${unreachable.join(' and ')} ${unreachable.length > 1 ? 'are' : 'is'} unreachable. `,
       before > agents ? h('b', null, `${agents} of ${pluralize(before, 'agent')} connected.`) : `${pluralize(agents, 'agent')} connected.`]),
-    spent.length > 0 && h('p', { class: 'warning' }, h('a', { href: '#/budgets' }, `${pluralize(spent.length, 'budget')} exhausted`), `: ${spent.slice(0, 5).map(budget => budget.name).join(', ')}.`),
+    spent.length > 0 && h('p', { class: 'warning' }, h('a', { href: '#/budgets' }, `${pluralize(spent.length, 'budget')} exhausted`), `: ${spent.slice(0, 5).map(budget => budget.name + (budget.uses.map(use => unconfirmed(unconfirmedIn(use), ', where ')).find(Boolean) ?? '')).join('; ')}.`),
     [...warnings].map(text => h('p', { class: 'warning' }, text)),
   ]
 }

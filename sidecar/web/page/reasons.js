@@ -9,6 +9,15 @@ export const needsNewerClient = row => row.reason === 'key_format'
 // Strip the suggested command from a client's error about an effect in doubt, because it may be truncated or outdated.
 export const withoutCommand = text => text?.replace(/( is in doubt.*?) If it happened, run `.*/s, '$1').replace(/tenure dedup resolve.*/s, '…')
 
-export const describeReason = reason => reason?.replace(/effects_not_done: (\d+)$/, (_, count) => `${pluralize(Number(count), 'effect')} not done`)
+export function describeNotDone({ reason = '' }) {
+  const found = /effects_not_done: (\d+)$/.exec(reason)
+  return found && `${pluralize(Number(found[1]), 'effect')} not done`
+}
+
+// Remove the texts that the sidecar has replaced with its placeholder, because the caller is a viewer.
+export function withoutHidden(message) {
+  for (const name in message) if (message[name] === '(a value)') delete message[name]
+  return message
+}
 
 export const isOutage = note => /unreachable|cut off/.test(note)

@@ -2,9 +2,8 @@
 
 import { ApiError, call, listAll } from './api.js'
 import { checkbox, confirmAction, showNotice } from './dialog.js'
-import { h, pluralize } from './dom.js'
-import { explainOccurrence } from './doubts.js'
-import { lossNote } from './progress.js'
+import { describe, h, pluralize } from './dom.js'
+import { explainOccurrence } from './occurrence/doubts.js'
 import { needsNewerClient } from './reasons.js'
 import { renderTime } from './units.js'
 
@@ -20,8 +19,26 @@ const mayHaveStarted = row => row.attempt > 0 || Boolean(row.restored)
 const warning = text => h('b', { class: 'warning' }, `Warning: ${text}`)
 const identify = ({ tenant, job, dueWallMs, sequence, attempt = 0 }) => ({ tenant, job, dueWallMs, sequence, attempt })
 
+// Return a warning if any of these occurrences lacks step results.
+function lossNote(rows) {
+  const lost = rows.map(row => row.lostSteps).filter(Boolean)
+  const what = lost.length > 1 ? `results of ${lost.length} occurrences, such as ${lost[0]}` : lost[0]
+  return what && `Evicted from the full step store, or never stored: ${what}. Those steps run again. If an effect changes as a result, it is held for review and not repeated.`
+}
+
+// Say which steps a retry drops, and which effects followed the first of them.
+function describeDrop({ steps, effects = 0, entries = [] }) {
+  function list(kind, total) {
+    const names = entries.filter(entry => entry.kind === `PROGRESS_KIND_${kind}`).slice(0, 10).map(describe)
+    return `${names.join(', ')}${total > names.length ? ` and ${total - names.length} more` : ''}`
+  }
+  return [effects > 0 ? warning(`${pluralize(Number(effects), 'effect')} followed this step: ${list('EFFECT', effects)}. Finished effects stay finished, even if the step now returns something else.`) : 'No effect followed this step. If the retry changes an earlier one, it is held for review.',
+    `${pluralize(Number(steps), 'step')} will be dropped and run again: ${list('STEP', steps)}.`]
+}
+
 // Open the dialog that retries the occurrence of `job` that `about` identifies by its due time and sequence number.
-export async function retry(job, about, reload) {
+// With `fromStep`, the retry drops that step and all later ones.
+export async function retry(job, about, reload, fromStep) {
   let found
   try {
     found = await explainOccurrence({ tenant: job.tenant, job: job.name, dueWallMs: about.dueWallMs, sequence: about.sequence })
@@ -31,16 +48,16 @@ export async function retry(job, about, reload) {
   const { occurrence: row, job: now } = found
   if (!row?.canRetry) return showNotice(`Cannot retry: ${row?.whyNoRetry ?? 'the occurrence has been retried or removed in the meantime'}.`)
   const repeats = now.spec.delivery === 'DELIVERY_AT_MOST_ONCE' && mayHaveStarted(row)
-  const request = values => ({ ...identify(row), repeatAtMostOnce: repeats, nothingSinceBackup: Boolean(values.nothingSince) })
+  const request = values => ({ ...identify(row), dropFromStep: fromStep?.key, repeatAtMostOnce: repeats, nothingSinceBackup: Boolean(values.nothingSince) })
   confirmAction({
-    question: `Retry ${job.tenant}/${job.name}?`, submitLabel: 'Retry', reload,
+    question: `Retry ${job.tenant}/${job.name}${fromStep ? ` from ${describe(fromStep)}` : ''}?`, submitLabel: 'Retry', reload,
     fields: [
       repeats && checkbox('repeat', 'Start this at-most-once handler again', true),
       row.restored && [checkbox('restored', 'Retry it although it may have run after the backup', true), checkbox('nothingSince', NOTHING_SINCE_LABEL)],
     ].flat().filter(Boolean),
     preview: async values => {
-      await call('JobService.RetryOccurrence', { ...request(values), dryRun: true, actor: 'the page', reason: 'preview' })
-      return [h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${SAME_WORK}`),
+      const { fromStep: dropped } = await call('JobService.RetryOccurrence', { ...request(values), dryRun: true, actor: 'the page', reason: 'preview' })
+      return [...dropped ? describeDrop(dropped) : [], h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${dropped ? SAME_WORK.replace('Stored', 'Earlier') : SAME_WORK}`),
         lossNote([row]),
         repeats && warning(`this job is at_most_once. ${AT_MOST_ONCE}`),
         row.restored && warning(`this cluster was restored from a backup, and the occurrence may have run since. ${values.nothingSince ? NOTHING_SINCE : RESTORED}`),
@@ -76,7 +93,7 @@ export async function sendAll(items, send, progress) {
       try {
         await send(item, index)
       } catch (error) {
-        if (error instanceof ApiError && !error.unavailable) rejections.push(error.message)
+        if (error instanceof ApiError && error.status < 500) rejections.push(error.message)
         else failure = error
       }
       if (failure) return

@@ -8,7 +8,7 @@ const zone = Intl.DateTimeFormat().resolvedOptions().timeZone
 const format = (timeZone, options) => new Intl.DateTimeFormat('en-GB', { timeZone, hourCycle: 'h23', ...options })
 const clock = { hour: '2-digit', minute: '2-digit' }
 const day = { day: 'numeric', month: 'short' }
-const inZone = format(zone, clock), inUtc = format('UTC', clock)
+const inZone = format(zone, clock), inUtc = format('UTC', clock), toSecond = format(zone, { ...clock, second: '2-digit' })
 const ofDay = format(zone, day), whole = format(zone, { ...day, ...clock, second: '2-digit', weekday: 'short', year: 'numeric' })
 
 let absolute = false
@@ -25,6 +25,11 @@ export function duration(ms) {
   return ms < 2 * DAY ? `${Math.round(ms / HOUR)} h` : `${Math.round(ms / DAY)} days`
 }
 
+// Like `duration`, but precise enough to compare calls.
+export const elapsed = ms => ms >= 1000 && ms < MINUTE ? `${(ms / 1000).toFixed(1)} s` : duration(ms)
+export const fullTime = ms => `${whole.format(ms)} ${zone}`
+export const clockTime = ms => h('time', { class: 'soft', title: fullTime(number(ms)) }, toSecond.format(number(ms)))
+
 function formatTime(ms) {
   if (absolute) return ofDay.format(ms) === ofDay.format(now()) ? inZone.format(ms) : `${ofDay.format(ms)} ${inZone.format(ms)}`
   const away = ms - now()
@@ -35,7 +40,7 @@ function formatTime(ms) {
 export function renderTime(ms, none = '–') {
   if (!Number(ms)) return none
   const moment = Number(ms)
-  const title = `${whole.format(moment)} ${zone}, ${inUtc.format(moment)} UTC`
+  const title = `${fullTime(moment)}, ${inUtc.format(moment)} UTC`
   return h('time', { datetime: new Date(moment).toISOString(), title, 'data-ms': moment }, formatTime(moment))
 }
 
@@ -57,11 +62,13 @@ export function toggleTimeFormat() {
 export const number = value => Number(value ?? 0)
 
 // Amounts below one cent keep two significant digits, so that they do not appear as $0.00.
-export function dollars(micros) {
+export function dollars(micros, digits = 2) {
   const usd = number(micros) / 1e6
-  return usd.toLocaleString('en', { style: 'currency', currency: 'USD', ...(usd > 0 && usd < 0.01 && { maximumSignificantDigits: 2 }) })
+  return usd.toLocaleString('en', { style: 'currency', currency: 'USD', minimumFractionDigits: usd < 1 ? digits : 2, ...(usd > 0 && usd < 10 ** -digits && { maximumSignificantDigits: 2 }) })
 }
 
 export const count = value => Math.round(number(value)).toLocaleString('en', number(value) >= 1e5 ? { notation: 'compact', maximumSignificantDigits: 3 } : {})
 export const tokens = value => `${count(value)} tokens`
 export const cost = (of, none = '–') => [number(of?.usdMicros) && dollars(of.usdMicros), number(of?.tokens) && tokens(of.tokens)].filter(Boolean).join(', ') || none
+// Describe an unconfirmed cost in the words of the CLI, after `before`. Return '' if there is none.
+export const unconfirmed = (of, before = '') => cost(of, '') && `${before}${cost(of)} is unconfirmed${of.causes?.length ? ` (${of.causes.map(each => each.text).join(', ')})` : ''}`

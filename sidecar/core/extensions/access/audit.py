@@ -43,7 +43,9 @@ from sidecar.core.kernel.results import (
     Rejected,
     Result,
     RunCorrected,
+    StepsDropped,
     TokenRevoked,
+    TriggerRepeated,
 )
 from sidecar.core.kernel.snapshot import Saved, Table
 
@@ -120,8 +122,10 @@ def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
 def detail_of(result: object) -> str:
     if isinstance(result, TokenRevoked) and result.descendants:
         return f"descendants revoked: {len(result.descendants)}"
-    if isinstance(result, ActionDecided):
+    if isinstance(result, ActionDecided | StepsDropped):
         return result.summary
+    if isinstance(result, TriggerRepeated):
+        return "repeated key, nothing started"
     if isinstance(result, PauseOverridden):
         return f"overrode pause {', '.join(result.switches)}"
     return f"{result.job}: {format_change(result.before, result.after)}" if isinstance(result, RunCorrected) else ""

@@ -80,7 +80,7 @@ def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimat
     if job.trusted_notify not in ("", notify) and not is_in_diff:
         what = "replaced" if notify else "removed"
         warnings.append(f"An agent or code has {what} the approval.notify that an operator had set.")
-    if payload != job.spec.payload:
+    if job.spec.payload not in (b"", payload):
         warnings.append("This occurrence has its own payload, which differs from the job's.")
     triggered_by = None
     if row.origin in (Origin.TRIGGER, Origin.BACKFILL):

@@ -20,7 +20,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.extensions.budgets import overruns, windows
+from sidecar.core.extensions.budgets import overruns, unconfirmed, windows
 from sidecar.core.extensions.budgets.commands import RaiseBudget, SetBudget
 from sidecar.core.extensions.budgets.overruns import Overruns
 from sidecar.core.extensions.budgets.portions import PORTIONS, Booked, Portions
@@ -28,7 +28,7 @@ from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Windo
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.kernel.context import Context, reject_at_capacity
-from sidecar.core.kernel.costs import NOTHING, SUM_MAX, Cost, Unit, format_amount
+from sidecar.core.kernel.costs import NOTHING, SUM_MAX, Causes, Cost, Unit, format_amount
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers
@@ -40,6 +40,7 @@ REVISIONS_MAX = 10
 # A new leader's clock may be behind the old leader's. A budget returns to its previous time window only if the clock is
 # more than this far before the start of the current window.
 SKEW_MS = 60_000
+_UNBOOKED = Booked()
 
 
 class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -50,16 +51,34 @@ class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     end_ms: int
     opened: int  # the revision of the state when the window began
     spent: Cost = NOTHING
-    in_doubt: Cost = NOTHING  # the part of ``spent`` that was provisionally charged for lost runs
+    in_doubt: Cost = NOTHING  # the part of ``spent`` that is unconfirmed
     # The start time of the previous window, and the spending to count again if the clock steps back into that window.
     previous: tuple[int, Cost] | None = None
     overruns: Annotated[Overruns, Since(Feature.COST_LEDGER)] = ()  # parts of ``spent``
     previous_overruns: Annotated[Overruns, Since(Feature.COST_LEDGER)] = ()  # parts of ``previous``
+    causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()  # of ``in_doubt``
 
     def seen_by(self, tenant: str) -> Account:
         own = overruns.of_tenant(self.overruns, tenant)
         spent = self.spent - (overruns.total(self.overruns) - own)
         return replace(self, spent=spent, overruns=overruns.with_amount((), tenant, own))
+
+    def rebooked(self, old: Booked, new: Booked) -> Account:
+        in_doubt, causes = self.in_doubt - old.in_doubt + new.in_doubt, self.causes
+        if old.causes != new.causes:
+            causes = unconfirmed.combine((*causes, *new.causes), old.causes) or ((unconfirmed.UNKNOWN, 1),)
+        return replace(
+            self, spent=self.spent - old.spent + new.spent, in_doubt=in_doubt, causes=causes if in_doubt else ()
+        )
+
+    def unconfirmed_in(self, unit: Unit) -> int:
+        """Return the unconfirmed amount. ``seen_by`` can leave less spending than that."""
+        return min(self.in_doubt.of(unit), self.spent.of(unit))
+
+    def describe_unconfirmed(self, unit: Unit) -> str:
+        """Return a clause to append to a text about the spending, or "" if no cause of an unconfirmed cost is known."""
+        amount = self.unconfirmed_in(unit)
+        return f"; {unconfirmed.describe(format_amount(unit, amount), self.causes)}" if amount and self.causes else ""
 
     def with_overrun(self, tenant: str, amount: Cost) -> Account:
         return replace(self, overruns=overruns.with_amount(self.overruns, tenant, amount))
@@ -160,7 +179,20 @@ class Shortage(NamedTuple):
         return self.budget.account(self.cap).end_ms
 
     @property
+    def is_unconfirmed(self) -> bool:
+        """True if the cap would have enough left without its unconfirmed cost."""
+        account, unit = self.budget.account(self.cap), self.cap.unit
+        confirmed = account.spent.of(unit) - account.unconfirmed_in(unit)
+        return self.is_spent and confirmed + self.need <= self.budget.most(self.cap)
+
+    @property
     def text(self) -> str:
+        account = self.budget.account(self.cap)
+        note = account.describe_unconfirmed(self.cap.unit)
+        advice = f". {unconfirmed.advise(self.budget.tenant, account.causes)}" if note and self.is_unconfirmed else ""
+        return self._describe_amounts() + note + advice
+
+    def _describe_amounts(self) -> str:
         row, cap = self.budget, self.cap
         amounts = (row.remaining_under(cap, self.reserved), row.most(cap), self.need, self.reserved.of(cap.unit))
         left, most, need, held = (format_amount(cap.unit, each) for each in amounts)
@@ -360,19 +392,18 @@ class Budgets(JobListener):
             if sign < 0:
                 self.changed[key] = None
 
-    def charge(
-        self, keys: Iterable[Key], job: Key, run: str, amount: Cost, *, reserved: Cost, in_doubt: Cost = NOTHING
-    ) -> None:
+    def charge(self, keys: Iterable[Key], job: Key, run: str, booked: Booked, *, reserved: Cost) -> None:
         """Charge a run's cost to the current windows. ``reserved`` is the amount that the run had reserved for it."""
+        amount = booked.spent
         rows, tenant, legacy = self.rows(keys) if amount else [], job[0], not self._context.has(Feature.COST_LEDGER)
         overrun = NOTHING if legacy or amount.fits(reserved) else overruns.overrun_in(amount, reserved, _own_left(rows))
         for row in rows:
-            accounts = [replace(a, spent=a.spent + amount, in_doubt=a.in_doubt + in_doubt) for a in row.accounts]
+            accounts = [each.rebooked(_UNBOOKED, booked) for each in row.accounts]
             if overrun and not row.tenant:
                 accounts = [a.with_overrun(tenant, overruns.of_tenant(a.overruns, tenant) + overrun) for a in accounts]
             self._book(row, accounts, job, amount, NOTHING)
             if not legacy:
-                self.portions.add(run, row.key, amount, in_doubt)
+                self.portions.add(run, row.key, booked)
 
     def correct(
         self, changes: Mapping[Key, Sequence[tuple[Booked, Booked]]], job: Key, revision: int, before: Cost, after: Cost
@@ -390,8 +421,7 @@ class Budgets(JobListener):
             for at, (old, new) in enumerate(changes[row.key]):
                 if (account := accounts[at]).opened >= revision:
                     continue
-                spent, in_doubt = account.spent - old.spent + new.spent, account.in_doubt - old.in_doubt + new.in_doubt
-                accounts[at] = replace(account, spent=spent, in_doubt=in_doubt)
+                accounts[at] = account.rebooked(old, new)
                 if not row.tenant:
                     overrun = overruns.of_tenant(account.overruns, tenant) - (old.spent - new.spent) + added
                     # An overrun in a unit that the tenant does not cap ends with the overrun that it came from.
@@ -445,7 +475,7 @@ def _roll_window(old: Account, offsets: windows.Offsets, wall_ms: int, revision:
         return replace(new, spent=old.spent + old.previous[1], previous=None, overruns=both)
     if wall_ms < old.start_ms:
         return replace(new, previous=(old.start_ms, NOTHING))
-    new = replace(new, overruns=(), previous_overruns=old.overruns)
+    new = replace(new, overruns=(), previous_overruns=old.overruns, causes=())
     return replace(new, opened=revision, spent=NOTHING, in_doubt=NOTHING, previous=(old.start_ms, old.spent))
 
 

@@ -14,7 +14,7 @@ from sidecar.core.jobs import specification
 from sidecar.core.jobs.runs.commands import HolderCommand
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.costs import NOTHING, Cost, costs_problem
+from sidecar.core.kernel.costs import NOTHING, Causes, Cost, costs_problem
 from sidecar.core.kernel.field_bounds import Actor, Bound, Name, ReasonText, SessionId, Tenant
 from sidecar.core.kernel.levels import Feature, Since
 
@@ -90,9 +90,10 @@ class ExtendAllowance(HolderCommand, frozen=True, tag=95):
     # The version of the allowance that the holder obeys, and its spending plus its open reservations (coverage.py).
     share_version: Annotated[int, Bound(0, bounds.COUNT_MAX), Since(Feature.LIVE_BUDGETS)] = 0
     in_use: Annotated[Cost, Since(Feature.LIVE_BUDGETS)] = NOTHING
+    causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
 
     def problem(self) -> str | None:
-        return costs_problem(self.spent, self.needed, self.wanted, self.in_use, self.in_doubt)
+        return costs_problem(self.spent, self.needed, self.wanted, self.in_use, self.in_doubt, causes=self.causes)
 
 
 class SettleRun(Command, frozen=True, tag=96):
@@ -111,11 +112,12 @@ class SettleRun(Command, frozen=True, tag=96):
     # An operator's exact totals, which replace ``spent`` if either is set. None leaves that unit unchanged.
     usd_micros: Annotated[int | None, Since(Feature.COST_LEDGER)] = None
     tokens: Annotated[int | None, Since(Feature.COST_LEDGER)] = None
+    causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
 
     def problem(self) -> str | None:
         if self.session and (self.usd_micros, self.tokens) != (None, None):
             return "only an operator can set exact totals"
         exact = Cost(self.usd_micros or 0, self.tokens or 0)
-        return costs_problem(self.spent, self.in_doubt, exact) or bounds.operator_problem(
+        return costs_problem(self.spent, self.in_doubt, exact, causes=self.causes) or bounds.operator_problem(
             self.session, self.actor, self.reason
         )

@@ -2,7 +2,7 @@
 
 Rules
   * An operator can set the cost of any run that has a row (run_costs.py) or appears in the timeline of an occurrence,
-    up or down and repeatedly. A unit that the operator omits does not change, and stays in doubt if it was.
+    up or down and repeatedly. A unit that the operator omits does not change, and stays unconfirmed if it was.
   * An active run cannot be corrected, because its worker's next report would undo the correction.
   * A session can settle only a run that it has lost, only once, and not after an operator. It cannot lower what it had
     reported.
@@ -24,7 +24,7 @@ from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Cost, Unit
+from sidecar.core.kernel.costs import NOTHING, Causes, Cost, Unit
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected, RunCorrected
@@ -41,7 +41,14 @@ class Corrections(Part):
         return {SettleRun: self.settle}
 
     def record(
-        self, run: str, key: OccurrenceKey, charge: Charge, *, in_doubt: Cost = NOTHING, lost_by: str = ""
+        self,
+        run: str,
+        key: OccurrenceKey,
+        charge: Charge,
+        *,
+        in_doubt: Cost = NOTHING,
+        causes: Causes = (),
+        lost_by: str = "",
     ) -> None:
         """Record an ended run, and add its reported cost to its occurrence and its job.
 
@@ -57,13 +64,13 @@ class Corrections(Part):
             return
         if charge.reported and (occurrence := self._occurrences.table.get(key)) and not occurrence.reports_costs:
             self._occurrences.put(replace(occurrence, reports_costs=True))
-        charged, whole = self._budgets.portions.take(run), Booked(charge.total, in_doubt)
+        charged, whole = self._budgets.portions.take(run), Booked(charge.total, in_doubt, causes)
         budgets = tuple(dict.fromkeys((*charge.budgets, *(budget for budget, _ in charged))))
         if budgets or charge.total:
             held = ((each, window, charged.get((each, window), Booked())) for each in budgets for window in Window)
             portions = tuple(Portion(*each) for each in held if each[2] != whole)
             charge = replace(charge, budgets=budgets)
-            row = replace(row, charge=charge, doubt=in_doubt, portions=portions, lost=bool(lost_by))
+            row = replace(row, charge=charge, doubt=in_doubt, portions=portions, lost=bool(lost_by), causes=causes)
             self._costs.put(row)
             self._count_lost(key, NOTHING, row.lost_allowance)
 
@@ -82,7 +89,8 @@ class Corrections(Part):
             return Rejected(reason=Reason.RUN_STALE, message=f"run {row.run} belonged to another session", facts=facts)
         total, certain = command.spent.at_least(row.reported), row.booked.certain
         in_doubt = command.in_doubt.at_least(row.reported - certain).at_most(total - certain)
-        self._rebook(row, Correction(Booked(total, in_doubt), total))
+        causes = (command.causes or row.booked.causes) if in_doubt else ()
+        self._rebook(row, Correction(Booked(total, in_doubt, causes), total))
         self._count_in_occurrence(row.occurrence, row.reported, total)
         self._estimates.add_cost(row.occurrence[:2], total - row.reported, total)
         return Done(revision=self._context.revision)
@@ -110,7 +118,8 @@ class Corrections(Part):
 
     def _correct(self, row: RunCost, amounts: dict[Unit, int]) -> RunCorrected:
         before, key = row.booked, row.occurrence
-        after = Booked(before.spent.replacing(amounts), before.in_doubt.replacing(dict.fromkeys(amounts, 0)))
+        in_doubt = before.in_doubt.replacing(dict.fromkeys(amounts, 0))
+        after = Booked(before.spent.replacing(amounts), in_doubt, before.causes if in_doubt else ())
         reported = row.reported.replacing(amounts)
         self._rebook(row, Correction(after, reported))
         self._count_in_occurrence(key, row.reported, reported)
@@ -162,7 +171,11 @@ class Corrections(Part):
         """Check the job's waiting occurrences again, because what they need was derived from the wrong cost."""
         for each in self._occurrences.special(row.occurrence[:2]) if less else ():
             if each.needed and _last_run(each) == row.run:
-                each = replace(each, needed=each.needed - less)
+                needed = each.needed - less
+                if self._context.has(Feature.EXACT_NEEDS):
+                    # A need that is no larger than the removed cost did not include it.
+                    needed = Cost(*(needed.of(unit) or each.needed.of(unit) for unit in Unit))
+                each = replace(each, needed=needed)
                 self._occurrences.put(each)
             if each.wait is not None and each.wait.budget is not None:
                 self._occurrences.resume(each)

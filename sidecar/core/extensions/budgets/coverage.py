@@ -25,6 +25,8 @@ from msgspec.structs import replace
 from sidecar.core.extensions.budgets import run_caps
 from sidecar.core.extensions.budgets.budgets import Budget, Budgets
 from sidecar.core.extensions.budgets.commands import ExtendAllowance
+from sidecar.core.extensions.budgets.portions import Booked, total
+from sidecar.core.extensions.budgets.run_costs import RunCosts
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.spending import Spending
 from sidecar.core.jobs.interfaces import JobListener
@@ -52,7 +54,7 @@ class Coverage(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._budgets, self._spending = context.part(Budgets), context.part(Spending)
-        self._jobs, self._runs = context.part(Jobs), context.part(Runs)
+        self._jobs, self._runs, self._costs = context.part(Jobs), context.part(Runs), context.part(RunCosts)
         # The terms and the level that the active runs were last adjusted to. Between applies they are the current ones.
         self._terms, self._level = self._read_terms(), context.level
         self._has_raise = any(row.raised.by for row in self._budgets.table.values())
@@ -178,7 +180,9 @@ class Coverage(JobListener):
             share = replace(share, cap_reached=over is not None)
         self._runs.put(replace(run, share=share))
         if over is not None:
-            text = run_caps.describe_refusal(over, share.cap, needed)
+            earlier = self._costs.unconfirmed_of(run)
+            booked = total((*(each.booked for each in earlier), Booked(share.spent, share.in_doubt, share.causes)))
+            text = run_caps.describe_refusal(over, share.cap, needed, run.tenant, booked)
             return AllowanceExtended(
                 budgets=share.budgets, granted=share.granted, refused_by=run_caps.OPTIONS[over], explanation=text
             )

@@ -5,10 +5,10 @@ Rules
     successful runs that reported a cost. The fallbacks are the job's own estimate, then the budget's default estimate,
     then a *guess*: a hundredth of the smallest cap. The mean is limited to the smallest cap, so that one expensive run
     cannot block a job forever. No estimate exceeds the job's own cap (run_caps.py).
-  * An amount in doubt does not count toward the estimate.
+  * An unconfirmed amount does not count toward the estimate.
   * A guess applies only to a job that names a budget or has reported a cost. The runs of any other job reserve nothing,
     and so are charged nothing. Such a run must extend its allowance before its first paid call, which keeps that call
-    within the caps, and in doubt if the run is lost. It starts only if its budgets have something left.
+    within the caps, and unconfirmed if the run is lost. It starts only if its budgets have something left.
   * The runs of a free job reserve nothing either, and start even if a budget is exhausted. If the last one had a cost
     after all, the next one starts only if its budgets have something left in that unit.
   * A run that reserved nothing may turn out to have a cost, but report it in only one unit. The guess then applies to
@@ -122,7 +122,7 @@ class Estimates(JobListener):
         if job not in self._jobs.table or (in_doubt and spent == in_doubt):
             return
         if spent is not None and in_doubt:
-            # A unit that is wholly in doubt keeps its estimate. Counting it as 0 would make the job free in that unit.
+            # A wholly unconfirmed unit keeps its estimate. Counting it as 0 would make the job free in that unit.
             certain, before = spent - in_doubt, self.next_run(job, self._jobs.table[job].spec)
             spent = Cost(*(certain.of(unit) or min(before.of(unit), in_doubt.of(unit)) for unit in Unit))
         known = self.history(job)

@@ -3,7 +3,7 @@
 Rules
   * A window holds only part of a run's cost if the run was active when the window began, or when the budget started to
     cover it. Portions are counted as the run is charged, so that a correction frees no more than a window holds.
-  * A correction first removes the cost in doubt. Below that, a window keeps its portion up to the corrected total,
+  * A correction first removes the unconfirmed cost. Below that, a window keeps its portion up to the corrected total,
     because nobody knows which of the run's reports was wrong.
   * An increase counts in the windows in which the run ended.
 """
@@ -11,23 +11,34 @@ Rules
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Annotated
 
 import msgspec
 
+from sidecar.core.extensions.budgets import unconfirmed
 from sidecar.core.extensions.budgets.specification import Window
-from sidecar.core.kernel.costs import NOTHING, Cost
-from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.costs import NOTHING, Causes, Cost
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.snapshot import Table
 
 
 class Booked(msgspec.Struct, frozen=True, array_like=True, gc=False):
     spent: Cost = NOTHING
-    in_doubt: Cost = NOTHING  # part of ``spent``
+    in_doubt: Cost = NOTHING  # the unconfirmed part of ``spent``
+    causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
 
     @property
     def certain(self) -> Cost:
         return self.spent - self.in_doubt
+
+
+def total(costs: Iterable[Booked]) -> Booked:
+    spent, in_doubt, causes = NOTHING, NOTHING, list[tuple[str, int]]()
+    for each in costs:
+        spent, in_doubt = spent + each.spent, in_doubt + each.in_doubt
+        causes += each.causes
+    return Booked(spent, in_doubt, unconfirmed.combine(causes) if causes else ())
 
 
 class Portion(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -50,13 +61,11 @@ class Portions:
     def rows(self) -> list[tuple[str, Portion]]:
         return [(run, Portion(*at, booked)) for run, each in self._of_run.items() for at, booked in each.items()]
 
-    def add(self, run: str, budget: Key, amount: Cost, in_doubt: Cost) -> None:
+    def add(self, run: str, budget: Key, booked: Booked) -> None:
         portions = self._of_run.setdefault(run, {})
         for window in Window:
             old = portions.get((budget, window))
-            portions[budget, window] = (
-                Booked(amount, in_doubt) if old is None else Booked(old.spent + amount, old.in_doubt + in_doubt)
-            )
+            portions[budget, window] = booked if old is None else total((old, booked))
 
     def close(self, budget: Key, window: Window) -> None:
         """Drop the portions of a window that has ended."""
@@ -79,4 +88,6 @@ def corrected_portion(portion: Booked, original: Booked, current: Booked) -> Boo
     confirmed = portion.in_doubt.at_most(current.spent - original.certain)
     spent = certain + confirmed + (current.spent - original.spent)
     doubt_elsewhere = original.in_doubt - portion.in_doubt
-    return Booked(spent, (current.in_doubt - doubt_elsewhere).at_most(spent))
+    in_doubt = (current.in_doubt - doubt_elsewhere).at_most(spent)
+    causes = portion.causes if portion.causes and current.causes == original.causes else current.causes
+    return Booked(spent, in_doubt, causes if in_doubt else ())

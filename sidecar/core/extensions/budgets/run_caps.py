@@ -12,6 +12,8 @@ Rules
 
 from __future__ import annotations
 
+from sidecar.core.extensions.budgets import unconfirmed
+from sidecar.core.extensions.budgets.portions import Booked
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.kernel.costs import SUM_MAX, UNCAPPED, Cost, Unit, format_amount
@@ -40,16 +42,23 @@ def exhausted_unit(spec: JobSpec, row: Occurrence) -> Unit | None:
     return None if left is UNCAPPED else exceeded_unit(left, Cost(1, 1))
 
 
-def describe_refusal(unit: Unit, cap: Cost, needed: Cost) -> str:
+def describe_refusal(unit: Unit, cap: Cost, needed: Cost, tenant: str, booked: Booked) -> str:
+    """Say why an attempt may not spend ``needed``. ``booked`` has the unconfirmed cost of all attempts."""
     most, need = format_amount(unit, cap.of(unit)), format_amount(unit, needed.of(unit))
-    return f"the job's {OPTIONS[unit]} lets this attempt spend {most}, and it needs at least {need}. {_remedy(unit)}"
+    remedy = _remedy(unit, (needed - cap).of(unit), tenant, booked)
+    return f"the job's {OPTIONS[unit]} lets this attempt spend {most}, and it needs at least {need}{remedy}"
 
 
-def describe_exhaustion(unit: Unit, spec: JobSpec, row: Occurrence) -> str:
+def describe_exhaustion(unit: Unit, spec: JobSpec, row: Occurrence, booked: Booked) -> str:
     most, spent, lost = (format_amount(unit, each.of(unit)) for each in (cap_of(spec), row.cost, row.lost_allowance))
     doubt = f", and lost attempts may have spent {lost} more" if row.lost_allowance.of(unit) else ""
-    return f"the job's {OPTIONS[unit]} is {most}. Earlier attempts have spent {spent}{doubt}. {_remedy(unit)}"
+    remedy = _remedy(unit, (row.cost + row.lost_allowance - cap_of(spec)).of(unit) + 1, row.tenant, booked)
+    return f"the job's {OPTIONS[unit]} is {most}. Earlier attempts have spent {spent}{doubt}{remedy}"
 
 
-def _remedy(unit: Unit) -> str:
-    return f"Raise {OPTIONS[unit]}, then retry the occurrence"
+def _remedy(unit: Unit, missing: int, tenant: str, booked: Booked) -> str:
+    amount = booked.in_doubt.of(unit) if booked.causes else 0
+    note = f"; {unconfirmed.describe(format_amount(unit, amount), booked.causes)}" if amount else ""
+    if amount >= missing:
+        return f"{note}. {unconfirmed.advise(tenant, booked.causes)}"
+    return f"{note}. Raise {OPTIONS[unit]}, then retry the occurrence"

@@ -6,7 +6,7 @@ Rules
   * The row then *retires*. A job keeps its most expensive retired rows of the last 32 days, which covers the longest
     window. So the cheap runs of a busy job cannot evict an expensive one.
   * When there are too many retired rows in total, the tenant with the most loses its cheapest ones.
-  * The latest runs with a cost in doubt are kept in a separate table, whatever happens to their occurrences.
+  * The latest runs with an unconfirmed cost are kept in a separate table, whatever happens to their occurrences.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ from sidecar.core.extensions.budgets.portions import Booked, Portion, corrected_
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.windows import DAY_MS
 from sidecar.core.jobs.interfaces import JobListener
-from sidecar.core.jobs.occurrence_rows import TIMELINE_MAX, OccurrenceKey
+from sidecar.core.jobs.occurrence_rows import TIMELINE_MAX, Occurrence, OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Cost, Unit
+from sidecar.core.kernel.costs import NOTHING, Causes, Cost, Unit
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key, Sorted
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -41,7 +42,7 @@ class Charge(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The amounts that were booked when a run ended."""
 
     budgets: tuple[Key, ...] = ()
-    total: Cost = NOTHING  # charged to the budgets, including the amount in doubt
+    total: Cost = NOTHING  # charged to the budgets, including the unconfirmed amount
     reported: Cost = NOTHING  # the part of ``total`` that counts in the costs of the occurrence and the job
 
 
@@ -57,17 +58,19 @@ class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     charge: Charge
     revision: int  # the revision at which the run ended
     wall_ms: int
-    # The part of ``charge.total`` that was in doubt. Before COST_LEDGER, None: it is the unreported part.
+    # The part of ``charge.total`` that was unconfirmed. Before COST_LEDGER, None: it is the unreported part.
     doubt: Annotated[Cost | None, Since(Feature.COST_LEDGER)] = None
     # The windows that were charged less than the whole cost.
     portions: Annotated[tuple[Portion, ...], Since(Feature.COST_LEDGER)] = ()
     correction: Annotated[Correction | None, Since(Feature.COST_LEDGER)] = None
     retired: Annotated[bool, Since(Feature.COST_LEDGER)] = False
     lost: Annotated[bool, Since(Feature.COST_LEDGER)] = False
+    causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()  # of ``doubt``
 
     @property
     def original(self) -> Booked:
-        return Booked(self.charge.total, self.charge.total - self.charge.reported if self.doubt is None else self.doubt)
+        in_doubt = self.charge.total - self.charge.reported if self.doubt is None else self.doubt
+        return Booked(self.charge.total, in_doubt, self.causes)
 
     @property
     def booked(self) -> Booked:
@@ -112,7 +115,10 @@ class RunCosts(JobListener):
         # By (budget, tenant, unit): the negated cost, the negated revision and the run of the rows of ``table``.
         self._rankings: dict[tuple[Key, str, Unit], Sorted[tuple[int, int, str]]] = {}
         self._retired_order: OrderedDict[str, None] = OrderedDict()
+        # Derived from both tables: the rows with an unconfirmed cost, by job, occurrence and run.
+        self._unconfirmed: dict[Key, dict[OccurrenceKey, dict[str, RunCost]]] = {}
         for row in context.stored.rows(UNSETTLED):
+            self._index(row)
             self.unsettled.setdefault(row.occurrence[0], {})[row.run] = row
         for row in context.stored.rows(RUN_COSTS):
             self._insert(row)
@@ -124,6 +130,17 @@ class RunCosts(JobListener):
     def get(self, tenant: str, run: str) -> RunCost | None:
         row = self.unsettled.get(tenant, {}).get(run) or self.table.get(run)
         return row if row is not None and row.occurrence[0] == tenant else None
+
+    def unconfirmed_of(self, row: Occurrence | Run) -> list[RunCost]:
+        """Return the ended runs of an occurrence that have an unconfirmed cost."""
+        key = (row.tenant, row.job, row.due_ms, row.sequence)
+        return list(self._unconfirmed.get(key[:2], {}).get(key, {}).values())
+
+    def unconfirmed_of_job(self, job: Key) -> list[RunCost]:
+        return [row for rows in self._unconfirmed.get(job, {}).values() for row in rows.values()]
+
+    def unconfirmed_of_tenant(self, tenant: str) -> list[RunCost]:
+        return [row for job in self._unconfirmed if job[0] == tenant for row in self.unconfirmed_of_job(job)]
 
     def by_cost(self, budget: Key, tenant: str, unit: Unit, after_revision: int) -> Iterator[RunCost]:
         """Yield the tenant's settled runs that ended under a budget after a revision, most expensive first."""
@@ -140,6 +157,7 @@ class RunCosts(JobListener):
     def put(self, row: RunCost) -> None:
         """Insert or replace a row."""
         tenant = row.occurrence[0]
+        self._index(row)
         if row.run in self.table:
             self._unrank(self.table[row.run])
             self.table[row.run] = row
@@ -158,6 +176,7 @@ class RunCosts(JobListener):
             self._retire(self._remove(run))
 
     def _keep(self, row: RunCost) -> None:
+        self._unindex(row)
         if not self._context.has(Feature.COST_LEDGER):
             return
         occurrence = self._occurrences.table.get(row.occurrence)
@@ -206,7 +225,22 @@ class RunCosts(JobListener):
         for run in [each for each in runs if each not in kept]:
             self._remove(run)
 
+    def _index(self, row: RunCost) -> None:
+        if row.booked.in_doubt:
+            self._unconfirmed.setdefault(row.occurrence[:2], {}).setdefault(row.occurrence, {})[row.run] = row
+        else:
+            self._unindex(row)
+
+    def _unindex(self, row: RunCost) -> None:
+        key = row.occurrence
+        of_job = self._unconfirmed.get(key[:2], {})
+        if of_job.get(key, {}).pop(row.run, None) is not None and not of_job[key]:
+            del of_job[key]
+            if not of_job:
+                del self._unconfirmed[key[:2]]
+
     def _insert(self, row: RunCost) -> None:
+        self._index(row)
         self.table[row.run] = row
         self._order.add((row.occurrence[:2], row.wall_ms, row.run))
         self._rank(row)
@@ -219,6 +253,7 @@ class RunCosts(JobListener):
 
     def _remove(self, run: str) -> RunCost:
         row = self.table.pop(run)
+        self._unindex(row)
         self._order.remove((row.occurrence[:2], row.wall_ms, run))
         self._unrank(row)
         if row.retired:

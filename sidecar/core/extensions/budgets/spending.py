@@ -7,10 +7,10 @@ Rules
     charged in full, even if it exceeds the allowance.
   * A cost is booked in the windows in which its report arrives. Until then it is part of the run's reservation, which
     counts in every window. A late report within the allowance therefore lets no window exceed its cap.
-  * A cost is *in doubt* if it may not have been billed. It counts as spent until it is settled (corrections.py), but
-    not toward the job's estimate. A report states which part of its total is in doubt.
-  * A run that is lost, or ends without reporting a cost, is charged its whole allowance. The unreported part is in
-    doubt.
+  * A cost is *unconfirmed* if it may not have been billed. It counts as spent until it is settled (corrections.py), but
+    not toward the job's estimate. A report states which part of its total is unconfirmed, and why.
+  * A run that is lost, or ends without reporting a cost, is charged its whole allowance. The unreported part is
+    unconfirmed.
   * A run that succeeds without reporting a cost is free if an earlier attempt of its occurrence reported one. Its
     handler does report costs, so it has only reused stored results. Such a run does not change the job's estimate.
 """
@@ -19,10 +19,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from sidecar.core.extensions.budgets import unconfirmed
 from sidecar.core.extensions.budgets.budgets import Budgets, Shortage
 from sidecar.core.extensions.budgets.commands import ExtendAllowance
 from sidecar.core.extensions.budgets.corrections import Corrections
 from sidecar.core.extensions.budgets.estimates import Estimates
+from sidecar.core.extensions.budgets.portions import Booked
 from sidecar.core.extensions.budgets.run_costs import Charge
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job
@@ -32,7 +34,7 @@ from sidecar.core.jobs.reasons import EndCause
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, Cost
+from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, Causes, Cost
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 
@@ -69,7 +71,8 @@ class Spending(JobListener):
         """
         needed, wanted = command.needed, command.wanted
         share = self._exchange(
-            before, self._report(job, command.run, before, command.spent, command.in_doubt, withdrawn)
+            before,
+            self._report(job, command.run, before, Booked(command.spent, command.in_doubt, command.causes), withdrawn),
         )
         more = needed - share.granted
         # The run may already have spent all that it requests, which makes ``more`` 0. Check the budget for at least 1
@@ -91,13 +94,14 @@ class Spending(JobListener):
         self.hold(new, 1)
         return new
 
-    def _report(
-        self, job: Key, run: str, share: Allowance, spent: Cost, in_doubt: Cost, withdrawn: Cost = NOTHING
-    ) -> Allowance:
-        more = spent - share.spent
-        doubt = (in_doubt - share.in_doubt).at_most(more)
-        self._budgets.charge(share.budgets, job, run, more, reserved=share.held + withdrawn, in_doubt=doubt)
-        granted = share.granted.at_least(spent)
+    def _report(self, job: Key, run: str, share: Allowance, report: Booked, withdrawn: Cost = NOTHING) -> Allowance:
+        more = report.spent - share.spent
+        doubt = (report.in_doubt - share.in_doubt).at_most(more)
+        causes = unconfirmed.combine(report.causes, share.causes) if doubt else ()
+        self._budgets.charge(share.budgets, job, run, Booked(more, doubt, causes), reserved=share.held + withdrawn)
+        if causes:
+            share = replace(share, causes=unconfirmed.combine((*share.causes, *causes)))
+        granted = share.granted.at_least(report.spent)
         return replace(share, granted=granted, spent=share.spent + more, in_doubt=share.in_doubt + doubt)
 
     # ---- starts and ends of runs ---------------------------------------------------------------------------------
@@ -111,8 +115,9 @@ class Spending(JobListener):
         if spent is None:
             self._charge_allowance(key, share, run, in_doubt=self._context.has(Feature.COST_LEDGER))
         else:
-            share = self._report(job, run, share, spent, end.in_doubt)
-            self._corrections.record(run, key, Charge(share.budgets, share.spent, share.spent), in_doubt=share.in_doubt)
+            share = self._report(job, run, share, Booked(spent, end.in_doubt, end.causes))
+            charge = Charge(share.budgets, share.spent, share.spent)
+            self._corrections.record(run, key, charge, in_doubt=share.in_doubt, causes=share.causes)
         # A run that reserved nothing in a capped unit may have had a cost in it, so it must not set the estimate to 0.
         incomplete = share.spent and self._estimates.fallback(share.budgets, share.granted)
         if succeeded and (spent is not None or share.budgets) and not incomplete:
@@ -138,5 +143,8 @@ class Spending(JobListener):
     ) -> None:
         """Charge the part of an ended run's allowance that it has not reported."""
         charge, doubt = Charge(share.budgets, share.granted, share.spent), share.held if in_doubt else NOTHING
-        self._budgets.charge(share.budgets, key[:2], run, share.held, reserved=share.held, in_doubt=doubt)
-        self._corrections.record(run, key, charge, in_doubt=share.in_doubt + doubt, lost_by=lost_by)
+        cause = unconfirmed.LOST if lost_by else unconfirmed.UNREPORTED
+        causes: Causes = ((cause, 1),) if doubt and self._context.has(Feature.COST_CAUSES) else ()
+        self._budgets.charge(share.budgets, key[:2], run, Booked(share.held, doubt, causes), reserved=share.held)
+        causes = unconfirmed.combine((*share.causes, *causes))
+        self._corrections.record(run, key, charge, in_doubt=share.in_doubt + doubt, causes=causes, lost_by=lost_by)

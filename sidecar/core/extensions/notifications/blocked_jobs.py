@@ -90,7 +90,9 @@ class BlockedJobs(JobListener):
             return  # the approval request is the notification
         is_short = shortage.can_ever_fit and shortage.ends_wall_ms - self._context.stamp.wall_ms <= SHORT_WAIT_MS
         if spec.when_spent is WhenSpent.SKIP or not is_short:
-            self._hold(job, BUDGET, shortage.text, row)
+            asks = spec.when_spent is WhenSpent.ASK and self._context.has(Feature.NAMED_REQUESTS)
+            request = f"it waits for a decision; see 'tenure approval ls --tenant={job.tenant}'. " if asks else ""
+            self._hold(job, BUDGET, request + shortage.text, row)
 
     # ---- long waits ----------------------------------------------------------------------------------------------
 

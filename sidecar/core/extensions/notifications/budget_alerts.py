@@ -21,6 +21,7 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
+from sidecar.core.extensions.budgets import unconfirmed
 from sidecar.core.extensions.budgets.budgets import Budget, Budgets, Shortage
 from sidecar.core.extensions.budgets.specification import Cap, Window
 from sidecar.core.extensions.notifications.notifications import (
@@ -111,7 +112,7 @@ class BudgetAlerts(Part):
             was, alert = alert, replace(alert, cap=cap, start_ms=account.start_ms, end_ms=account.end_ms)
             self.table[key] = alert
             if why := _why_ended(was, most, account.opened, spent):
-                self._end(alert, spent, f"{_describe(alert, spent)}: {why}")
+                self._end(alert, spent, f"{_describe(alert, spent)}: {why}{account.describe_unconfirmed(cap.unit)}")
                 alert = None
         if not warns or (alert is not None and (alert.exhausted or not exhausted)):
             return
@@ -128,6 +129,8 @@ class BudgetAlerts(Part):
             targets=tuple(dict.fromkeys((*(alert.targets if alert else ()), *targets))),
         )
         reason = _describe(alert, spent) + (", and the rest is too little for a run" if blocks and spent < most else "")
+        if note := account.describe_unconfirmed(cap.unit):
+            reason += f"{note}. {unconfirmed.advise(budget.tenant, account.causes)}"
         self._notify(alert, BUDGET_EXHAUSTED if exhausted else BUDGET_WARNING, spent, reason)
 
     def _end(self, alert: Alert, spent: int, reason: str) -> None:

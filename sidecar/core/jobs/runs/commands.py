@@ -7,9 +7,10 @@ from typing import Annotated
 
 import msgspec
 
+from sidecar.core.jobs.occurrence_rows import ResultType
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.costs import NOTHING, Cost, costs_problem
+from sidecar.core.kernel.costs import NOTHING, Causes, Cost, costs_problem
 from sidecar.core.kernel.field_bounds import (
     Actor,
     Bound,
@@ -95,6 +96,50 @@ class SaveStep(HolderCommand, frozen=True, tag=59):
     duration_ms: Annotated[int, Bound(0, bounds.STEP_DURATION_MAX_MS)] = 0
 
 
+class CallState(IntEnum):
+    RUNNING = 1
+    DONE = 2
+    REUSED = 3
+    FAILED = 4
+    DEFERRED = 5
+    UNFINISHED = 6
+
+
+class Call(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """One call of an attempt, as its worker describes it. The API has a message with the same fields."""
+
+    number: int
+    kind: int
+    state: CallState
+    key: str = ""
+    name: str = ""
+    detail: str = ""
+    depth: int = 0
+    offset_ms: int = 0
+    duration_ms: int = 0
+    cost: Cost | None = None
+    error: str = ""
+    arguments: str = ""
+    traceback: str = ""
+    fatal: bool = False
+
+    @property
+    def size(self) -> int:
+        return len(f"{self.key}{self.name}{self.detail}{self.error}{self.arguments}{self.traceback}".encode())
+
+
+class ReportCalls(HolderCommand, frozen=True, tag=113):
+    LEVEL = Feature.CALL_REPORTS
+
+    calls: tuple[Call, ...]
+
+    def problem(self) -> str | None:
+        """Check only the total size. That bounds the state, and no rule depends on a call's fields."""
+        if len(self.calls) > bounds.CALLS_MAX or sum(each.size for each in self.calls) > bounds.CALLS_BYTES_MAX:
+            return f"calls must be at most {bounds.CALLS_MAX}, with at most {bounds.CALLS_BYTES_MAX} bytes"
+        return None
+
+
 class CompleteRun(HolderCommand, frozen=True, tag=53):
     result: Outcome = b""
     # If the run succeeded but its result could not be stored, the reason why.
@@ -103,9 +148,11 @@ class CompleteRun(HolderCommand, frozen=True, tag=53):
     spent: Annotated[Cost | None, Since(Feature.BUDGETS)] = None
     # The part of ``spent`` that may not have been billed.
     in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
+    result_type: Annotated[ResultType, Since(Feature.RESULT_TYPES)] = ResultType.INFERRED
+    causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
 
     def problem(self) -> str | None:
-        return costs_problem(self.spent, self.in_doubt)
+        return costs_problem(self.spent, self.in_doubt, causes=self.causes)
 
 
 class DelaySource(IntEnum):
@@ -146,6 +193,7 @@ class FailRun(HolderCommand, frozen=True, tag=54):
     in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
     delay_source: Annotated[DelaySource, Since(Feature.DEFERRAL_BACKOFF)] = DelaySource.UNKNOWN
     actions: Annotated[tuple[ActionRequest, ...], Since(Feature.ACTION_APPROVALS)] = ()
+    causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
 
     def problem(self) -> str | None:
         if len(self.actions) > bounds.ACTIONS_MAX or sum(each.size for each in self.actions) > bounds.ACTIONS_BYTES_MAX:
@@ -154,7 +202,7 @@ class FailRun(HolderCommand, frozen=True, tag=54):
         for each in self.actions:
             if problem := bounds.texts_problem(each, "actions.", names):
                 return problem
-        return costs_problem(self.spent, self.needed, self.in_doubt)
+        return costs_problem(self.spent, self.needed, self.in_doubt, causes=self.causes)
 
 
 class AcknowledgeInterrupt(HolderCommand, frozen=True, tag=55):
@@ -162,9 +210,10 @@ class AcknowledgeInterrupt(HolderCommand, frozen=True, tag=55):
     spent: Annotated[Cost | None, Since(Feature.BUDGETS)] = None
     # The part of ``spent`` that may not have been billed.
     in_doubt: Annotated[Cost, Since(Feature.COST_LEDGER)] = NOTHING
+    causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
 
     def problem(self) -> str | None:
-        return costs_problem(self.spent, self.in_doubt)
+        return costs_problem(self.spent, self.in_doubt, causes=self.causes)
 
 
 class InterruptRun(Command, frozen=True, tag=56):

@@ -58,7 +58,7 @@ from sidecar.core.jobs.runs.table import Runs, run_not_found
 from sidecar.core.jobs.specification import Delivery, HolderLoss
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Cost
+from sidecar.core.kernel.costs import NOTHING, Causes, Cost
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.field_bounds import OUTCOME, RETRY_AFTER_MAX_MS
 from sidecar.core.kernel.levels import Feature
@@ -112,7 +112,7 @@ class RunEnds(JobListener):
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
-        self._runs.end(run, RunEnd(EndCause.SUCCEEDED, True, command.spent, command.in_doubt))
+        self._runs.end(run, RunEnd(EndCause.SUCCEEDED, True, command.spent, command.in_doubt, command.causes))
         if self._stop_for_doubts(run):
             return Done(revision=self._context.revision)
         reason = reasons.write(Why.AFTER_INTERRUPT, run.interrupt_cause) if run.interrupt_cause else ""
@@ -123,7 +123,7 @@ class RunEnds(JobListener):
         if not_kept:
             reason = reasons.write(Why.RESULT_NOT_KEPT, not_kept)
         reason = reasons.add_not_done(reason, self._count_not_done(run))
-        row = self._runs.occurrence_of(run)
+        row = replace(self._runs.occurrence_of(run), result_type=command.result_type)
         return Done(revision=self._end_occurrence(run, row, OccurrenceState.SUCCEEDED, reason, result=result))
 
     def _count_not_done(self, run: Run) -> int:
@@ -140,7 +140,12 @@ class RunEnds(JobListener):
         may_repeat = _timed_out_before_start(run, command) and (run.tenant, run.job) in self._jobs.table
         if run.interrupt_cause and not may_repeat:
             self._end_interrupted(
-                run, acknowledged=True, error=command.error, spent=command.spent, in_doubt=command.in_doubt
+                run,
+                acknowledged=True,
+                error=command.error,
+                spent=command.spent,
+                in_doubt=command.in_doubt,
+                causes=command.causes,
             )
             return self._failure_result(run)
         row, job = self._runs.occurrence_of(run), self._jobs.table[(run.tenant, run.job)]
@@ -157,7 +162,7 @@ class RunEnds(JobListener):
         if command.not_now and not row.despite_pause and not (begun_once and command.needed):
             self._postpone(run, job, command)
             return self._failure_result(run)
-        self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt))
+        self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt, command.causes))
         row = self._runs.occurrence_of(run)
         if command.worker_stopped:
             row = _count_disturbed(row)
@@ -200,7 +205,7 @@ class RunEnds(JobListener):
         return True
 
     def _ask(self, run: Run, job: Job, command: FailRun, requests: list[ActionRequest]) -> None:
-        self._runs.end(run, RunEnd(EndCause.ASKED, True, command.spent, command.in_doubt))
+        self._runs.end(run, RunEnd(EndCause.ASKED, True, command.spent, command.in_doubt, command.causes))
         if self._stop_for_doubts(run, command.error):
             return
         row = self._runs.occurrence_of(run)
@@ -213,7 +218,7 @@ class RunEnds(JobListener):
 
     def _end_at_most_once(self, run: Run, job: Job, command: FailRun) -> None:
         """End an at-most-once run that was deferred or stopped after it may have done part of its work."""
-        self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt))
+        self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt, command.causes))
         row, held = self._runs.occurrence_of(run), _holds_unknown_outcome(job)
         reason = reasons.DEFERRED_AT_MOST_ONCE if command.not_now else reasons.STOPPED_AT_MOST_ONCE
         self._end_occurrence(run, row, OccurrenceState.UNKNOWN, reason, error=command.error, held=held)
@@ -221,7 +226,7 @@ class RunEnds(JobListener):
             self._hold_limit(run, command)
 
     def _postpone(self, run: Run, job: Job, command: FailRun) -> None:
-        self._runs.end(run, RunEnd(EndCause.DEFERRED, True, command.spent or NOTHING, command.in_doubt))
+        self._runs.end(run, RunEnd(EndCause.DEFERRED, True, command.spent or NOTHING, command.in_doubt, command.causes))
         session = self._sessions.table[run.session]
         row = self._occurrences.with_timeline_entry(
             _count_deferral(self._runs.occurrence_of(run)),
@@ -288,7 +293,9 @@ class RunEnds(JobListener):
         )
         self._occurrences.put(row)
         self._runs.emit(Kind.RUN_INTERRUPT_ACKNOWLEDGED, run, cause=run.interrupt_cause, reason=detail)
-        self._end_interrupted(run, acknowledged=True, spent=command.spent, in_doubt=command.in_doubt)
+        self._end_interrupted(
+            run, acknowledged=True, spent=command.spent, in_doubt=command.in_doubt, causes=command.causes
+        )
         return Done(revision=self._context.revision)
 
     # ---- interrupts ----------------------------------------------------------------------------------------------
@@ -390,7 +397,14 @@ class RunEnds(JobListener):
                     self._occurrences.end(row, OccurrenceState.UNKNOWN, reason, run=row.run, held=True)
 
     def _end_interrupted(
-        self, run: Run, *, acknowledged: bool, error: str = "", spent: Cost | None = None, in_doubt: Cost = NOTHING
+        self,
+        run: Run,
+        *,
+        acknowledged: bool,
+        error: str = "",
+        spent: Cost | None = None,
+        in_doubt: Cost = NOTHING,
+        causes: Causes = (),
     ) -> None:
         """End an interrupted run, and retry or end its occurrence according to the cause of the interrupt.
 
@@ -399,7 +413,7 @@ class RunEnds(JobListener):
         cause = run.interrupt_cause
         timeout = cause == Why.TIMEOUT
         reason = cause if acknowledged else reasons.write(cause, reasons.NO_ACKNOWLEDGEMENT)
-        end = RunEnd(EndCause.TIMEOUT if timeout else EndCause.INTERRUPTED, acknowledged, spent, in_doubt)
+        end = RunEnd(EndCause.TIMEOUT if timeout else EndCause.INTERRUPTED, acknowledged, spent, in_doubt, causes)
         self._runs.end(run, end, reason)
         if acknowledged and self._stop_for_doubts(run, error):
             return

@@ -12,6 +12,8 @@ Rules
     that, from the placements that the cluster stores. If an attempt leaves the path, the client puts the new effect in
     doubt without starting it, and names the earlier effect that it *stands for*. Only workers that follow paths get
     such an occurrence (starts.py).
+  * If an operator adds the missing result of an effect, the effects after it may change, so later attempts must reach
+    them. That is rejected during a run, which may have received the old answer.
   * An interrupted run can still store a step, because the result has already been paid for.
   * After a restore, an effect may have happened although the backup does not record it as done. Such an effect is put
     in doubt when a run begins it (restored.py).
@@ -21,11 +23,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import BeginRecord, OwnerLoss, ResolveRecord
-from sidecar.core.coordination.records import Effect, Record, Records, RecordState
+from sidecar.core.coordination.commands import BeginRecord, OwnerLoss, Resolution, ResolveRecord
+from sidecar.core.coordination.records import Effect, ProgressKey, Record, Records, RecordState
 from sidecar.core.coordination.steps import Steps, StoredStep
 from sidecar.core.jobs.holds import Holds
-from sidecar.core.jobs.occurrence_rows import progress_key
+from sidecar.core.jobs.occurrence_rows import OccurrenceState, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import CheckpointRun, SaveStep
@@ -89,6 +91,8 @@ class Progress(Part):
 
     def resolve_record(self, command: ResolveRecord) -> Done | Rejected:
         before = self._records.find(command.tenant, command.key)
+        if before is not None and before.effect is not None and self._adds_result(command, before):
+            return self._add_result(command, before, before.effect.occurrence)
         resolved = self._records.resolve(command)
         if isinstance(resolved, Rejected) or before is None or before.effect is None:
             return resolved
@@ -98,6 +102,21 @@ class Progress(Part):
         if not self._records.doubts(before.effect.occurrence):
             self._holds.on_doubts_settled(before.effect.occurrence, command.actor, command.reason)
         return Done(revision=self._context.revision)
+
+    def _adds_result(self, command: ResolveRecord, record: Record) -> bool:
+        changes = command.resolution is Resolution.COMPLETED and bool(command.result or record.error)
+        return changes and record.lacks_result and self._context.has(Feature.REPAIRS)
+
+    def _add_result(self, command: ResolveRecord, record: Record, occurrence: ProgressKey) -> Done | Rejected:
+        for row in self._occurrences.sharing_progress(occurrence):
+            if row.state is OccurrenceState.RUNNING:
+                message = f"run {row.run} may be working without the result: add it when that run has ended"
+                return reject(Reason.RUN_ACTIVE, message, run=row.run)
+        resolved = self._records.resolve(command)
+        if not isinstance(resolved, Rejected):
+            others = (each for each in self._records.effects(occurrence) if each.key != record.key)
+            self._records.require_path([each for each in others if each.begun_ms >= record.ended_ms])
+        return resolved
 
     def save_step(self, command: SaveStep) -> Done | Rejected:
         run = self._runs.held_by(command)

@@ -8,7 +8,7 @@ import msgspec
 
 from sidecar.core.jobs.occurrence_rows import Origin
 from sidecar.core.jobs.reasons import EndCause
-from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, AllowanceChange, Cost
+from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, AllowanceChange, Causes, Cost
 from sidecar.core.kernel.levels import Feature, Since
 
 
@@ -75,3 +75,4 @@ class RunEnd(NamedTuple):
     acknowledged: bool  # False if the holder has not reported the end, so the work may still be running
     spent: Cost | None = None
     in_doubt: Cost = NOTHING
+    causes: Causes = ()

@@ -36,13 +36,16 @@ NEEDS_OPERATOR: Mapping[str, Rule] = {
 
 # Rules that depend on the state or on the caller's tenant. The named file enforces each.
 GUARDED: Mapping[str, str] = {
-    "Needs the right to end every pause over the job (occurrences.py).": "TriggerJob: despite_pause",
+    "Needs the right to end every pause over the job (occurrences.py).": """
+        TriggerJob: despite_pause
+        TriggerJobOnce: despite_pause
+    """,
     "Changing a switch needs the role that set it (switches.py). Only an operator stops a protected job.": """
         SetSwitch: job mode expires_after_ms reason_for_switch_id
         ClearSwitch: switch_id
     """,
     "Only an operator retries what an operator or approver ended, or what may have run (retries.py).": """
-        RetryOccurrence: job due_wall_ms sequence repeat_at_most_once nothing_since_backup
+        RetryOccurrence: job due_wall_ms sequence repeat_at_most_once nothing_since_backup drop_from_step
     """,
     "Ignored unless the caller is an operator (services/jobs.py).": "DeleteJob: block_definitions",
     "An agent cannot use a session that an operator opened (caller.py). A tenant's agents trust each other.": """
@@ -58,6 +61,7 @@ GUARDED: Mapping[str, str] = {
         ClaimRun: session_id
         CheckpointRun: session_id
         SaveStep: session_id
+        ReportCalls: session_id
         CompleteRun: session_id
         FailRun: session_id
         AcknowledgeInterrupt: session_id
@@ -70,7 +74,7 @@ GUARDED: Mapping[str, str] = {
         Attach: open
         Operation: acquire_lease release_lease transfer_lease check_lease get_lease begin_record complete_record
             fail_record get_record close_session serve_jobs checkpoint_run complete_run fail_run acknowledge_interrupt
-            apply_jobs trigger_job get_job extend_share save_step get_step
+            apply_jobs trigger_job get_job extend_share save_step get_step report_calls
     """,
     "Only a fleet limit trusts tenants (services/limits.py).": "SetLimit: trusted_tenants",
     "An access token gets at most its creator's role (services/access.py).": "CreateToken: role",
@@ -85,6 +89,7 @@ GUARDED: Mapping[str, str] = {
     "Only an operator sets these options, or gives a protected job another payload (protection.py).": """
         JobSpec: protected free
         TriggerJob: payload
+        TriggerJobOnce: payload
     """,
     "An agent may define and delete its tenant's jobs, unless they are protected (protection.py, jobs.py).": """
         DeleteJob: name
@@ -130,6 +135,9 @@ UNRESTRICTED: Mapping[str, str] = {
         PreviewJob: name schedule count from_wall_ms
         ListOccurrences: job state held_only job_prefix ended_since_wall_ms
         ExplainOccurrence: job due_wall_ms
+        GetStory: job due_wall_ms sequence
+        GetStoredValue: job due_wall_ms sequence key
+        GetOccurrence: job due_wall_ms sequence key wait_ms
         GetRun: run_id
         ListRuns: job
         GetStep: run_id key
@@ -154,6 +162,7 @@ UNRESTRICTED: Mapping[str, str] = {
     """,
     "Queues work, which then passes switches, approvals, limits and budgets.": """
         TriggerJob: name traceparent
+        TriggerJobOnce: name traceparent key
         RetryOccurrence: attempt
     """,
     "Changes only the session's running attempt. A record that an operator resolved has none.": """
@@ -166,14 +175,18 @@ UNRESTRICTED: Mapping[str, str] = {
     "Reports on the session's own run. No report restarts an interrupted run or undoes an operator's correction.": """
         CheckpointRun: run_id token state
         SaveStep: run_id token key name detail result not_stored duration_ms
-        CompleteRun: run_id token result not_kept spent in_doubt
+        ReportCalls: run_id token calls
+        Call: number kind state key name detail depth offset_ms duration_ms cost error arguments traceback fatal
+            has_result
+        CompleteRun: run_id token result result_type not_kept spent in_doubt
         FailRun: run_id token error retryable retry_after_ms worker_stopped not_now spent needed nothing_done in_doubt
             delay_source actions
         Action: key function arguments
         AcknowledgeInterrupt: run_id token detail spent in_doubt
         ExtendShare: run_id token spent needed wanted in_doubt share_version in_use
         SettleRun: run_id spent in_doubt
-        Cost: usd_micros tokens
+        Cost: usd_micros tokens causes
+        CostCause: code count text
     """,
     "Priority orders only the tenant's own queue. A hold only grows, and reaches the fleet only if trusted.": """
         TakeFromLimit: name requests tokens wait_ms priority run_id

@@ -32,25 +32,26 @@ _TABLE: Mapping[Role, str] = {
         WatchService.Watch
         ClusterService.GetStatus
         AuditService.ListChanges
-        OverviewService.GetOverview
+        OverviewService.GetOverview StoryService.GetStory
         TenantService.ListTenants
         LimitService.ListLimits
-        BudgetService.ListBudgets ApprovalService.ListApprovals
+        BudgetService.ListBudgets BudgetService.ListUnsettledRuns ApprovalService.ListApprovals
     """,
     Role.AGENT: """
         SessionService.Connect SessionService.OpenSession SessionService.RenewSession SessionService.CloseSession
         LeaseService.AcquireLease LeaseService.ReleaseLease LeaseService.TransferLease
         DedupService.BeginRecord DedupService.CompleteRecord DedupService.FailRecord
         JobService.ApplyJobs JobService.DeleteJob JobService.TriggerJob JobService.RetryOccurrence
+        JobService.TriggerJobOnce JobService.GetOccurrence
         JobService.ServeJobs JobService.ClaimRun JobService.CheckpointRun JobService.CompleteRun JobService.FailRun
-        JobService.AcknowledgeInterrupt JobService.SaveStep JobService.GetStep
+        JobService.AcknowledgeInterrupt JobService.SaveStep JobService.GetStep JobService.ReportCalls
         SwitchService.SetSwitch SwitchService.ClearSwitch
         LimitService.HoldLimit LimitService.TakeFromLimit
         BudgetService.ExtendShare BudgetService.SettleRun
     """,
     Role.OPERATOR: """
         AccessService.CreateToken AccessService.RevokeToken AccessService.ListTokens
-        DedupService.ResolveRecord
+        DedupService.ResolveRecord StoryService.GetStoredValue
         LimitService.SetLimit
         BudgetService.SetBudget BudgetService.RaiseBudget BudgetService.ApplyFile
         ApprovalService.DecideApproval ApprovalService.CreateApprovalLink ApprovalService.TrustApprovalTarget

@@ -28,12 +28,14 @@ _TABLE: Mapping[Visibility, str] = {
     Visibility.SECRET: """
         ActionDecision key
         Approval payload_text arguments
+        Call detail error arguments traceback
         Change arguments
         FieldChange before after
         JobSpec payload
         Limit held_reason
         Occurrence error result
         OperatorHold reason
+        Period detail
         Placement key_definition inside
         ProgressEntry detail error
         Record fingerprint result error detail
@@ -49,6 +51,8 @@ _TABLE: Mapping[Visibility, str] = {
         ExplainOccurrenceResponse explanation
         GetStatusResponse warnings
         JobSummary explanation postponed_by
+        Period text
+        Story explanation
     """,
     Visibility.STORED_REASON: """
         Event cause reason
@@ -60,16 +64,18 @@ _TABLE: Mapping[Visibility, str] = {
         ActionDecision actor reason
         AgentInfo agent version host labels
         Approval approval_id tenant job explanation owner runbook_url description warnings function
-        Budget tenant name source raised_by raised_reason
+        Budget tenant name source raised_by raised_reason warnings
         BudgetRevision actor reason
         BudgetRun tenant job run_id
         BudgetSpec zone parent owner runbook_url
         BudgetSpender tenant job
+        Call key name
         Canary label value
         Change identity address call tenant objects actor reason refusal detail
         CheckAccessResponse reason identity of_tenant
         CheckLeaseResponse holder_session_id killed_by
         ClusterNote text
+        CostCause code text
         Dashboard url problem
         DueTime utc local clock_change
         Event tenant subject session_id actor identity run_id
@@ -100,6 +106,7 @@ _TABLE: Mapping[Visibility, str] = {
         ListSessionsResponse next_page_token
         ListSwitchesResponse next_page_token
         ListTenantsResponse default_shares
+        ListUnsettledRunsResponse next_page_token
         LostAgent tenant agent host node_id
         Member node_id address
         NodeSummary node_id release not_ready_reason warnings
@@ -107,6 +114,7 @@ _TABLE: Mapping[Visibility, str] = {
         OccurrenceStep what run_id session_id agent host actor identity
         OperatorHold identity actor
         PeerStatus node_id address
+        Period run_id replica
         Placement stands_for
         PreviewJobResponse schedule_text tzdata_version
         ProgressEntry name key
@@ -117,12 +125,13 @@ _TABLE: Mapping[Visibility, str] = {
         Schedule cron zone exclude
         SelectorTerm key values
         Session session_id tenant node_id
+        Story settle_command status advice
         Switch switch_id tenant job actor end_cause end_actor end_reason identity end_identity
         Team tenant
         Tenant tenant actor reason
         TenantOverrun tenant
         UnconfirmedRun tenant job run_id
-        UnsettledRun tenant job run_id
+        UnsettledRun tenant job run_id budgets
         Use kind
         VoterVersion node_id release
     """,

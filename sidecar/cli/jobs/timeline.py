@@ -1,0 +1,97 @@
+"""Formats the story of an occurrence: its attempts and waits, their calls, and the call that failed."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from sidecar.cli.jobs.progress import describe
+from sidecar.cli.terminal.job_helpers import format_cost, format_unconfirmed, label
+from sidecar.cli.terminal.stubs import job_pb2, story_pb2
+from sidecar.text import display
+from sidecar.text.durations import rounded_duration, shorten
+
+# An attempt with more than LISTED_MAX calls is summarised in up to GROUPS_MAX groups. It then shows only the calls in
+# doubt, the last LATEST_MAX calls, and the last LATEST_MAX that did not finish.
+LISTED_MAX, LATEST_MAX, GROUPS_MAX = 20, 5, 10
+DATE_LENGTH = len("2026-03-29")
+DEPTH_MAX = 8
+
+
+def timeline_lines(story: story_pb2.Story, due_ms: int, explanation: str = "", *, complete: bool = False) -> list[str]:
+    """Return a line for each period and call. With ``complete``, long lists are not summarised."""
+    lines, day = [], display.wall(due_ms)[:DATE_LENGTH]
+    for period in story.periods:
+        before, (day, _, time) = day, display.wall(period.started_wall_ms).partition(" ")
+        lines += [f"  {day}"] if day != before else []
+        lines.append(f"  {time}  {_describe_period(period, explanation)}")
+        lines += [f"    {period.calls_omitted} earlier calls are no longer kept"] if period.calls_omitted else []
+        lines += _call_lines(period.calls, complete=complete)
+    return lines
+
+
+def failed_call_lines(story: story_pb2.Story) -> list[str]:
+    if not story.HasField("failed_call"):
+        return []
+    call = story.failed_call
+    what = "the handler" if call.kind == job_pb2.CALL_KIND_HANDLER else f"{_kind(call)} {_name(call)}"
+    # A deferral is no fault, so its traceback would only distract.
+    traceback = "" if call.state == job_pb2.CALL_STATE_DEFERRED else call.traceback.rstrip()
+    facts = {"call": f"{what}: {_state(call)}", "arguments": call.arguments, "traceback": traceback}
+    return [f"{label(name)}{text}" for name, text in facts.items() if text]
+
+
+def _describe_period(period: story_pb2.Period, explanation: str) -> str:
+    text, lasted = display.one_line(period.text), rounded_duration(period.duration_ms) + " so far" * period.open
+    if period.kind == story_pb2.PERIOD_KIND_EVENT:
+        return text
+    if period.kind == story_pb2.PERIOD_KIND_WAIT:
+        what, _, why = text.partition(": ")
+        return f"{what if why in explanation else text} ({lasted})"
+    facts = ", ".join(filter(None, (f"run {period.run_id}", lasted, _cost(period.cost))))
+    facts += format_unconfirmed(period.in_doubt, "; ")
+    error = f": {display.one_line(shorten(period.detail))}" if period.detail else ""
+    return f"Attempt {period.attempt}, {display.one_line(period.replica)} ({facts}). {text}{error}"
+
+
+def _call_lines(calls: Sequence[job_pb2.Call], *, complete: bool) -> list[str]:
+    if complete or len(calls) <= LISTED_MAX:
+        return list(map(_format_call, calls))
+    groups: defaultdict[tuple[str, str, str], list[job_pb2.Call]] = defaultdict(list)
+    for call in calls:
+        groups[_kind(call), _state(call), call.name].append(call)
+    lines, others = [], len(calls)
+    for (_, _, name), group in sorted(groups.items(), key=lambda item: -len(item[1]))[:GROUPS_MAX]:
+        total = job_pb2.Call(kind=group[0].kind, state=group[0].state, name=f"{len(group)} x {name or 'unnamed'}")
+        total.duration_ms = sum(each.duration_ms for each in group)
+        total.cost.usd_micros = sum(each.cost.usd_micros for each in group)
+        total.cost.tokens = sum(each.cost.tokens for each in group)
+        lines.append(_format_call(total))
+        others -= len(group)
+    lines += [f"    and {others} others"] if others else []
+    unfinished = [each for each in calls if _state(each) not in ("done", "reused")]
+    kept = {each.number for each in (*unfinished[-LATEST_MAX:], *calls[-LATEST_MAX:])}
+    shown = [each for each in calls if each.number in kept or _state(each) in ("in doubt", "held")]
+    return [*lines, f"    {len(shown)} of them follow; -o wide lists all", *map(_format_call, shown)]
+
+
+def _format_call(call: job_pb2.Call) -> str:
+    what = "  " * min(call.depth, DEPTH_MAX) + ", ".join(filter(None, (_name(call), _cost(call.cost))))
+    error = f": {display.one_line(shorten(call.error))}" if call.error else ""
+    return f"    {_kind(call):<8}{_state(call):<10}  {rounded_duration(call.duration_ms):>8}  {what}{error}"
+
+
+def _name(call: job_pb2.Call) -> str:
+    return describe(call.name or call.key, call.detail)
+
+
+def _kind(call: job_pb2.Call) -> str:
+    return display.enum(call, "kind")
+
+
+def _state(call: job_pb2.Call) -> str:
+    return display.enum(call, "state")
+
+
+def _cost(cost: job_pb2.Cost) -> str:
+    return format_cost(cost) if cost.usd_micros or cost.tokens else ""

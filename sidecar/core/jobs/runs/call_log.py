@@ -1,0 +1,119 @@
+"""The calls that runs have reported, so that people can see what an occurrence did.
+
+Rules
+  * Nothing that runs depends on these rows. They have their own space, a fixed part of ``step_bytes_max``, so they
+    never displace a stored result. A report from a run's holder is always accepted, and older rows give way.
+  * When one occurrence is full, its reused calls give way first, and then its oldest ones.
+  * When the log is full, the largest tenant loses the calls of one occurrence after another: first of those that have
+    succeeded, and the oldest due time first.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs.commands import Call, CallState, ReportCalls
+from sidecar.core.jobs.runs.table import Runs
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Sorted
+from sidecar.core.kernel.part import Handlers
+from sidecar.core.kernel.results import Done, Rejected
+from sidecar.core.kernel.snapshot import Saved, Table
+
+CALL_OVERHEAD_BYTES = 256
+OCCURRENCE_BYTES_MAX = 2 << 20
+STEP_BYTES_PART = 8
+
+
+class LoggedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    occurrence: OccurrenceKey
+    attempt: int
+    call: Call
+
+
+CALLS = Table(39, list[LoggedCall], since=Feature.CALL_REPORTS)
+
+
+class _Calls:
+    """The calls of one occurrence, by attempt and number."""
+
+    __slots__ = ("key", "rank", "rows", "size")
+
+    def __init__(self, key: OccurrenceKey, *, succeeded: bool) -> None:
+        self.key, self.rank, self.size = key, (not succeeded, key[2], key), 0
+        self.rows: dict[tuple[int, int], LoggedCall] = {}
+
+
+class CallLog(JobListener):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._runs, self._occurrences = context.part(Runs), context.part(Occurrences)
+        self._table: dict[OccurrenceKey, _Calls] = {}
+        self._ranked: dict[str, Sorted[tuple[bool, int, OccurrenceKey]]] = {}
+        self._used: dict[str, int] = {}
+        self._total = 0
+        for row in context.stored.rows(CALLS):
+            self._put(row.occurrence, row.attempt, row.call)
+
+    def handlers(self) -> Handlers:
+        return {ReportCalls: self.report}
+
+    def collect_state(self) -> Saved:
+        return {CALLS: [row for calls in self._table.values() for row in calls.rows.values()]}
+
+    def of(self, key: OccurrenceKey) -> list[LoggedCall]:
+        rows = self._table[key].rows if key in self._table else {}
+        return [rows[place] for place in sorted(rows)]
+
+    def report(self, command: ReportCalls) -> Done | Rejected:
+        run = self._runs.held_by(command)
+        if isinstance(run, Rejected):
+            return run
+        key = row_key(run)
+        for call in command.calls:
+            self._put(key, run.attempt, call)
+        if key in self._table and self._table[key].size > OCCURRENCE_BYTES_MAX:
+            self._shrink(self._table[key])
+        while self._total > self._context.limits.step_bytes_max // STEP_BYTES_PART:
+            _, largest = max((used, tenant) for tenant, used in self._used.items())
+            self.on_occurrence_removed(next(iter(self._ranked[largest]))[2])
+        return Done(revision=self._context.revision)
+
+    def on_occurrence_ended(self, row: Occurrence) -> None:
+        if row.state is OccurrenceState.SUCCEEDED and (calls := self._table.get(row_key(row))):
+            self._ranked[row.tenant].remove(calls.rank)
+            calls.rank = (False, *calls.rank[1:])
+            self._ranked[row.tenant].add(calls.rank)
+
+    def on_occurrence_removed(self, key: OccurrenceKey) -> None:
+        if (calls := self._table.pop(key, None)) is not None:
+            self._grow(calls, -calls.size)
+            self._ranked[key[0]].remove(calls.rank)
+            if not self._ranked[key[0]]:
+                del self._ranked[key[0]], self._used[key[0]]
+
+    def _put(self, key: OccurrenceKey, attempt: int, call: Call) -> None:
+        if (calls := self._table.get(key)) is None:
+            succeeded = self._occurrences.table[key].state is OccurrenceState.SUCCEEDED
+            calls = self._table[key] = _Calls(key, succeeded=succeeded)
+            self._ranked.setdefault(key[0], Sorted()).add(calls.rank)
+        before = calls.rows.get((attempt, call.number))
+        calls.rows[attempt, call.number] = LoggedCall(calls.key, attempt, call)
+        self._grow(calls, call.size + (CALL_OVERHEAD_BYTES if before is None else -before.call.size))
+
+    def _shrink(self, calls: _Calls) -> None:
+        """Free a tenth of an occurrence's space, so that the next reports need not sort its calls again."""
+        rows = calls.rows
+        for place in sorted(rows, key=lambda place: (rows[place].call.state is not CallState.REUSED, place)):
+            if calls.size <= OCCURRENCE_BYTES_MAX * 9 // 10:
+                return
+            self._grow(calls, -CALL_OVERHEAD_BYTES - rows.pop(place).call.size)
+
+    def _grow(self, calls: _Calls, growth: int) -> None:
+        calls.size += growth
+        self._used[calls.key[0]] = self._used.get(calls.key[0], 0) + growth
+        self._total += growth

@@ -1,0 +1,43 @@
+"""The lines of an approval message that identify the request and show how to decide it. They are never shortened."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator, Sequence
+
+from sidecar.core.extensions.notifications.notifications import NEEDS_APPROVAL, Notification
+from sidecar.core.extensions.notifications.receivers import PAGERS, receiver_of
+from sidecar.duties.approval_links import UNTRUSTED, why_no_link
+
+
+def command(verb: str, tenant: str, name: str) -> str:
+    return f"tenure approval {verb} {'-- ' * tenant.startswith('-')}{tenant}/{name}"
+
+
+def decision_lines(rows: Sequence[Notification], escape: Callable[[str], str], code: str = "`") -> list[str]:
+    """Return the escaped lines for the last request among ``rows``, if there is one.
+
+    Escaping would break a command, so one that needs it is put between the format's ``code`` marks instead. Commands
+    hold only a tenant's name, an id and a plain job name, none of which can end such a span.
+    """
+    row = next((each for each in reversed(rows) if each.what == NEEDS_APPROVAL), None)
+    if row is None:
+        return []
+    return [escape(label) + (text if escape(text) == text else code + text + code) for label, text in _steps(row)]
+
+
+def _steps(row: Notification) -> Iterator[tuple[str, str]]:
+    yield "Request ID: ", row.approval
+    yield "Approve: ", command("approve", row.tenant, row.approval)
+    yield "Reject: ", command("reject", row.tenant, row.approval)
+    is_pager = receiver_of(row.target) in PAGERS
+    if is_pager:  # One alert can stand for several requests.
+        yield "All open requests: ", f"tenure approval ls --tenant={row.tenant}"
+    why = why_no_link(row.target, "") if is_pager else json.loads(row.facts or b"{}").get("no_link_reason")
+    if why:
+        label = f"This message has no approval link, because {why}. An operator can create one: "
+        yield label, command("link", row.tenant, row.approval)
+        if why.startswith(UNTRUSTED):
+            job = row.job if re.fullmatch(r"[\w.-]+", row.job, re.ASCII) else "JOB"
+            yield "To trust this webhook, with its whole address as URL: ", f"{command('trust', row.tenant, job)} URL"

@@ -1,0 +1,131 @@
+"""Serves the reports of runs about their calls, and the story of an occurrence with its stored values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from google.protobuf.message import Message
+from msgspec.structs import asdict, replace
+from tenure.v1 import job_pb2, lease_pb2, story_pb2
+
+from sidecar.core import commands
+from sidecar.core.jobs.holds import occurrence_not_found
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
+from sidecar.core.jobs.reasons import without_advice
+from sidecar.core.kernel import field_bounds
+from sidecar.services.calls import fields as check
+from sidecar.services.calls.access.secret_text import mark_stored
+from sidecar.services.calls.caller import Answer, Caller
+from sidecar.services.calls.errors import error_from_rejection
+from sidecar.services.calls.resource import Resource, revision_response
+from sidecar.services.explain import Explainer
+from sidecar.services.progress import list_progress
+from sidecar.services.translate import unconfirmed_costs
+from sidecar.services.translate.budget_specs import cost_message, cost_of
+from sidecar.services.translate.job_views import Views
+from sidecar.story.periods import capitalize
+from sidecar.story.story import build_story
+
+# The texts of a call, and their limits in bytes.
+TEXTS = (
+    ("key", field_bounds.KEY_BYTES_MAX), ("name", field_bounds.INFO_FIELD_BYTES_MAX),
+    ("detail", field_bounds.NAME_BYTES_MAX), ("error", 1_024), ("arguments", 4_096), ("traceback", 8_192),
+)  # fmt: skip
+
+
+class Stories(Resource):
+    def _set_up(self) -> None:
+        self._views, self._explainer = Views(self._runtime), Explainer(self._runtime)
+
+    def report_calls(self, request: job_pb2.ReportCallsRequest, caller: Caller, answer: Answer) -> None:
+        check.number(len(request.calls), "calls", 0, field_bounds.CALLS_MAX)
+        calls = tuple(_read_call(each, f"calls[{at}]") for at, each in enumerate(request.calls))
+        check.number(sum(each.size for each in calls), "the bytes of calls", 0, field_bounds.CALLS_BYTES_MAX)
+        command = commands.ReportCalls(**caller.as_holder(request), calls=calls)
+        self._change(command, request, caller, answer, revision_response(job_pb2.ReportCallsResponse))
+
+    def get_story(self, request: story_pb2.GetStoryRequest, caller: Caller, answer: Answer) -> None:
+        self._read_occurrence(request, caller, answer, self._tell)
+
+    def get_stored_value(self, request: story_pb2.GetStoredValueRequest, caller: Caller, answer: Answer) -> None:
+        key = check.text(request.key, "key", field_bounds.KEY_BYTES_MAX)
+
+        def produce(row: Occurrence, info: lease_pb2.ReadInfo) -> Message:
+            value = self._results(row).get(key) if key else self._payload(row)
+            return story_pb2.GetStoredValueResponse(value=value, read=info)
+
+        self._read_occurrence(request, caller, answer, produce)
+
+    def _read_occurrence(
+        self, request: Any, caller: Caller, answer: Answer, build: Callable[[Occurrence, lease_pb2.ReadInfo], Message]
+    ) -> None:
+        job, due_ms = check.job_name(request.job, "job"), check.wall_ms(request.due_wall_ms, "due_wall_ms")
+
+        def produce(info: lease_pb2.ReadInfo) -> Message:
+            if (row := self._machine.occurrence(caller.tenant, job, due_ms, request.sequence)) is None:
+                raise error_from_rejection(occurrence_not_found(job))
+            return build(row, info)
+
+        self._read(request, caller, answer, produce)
+
+    def _tell(self, row: Occurrence, info: lease_pb2.ReadInfo) -> Message:
+        machine, views = self._machine, self._views
+        job, occurrence = machine.job(row.tenant, row.job), views.occurrence(row)
+        shown = None if job is None else views.job(job, listed=True)
+        if entries := list_progress(machine, row, views.now_ms()):
+            occurrence.progress.entries.extend(entries)
+        for step in occurrence.steps:
+            step.reason = mark_stored(step.reason)
+        story = build_story(
+            occurrence,
+            shown or job_pb2.Job(),
+            [views.occurrence(each, listed=True) for each in machine.sharing_progress(row)],
+            views.wall_ms(),
+            ((each.attempt, _write_call(each.call)) for each in machine.calls_of(row)),
+            {each.key for each in machine.effects_of(row) if each.resolved},
+            self._results(row),
+            "" if job is None else unconfirmed_costs.blocking_command(machine, row, job),
+        )
+        unconfirmed_costs.add_to_story(machine, row, story)
+        brief = replace(row, error="") if story.failed_call.error else row
+        story.explanation = capitalize(without_advice(self._explainer.explain_occurrence(job, brief)))
+        story.has_payload = bool(self._payload(row))
+        del occurrence.steps[:], occurrence.progress.entries[:]
+        occurrence.progress.entries.extend(
+            each for each in entries if each.lacks_result or each.state == job_pb2.PROGRESS_STATE_IN_DOUBT
+        )
+        return story_pb2.GetStoryResponse(
+            story=story, occurrence=occurrence, job=shown, wall_ms=views.wall_ms(), read=info
+        )
+
+    def _results(self, row: Occurrence) -> dict[str, bytes]:
+        steps = {key: step.result for key, step in self._machine.steps_of(row).items() if step.result is not None}
+        return steps | {each.key: each.result for each in self._machine.effects_of(row) if each.result}
+
+    def _payload(self, row: Occurrence) -> bytes | None:
+        """Return the occurrence's payload. A success drops a trigger's own, so the job's must not stand in for it."""
+        is_kept = row.state not in ENDED or row.resumable or row.state is OccurrenceState.UNKNOWN
+        if row.payload is not None or (row.origin is Origin.TRIGGER and not is_kept):
+            return row.payload
+        spec = self._views.spec_of(row.tenant, row.job, row.job_revision)
+        return None if spec is None else spec.payload
+
+
+def _write_call(call: commands.Call) -> job_pb2.Call:
+    fields: dict[str, Any] = asdict(call) | {"cost": call.cost and cost_message(call.cost)}
+    return job_pb2.Call(**fields)
+
+
+def _read_call(call: job_pb2.Call, at: str) -> commands.Call:
+    return commands.Call(
+        number=check.number(call.number, f"{at}.number", 1, field_bounds.COUNT_MAX),
+        kind=check.number(call.kind, f"{at}.kind", 1, job_pb2.CALL_KIND_HANDLER),
+        state=commands.CallState(check.number(call.state, f"{at}.state", 1, len(commands.CallState))),
+        depth=max(0, call.depth),
+        offset_ms=check.number(call.offset_ms, f"{at}.offset_ms", 0, field_bounds.STEP_DURATION_MAX_MS),
+        duration_ms=check.number(call.duration_ms, f"{at}.duration_ms", 0, field_bounds.STEP_DURATION_MAX_MS),
+        cost=cost_of(call.cost, f"{at}.cost") if call.HasField("cost") else None,
+        fatal=call.fatal,
+        **{name: check.text(text, f"{at}.{name}", most) for name, most in TEXTS if (text := getattr(call, name))},
+    )

@@ -1,0 +1,103 @@
+"""Builds the API messages for unconfirmed costs and their causes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from tenure.v1 import budget_pb2, job_pb2, story_pb2
+
+from sidecar.core.extensions.budgets import unconfirmed
+from sidecar.core.extensions.budgets.portions import Booked, total
+from sidecar.core.extensions.budgets.run_costs import RunCost
+from sidecar.core.jobs import reasons
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.reasons import Why
+from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.kernel.costs import Causes
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.machine import Machine
+from sidecar.services.translate.budget_specs import cost_message
+
+
+def cause_messages(causes: Causes) -> Iterator[job_pb2.CostCause]:
+    for code, count in causes:
+        yield job_pb2.CostCause(code=code, count=count, text=unconfirmed.describe_cause(code, count))
+
+
+def unconfirmed_message(costs: Iterable[Booked]) -> job_pb2.Cost | None:
+    """Return the sum of the unconfirmed parts, with their causes."""
+    whole = total(costs)
+    message = cost_message(whole.in_doubt)
+    if message is not None:
+        message.causes.extend(cause_messages(whole.causes))
+    return message
+
+
+def booked_by(run: Run) -> Booked:
+    return Booked(run.share.spent, run.share.in_doubt, run.share.causes)
+
+
+def unconfirmed_of_occurrence(machine: Machine, row: Occurrence) -> job_pb2.Cost | None:
+    costs = [each.booked for each in machine.run_costs.unconfirmed_of(row)]
+    if (run := machine.run(row.run)) is not None:
+        costs.append(booked_by(run))
+    return unconfirmed_message(costs) if costs else None
+
+
+def blocking_command(machine: Machine, row: Occurrence, job: Job) -> str:
+    """Return the command that settles the unconfirmed cost which keeps the occurrence from running, or ""."""
+    reason = reasons.parse(row.reason)
+    if Why.OVER_CAP in (reason.why, reason.detail):
+        _, causes = unconfirmed.read_advice(row.error)
+        is_open = causes and machine.run_costs.unconfirmed_of(row)
+        return unconfirmed.settle_command(row.tenant, causes) if is_open else ""
+    if row.wait is not None and row.wait.budget is not None:
+        shortage = machine.budgets.shortage(row.tenant, [row.wait.budget], row.wait.need)
+    elif reason.why is Why.OVER_BUDGET:
+        allowance = machine.spending.estimate(job)
+        shortage = machine.budgets.shortage(row.tenant, allowance.budgets, allowance.granted.at_least(row.needed))
+    else:
+        return ""
+    if shortage is None or not shortage.is_unconfirmed:
+        return ""
+    return unconfirmed.settle_command(shortage.budget.tenant, shortage.budget.account(shortage.cap).causes)
+
+
+def add_to_story(machine: Machine, row: Occurrence, story: story_pb2.Story) -> None:
+    """Give each attempt its corrected and its unconfirmed cost. The reports of its calls know neither."""
+    for period in story.periods:
+        ended, active = machine.run_costs.get(row.tenant, period.run_id), machine.run(period.run_id)
+        if ended is not None and ended.correction is not None:
+            period.cost.usd_micros, period.cost.tokens = ended.reported.usd_micros, ended.reported.tokens
+        booked = ended.booked if ended else booked_by(active) if active else Booked()
+        if (message := unconfirmed_message([booked])) is not None:
+            period.in_doubt.CopyFrom(message)
+
+
+def unconfirmed_of_job(machine: Machine, job: Key) -> job_pb2.Cost | None:
+    ended = (row.booked for row in machine.run_costs.unconfirmed_of_job(job))
+    return unconfirmed_message((*ended, *map(booked_by, machine.runs_of_job(*job))))
+
+
+def list_unsettled(machine: Machine, tenant: str) -> list[RunCost | Run]:
+    """Return the tenant's ended and active runs that have an unconfirmed cost, sorted by id."""
+    active = (run for run in machine.runs_of_job(tenant, "") if run.share.in_doubt)
+    rows: list[RunCost | Run] = [*machine.run_costs.unconfirmed_of_tenant(tenant), *active]
+    return sorted(rows, key=lambda row: row.run)
+
+
+def unsettled_message(row: RunCost | Run, *, with_budgets: bool = False) -> budget_pb2.UnsettledRun:
+    if isinstance(row, Run):
+        (tenant, job), booked, budgets, ended_ms = (row.tenant, row.job), booked_by(row), row.share.budgets, 0
+    else:
+        (tenant, job), booked, budgets, ended_ms = row.occurrence[:2], row.booked, row.charge.budgets, row.wall_ms
+    return budget_pb2.UnsettledRun(
+        tenant=tenant,
+        job=job,
+        run_id=row.run,
+        reported=cost_message(booked.certain),
+        in_doubt=unconfirmed_message([booked]),
+        lost_wall_ms=ended_ms,
+        budgets=map("/".join, budgets) if with_budgets else (),
+    )

@@ -1,0 +1,115 @@
+"""Combines the calls that attempts have reported with the stored steps and effects.
+
+Rules
+  * What is stored wins over a report, which can be a second old, and cannot know what was settled later.
+  * A stored step or effect that has no report is listed in the attempt in which it started. Older clients report
+    nothing, and a replica that is killed does not report its last calls.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Container, Sequence
+
+from tenure.v1 import job_pb2
+from tenure.v1.job_pb2 import Call, ProgressEntry
+from tenure.v1.story_pb2 import Period
+
+from sidecar.text import sentences
+
+_STATES = {
+    job_pb2.PROGRESS_STATE_RUNNING: job_pb2.CALL_STATE_RUNNING,
+    job_pb2.PROGRESS_STATE_DONE: job_pb2.CALL_STATE_DONE,
+    job_pb2.PROGRESS_STATE_IN_DOUBT: job_pb2.CALL_STATE_IN_DOUBT,
+    job_pb2.PROGRESS_STATE_NOT_STORED: job_pb2.CALL_STATE_NOT_STORED,
+}
+UNSETTLED = (job_pb2.CALL_STATE_IN_DOUBT, job_pb2.CALL_STATE_HELD)
+FINISHED = (job_pb2.CALL_STATE_DONE, job_pb2.CALL_STATE_REUSED, job_pb2.CALL_STATE_SETTLED)
+UNFINISHED = job_pb2.CALL_STATE_UNFINISHED
+
+
+def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], settled: Container[str]) -> None:
+    """Complete the calls of the attempts. ``settled`` has the keys of the effects that an operator has resolved."""
+    starts = [each.started_wall_ms for each in attempts]
+    reported = [{call.key: call for call in each.calls} for each in attempts]
+    latest_ms = [each.calls[-1].offset_ms if each.calls else -1 for each in attempts]
+    for each in attempts:
+        each.calls_omitted = each.calls[-1].number - len(each.calls) if each.calls else 0
+    for entry in entries:
+        # The cluster has the time at which a step was saved, and at which an effect was begun.
+        is_step = entry.kind == job_pb2.PROGRESS_KIND_STEP
+        if (at := bisect_right(starts, entry.started_wall_ms + is_step * entry.duration_ms) - 1) < 0:
+            continue  # An earlier occurrence of the due time has made it.
+        attempt, offset_ms = attempts[at], max(0, entry.started_wall_ms - starts[at])
+        call, state = reported[at].get(entry.key), _state_of(entry, entry.key in settled)
+        if call is None and (offset_ms > latest_ms[at] or state in UNSETTLED):
+            call = attempt.calls.add(
+                number=attempt.calls[-1].number + 1 if attempt.calls else 1,
+                kind=job_pb2.CALL_KIND_STEP if is_step else job_pb2.CALL_KIND_EFFECT,
+                state=job_pb2.CALL_STATE_RUNNING,
+                key=entry.key,
+                name=entry.name or entry.key,
+                detail=entry.detail,
+                offset_ms=offset_ms,
+            )
+        if call is None or call.state == job_pb2.CALL_STATE_REUSED:
+            continue
+        if call.state == job_pb2.CALL_STATE_RUNNING:
+            call.state, call.duration_ms, call.error = state, entry.duration_ms, entry.error
+        elif state not in (job_pb2.CALL_STATE_RUNNING, job_pb2.CALL_STATE_FAILED):
+            call.state, call.error = state, call.error or entry.error
+    for attempt in attempts:
+        _finish(attempt)
+
+
+def find_failed(attempts: Sequence[Period]) -> Call | None:
+    """Return the first call in doubt, or else the call that ended the last attempt."""
+    doubts = (call for each in attempts for call in each.calls if call.state in UNSETTLED)
+    last = attempts[-1].calls if attempts and not attempts[-1].open else ()
+    fatal = (call for call in last if call.fatal and call.state != job_pb2.CALL_STATE_SETTLED)
+    unfinished = (call for call in reversed(last) if call.state == UNFINISHED)
+    return next(doubts, None) or next(fatal, None) or next(unfinished, None)
+
+
+def find_not_done(attempts: Sequence[Period]) -> Call | None:
+    """Return an effect whose last call has failed."""
+    last = {call.key: call for each in attempts for call in each.calls if call.kind == job_pb2.CALL_KIND_EFFECT}
+    return next((call for call in last.values() if call.state == job_pb2.CALL_STATE_FAILED), None)
+
+
+def mark_results(attempts: Sequence[Period], keys: set[str]) -> None:
+    """Mark the calls whose result is the one that is stored under their key."""
+    for attempt in reversed(attempts):
+        for call in attempt.calls:
+            call.has_result = call.key in keys and call.state in FINISHED
+        # A step that has run again had another result in the earlier attempts.
+        keys -= {call.key for call in attempt.calls if call.has_result and call.state != job_pb2.CALL_STATE_REUSED}
+
+
+def find_last_step(attempt: Period) -> Call | None:
+    """Return the attempt's last stored step. An agent loop stores its model calls as steps."""
+    return next(
+        (each for each in reversed(attempt.calls) if each.has_result and each.kind != job_pb2.CALL_KIND_EFFECT), None
+    )
+
+
+def _state_of(entry: ProgressEntry, is_settled: bool) -> job_pb2.CallState.ValueType:
+    state = _STATES.get(entry.state, job_pb2.CALL_STATE_FAILED)
+    if state == job_pb2.CALL_STATE_DONE and (is_settled or entry.HasField("stands_for")):
+        return job_pb2.CALL_STATE_SETTLED
+    return job_pb2.CALL_STATE_HELD if state == job_pb2.CALL_STATE_IN_DOUBT and entry.HasField("stands_for") else state
+
+
+def _finish(attempt: Period) -> None:
+    usd_micros = tokens = 0
+    for call in attempt.calls:
+        if call.state == job_pb2.CALL_STATE_RUNNING:
+            call.duration_ms = max(0, attempt.duration_ms - call.offset_ms)
+            call.state = call.state if attempt.open else UNFINISHED
+        if call.error:
+            call.error = sentences.without_command(call.error)
+            attempt.detail = attempt.detail or (call.error if call.fatal and call.state != UNFINISHED else "")
+        if call.HasField("cost"):
+            usd_micros, tokens = usd_micros + call.cost.usd_micros, tokens + call.cost.tokens
+    if usd_micros or tokens:
+        attempt.cost.usd_micros, attempt.cost.tokens = min(usd_micros, 2**62), min(tokens, 2**62)

@@ -1,0 +1,134 @@
+"""Turns the timeline of an occurrence into attempts, waits and events, in words."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tenure.v1 import job_pb2
+from tenure.v1.story_pb2 import PERIOD_KIND_ATTEMPT, PERIOD_KIND_EVENT, PERIOD_KIND_WAIT, Period, PeriodKind
+
+from sidecar.core.jobs import reasons
+from sidecar.core.jobs.reasons import EndCause, Why
+from sidecar.text import display, sentences
+from sidecar.text.reasons import describe
+
+# A wait in the queue that has ended within this time is not worth a row.
+SHORT_WAIT_MS = 1_000
+QUEUED, BACKOFF = "Queued", "Waiting for the next attempt"
+DECISIONS = ("approved", "rejected")
+EVENTS = {
+    "schedule": "Due by its schedule", "catch_up": "Caught up after a delay", "trigger": "Triggered",
+    "backfill": "Backfilled", "checkpointed": "Checkpoint saved", "interrupted": "Asked to stop",
+    "approved": "Approved", "rejected": "Rejected", "retried": "Queued again by a retry", "resolved": "Settled",
+}  # fmt: skip
+WAITS = {"approval_asked": "Waiting for approval", Why.OVER_BUDGET.value: "Waiting for its budget"}
+SETTLEMENTS = {"retry": "for another attempt"}
+ENDS: dict[str, str] = {
+    EndCause.FAILED: "Failed", EndCause.DEFERRED: "Deferred", EndCause.ASKED: "Stopped to ask for approval",
+    EndCause.LOST: "Its replica was lost", EndCause.STOPPED: "Its replica shut down",
+    EndCause.NOT_DELIVERED: "It never reached its replica", Why.SETTLED: "It skipped an effect that was in doubt",
+}  # fmt: skip
+FAULTS = (EndCause.FAILED, EndCause.LOST, EndCause.TIMEOUT, "unknown")
+
+
+def list_periods(steps: Sequence[job_pb2.OccurrenceStep], now_ms: int, *, undecided: bool) -> list[Period]:
+    """Return the periods by their start. ``undecided`` is true if the occurrence is waiting for an approval."""
+    timeline = _Timeline()
+    for at, step in enumerate(steps):
+        more_decisions = steps[at + 1].what in DECISIONS if at + 1 < len(steps) else undecided
+        timeline.add(step, more_decisions=more_decisions)
+    if timeline.current is not None:
+        timeline.current.open, timeline.current.duration_ms = True, max(0, now_ms - timeline.current.started_wall_ms)
+    return [
+        each
+        for each in timeline.periods
+        if each.open or each.text not in (QUEUED, BACKOFF) or each.duration_ms >= SHORT_WAIT_MS
+    ]
+
+
+class _Timeline:
+    def __init__(self) -> None:
+        self.periods: list[Period] = []
+        self.current: Period | None = None  # the attempt or wait that has not ended
+        self._attempts = 0
+
+    def add(self, step: job_pb2.OccurrenceStep, *, more_decisions: bool) -> None:
+        what = step.what
+        if step.attempt > self._attempts and (step.run_id or step.attempt > self._attempts + 1):
+            self._start_attempt(step)
+        attempt = self.current if self.current is not None and self.current.kind == PERIOD_KIND_ATTEMPT else None
+        if what == "run_ended" or (what == "ended" and attempt is not None):
+            self._end_attempt(attempt or self._append(PERIOD_KIND_ATTEMPT, step, ""), step)
+        elif what == "ended":
+            self._end_current(step)
+            self._append(PERIOD_KIND_EVENT, step, _describe_outcome(step))
+        elif what == "acknowledged":
+            if attempt is not None and step.reason != "stopped":  # A client sends that word if it has nothing to add.
+                attempt.detail = sentences.without_command(step.reason)
+        elif what == "retrying":
+            self._wait(step, BACKOFF if step.reason else QUEUED)
+        elif what in WAITS:
+            self._wait(step, f"{WAITS[what]}: {step.reason}" if step.reason else WAITS[what])
+        elif what != "assigned" and step.cause != Why.TIMEOUT:
+            self._append(PERIOD_KIND_EVENT, step, _describe_event(step))
+            decided = what in DECISIONS and not more_decisions
+            if decided or what in ("created", "retried") or (what, step.cause) == ("resolved", "retry"):
+                self._wait(step, QUEUED)
+
+    def _start_attempt(self, step: job_pb2.OccurrenceStep) -> None:
+        if step.what != "assigned" or step.attempt > self._attempts + 1:
+            # A long timeline keeps only its first and its latest entries.
+            if self.current is not None and self.current.kind == PERIOD_KIND_ATTEMPT:
+                self.current.text = "Its end is no longer listed"
+            self.current = None
+            self._append(PERIOD_KIND_EVENT, step, f"Some attempts and events until attempt {step.attempt} are omitted")
+        self._end_current(step)
+        self._attempts = step.attempt
+        if step.run_id:
+            self.current = attempt = self._append(PERIOD_KIND_ATTEMPT, step, "Running")
+            attempt.attempt, attempt.run_id = step.attempt, step.run_id
+            attempt.replica = f"{step.agent or 'an agent'}{f' on {step.host}' if step.host else ''}"
+
+    def _end_attempt(self, attempt: Period, step: job_pb2.OccurrenceStep) -> None:
+        self._end_current(step)
+        reason = reasons.parse(step.cause)
+        attempt.attempt, attempt.failed = step.attempt, reason.head in FAULTS
+        if step.what == "ended":
+            attempt.text = _describe_outcome(step)
+        else:
+            attempt.text = ENDS.get(step.cause) or capitalize(describe(reason))
+            attempt.detail = sentences.without_command(step.reason) or attempt.detail
+
+    def _wait(self, step: job_pb2.OccurrenceStep, text: str) -> None:
+        self._end_current(step)
+        self.current = self._append(PERIOD_KIND_WAIT, step, text)
+
+    def _end_current(self, step: job_pb2.OccurrenceStep) -> None:
+        if self.current is not None:
+            self.current.duration_ms = max(0, step.wall_ms - self.current.started_wall_ms)
+        self.current = None
+
+    def _append(self, kind: PeriodKind.ValueType, step: job_pb2.OccurrenceStep, text: str) -> Period:
+        self.periods.append(period := Period(kind=kind, started_wall_ms=step.wall_ms, text=text))
+        return period
+
+
+def capitalize(text: str) -> str:
+    return text[:1].upper() + text[1:]
+
+
+def _describe_outcome(step: job_pb2.OccurrenceStep) -> str:
+    outcome = "Outcome unknown" if step.cause == "unknown" else capitalize(step.cause)
+    return f"{outcome}: {describe(reasons.parse(step.reason))}" if step.reason else outcome
+
+
+def _describe_event(step: job_pb2.OccurrenceStep) -> str:
+    text = EVENTS.get(step.cause if step.what == "created" else step.what) or capitalize(step.what.replace("_", " "))
+    if step.what == "resolved":
+        text += f" {SETTLEMENTS.get(step.cause, f'as {step.cause}')}"
+    elif step.what == "interrupted":
+        text += f", because {describe(reasons.parse(step.cause))}"
+    elif step.what == "retried" and step.cause:
+        text += f" from the step {step.cause}"
+    by = f"{',' if step.cause and step.what != 'created' else ''} by {display.author(step.identity, step.actor)}"
+    return f"{text}{by if step.actor else ''}{f': {step.reason}' if step.reason else ''}"

@@ -1,0 +1,95 @@
+"""Describes the reason why an occurrence has ended, for people."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from sidecar.core.jobs.reasons import NO_ACKNOWLEDGEMENT, ParsedReason, WaitCause, Why, parse, split_not_done
+
+WORDS: Mapping[Why | None, str] = {
+    Why.OVERLAP: "another occurrence of the job was unfinished",
+    Why.OVERLAP_BUFFER_FULL: "another occurrence was unfinished, and the overlap buffer was full",
+    Why.SHADOW: "the job is in shadow mode: it would have been assigned to a worker",
+    Why.RECORD_COMPLETED: "its dedup record shows that the effect has already completed",
+    Why.RECORD_FAILED: "its dedup record shows that the effect failed permanently",
+    Why.RECORD_UNKNOWN: "its dedup record shows that the outcome of the effect is unknown",
+    Why.STARTING_DEADLINE: "it did not start within its starting deadline",
+    Why.DEFERRED: "its handler deferred it",
+    Why.OVER_BUDGET: "its budget was exhausted",
+    Why.REJECTED: "a reviewer rejected it",
+    Why.NOT_APPROVED: "it was not approved in time",
+    Why.NOT_ASKED: "an action needs approval, which could not be requested",
+    Why.TABLE_FULL: "the limit of occurrences was reached",
+    Why.MISFIRE_SKIP: "it was due while nothing could be started, and the misfire policy is skip",
+    Why.MISFIRE_LATEST: "it was due while nothing could be started, and a later one ran in its place",
+    Why.CATCH_UP_MAX: "it was due while nothing could be started, and the backlog exceeded the job's catch-up limit",
+    Why.CATCH_UP_WINDOW: "it was due while nothing could be started, and is older than the catch-up window",
+    Why.RESTORED: "it was unfinished in the backup that this cluster was restored from, and may have run since",
+    Why.IN_DOUBT: "an effect is in doubt",
+    Why.SETTLED: "its doubts are settled, but it does not continue automatically",
+    Why.REPEAT: "another occurrence may already have run this due time",
+    Why.KEY_FORMAT: "it needs a newer client than those that served the job, which could repeat its effects",
+    Why.HOLDER_LOST: "its replica was lost before the outcome was known",
+    Why.JOB_DELETED: "the job was deleted",
+    Why.TIMEOUT: "its run timed out",
+    Why.OPERATOR: "an operator stopped it",
+    Why.KILLED: "a kill switch stopped it",
+    Why.PAUSED: "the job was paused",
+    Why.DRAINING: "the job was draining",
+    Why.AFTER_INTERRUPT: "it finished although it was asked to stop",
+    Why.NOT_RETRYABLE: "the error is not retryable",
+    Why.NO_RETRIES: "the job does not retry failures",
+    Why.RESULT_NOT_KEPT: "its result was not kept",
+    Why.EFFECTS_NOT_DONE: "its handler returned, but left rejected or failed effects undone",
+    Why.DESPITE_PAUSE: "a trigger despite a pause has one attempt",
+    Why.AT_MOST_ONCE: "the job runs at most once",
+    Why.ATTEMPTS_USED: "its attempts are used up",
+    Why.WORKERS_LOST: "each time an attempt ran, its worker was stopped or lost",
+    Why.OVER_CAP: "it reached the job's cap on cost",
+    Why.RESOLVED: "",  # its subject makes it a phrase
+}
+# The details that are codes, and that are not keywords themselves or mean something else as a detail.
+_DETAILS: Mapping[tuple[Why | None, str], str] = {
+    (Why.STARTING_DEADLINE, WaitCause.NO_WORKER): "no worker served the job",
+    (Why.STARTING_DEADLINE, WaitCause.TIME): "it was still delayed",
+    (Why.REPEAT, "succeeded"): "it has succeeded",
+    (Why.REPEAT, "running"): "it is running",
+    (Why.REPEAT, "pending"): "it is queued",
+    (Why.REPEAT, "held"): "it is held for review",
+    (Why.REPEAT, "forgotten"): "its outcome has left the history",
+    (Why.REPEAT, "restored"): "it may have run before the cluster was restored",
+    (Why.REPEAT, "at_most_once"): "the job runs at most once",
+}
+
+
+def describe(reason: ParsedReason) -> str:
+    """Return the reason as a clause, such as "its run timed out"."""
+    text = WORDS.get(reason.why) or reason.head
+    if reason.why is Why.EFFECTS_NOT_DONE:
+        return f"{text} ({reason.detail})"
+    detail, not_done = split_not_done(reason.detail)
+    details = [f"switch {reason.switch}" if reason.switch else "", _describe_detail(reason.why, detail.rstrip("; "))]
+    details.append(f"effects not done: {not_done}" if not_done else "")
+    return f"{text} ({'; '.join(filter(None, details))})" if any(details) else text
+
+
+def in_words(stored: str) -> str:
+    """Describe a stored reason or cause. Any other text is returned as it is."""
+    return describe(reason) if (reason := parse(stored)).why else stored
+
+
+def describe_event(kind: str, cause: str, reason: str) -> tuple[str, str]:
+    """Return an event's cause and reason in words. Only the end of a run or an occurrence has a code as its reason."""
+    if not kind.startswith(("run", "occurrence")):
+        return cause, reason
+    return in_words(cause), in_words(reason) if kind.endswith(("ended", "missed")) else reason
+
+
+def _describe_detail(why: Why | None, detail: str) -> str:
+    if detail == NO_ACKNOWLEDGEMENT:
+        return "the replica did not confirm that, so its work may still be running"
+    if why is Why.STARTING_DEADLINE and detail.startswith("not now, said "):
+        return f"deferred by {detail.removeprefix('not now, said ')}"
+    inner = parse(detail)
+    is_code = inner.why is not None and why not in (Why.DEFERRED, Why.RESULT_NOT_KEPT)
+    return _DETAILS.get((why, detail)) or (describe(inner) if is_code else detail)

@@ -1,0 +1,134 @@
+// The occurrence view: what happened, the call that failed, the next action, and the timeline.
+
+import { backfill, interrupt, resume, settle, trigger } from '../actions.js'
+import { call, canAct, listAll } from '../api.js'
+import { decide, renderFacts } from '../approvals.js'
+import { isSpent, raise } from '../budgets.js'
+import { button } from '../dialog.js'
+import { facts, h, jobLink, link, outcome, section } from '../dom.js'
+import { answers, describeDoubt } from './doubts.js'
+import { callName, periods, shapeOf, stateOf, sumCosts } from './periods.js'
+import { withoutHidden } from '../reasons.js'
+import { retry } from '../retry.js'
+import { count, dollars, elapsed, fullTime, number, renderTime, renderTimes, setClock, unconfirmed } from '../units.js'
+import { block, formatJson, prepareValue } from '../values.js'
+
+// What the user has opened or unfolded on the current occurrence, and the values that were fetched for it.
+let memory = {}
+
+export async function load(tenant, job, dueWallMs, sequence = '0') {
+  const of = { tenant, job, dueWallMs, sequence }
+  try {
+    const [found, access] = await Promise.all([call('StoryService.GetStory', of), call('AccessService.CheckAccess', { call: 'GetStoredValue', jobTenant: tenant, job })])
+    const { story, occurrence } = found
+    setClock(Number(found.wallMs))
+    for (const each of [story.failedCall ?? {}, ...(story.periods ?? []).flatMap(period => [period, ...period.calls ?? []]), ...occurrence.progress?.entries ?? []]) withoutHidden(each)
+    // The request may be decided between the two calls. The next refresh then shows that.
+    const asked = occurrence.approvalId && await call('ApprovalService.ListApprovals', { tenant, approvalId: occurrence.approvalId }).catch(() => null)
+    return { ...found, of, isOperator: access.allowed, approval: asked?.approvals?.[0], live: !number(occurrence.endedWallMs) }
+  } catch (error) {
+    if (error.status === 404) return { of }
+    throw error
+  }
+}
+
+export function show(data, reload, _, redraw) {
+  const { of, story, isOperator, occurrence: row } = data, job = { tenant: of.tenant, name: of.job }
+  document.title = `${story?.status ?? 'Not found'} · ${of.job} · Tenure`
+  const path = h('p', null, h('a', { href: '#/' }, 'All jobs'), ' / ', jobLink(job))
+  if (!story) return [path, h('h1', { tabindex: -1 }, 'This occurrence is not in the history'), h('p', { class: 'say' }, 'It may have run. A job keeps only its recent occurrences, so open ', jobLink(job), ' for those.')]
+  if (memory.address !== location.hash) memory = { address: location.hash, opened: new Set(), pinned: new Set(), values: new Map() }
+  const view = { ...data, ...memory, job, definition: data.job, row, succeeded: row.state === 'OCCURRENCE_STATE_SUCCEEDED', reload, redraw,
+    disclose: (...rest) => disclose(view, ...rest), callDetails: (...rest) => callDetails(view, ...rest) }
+  const failed = !data.approval && story.failedCall, all = story.periods ?? [], attempts = all.filter(each => each.attempt)
+  // A running or lost attempt can have reported calls whose cost is not yet charged to the occurrence.
+  const spent = unit => Math.max(number(row.cost?.[unit]), sumCosts(attempts)[unit])
+  const value = (title, content) => view.disclose(title, h('summary', null, title), content)
+  return h('div', { class: 'occurrence', 'data-key': location.hash }, path,
+    h('div', { class: 'top' },
+      h('div', null, h('div', { class: 'title' }, h('h1', { tabindex: -1 }, of.job), outcome(row, story.status)), h('p', { class: 'soft' }, `Due ${fullTime(row.dueWallMs)}, `, renderTime(row.dueWallMs))),
+      facts({ Attempts: `${row.attempt ?? 0}`, Duration: attempts.length ? elapsed((number(row.endedWallMs) || data.wallMs) - attempts[0].startedWallMs) : '–',
+        Cost: spent('usdMicros') ? dollars(spent('usdMicros'), 4) : '–', Tokens: spent('tokens') ? count(spent('tokens')) : '–' })),
+    h('p', { class: 'say' }, renderTimes(story.explanation)),
+    row.inDoubt && h('p', { class: 'note' }, `${unconfirmed(row.inDoubt)}. It counts as spent until it is `, h('a', { href: '#/budgets' }, 'settled'), '.'),
+    h('div', { class: 'verdict' },
+      failed && h('div', { class: `cause ${shapeOf(failed)}` }, h('h2', null, stateOf(failed) === 'failed' ? 'Failed call' : `Call ${stateOf(failed)}`),
+        h('p', { class: 'callee' }, callName(failed)), failed.error && h('p', { class: 'error' }, failed.error)),
+      data.approval && h('div', { class: 'cause held' }, h('h2', null, 'Needs approval'), renderFacts(data.approval)),
+      story.advice && h('div', { class: 'advice' }, h('h2', null, 'What to do'), h('p', null, renderTimes(story.advice)),
+        story.settleCommand && h('p', null, 'If it was not billed: ', h('code', null, story.settleCommand)),
+        h('div', { class: 'acts' }, isOperator && canAct() && nextActions(view), link(data.job?.spec.runbookUrl ?? '', 'Job runbook'))),
+      failed && stateOf(failed) !== 'deferred' && h('div', { class: 'evidence' }, evidence(failed))),
+    !isOperator && h('p', { class: 'note' }, 'Errors, arguments, results and buttons are for operators. To get them, run ',
+      h('code', null, `tenure dashboard --tenant ${row.tenant} --at ${new URL('.', location).href}`), ' and paste its link into this tab.'),
+    section('Timeline', null, periods(all, view)),
+    isOperator && (story.hasPayload || row.result) && section('Data', null,
+      story.hasPayload && value('Payload', () => storedValue(view, 'Payload', '')), row.result && value('Result', () => prepareValue(row.result)())))
+}
+
+// An agent loop stores its model calls as steps.
+const isStep = each => each.key && each.kind !== 'CALL_KIND_EFFECT'
+
+// Return the buttons for the story's advice. The first is the primary one.
+function nextActions({ story, row, job, definition, approval, reload }) {
+  const act = (text, action, ...values) => button(text, () => action(...values))
+  const entries = (row.progress?.entries ?? []).toSorted((one, other) => (other.key === story.failedCall?.key) - (one.key === story.failedCall?.key))
+  const again = row.canRetry && act('Retry…', retry, job, row, reload)
+  const input = story.lastInput
+  return {
+    SETTLE_EFFECT: () => entries.filter(entry => !entry.lacksResult).map(entry => h('div', { class: 'acts doubt', 'data-key': entry.key }, describeDoubt(entry), answers(row, entry, reload))),
+    ADD_RESULT: () => [answers(row, entries.find(entry => entry.lacksResult), reload), again],
+    SETTLE_OCCURRENCE: () => [act('Settle…', settle, job, reload, row), again],
+    DECIDE_APPROVAL: () => approval && ['Approve', 'Reject'].map(verb => act(`${verb}…`, decide, approval, verb, reload)),
+    RETRY: () => [again, again && input && act(`Retry from the last ${input.name}…`, retry, job, row, reload, input)],
+    BACKFILL: () => act('Backfill…', backfill, job, reload, row),
+    TRIGGER: () => act('Run now…', trigger, job, reload),
+    INTERRUPT: () => act('Interrupt…', interrupt, row, reload),
+    END_SWITCH: () => act('Resume…', async () => {
+      const active = (await listAll('SwitchService.ListSwitches', {}, 'switches')).find(each => each.switchId === definition.switchId)
+      if (active) resume(active, reload)
+    }),
+    RAISE_BUDGET: () => act('Raise the budget…', async () => {
+      const own = ((await call('BudgetService.ListBudgets', { tenant: row.tenant })).budgets ?? []).filter(each => definition.cost?.budgets?.includes(each.name))
+      const budget = own.length === 1 ? own[0] : own.find(isSpent)
+      if (budget) raise(budget, reload)
+      else location.hash = '#/budgets'
+    }),
+  }[story.nextAction?.replace('NEXT_ACTION_', '')]?.()
+}
+
+const labelled = (title, content) => content && h('div', { 'data-key': title }, h('h3', null, title), content)
+// Python prints the innermost frame last, so its tracebacks start scrolled to the end.
+const evidence = ({ arguments: given, traceback }) => [labelled('Arguments', given && block(formatJson(given))),
+  labelled('Traceback', traceback && block(traceback, traceback.startsWith('Traceback') && 'tail'))]
+
+function callDetails(view, each, place) {
+  const { row, job, isOperator, reload } = view, entry = row.progress?.entries?.find(one => one.key === each.key)
+  const dropped = isStep(each) && view.succeeded ? 'The results of steps are dropped once an occurrence has succeeded.' : 'No result is stored.'
+  return h('div', { class: 'evidence' }, h('p', null, callName(each), h('span', { class: 'soft' }, `, started ${elapsed(number(each.offsetMs))} into the attempt`)),
+    each.error && h('p', { class: 'error' }, each.error), evidence(each),
+    isOperator && each.key && (each.hasResult ? labelled('Stored result', storedValue(view, place, each.key)) : h('p', { class: 'soft' }, dropped)),
+    isOperator && canAct() && h('div', { class: 'acts' }, entry && answers(row, entry, reload), isStep(each) && each.hasResult && row.canRetry && button('Retry from this step…', () => retry(job, row, reload, each), place)))
+}
+
+// Render a <details> element, whose content is built only while it is open.
+function disclose({ opened, values, redraw }, place, summary, content) {
+  function ontoggle({ target }) {
+    if (target.open === opened.has(place)) return
+    opened[target.open ? 'add' : 'delete'](place)
+    values.delete(place)
+    redraw()
+  }
+  return h('details', { open: opened.has(place), 'data-key': place, ontoggle }, summary, opened.has(place) && content())
+}
+
+function storedValue({ of, values, redraw }, place, key) {
+  const note = (text, kind = 'soft') => () => h('p', { class: kind }, text)
+  if (!values.has(place)) {
+    values.set(place, note('Loading…'))
+    call('StoryService.GetStoredValue', { ...of, key })
+      .then(({ value }) => value === undefined ? note('It is no longer stored.') : prepareValue(value), error => note(error.message, 'wrong'))
+      .then(render => { values.set(place, render); redraw() })
+  }
+  return values.get(place)()
+}
