@@ -33,6 +33,9 @@ from tenure.errors import (
     LimitReached,
     NotDone,
     NotFound,
+    OccurrenceCancelled,
+    OccurrenceFailed,
+    OccurrenceUnknown,
     OperationTimeout,
     OverBudget,
     Overloaded,
@@ -42,6 +45,7 @@ from tenure.errors import (
     RecordMismatch,
     RecordUnknown,
     ResultNotKept,
+    ResultTimeout,
     RunEnded,
     SessionLost,
     Skipped,
@@ -57,6 +61,7 @@ from tenure.fingerprint import fingerprint
 from tenure.jobs import ApprovalOptions, CanaryOptions, JobInfo, JobOptions, OccurrenceInfo
 from tenure.lease import Lease
 from tenure.limits import Limit, SyncLimit
+from tenure.logs import add_log_fields, log_fields
 from tenure.run import NotNow, Permanent, Retry, Run, SyncRun
 from tenure.switches import SwitchInfo, SwitchMode, SwitchState
 from tenure.sync import SyncAttempt, SyncClient, SyncLease, connect_sync
@@ -106,7 +111,10 @@ __all__ = [
     "NotDone",
     "NotFound",
     "NotNow",
+    "OccurrenceCancelled",
+    "OccurrenceFailed",
     "OccurrenceInfo",
+    "OccurrenceUnknown",
     "OperationTimeout",
     "OverBudget",
     "Overloaded",
@@ -121,6 +129,7 @@ __all__ = [
     "RecordUnknown",
     "Reservation",
     "ResultNotKept",
+    "ResultTimeout",
     "Retry",
     "Run",
     "RunEnded",
@@ -145,10 +154,12 @@ __all__ = [
     "UnknownOutcome",
     "UnsupportedType",
     "Watch",
+    "add_log_fields",
     "connect",
     "connect_sync",
     "effect",
     "fingerprint",
+    "log_fields",
     "now",
     "once",
     "step",

@@ -1,7 +1,7 @@
 """Reservations and costs of model calls: `Run.reserve` and `Run.spend`.
 
-* A reservation ends in one of three ways: it is settled with the real cost, it is freed, or it stays in doubt.
-* A reservation in doubt counts in full, because the model may have done the work.
+* A reservation ends in one of three ways: it is settled with the real cost, it is freed, or it stays unconfirmed.
+* An unconfirmed reservation counts in full, because the model may have done the work.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tenure._compat.forwarding import forward_old_names
 from tenure._effects.drivers import Driver
 from tenure._effects.state import RunState
 from tenure._metering.account import Account
-from tenure._metering.request_log import RequestLog
+from tenure._metering.request_log import RequestLog, cause_of
 from tenure.durations import Seconds, seconds
 from tenure.usage import Dollars, Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
 
@@ -26,12 +26,14 @@ __all__ = ["Account", "Reservation"]
 log = logging.getLogger("tenure")
 
 WARNINGS_MAX = 100
+# The causes of an unconfirmed cost with which the call has not failed.
+ANSWERED = ("no_usage", "background")
 
 
 class Reservation:
     """A reservation of the maximum cost of one call. `Run.reserve` creates it, for ``async with`` or ``with``."""
 
-    __slots__ = ("_account", "_model", "_open", "_price", "_requests", "_run", "_tokens", "_usd", "_wait")
+    __slots__ = ("_account", "_entry", "_model", "_open", "_price", "_requests", "_run", "_tokens", "_usd", "_wait")
 
     def __init__(
         self,
@@ -44,9 +46,9 @@ class Reservation:
     ) -> None:
         if usd is None and tokens is None:
             raise errors.InvalidArgument("pass the maximum cost of the call: run.reserve(usd=..., tokens=...)")
-        self._run, self._account = run, run.account
+        self._run, self._account, self._entry = run, run.account, run.calls.current()
         self._price, self._model, self._wait = price, model, wait
-        self._usd, self._tokens = amounts(None, usd, tokens, price, model)
+        self._usd, self._tokens = amounts(run.account, None, usd, tokens, price, model)
         self._open: bool | None = None  # None until the block is entered
 
     def settle(self, usage: object = None, *, usd: Dollars | None = None, tokens: int | None = None) -> None:
@@ -54,15 +56,17 @@ class Reservation:
 
         ``usage`` is a provider's or framework's usage object, or the response that contains one. Both can also be
         passed as a dict. ``usd`` and ``tokens`` override the amounts in ``usage``. If dollars or tokens remain unknown,
-        for example because ``usage`` cannot be read, the reserved amount counts as in doubt.
+        for example because ``usage`` cannot be read, the reserved amount counts as unconfirmed.
         """
         self._require_open()
-        usd, tokens = amounts(usage, usd, tokens, self._price, self._model)
+        usd, tokens = amounts(self._account, usage, usd, tokens, self._price, self._model)
+        if (usd is None and self._usd) or (tokens is None and self._tokens):
+            self._account.count_cause("no_usage")
         if usd is None and self._usd is not None:
-            self._account.charge(self._usd, None, self._usd, 0, in_doubt=True)
+            self._charge(self._usd, None, self._usd, 0, in_doubt=True)
             self._usd = None
         if tokens is None and self._tokens is not None:
-            self._account.charge(None, self._tokens, 0, self._tokens, in_doubt=True)
+            self._charge(None, self._tokens, 0, self._tokens, in_doubt=True)
             self._tokens = None
         self._end(usd, tokens)
 
@@ -72,17 +76,25 @@ class Reservation:
         self._end()
 
     def doubt(self) -> None:
-        """Count the whole reservation as in doubt, because the provider may have processed the call."""
+        """Count the whole reservation as unconfirmed, because the provider may have processed the call."""
+        self._doubt("error")
+
+    def _doubt(self, cause: str, *, answered: bool = False) -> None:
         self._require_open()
-        self._end(self._usd, self._tokens, in_doubt=True)
+        self._account.count_cause(cause)
+        self._end(self._usd, self._tokens, in_doubt=True, failed=not (answered or cause in ANSWERED))
 
     def _require_open(self) -> None:
         if not self._open:
             raise RuntimeError("settle a reservation once, inside its with block. run.spend(...) adds further cost")
 
-    def _end(self, usd: int | None = None, tokens: int | None = None, *, in_doubt: bool = False) -> None:
+    def _end(self, usd: int | None = None, tokens: int | None = None, **marks: bool) -> None:
         self._open = self._requests.is_open = False
-        self._account.charge(usd, tokens, self._usd or 0, self._tokens or 0, in_doubt=in_doubt)
+        self._charge(usd, tokens, self._usd or 0, self._tokens or 0, **marks)
+
+    def _charge(self, usd: int | None, tokens: int | None, *freed: int, **marks: bool) -> None:
+        self._account.charge(usd, tokens, *freed, **marks)
+        self._entry.charge(usd, tokens)
 
     def _fits(self) -> bool:
         if self._open is not None:
@@ -96,7 +108,8 @@ class Reservation:
     async def _take_more(self) -> None:
         # The wait must end before the run times out, because a timeout would use up an attempt.
         wait = min(seconds(self._wait, "wait"), self._run.remaining() / 2)
-        await self._account.take_more(self._usd, self._tokens, wait)
+        with self._run.calls.waiting("budget", self._entry):
+            await self._account.take_more(self._usd, self._tokens, wait)
         self._open = self._requests.is_open = True
         try:
             self._run.raise_if_cancelled()
@@ -122,7 +135,7 @@ class Reservation:
         if error is not None and self._requests.cost_nothing(error):
             self.free()
         else:
-            self.doubt()
+            self._doubt(cause_of(error), answered=error is None)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -138,14 +151,22 @@ async def open_for_request(reservation: Reservation, driver: Driver) -> None:
         await driver.io(reservation._account.connection.io_thread, reservation._take_more, reservation._end)
 
 
+def leave_unconfirmed(reservation: Reservation, cause: str) -> None:
+    """Count the whole reservation as unconfirmed. ``cause`` is a code of `CostCause`."""
+    reservation._doubt(cause)
+
+
 def amounts(
-    usage: object, usd: Dollars | None, tokens: int | None, price: Price | None, model: str | None
+    account: Account, usage: object, usd: Dollars | None, tokens: int | None, price: Price | None, model: str | None
 ) -> tuple[int | None, int | None]:
     """Return millionths of a dollar and model tokens, each None if unknown. Explicit amounts override ``usage``."""
     money = used = None
     if usage is not None:
         try:
-            money, used = read_usage(usage, price, model=model) if usd is None else (None, read_tokens(usage))
+            if usd is None:
+                money, used = read_usage(usage, price, model=model, unpriced=account.warn_unpriced)
+            else:
+                used = read_tokens(usage)
         except Exception as error:  # noqa: BLE001 - the call is paid for, and failing the run would pay for it again
             warn_unreadable(type(usage).__name__, errors.format_error(error))
     if tokens is not None:

@@ -161,6 +161,7 @@ def effect(
             lookup,
             asked if approval or run.decisions else None,
         )
+        made.arguments = functools.partial(function, *args, **kwargs)
         try:
             return await made.run(driver, check)
         finally:

@@ -2,7 +2,8 @@
 
 A failed call raises a subclass of one of two types. ``Definite`` means that the call had no effect and never will.
 ``Indefinite`` means that it may have taken effect: read the state again, or rely on the fencing token or the
-idempotency key. ``LeaseLost`` is neither, because it reports a lost lease rather than a failed call.
+idempotency key. ``LeaseLost`` and the outcomes of an occurrence are neither, because they do not report a
+failed call.
 """
 
 from __future__ import annotations
@@ -33,6 +34,9 @@ __all__ = [
     "LimitReached",
     "NotDone",
     "NotFound",
+    "OccurrenceCancelled",
+    "OccurrenceFailed",
+    "OccurrenceUnknown",
     "OperationTimeout",
     "OverBudget",
     "Overloaded",
@@ -42,6 +46,7 @@ __all__ = [
     "RecordMismatch",
     "RecordUnknown",
     "ResultNotKept",
+    "ResultTimeout",
     "RunEnded",
     "SessionLost",
     "Skipped",
@@ -239,7 +244,7 @@ class RecordFailed(Definite):
 
 
 class ResultNotKept(RecordFailed):
-    """An earlier attempt at this key took effect, but its result was not stored. ``message`` explains why."""
+    """The work of this key or occurrence has ended, but its result is not stored. ``message`` explains why."""
 
 
 class RecordUnknown(Definite):
@@ -306,6 +311,25 @@ class RunEnded(Definite):
 
 class OperationTimeout(Indefinite, TimeoutError):
     """No response arrived within the call's timeout. The call may still have taken effect."""
+
+
+# ---- outcomes of an occurrence -----------------------------------------------------------------------------------
+
+
+class OccurrenceFailed(TenureError):
+    """The occurrence has failed, and has no attempts left. ``facts["error"]`` is the handler's last error."""
+
+
+class OccurrenceCancelled(TenureError):
+    """A kill switch, an operator, the overlap policy or the deletion of its job has cancelled the occurrence."""
+
+
+class OccurrenceUnknown(TenureError):
+    """The occurrence may have done its work. With the reason ``HELD``, it needs review and can then continue."""
+
+
+class ResultTimeout(TenureError, TimeoutError):
+    """The wait ended without an outcome. The occurrence is not affected, and you can wait again."""
 
 
 # ---- lost leases -------------------------------------------------------------------------------------------------
@@ -431,6 +455,8 @@ def from_rpc_error(error: _RpcError, trailing_metadata: object, *, read_only: bo
         # gRPC rejected the oversized message before the sidecar read it, so the call certainly had no effect.
         return TooLarge(f"the request is too large: {error.details()}", reason="FIELD_TOO_LARGE")
     detail = _detail_in(trailing_metadata)
+    if error.code() is grpc.StatusCode.UNIMPLEMENTED and detail is None:
+        return Definite("this sidecar is too old for this call: upgrade the cluster", reason="UNIMPLEMENTED")
     return from_detail(code, error.details() or "", detail, read_only=read_only)
 
 

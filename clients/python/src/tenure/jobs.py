@@ -387,7 +387,10 @@ class OccurrenceInfo:
     due_wall_ms: int
     sequence: int
     state: str
-    """One of pending, running, retrying, succeeded, failed, skipped, missed, cancelled and unknown."""
+    """One of pending, running, retrying, succeeded, failed, skipped, missed, cancelled and unknown.
+
+    It is "forgotten" if a repeated trigger returns an occurrence that has left the history.
+    """
     reason: str
     attempt: int
     run_id: str
@@ -412,6 +415,13 @@ class OccurrenceInfo:
     """The number of times that `retry_job` or an operator has continued the occurrence."""
     lost_steps: str = ""
     """The step results that were evicted or never stored, if any. A retry runs those steps again."""
+    repeated: bool = False
+    """True if `trigger_job` started nothing, because an earlier call with the same key created this occurrence."""
+
+    @property
+    def ref(self) -> str:
+        """A text that identifies the occurrence, for `wait_for_result` in any process and in either client."""
+        return f"{self.job}@{self.due_wall_ms}.{self.sequence}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -437,12 +447,12 @@ class JobInfo:
     """The total cost of all runs."""
 
 
-def occurrence_info(message: job_pb2.Occurrence) -> OccurrenceInfo:
+def occurrence_info(message: job_pb2.Occurrence, *, repeated: bool = False) -> OccurrenceInfo:
     return OccurrenceInfo(
         job=message.job,
         due_wall_ms=message.due_wall_ms,
         sequence=message.sequence,
-        state=enum_name(job_pb2.OccurrenceState, message.state, "OCCURRENCE_STATE_"),
+        state=enum_name(job_pb2.OccurrenceState, message.state, "OCCURRENCE_STATE_") if message.state else "forgotten",
         reason=message.reason,
         attempt=message.attempt,
         run_id=message.run_id,
@@ -458,6 +468,7 @@ def occurrence_info(message: job_pb2.Occurrence) -> OccurrenceInfo:
         restored=message.restored,
         retries=message.retries,
         lost_steps=message.lost_steps,
+        repeated=repeated,
     )
 
 

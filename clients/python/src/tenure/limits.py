@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import nullcontext
 from types import TracebackType
 from typing import Any
 
@@ -17,13 +18,14 @@ from tenure._compat.forwarding import forward_old_names
 from tenure._connection.connection import Connection
 from tenure._connection.unary import call_unary
 from tenure._effects.arguments import shorten
+from tenure._effects.call_log import Entry
 from tenure._providers.deferrals import belongs_to_block
 from tenure._providers.errors import mark_left_limit
 from tenure._runtime.async_with import NeedsAsyncWith
 from tenure._runtime.loop import IOThread
 from tenure.durations import Seconds, milliseconds, seconds
 from tenure.providers import not_now
-from tenure.run import Retry, current
+from tenure.run import Retry, current, state_of
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
 __all__ = ["Limit", "SyncLimit"]
@@ -68,10 +70,11 @@ class Limit(NeedsAsyncWith):
 
         The current run is looked up now, because the returned function may be called in another thread.
         """
-        run = current.get(None) if self._priority is None else None
-        return lambda: self._take(requests, tokens, wait, "" if run is None else run.run_id)
+        run = current.get(None)
+        entry = None if run is None else state_of(run).calls.current()
+        return lambda: self._take(requests, tokens, wait, entry)
 
-    async def _take(self, requests: int, tokens: int, wait: Seconds, run_id: str) -> None:
+    async def _take(self, requests: int, tokens: int, wait: Seconds, entry: Entry | None) -> None:
         connection, time = await self._reach(), seconds(wait, "wait") + RESPONSE_TIMEOUT_S
         request = limit_pb2.TakeFromLimitRequest(
             tenant=connection.options.tenant,
@@ -80,10 +83,11 @@ class Limit(NeedsAsyncWith):
             tokens=tokens,
             wait_ms=milliseconds(wait, "wait", HOLD_MAX_MS),
             priority=self._priority or 0,
-            run_id=run_id,
+            run_id=entry.log.run.run_id if entry and self._priority is None else "",
             request_id=uuid.uuid4().hex,
         )
-        await call_unary(connection, limit_pb2_grpc.LimitServiceStub, request, time, read_only=False)
+        with entry.log.waiting(f"limit {self.name}", entry) if entry else nullcontext():
+            await call_unary(connection, limit_pb2_grpc.LimitServiceStub, request, time, read_only=False)
 
     async def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:
         """Block the limit on all replicas for ``after`` seconds, for example because the provider asked for a pause."""
@@ -158,9 +162,9 @@ def settings_of(limit: Limit | SyncLimit) -> tuple[str, Seconds, int | None]:
     return own.name, own._wait, own._priority
 
 
-async def take_for_run(limit: Limit, run_id: str) -> None:
-    """Wait as the start of the limit's block does, for a run that is not the current one."""
-    await limit._take(1, limit._tokens, limit._wait, run_id if limit._priority is None else "")
+async def take_for_run(limit: Limit, entry: Entry) -> None:
+    """Wait as the start of the limit's block does, for a call that is not the current one."""
+    await limit._take(1, limit._tokens, limit._wait, entry)
 
 
 async def try_hold(limit: Limit, after: float, reason: str) -> None:

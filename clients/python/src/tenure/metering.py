@@ -13,14 +13,16 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import sys
+from collections.abc import Mapping
 from typing import Any, Literal, TypedDict, Unpack
 
 from tenure import errors
 from tenure._metering import prices
-from tenure._metering.meter import LimitUse, Meter
+from tenure._metering.meter import LimitUse, Meter, notice_websocket
 from tenure._metering.rejections import rejection_in
 from tenure._metering.requests import NUMBER_MAX, Assumptions
 from tenure._metering.transport import AsyncTransport, Transport, bind
+from tenure._runtime.host_process import watch_websockets
 from tenure.durations import Seconds, seconds
 from tenure.limits import Limit, SyncLimit, settings_of
 from tenure.usage import Price
@@ -37,6 +39,8 @@ class Options(TypedDict, total=False):
 
     provider: str
     """The provider whose prices apply, as a genai-prices ID such as "azure". By default, the URL decides."""
+    models: Mapping[str, str]
+    """The priced model behind each name of a deployment or router, as in ``{"prod-chat": "gpt-4o"}``."""
     assumed_output_tokens: int
     """The output to reserve for a request that states no maximum. The default is 8,192."""
     assumed_input_tokens: int
@@ -119,7 +123,24 @@ def _meter(limit: object, price: object, options: Options) -> Meter:
         raise _invalid("provider", "a name such as 'openai'", provider)
     wait = seconds(options.get("wait", BUDGET_WAIT_S), "wait")
     prices.library()  # a slow import, which would otherwise block the event loop during the first request
-    return Meter(_limit_use(limit), price, provider, Assumptions(*assumed), wait, strict=outside_run == "raise")
+    watch_websockets(notice_websocket)
+    models = _models(options.get("models", {}))
+    return Meter(_limit_use(limit), price, provider, models, Assumptions(*assumed), wait, strict=outside_run == "raise")
+
+
+def _models(models: object) -> dict[str, str]:
+    if not isinstance(models, Mapping) or not all(
+        isinstance(name, str) and name for name in (*models, *models.values())
+    ):
+        raise _invalid("models", "a mapping of names to models, such as {'prod-chat': 'gpt-4o'}", models)
+    for name, model in models.items():
+        if not prices.is_listed(model):
+            raise errors.InvalidArgument(
+                f"models maps {name!r} to {model!r}, which is not in the price list. Check its spelling, install or "
+                "upgrade genai-prices, or pass price= instead",
+                facts={"field": "models"},
+            )
+    return dict(models)
 
 
 def _limit_use(limit: object) -> LimitUse | None:

@@ -420,7 +420,7 @@ class Run:
         except (errors.SessionLost, errors.ClientClosed) as error:
             raise errors.RunEnded(f"run {self.run_id}: {error.message}", reason=error.reason) from error
         self._state.checkpoint = data
-        self._state.account.checkpointed = self.spent
+        self._state.account.checkpointed()
 
     @_must_be_awaited
     async def command(
@@ -462,7 +462,7 @@ class Run:
         the ``model`` is enough. If the amount is unavailable only because of other open reservations, entering the
         block waits up to ``wait`` seconds.
 
-        If the block ends without ``settle``, the whole amount counts as in doubt. It is freed only if the block raises
+        If the block ends without ``settle``, the whole amount is unconfirmed. It is freed only if the block raises
         an error and none of its requests was processed.
 
         Entering raises OverBudget if a budget is exhausted. It raises Unavailable or Indefinite if the run's allowance
@@ -494,7 +494,9 @@ class Run:
                 "run.spend was given a usage in a run that also uses a metered client. If that client made the call, "
                 "it now counts twice: remove run.spend"
             )
-        self._state.account.spend(*amounts(None if usage is _NO_USAGE else usage, usd, tokens, price, model))
+        cost = amounts(self._state.account, None if usage is _NO_USAGE else usage, usd, tokens, price, model)
+        self._state.calls.current().charge(*cost)
+        self._state.account.spend(*cost)
 
     @property
     def spent(self) -> Cost:

@@ -259,6 +259,7 @@ class SyncClient:
     get_job = _blocking(Client.get_job)
     list_jobs = _blocking_iterator(Client.list_jobs)
     trigger_job = _blocking(Client.trigger_job)
+    wait_for_result = _blocking(Client.wait_for_result)
     retry_job = _blocking(Client.retry_job)
     delete_job = _blocking(Client.delete_job)
     preview_job = _blocking(Client.preview_job)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import NamedTuple
@@ -110,13 +111,19 @@ def highest_cost(model: str | None, tokens: int) -> int | None:
 
 
 def read_usage(
-    usage: object, price: Price | None, *, model: str | None = None, provider: str | None = None
+    usage: object,
+    price: Price | None,
+    *,
+    model: str | None = None,
+    provider: str | None = None,
+    unpriced: Callable[[list[str]], None] | None = None,
 ) -> tuple[int | None, int]:
     """Return the cost in millionths of a dollar (None if there is no price) and the model tokens of a usage.
 
     ``usage`` is a usage object, a response, a stream's final event, or a framework's message or result, or their JSON
     as a dict. ``model`` is the requested model, and ``provider`` an ID in genai-prices or the URL of an API.
-    Raise `UnsupportedType` if ``usage`` cannot be read.
+    The cost is never less than one that the provider reports. If it reports none, ``unpriced`` receives the names of
+    the tools and counters whose fees are missing. Raise `UnsupportedType` if ``usage`` cannot be read.
     """
     if price is not None and type(usage) is dict and usage.keys() <= _PLAIN_FIELDS:  # the fast path
         given, made = usage.get("prompt_tokens"), usage.get("completion_tokens", 0)
@@ -125,12 +132,19 @@ def read_usage(
             if usage.get("total_tokens", tokens) == tokens <= AMOUNT_MAX:
                 return _round_up(float(given * price.input + made * price.output)), tokens
     calls = _read(usage, provider)
-    tokens, money = sum(call.tokens for call in calls), 0.0
+    tokens, money, responses = sum(call.tokens for call in calls), 0.0, list[list[Call]]()
     for call in calls:
-        cost = _cost(call, price, model, provider)
-        if cost is None:
-            return None, tokens
-        money += cost
+        if not call.is_part:
+            responses.append([])
+        responses[-1].append(call)
+    for parts in responses:
+        costs, reported = [_cost(call, price, model, provider) for call in parts], parts[0].reported
+        if reported is None:
+            if unpriced is not None:
+                unpriced([name for call in parts for name in call.unpriced])
+            if None in costs:
+                return None, tokens
+        money += max(sum(filter(None, costs)), reported or 0)
     return _round_up(money), tokens
 
 
@@ -155,6 +169,12 @@ def _read(usage: object, provider: str | None) -> list[Call]:
 
 
 def _cost(call: Call, price: Price | None, model: str | None, provider: str | None) -> float | None:
+    if call.region is not None and call.region not in prices.REGION_FACTORS and price is None:
+        call.unpriced += (f"inference_geo {call.region}",)
+    if call.image_model is not None:
+        if (cost := prices.image_cost(call)) is None:
+            call.unpriced += ("the tool image_generation",)
+        return cost or 0.0
     if call.advisor is not None:
         # The caller's price is that of the requested model, and an advisor is usually dearer.
         if (listing := prices.find(call.advisor, None, provider, call.provider)) is not None:

@@ -79,7 +79,9 @@ def once_effect(
     def look_up() -> Any:
         return bind_arguments(cast(Callable[..., Any], in_doubt), arguments)()
 
-    return Effect(run, call, caller, options.of(function), function, look_up if callable(in_doubt) else None)
+    effect = Effect(run, call, caller, options.of(function), function, look_up if callable(in_doubt) else None)
+    effect.arguments = arguments
+    return effect
 
 
 def require_function(function: object, usage: str) -> None:

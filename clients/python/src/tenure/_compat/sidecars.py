@@ -22,7 +22,7 @@ class Feature(IntEnum):
     # Sidecars before 0.3.0 state no level. Later ones accept NEW_FIELDS at every level.
     DETAILED_REPORTS = 1
     STEPS = EFFECT_NAMES = 3
-    PATHS = 4
+    CALL_REPORTS = COST_CAUSES = PATHS = RESULT_TYPES = 4
 
     def is_in(self, message: job_pb2.Run | session_pb2.SwitchesChanged) -> bool:
         """Return whether the cluster had this feature when it sent ``message``."""

@@ -70,6 +70,7 @@ SERVE: Kind[job_pb2.ServeJobsRequest, job_pb2.ServeJobsResponse] = Kind("serve_j
 CHECKPOINT: Kind[job_pb2.CheckpointRunRequest, job_pb2.CheckpointRunResponse] = Kind("checkpoint_run", True)
 SAVE_STEP: Kind[job_pb2.SaveStepRequest, job_pb2.SaveStepResponse] = Kind("save_step", True)
 GET_STEP: Kind[job_pb2.GetStepRequest, job_pb2.GetStepResponse] = Kind("get_step", False)
+REPORT_CALLS: Kind[job_pb2.ReportCallsRequest, job_pb2.ReportCallsResponse] = Kind("report_calls", True)
 EXTEND_SHARE: Kind[budget_pb2.ExtendShareRequest, budget_pb2.ExtendShareResponse] = Kind("extend_share", True)
 COMPLETE_RUN: Kind[job_pb2.CompleteRunRequest, job_pb2.CompleteRunResponse] = Kind("complete_run", True)
 FAIL_RUN: Kind[job_pb2.FailRunRequest, job_pb2.FailRunResponse] = Kind("fail_run", True)

@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Container, Mapping, Sequence, Set
 from contextlib import suppress
 from enum import Enum
+from itertools import islice
 from types import NoneType
 from typing import Any
 
@@ -19,9 +20,11 @@ from tenure import errors
 from tenure.fingerprint import canonical_text, dump_canonical, fingerprint, hash_text
 
 __all__ = [
+    "DETAIL_BYTES_MAX",
     "NAME_BYTES_MAX",
     "captured_by",
     "comparable_fields",
+    "describe_arguments",
     "digest",
     "digest_step",
     "exactly",
@@ -31,7 +34,7 @@ __all__ = [
     "summarize",
 ]
 
-NAME_BYTES_MAX, DETAIL_BYTES_MAX = 128, 256
+NAME_BYTES_MAX, DETAIL_BYTES_MAX, ARGUMENTS_BYTES_MAX = 128, 256, 4_096
 TEXT_SHOWN_MAX, ITEMS_SHOWN_MAX, DEPTH_SHOWN_MAX = 80, 12, 3
 _SECRET = re.compile(r"passw|secret|token|auth|credential|cookie|api.?key|private.?key", re.IGNORECASE)
 _is_secret = functools.lru_cache(_SECRET.search)
@@ -51,19 +54,37 @@ def summarize(arguments: object, key: object = None) -> str:
     return "" if arguments is None or text in ("[]", "{}") else shorten(text, DETAIL_BYTES_MAX)
 
 
-def _summary(value: object, depth: int) -> object:
+def describe_arguments(arguments: object) -> str:
+    """Like `summarize`, but with as much detail as fits into a call report. A partial stands for its arguments."""
+    text = ""
+    with suppress(Exception):  # The user's objects can raise anything, and other threads can change them.
+        if isinstance(call := arguments, functools.partial):
+            arguments = [*call.args, call.keywords] if call.keywords else call.args
+            with suppress(TypeError, ValueError):
+                arguments = inspect.signature(call.func).bind_partial(*call.args, **call.keywords).arguments
+        for depth, length in () if arguments is None else ((5, 3_000), (5, 400), (4, 80), (2, 80), (1, 80)):
+            text = json.dumps(_summary(arguments, depth, length, "..."), ensure_ascii=False)
+            if len(text.encode(errors="replace")) <= ARGUMENTS_BYTES_MAX:
+                break
+    return shorten(text, ARGUMENTS_BYTES_MAX)
+
+
+def _summary(value: object, depth: int, length: int = TEXT_SHOWN_MAX, more: str = "") -> object:
+    """``more`` marks a collection whose further items are left out."""
     if value is None or isinstance(value, (bool, float)) or (isinstance(value, int) and value.bit_length() < 128):
         return value
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is not None and depth:
-        items = list(fields.items())[:ITEMS_SHOWN_MAX]
-        return {str(name): "***" if _is_secret(str(name)) else _summary(each, depth - 1) for name, each in items}
+        items = list(islice(fields.items(), ITEMS_SHOWN_MAX))
+        shown = {str(k): "***" if _is_secret(str(k)) else _summary(v, depth - 1, length, more) for k, v in items}
+        return shown | {more: more} if more and len(fields) > len(items) else shown
     if isinstance(value, (list, tuple)) and depth:
-        return [_summary(each, depth - 1) for each in value[:ITEMS_SHOWN_MAX]]
+        rest = [more] if more and len(value) > ITEMS_SHOWN_MAX else []
+        return [_summary(each, depth - 1, length, more) for each in value[:ITEMS_SHOWN_MAX]] + rest
     # Show only the type name of a non-standard object, because its `str()` may contain credentials.
     standard = isinstance(value, str) or type(value).__module__ in ("datetime", "decimal", "uuid", "pathlib")
     text = str(value) if standard else f"<{type(value).__name__}>"
-    return text if len(text) <= TEXT_SHOWN_MAX else f"{text[:TEXT_SHOWN_MAX]}..."
+    return text if len(text) <= length else f"{text[:length]}..."
 
 
 def exactly(value: object) -> object:

@@ -30,6 +30,7 @@ from tenure._effects.path import Admission
 from tenure._effects.state import RunState
 from tenure._metering.notices import warn_once
 from tenure.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
+from tenure.v1 import job_pb2
 
 __all__ = ["FINGERPRINT_DIGITS", "Effect", "bind"]
 
@@ -53,6 +54,7 @@ class Effect:
         self._state, self._call, self._caller = run, call, caller
         self._idempotency, self._function, self._lookup = idempotency, function, lookup
         self._approval = approval
+        self.arguments: object = None  # for the report of a failure
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
         """Return the stored result, or perform the effect and record its outcome. ``check`` can stop its start."""
@@ -60,7 +62,7 @@ class Effect:
         if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
             message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
             raise state.reject(errors.InvalidArgument(message))
-        with state.calling(call):
+        with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
             try:
                 return await self._replay_or_perform(driver, check)
             except errors.AwaitingApproval:
@@ -158,6 +160,7 @@ class Effect:
                 call.name,
             )
         try:
+            state.calls.current().mark_reused()
             return self._idempotency.replay(begun)
         except errors.RecordUnknown as error:
             raise self._doubt(error, admission) from None
@@ -175,8 +178,8 @@ class Effect:
         message = (
             f"{self._call.name} is in doubt{which}: an earlier try failed without a clear rejection, was interrupted "
             "or was lost in a restore, so it may have happened. It is not repeated until an operator or a program has "
-            f"checked that and settled the doubt. If it happened, run `{resolve} completed`. If not, run "
-            f"`{resolve} retry`"
+            f"checked that and settled the doubt. If it happened, run `{resolve} completed --result ''` with its "
+            f"result as JSON, or the handler receives None. If not, run `{resolve} retry`"
         )
         return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
 

@@ -14,6 +14,7 @@ from tenure import errors
 from tenure._codec.codec import is_tagged
 from tenure._compat.formats import cancelled_error, is_interrupted, mark_interrupted
 from tenure._effects.attempts import RESULT_BYTES_MAX, AttemptState, Failure, unstorable
+from tenure._effects.call_log import current_entry
 from tenure._effects.calls import Call
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.serialization import JsonSerializer, ResultSerializer, Serializer, yields
@@ -266,6 +267,8 @@ async def perform(
         error = failed
     if call is not None:
         call.own_error = error
+        if error is None and (entry := current_entry.get()):  # The caller gets the failed response as a value.
+            entry.fail(failed)
     failure = idempotency.failure(failed, handled, call)
     if call is not None and (failure.in_doubt or (failure.retryable and not failure.rejected)):
         # A model that was told of this error would try the same work in other words, so the error ends its loop.

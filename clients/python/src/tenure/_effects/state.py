@@ -17,7 +17,7 @@ import functools
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, TypeVar
 
 from tenure import errors
@@ -25,6 +25,7 @@ from tenure._compat.formats import KEY_SEPARATORS, old_key
 from tenure._connection import causes
 from tenure._connection.connection import Connection
 from tenure._connection.session import Kind, Session
+from tenure._effects.call_log import CallLog
 from tenure._effects.calls import Call, current_call
 from tenure._effects.definitions import Caller
 from tenure._effects.doubts import list_records
@@ -80,6 +81,7 @@ class RunState:
         # Handlers in threads cannot be cancelled, so they check or wait for this event.
         self.cancel_event = threading.Event()
         self.account = Account(connection, session, message)
+        self.calls = CallLog(connection, session, message)
         list_effects = functools.partial(_list_effects, connection, session, message)
         self.path = Path(message, list_effects, connection.replay_quiet_s)
         self.unawaited = Unawaited()
@@ -153,6 +155,7 @@ class RunState:
     def cancel(self, cause: str) -> None:
         if self.interrupt_cause is None:
             self.interrupt_cause = cause
+            self.calls.interrupt()
             self.cancel_event.set()
             if self.stop is not None:
                 self.stop()
@@ -175,6 +178,7 @@ class RunState:
         if _active.get(key) is self:
             del _active[key]
         self.unawaited.close()
+        self.calls.close()
         for each in (self.callers, self.open_effects, self.root.rejections, self.unstored_turns):
             each.clear()
 
@@ -203,15 +207,16 @@ class RunState:
         return [self.root, *(() if innermost is None else innermost.with_parents())]
 
     @contextmanager
-    def calling(self, call: Call) -> Iterator[None]:
-        """Enclose all the work of one call, including its replay."""
+    def calling(self, call: Call, kind: job_pb2.CallKind.ValueType | None, arguments: object) -> Iterator[None]:
+        """Enclose all the work of one call, including its replay. Without a ``kind``, people do not see the call."""
         token = current_call.set(call)
         self.path.open(call)
         for each in self._enclosing(call.parent):
             each.rejections.pop(call.key, None)
         try:
-            self.raise_if_cancelled()
-            with self.account.saving():
+            shown = self.calls.recording(kind, call.name, call.detail, call.key, arguments) if kind else nullcontext()
+            with shown, self.account.saving(call.key):
+                self.raise_if_cancelled()
                 yield
         except BaseException as error:
             self._record_rejection(call, error)

@@ -47,6 +47,9 @@ class Step:
         # When an earlier call saved the step, if its result is lost, and whether this call could not store its own.
         self.lost_ms, self.is_dropped = 0, False
         self._key, self._message = call.key, run.message
+        # How the call is reported. Tenure's own steps have no kind.
+        self.kind: job_pb2.CallKind.ValueType | None = job_pb2.CALL_KIND_STEP
+        self.arguments: object = function
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
         """Return the stored result, or call the function and store its result.
@@ -54,14 +57,17 @@ class Step:
         ``check`` is called once the earlier calls with this key have ended.
         """
         running, turn = self._state.running_steps, Future[None]()
-        with self._state.calling(self._call):
+        with self._state.calling(self._call, self.kind, self.arguments):
             while (other := running.setdefault(self._key, turn)) is not turn:
                 await driver.wait(other, RETRY_DELAY_S)
                 self._state.raise_if_cancelled()
             try:
                 check()
-                value = await self.load(driver)
-                return await self._perform(driver) if value is MISSING else value
+                if (value := await self.load(driver)) is MISSING:
+                    return await self._perform(driver)
+                if self.kind:
+                    self._state.calls.current().mark_reused()
+                return value
             finally:
                 del running[self._key]
                 turn.set_result(None)

@@ -23,7 +23,8 @@ class ApprovalRequest:
     """A request that waits for a decision.
 
     ``cause`` is "action", "run", "change" or "budget". For an action, ``function`` is the effect's name, and
-    ``arguments`` has its exact arguments as JSON.
+    ``arguments`` has its exact arguments as JSON. ``warnings`` are for the approver, such as that a change weakens
+    the approval policy.
     """
 
     id: str
@@ -34,6 +35,7 @@ class ApprovalRequest:
     function: str
     arguments: str
     deadline: datetime
+    warnings: tuple[str, ...] = ()
 
 
 async def list_approvals(connection: Connection, tenant: str, job: str, timeout: float) -> list[ApprovalRequest]:
@@ -56,5 +58,13 @@ def _convert(each: approval_pb2.Approval) -> ApprovalRequest:
     due, deadline = (datetime.fromtimestamp(ms / 1000, UTC) for ms in (each.due_wall_ms, each.deadline_wall_ms))
     cause = enum_name(approval_pb2.ApprovalCause, each.cause, "APPROVAL_CAUSE_")
     return ApprovalRequest(
-        each.approval_id, each.job, due, cause, each.explanation, each.function, each.arguments, deadline
+        each.approval_id,
+        each.job,
+        due,
+        cause,
+        each.explanation,
+        each.function,
+        each.arguments,
+        deadline,
+        tuple(each.warnings),
     )

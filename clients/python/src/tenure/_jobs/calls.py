@@ -29,7 +29,8 @@ from tenure._jobs.listing import (
     parse_since,
     parse_states,
 )
-from tenure._jobs.messages import ShortTraceback
+from tenure._jobs.messages import MISSING_JOB, ShortTraceback, log_warning_once
+from tenure._jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
 from tenure._worker.handler_specs import remember_spec
 from tenure._worker.handlers import job_name
 from tenure._worker.tracing import current_traceparent
@@ -330,9 +331,14 @@ class JobCalls:
         )
         request = job_pb2.ApplyJobsRequest(jobs=[definition], actor=resolve_actor(actor), from_code=from_code)
         try:
-            return await self._connection.call(APPLY_JOBS, lambda: request, timeout=self._state.timeout(timeout))
+            response = await self._connection.call(APPLY_JOBS, lambda: request, timeout=self._state.timeout(timeout))
         except errors.InvalidArgument as error:
             raise reword_rejection(error, name, spec, options) from None
+        for warning in response.jobs[0].warnings:
+            missing = MISSING_JOB.search(warning)
+            if not (from_code and missing and self._worker.defines(missing[1])):  # that one is defined later
+                log_warning_once(self._connection.options.tenant, name, warning)
+        return response
 
     async def get_job(self, name: str, *, timeout: Seconds | None = None) -> JobInfo:
         """Return the current state of a job, with a linearizable read. Raises NotFound if there is no such job."""
@@ -357,6 +363,7 @@ class JobCalls:
         name: str,
         *,
         payload: object = None,
+        key: str | None = None,
         must_run: bool = False,
         despite_pause: bool = False,
         reason: str = TRIGGER_REASON,
@@ -369,27 +376,54 @@ class JobCalls:
         Without a payload, the job's overlap policy applies. A skipped occurrence logs a warning, or raises Skipped if
         ``must_run`` is true. ``despite_pause`` allows one attempt even if the job is paused.
 
+        With a ``key``, such as the ID of an order, the occurrence is always queued, and the call needs no session. A
+        repeat starts nothing: it returns the first occurrence with ``repeated`` set, or raises RecordMismatch if the
+        payload differs. A job's keys are kept for 30 days, or one day if records use a quarter of their capacity.
+
         The new occurrence has new idempotency keys, so it repeats any effects that a failed occurrence had already
         completed. To avoid that, use `retry_job`.
         """
-        self._state.need_session()
         own = None if payload is None else encode_value(payload, "payload")
-        request = job_pb2.TriggerJobRequest(
-            name=job_name(name, self._connection.options.tenant),
-            actor=resolve_actor(actor),
-            reason=reason,
-            payload=own,
-            despite_pause=despite_pause,
-            traceparent=current_traceparent(),
-        )
-        response = await self._connection.call(TRIGGER, lambda: request, timeout=self._state.timeout(timeout))
-        found = occurrence_info(response.occurrence)
+        tenant = self._connection.options.tenant
+        fields: dict[str, Any] = {
+            "name": job_name(name, tenant),
+            "actor": resolve_actor(actor),
+            "reason": reason,
+            "payload": own,
+            "despite_pause": despite_pause,
+            "traceparent": current_traceparent(),
+        }
+        if key is None:
+            self._state.need_session()
+            request = job_pb2.TriggerJobRequest(**fields)
+            response = await self._connection.call(TRIGGER, lambda: request, timeout=self._state.timeout(timeout))
+        else:
+            once = job_pb2.TriggerJobOnceRequest(
+                **fields, tenant=tenant, key=check_key(key), request_id=uuid.uuid4().hex
+            )
+            response = await self._ask(job_pb2_grpc.JobServiceStub, once, timeout, read_only=False)
+        found = occurrence_info(response.occurrence, repeated=key is not None and response.repeated)
         if found.state in NOT_RUN_STATES:
             message = f"job {found.job!r} was triggered, but will not run: {found.state} ({found.reason})"
             if must_run:
                 raise errors.Skipped(message, reason="SKIPPED", facts={"state": found.state, "why": found.reason})
             log.warning("%s", message)
         return found
+
+    async def wait_for_result(
+        self, occurrence: OccurrenceInfo | str, *, key: str | None = None, timeout: Seconds | None = 60.0
+    ) -> Any:
+        """Wait for an occurrence to succeed, and return what its handler returned. This needs no session.
+
+        Pass the occurrence, its ``ref``, or the name of a job with the ``key`` of a trigger. The wait continues through
+        retries, deferrals, approvals and restarts of sidecars. After ``timeout`` seconds (None means no limit), it
+        raises ResultTimeout, which does not affect the occurrence.
+
+        Other outcomes raise OccurrenceFailed, OccurrenceCancelled, Skipped or OccurrenceUnknown. Raises ResultNotKept
+        if the result was not stored or the occurrence has left the history, and NotFound if the key is unknown.
+        """
+        request = select_occurrence(occurrence, key, self._connection.options.tenant)
+        return read_result(await wait_for_outcome(self._connection, request, seconds(timeout, "timeout")))
 
     async def retry_job(
         self,

@@ -2,14 +2,28 @@
 
 from __future__ import annotations
 
+import logging
 import re
+from functools import lru_cache
 from types import TracebackType
 
 from tenure import errors
 from tenure._marks import Mark
 
-__all__ = ["ShortTraceback", "format_duration", "format_value", "option_of", "reword"]
+__all__ = [
+    "MISSING_JOB",
+    "ShortTraceback",
+    "format_duration",
+    "format_value",
+    "log_warning_once",
+    "option_of",
+    "reword",
+]
 
+log = logging.getLogger("tenure")
+
+WARNINGS_REMEMBERED = 10_000
+MISSING_JOB = re.compile(r": there is no job (.+) yet$")
 VALUE_SHOWN_MAX = 80
 _RENAMED = {
     "timeout_ms": "run_timeout",
@@ -33,6 +47,12 @@ def reword(message: str, field: str, option: str) -> str:
     """Replace the field path and the enum names in a sidecar's message."""
     message = message.replace(field, option)
     return re.sub(r"\b(?:[A-Z_]+_POLICY|DELIVERY|JOB_MODE)_([A-Z_]+)\b", lambda found: repr(found[1].lower()), message)
+
+
+@lru_cache(maxsize=WARNINGS_REMEMBERED)
+def log_warning_once(tenant: str, job: str, warning: str) -> None:
+    """Log a sidecar's warning about a job, with the keyword in place of the field that it starts with."""
+    log.warning("job %r: %s", job, re.sub(r"^[\w.]+(?=: )", lambda field: option_of(field[0]), warning))
 
 
 def format_value(value: object) -> str:

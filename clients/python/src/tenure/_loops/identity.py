@@ -139,4 +139,5 @@ class Numbering:
 
     def _step(self, run: RunState, place: Place) -> Step:
         call = Call(run.key(f"loop-{self._identity}-{place.number}"), self._agent, "start")
-        return Step(run, call, functools.partial(str, place.prompt))
+        (step := Step(run, call, functools.partial(str, place.prompt))).kind = None
+        return step

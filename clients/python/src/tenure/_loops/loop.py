@@ -17,7 +17,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,6 +32,7 @@ from tenure._effects.steps import MISSING, Step
 from tenure._loops.identity import Numbering, Place, digest_prompt, digest_texts, plain_values
 from tenure._loops.tools import Kind, ToolCall, find_stop, tool_key
 from tenure.effects import find_run
+from tenure.v1 import job_pb2
 
 __all__ = ["Framework", "Loop"]
 
@@ -111,22 +112,32 @@ class Loop:
 
     # ---- model calls -------------------------------------------------------------------------------------------------
 
-    async def turn(self, driver: Driver, ask: Callable[[], Any], prompt: str = "") -> Any:
-        """Return the next turn's stored response, or call ``ask`` and store its result. ``prompt`` is the system's."""
+    async def turn(
+        self, driver: Driver, ask: Callable[[], Any], prompt: str = "", tokens: Callable[[Any], int] = lambda _: 0
+    ) -> Any:
+        """Return the next turn's stored response, or call ``ask`` and store its result. ``prompt`` is the system's.
+
+        ``tokens`` reads the model tokens of a response. They are shown if no meter has counted the turn.
+        """
         run = self._run
 
         async def decide() -> list[Any]:
             if call.key in run.unstored_turns:
                 return run.unstored_turns[call.key]
             await self._hold_if_lost(driver, call, step.lost_ms)
-            return [run.token, await call_either(ask)]
+            response, entry = await call_either(ask), run.calls.current()
+            with suppress(Exception):  # A model need not state its usage.
+                entry.charge(0, 0 if entry.message.cost.tokens else max(tokens(response), 0))
+            return [run.token, response]
 
         await self._enter(driver, prompt)
         with self._inside(self._call):
             assert self._place is not None
             self._place.is_taken = True
             call = self._next_turn()
-            self._branch, response = recorded = await (step := Step(run, call, bind_work(driver, decide))).run(driver)
+            step = Step(run, call, bind_work(driver, decide))
+            step.kind, step.arguments = job_pb2.CALL_KIND_MODEL, None
+            self._branch, response = recorded = await step.run(driver)
         if step.is_dropped:  # The handler may try the loop again in this attempt.
             run.unstored_turns[call.key] = recorded
         self._turn += 1

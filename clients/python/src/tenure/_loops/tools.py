@@ -27,6 +27,7 @@ from tenure._effects.state import RunState
 from tenure._effects.steps import Step
 from tenure._worker.handler_errors import unwrap
 from tenure.run import Permanent, Retry
+from tenure.v1 import job_pb2
 
 __all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "tool_key"]
 
@@ -86,10 +87,11 @@ class ToolCall:
     ) -> None:
         self._state, self._which, self._invoke, self._tell = run, which[:FINGERPRINT_DIGITS], invoke, tell
         self._call = Call(tool_key(run, which), name, summarize(arguments))
-        self._call.is_tool = True
+        self._call.is_tool, self._arguments = True, arguments
 
     async def run(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None]) -> Any:
         async def answer() -> Any:
+            self._state.calls.current().is_wrapper = kind is not Kind.STEP
             try:
                 value = (
                     await self._run_effect(driver) if kind is Kind.EFFECT else _pack(await call_either(self._invoke))
@@ -106,6 +108,8 @@ class ToolCall:
         step = Step(
             self._state, self._call, bind_work(driver, answer), lambda value: kind is Kind.STEP or _is_told(value)
         )
+        step.kind = job_pb2.CALL_KIND_EFFECT if kind is Kind.EFFECT else job_pb2.CALL_KIND_STEP
+        step.arguments = self._arguments
         value = await step.run(driver)
         return Told(value[TOLD]) if _is_told(value) else value
 
@@ -128,6 +132,7 @@ class ToolCall:
         return await Effect(run, effect, Caller(None), TOOL_OPTIONS, bind_work(driver, act), None).run(driver)
 
     async def _explain(self, error: Exception) -> Any:
+        self._state.calls.current().fail(error)
         if stop := self._find_stop() or find_stop(error):
             raise stop
         # After a timeout, the tool's thread may still run. Its effects must not happen next to the model's next try.

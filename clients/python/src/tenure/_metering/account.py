@@ -9,9 +9,9 @@
 * If the run's budgets change, the cluster sends another allowance with a higher version. It applies at once, even if it
   is smaller. Open reservations may finish. The next report confirms the version, and states the amount in use.
 * The client reports totals, so a repeated message counts nothing twice.
-* An amount *in doubt* counts as spent, but may not have been billed. Every report states that part of the total.
+* An *unconfirmed* amount counts as spent, but may not have been billed. Every report states it, with its causes.
 * A budget can limit dollars, model tokens or both. If the handler never reports one of the limited units, the run's
-  whole allowance of that unit counts as spent, and is in doubt. So is a reservation that outlives its run.
+  whole allowance of that unit counts as spent, and is unconfirmed. So is a reservation that outlives its run.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ import logging
 import math
 import threading
 import uuid
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -30,6 +31,7 @@ from tenure._compat.sidecars import Feature, drop_new_fields
 from tenure._connection.connection import Connection
 from tenure._connection.session import EXTEND_SHARE, Session
 from tenure._connection.unary import call_unary
+from tenure._metering.fees import warn_unpriced
 from tenure.usage import AMOUNT_MAX, Cost
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2
 
@@ -42,6 +44,7 @@ SETTLE_AFTER_S = (0, 5, 30)
 REPORT_INTERVAL_S = 1.0
 # The pause after the cluster has rejected a report. A cluster without budgets rejects all of them.
 REJECTED_PAUSE_S = 60.0
+CAUSES_MAX = 64
 
 
 class Account:
@@ -55,13 +58,16 @@ class Account:
         self._usd = self._tokens = self._open_usd = self._open_tokens = 0
         self._usd_named = self._tokens_named = self._closed = self._reporting = self._urgent = False
         self._in_doubt = self._reported = Cost()  # `_reported` is the last total that the cluster has confirmed
+        self._causes = Counter[str]()
         self._wake = asyncio.Event()  # ends the delay before the first report
         self._sends_doubt = Feature.DETAILED_REPORTS.is_in(run)
         self._rejection: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
         self._rejected_total = Cost()  # the total in that report, including open reservations
-        # The cost up to the last checkpoint, and of later steps and effects. The next attempt need not spend it again.
-        self.checkpointed = Cost()
+        self._answered = Cost()  # the total without failed calls, which the next attempt need not repeat
+        self._saved = Cost()  # the part of that which it need not repeat either: see `checkpointed` and `saving`
+        self._failed_tries: dict[str, Cost] = {}  # by the key of their step or effect
         self.has_metered = False  # whether a metered client has charged this run
+        self._closing: set[Callable[[Account], None]] | None = set()  # None once `close` has called them
         if run.share.version:
             self._schedule_report()
 
@@ -74,14 +80,44 @@ class Account:
         """True if a budget or the job's own cap limits dollars, and the job is not declared free."""
         return self._allowance[0] < math.inf and not self._granted.free
 
+    def checkpointed(self) -> None:
+        """Note that the next attempt need not spend again what has been spent so far."""
+        self._saved = self._answered
+        self._failed_tries.clear()
+
+    def warn_unpriced(self, names: Iterable[str]) -> None:
+        """Warn about fees that are not counted, if the run has a cap that they escape."""
+        for name in names:
+            if self.caps_dollars:
+                warn_unpriced(name)
+
+    def before_close(self, callback: Callable[[Account], None]) -> None:
+        """Call ``callback`` once before the final cost is read, or at once if that has happened."""
+        with self._lock:
+            if self._closing is not None:
+                self._closing.add(callback)
+                return
+        callback(self)
+
     @contextmanager
-    def saving(self) -> Iterator[None]:
-        """Note that the next attempt need not spend again what the block spends, because its result is stored."""
-        before = self.spent
-        yield
+    def saving(self, key: str) -> Iterator[None]:
+        """Enclose a step or an effect. The next attempt repeats only its last try, and only if that try failed."""
+        self._save(self._failed_tries.pop(key, Cost()))
+        before = self._answered
+        try:
+            yield
+        except BaseException:
+            self._failed_tries[key] = self._answered_since(before)
+            raise
+        self._save(self._answered_since(before))
+
+    def _answered_since(self, before: Cost) -> Cost:
+        return Cost(*(now - then for now, then in zip(self._answered, before, strict=True)))
+
+    def _save(self, cost: Cost) -> None:
         # Concurrent blocks see each other's costs, so the sum is limited to the total.
-        amounts = zip(self.checkpointed, before, self.spent, strict=True)
-        self.checkpointed = Cost(*(min(saved + now - then, now) for saved, then, now in amounts))
+        amounts = zip(self._saved, cost, self._answered, strict=True)
+        self._saved = Cost(*(min(saved + more, total) for saved, more, total in amounts))
 
     def take(self, usd: int | None, tokens: int | None) -> bool:
         """Reserve the amount if it fits into the allowance, and return whether it did."""
@@ -99,9 +135,19 @@ class Account:
             return True
 
     def charge(
-        self, usd: int | None, tokens: int | None, freed_usd: int = 0, freed_tokens: int = 0, *, in_doubt: bool = False
+        self,
+        usd: int | None,
+        tokens: int | None,
+        freed_usd: int = 0,
+        freed_tokens: int = 0,
+        *,
+        in_doubt: bool = False,
+        failed: bool = False,
     ) -> None:
-        """Record a cost, free its reservation, and report the new total in the background."""
+        """Record a cost, free its reservation, and report the new total in the background.
+
+        ``failed`` means that the call got no usable response.
+        """
         with self._lock:
             if usd is not None:
                 self._usd, self._usd_named = self._usd + usd, True
@@ -111,8 +157,15 @@ class Account:
             self._open_tokens -= freed_tokens
             if in_doubt:
                 self._in_doubt = Cost(self._in_doubt.usd_micros + (usd or 0), self._in_doubt.tokens + (tokens or 0))
+            if not failed:
+                self._answered = Cost(self._answered.usd_micros + (usd or 0), self._answered.tokens + (tokens or 0))
         if usd or tokens:
             self._schedule_report()
+
+    def count_cause(self, code: str) -> None:
+        """Record why the cost of a call is unconfirmed, as a code of `CostCause`. Call this before `charge`."""
+        with self._lock:
+            self._causes[code] += 1
 
     def spend(self, usd: int | None, tokens: int | None) -> None:
         """Record a cost that had no reservation. Then raise OverBudget if a budget is known to be exhausted."""
@@ -171,11 +224,14 @@ class Account:
             return Cost(self._usd + self._open_usd + usd, self._tokens + self._open_tokens + tokens)
 
     def _over_budget(self, answer: budget_pb2.ExtendShareResponse, needed: Cost) -> errors.OverBudget:
+        amounts = zip(needed, self.spent, self._answered, self._saved, strict=True)
+        # A call may have ended since the request, below its reservation.
+        usd, tokens = (max(total - spent, 0) + answered - saved for total, spent, answered, saved in amounts)
         facts = {
             "budget": answer.refused_by,
             "new_window_wall_ms": str(answer.new_window_wall_ms),
-            "needed_usd_micros": str(min(needed.usd_micros - self.checkpointed.usd_micros, AMOUNT_MAX)),
-            "needed_tokens": str(min(needed.tokens - self.checkpointed.tokens, AMOUNT_MAX)),
+            "needed_usd_micros": str(min(usd, AMOUNT_MAX)),
+            "needed_tokens": str(min(tokens, AMOUNT_MAX)),
         }
         return errors.OverBudget(answer.explanation, facts=facts)
 
@@ -283,6 +339,8 @@ class Account:
         request.ClearField("in_doubt")
         if any(in_doubt) and self._sends_doubt:
             request.in_doubt.CopyFrom(_message(*in_doubt))
+            for code, count in self._causes.most_common(CAUSES_MAX) if Feature.COST_CAUSES.is_in(self._run) else ():
+                request.in_doubt.causes.add(code=code, count=count)
 
     def fall_back(self, request: Any, error: errors.TenureError) -> bool:
         """Simplify a report if the session has moved to an older sidecar. Return True to send the report again."""
@@ -293,9 +351,15 @@ class Account:
     def close(self, request: Any) -> bool:
         """Close the account, and write the final cost into ``request``. Return False if the handler reported none."""
         with self._lock:
+            callbacks, self._closing = self._closing, None
+        for callback in callbacks or ():
+            callback(self)
+        with self._lock:
             first, self._closed = not self._closed, True
             total = [self._usd + self._open_usd, self._tokens + self._open_tokens]
             in_doubt = [self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens]
+            if self._open_usd or self._open_tokens:
+                self._causes["unsettled"] += first
             named, share = (self._usd_named, self._tokens_named), self._allowance
             # The amounts that may stand in for a unit that the handler has not reported.
             guesses = (self._granted.reserved, self._granted.fallback, self._run.share.fallback)
@@ -304,10 +368,12 @@ class Account:
             if any(total) and not named[unit] and 0 < (assumed := max(share[unit], guess[unit])) < math.inf:
                 total[unit] = in_doubt[unit] = int(assumed)
                 if first:
+                    self.count_cause("unreported")
                     text = "job %s has a budget of %s and reports none, so its estimate counts as spent. Give %s"
                     log.warning(text, self._run.job, what, remedy)
         if any(named):
-            self._write(request, Cost(*total), Cost(*in_doubt))
+            with self._lock:
+                self._write(request, Cost(*total), Cost(*in_doubt))
         return any(named)
 
     def settle_lost(self) -> None:

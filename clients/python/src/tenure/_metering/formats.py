@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 
+from tenure._metering.fees import unpriced_counters, unpriced_item
 from tenure._metering.notices import warn_once
 
 COUNT_MAX = 10**15
@@ -22,6 +24,16 @@ DEPTH_MAX = 6
 MODALITIES = ("audio", "image", "video")
 # xAI reports its charge in ticks, ten billion to the dollar.
 TICKS_PER_MICRO = 10_000
+# The fields of a provider's usage that LangChain's own format leaves out.
+LANGCHAIN_DROPS = (
+    "iterations",
+    "server_tool_use",
+    "speed",
+    "inference_geo",
+    "cost",
+    "cost_details",
+    "cost_in_usd_ticks",
+)
 
 Fields = Callable[[str], Any]
 
@@ -49,8 +61,13 @@ class Call:
     tier: str | None = None
     speed: str | None = None
     advisor: str | None = None  # the model that did this work for the requested one, or "" if it is not named
-    billed: float | None = None  # millionths of a dollar, better known than any price list could tell
-    estimated: float | None = None  # millionths of a dollar, by the price list of a gateway or framework
+    image_model: str | None = None  # the model of the image tool that used these tokens, or "" if it is not named
+    region: str | None = None  # Anthropic's inference_geo, unless it is the default
+    is_part: bool = False  # this belongs to the same response as the previous call, whose `reported` covers it
+    reported: float | None = None  # millionths of a dollar that the provider charges for the whole response
+    billed: float | None = None  # millionths of a dollar, from a framework that has priced each request of a sum
+    estimated: float | None = None  # millionths of a dollar, by the price list of a framework
+    unpriced: tuple[str, ...] = ()  # the tools and counters that may have a fee that is not counted
 
     @property
     def tokens(self) -> int:
@@ -64,7 +81,9 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
     get = _fields(value)
     for name, read in _FORMATS:
         if get(name) is not None:
-            return read(get)
+            calls = read(get)
+            calls[0].unpriced += tuple(unpriced_counters(value, "usage"))
+            return calls
     if callable(get("new_messages")):
         return _pydantic_ai_result(get, depth)
     if (inner := _inner(get)) is not None:
@@ -73,7 +92,9 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
             _describe(calls, provider=hidden.get("custom_llm_provider"))  # LiteLLM strips it from the model's name
         return _add_response(calls, get, depth)
     if (total := get("total_tokens")) is not None and get("output_tokens") is None:
-        return [_reconcile(Call(), total)]
+        return [_reconcile(Call(reported=_reported(get)), total)]
+    if reported := _reported(get):
+        return [Call(reported=reported)]
     raise UnreadableUsage("has no usage")
 
 
@@ -107,11 +128,10 @@ def _inner(get: Fields) -> object:
 
 
 def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
-    """Add what a response reports outside of its usage: the model, the provider, the service tier and searches."""
+    """Add what a response reports outside of its usage: the model, the provider, the service tier and hosted tools."""
     metadata = _fields(get("response_metadata") or get("provider_details"))  # LangChain, pydantic-ai
     original = metadata("usage") or metadata("token_usage")
-    if original and any(map(_fields(original), ("iterations", "server_tool_use", "speed", "cost_in_usd_ticks"))):
-        # LangChain's own format drops these fields.
+    if original and any(map(_fields(original), LANGCHAIN_DROPS)):
         detailed = read_calls(original, depth + 1) if _has_input(original) else []
         if detailed and sum(call.tokens for call in detailed) >= sum(call.tokens for call in calls):
             calls = detailed
@@ -138,7 +158,35 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
         and ".x.ai" not in str(get("provider_url"))
     ):
         _add_grok_reasoning(calls[0], _fields(get("usage")))
+    if calls[0].reported is None:
+        calls[0].reported = _reported(metadata)
+    for response in (get, *_entries(get("raw_responses"))):
+        calls += _hosted_tools(calls[0], response)
     return calls
+
+
+def _hosted_tools(call: Call, get: Fields) -> list[Call]:
+    """Return the usage of the image tool, which runs another model. Note the tools that cannot be priced."""
+    items = list(_entries(get("output") or get("content")))
+    call.unpriced += tuple(filter(None, (unpriced_item(it("type"), it("name"), it("environment")) for it in items)))
+    call.unpriced += tuple(unpriced_counters(get("tool_usage"), "tool_usage"))
+    if any(item("svg_usage") for item in items):
+        call.unpriced += ("the counter svg_usage",)
+    usage = _fields(_fields(get("tool_usage"))("image_gen"))
+    image = Call(_count(usage("input_tokens")), _count(usage("output_tokens")), is_part=True)
+    if not image.tokens:
+        if any(item("type") == "image_generation_call" for item in items):
+            call.unpriced += ("the tool image_generation",)
+        return []
+    models = (tool("model") for tool in _entries(get("tools")) if tool("type") == "image_generation")
+    image.image_model = next((model for model in models if isinstance(model, str)), "")
+    image.cache_read = _count(usage("cached_tokens"))
+    _add_modalities(image, "input_{}_tokens", _fields(usage("input_tokens_details")))
+    _add_unit(image, "cache_image_read_tokens", _fields(usage("cached_tokens_details"))("cached_image_tokens"))
+    _add_unit(
+        image, "output_image_tokens", image.output - _count(_fields(usage("output_tokens_details"))("text_tokens"))
+    )
+    return [_reconcile(image, usage("total_tokens"))]
 
 
 def _add_grok_reasoning(call: Call, usage: Fields) -> None:
@@ -173,6 +221,7 @@ def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
         grounding = _fields(candidate("groundingMetadata") or candidate("grounding_metadata"))
         queries = len(grounding("webSearchQueries") or grounding("web_search_queries") or ())
         web, call.is_grounded = web + queries, call.is_grounded or queries > 0
+    web = max(web, _count(_fields(_fields(get("tool_usage"))("web_search"))("num_requests")))
     _add_unit(call, "web_searches", web)
     _add_unit(call, "storage_searches", files)
 
@@ -185,7 +234,7 @@ def _pydantic_ai_result(get: Fields, depth: int) -> list[Call]:
     for message in get("new_messages")():
         if _count(_fields(_fields(message)("usage"))("total_tokens")):
             calls += read_calls(message, depth + 1)
-    own = [call for call in calls if call.advisor is None]
+    own = [call for call in calls if call.advisor is None and call.image_model is None]
     # The rest was used by agents that tools have called, and by attempts that a fallback model replaced.
     names = ("input", "output", "cache_read", "cache_write", "long_write")
     rest = Call()
@@ -225,7 +274,7 @@ def _messages(get: Fields) -> list[Call]:
         for entry in _entries(iterations):
             is_inside = entry("type") in ("message", "fallback_message")
             (inside if is_inside else beside).append(_iteration(entry))
-        _describe(beside, tier=call.tier, speed=call.speed)
+        _describe(beside, tier=call.tier, speed=call.speed, region=call.region)
         return _split(call, inside) + beside
     if get("requests") and not call.tokens:  # the OpenAI Agents SDK fills in zeros
         raise UnreadableUsage("has requests without usage")
@@ -235,7 +284,7 @@ def _messages(get: Fields) -> list[Call]:
 
 
 def _iteration(get: Fields) -> Call:
-    call = Call(_count(get("input_tokens")), _count(get("output_tokens")))
+    call = Call(_count(get("input_tokens")), _count(get("output_tokens")), is_part=True)
     _add_details(call, get, None, None)
     model = name if isinstance(name := get("model"), str) else None
     call.model, call.advisor = (None, model or "") if get("type") == "advisor_message" else (model, None)
@@ -245,14 +294,15 @@ def _iteration(get: Fields) -> Call:
 def _split(whole: Call, parts: list[Call]) -> list[Call]:
     """Return the parts of a sum if they cover it, because long prompts are priced by the size of each request."""
     tokens = sum(part.tokens for part in parts)
-    if len(parts) < 2 or tokens < whole.tokens or whole.billed is not None:
+    if len(parts) < 2 or tokens < whole.tokens:
         return [whole]
     missing = whole.long_write - sum(part.long_write for part in parts)
     for part in parts:
         moved = max(0, min(missing, part.cache_write - part.long_write))
         part.long_write, missing = part.long_write + moved, missing - moved
     _add_unit(parts[0], "web_searches", whole.units.get("web_searches"))
-    _describe(parts, tier=whole.tier, speed=whole.speed)
+    _describe(parts, tier=whole.tier, speed=whole.speed, region=whole.region)
+    parts[0].is_part, parts[0].reported = False, whole.reported
     return parts
 
 
@@ -288,7 +338,22 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
     call.reasoning = call.reasoning or _count(get("reasoning_tokens"))
     _add_unit(call, "web_searches", searches)
     call.speed = speed if isinstance(speed := get("speed"), str) else None
-    call.billed, call.estimated = _money(get("cost_in_usd_ticks"), 1 / TICKS_PER_MICRO), _money(get("cost"), 1e6)
+    call.region = None if (region := _name(get("inference_geo"))) in ("", "global", "not_available") else region
+    call.reported = _reported(get)
+
+
+def _reported(get: Fields) -> float | None:
+    """Return the cost that xAI, Perplexity, OpenRouter or another gateway reports in a usage."""
+    cost = get("cost")
+    money = _money(get("cost_in_usd_ticks"), 1 / TICKS_PER_MICRO) or _money(cost, 1e6)
+    money = money or _money(_fields(cost)("total_cost"), 1e6)
+    # With the caller's own key, OpenRouter's cost is only its fee. Otherwise it includes the upstream cost.
+    upstream = _fields(get("cost_details"))("upstream_inference_cost") or get("upstream_inference_cost")
+    if get("is_byok") is False:
+        return 0.0 if cost == 0 else money
+    if (paid_upstream := _money(upstream, 1e6)) is None:
+        return money
+    return (money or 0) + paid_upstream if get("is_byok") or paid_upstream > (money or 0) else money
 
 
 def _add_modalities(call: Call, key: str, details: Fields) -> None:
@@ -360,7 +425,10 @@ def _gemini_interaction(get: Fields) -> list[Call]:
     _add_modality_list(call, "cache_{}_read_tokens", get("cached_tokens_by_modality"))
     _add_modality_list(call, "output_{}_tokens", get("output_tokens_by_modality"))
     for tool in _entries(get("grounding_tool_count")):
-        _add_unit(call, "web_searches", tool("count") if tool("type") == "google_search" else 0)
+        if tool("type") == "google_search":
+            _add_unit(call, "web_searches", tool("count"))
+        elif tool("count"):
+            call.unpriced += (f"the tool {tool('type')}",)
     return [_reconcile(call, get("total_tokens"))]
 
 
@@ -475,6 +543,8 @@ def _add_unit(call: Call, key: str, count: object) -> None:
 
 def _money(value: object, micros_per_unit: float) -> float | None:
     """Convert a reported cost to millionths of a dollar. Ignore zero, which gateways report for unknown models."""
+    if isinstance(value, str) and re.fullmatch(r"\d{1,20}(\.\d+)?([eE]-\d+)?", value):
+        value = float(value)
     if not isinstance(value, (int, float, Decimal)):
         return None
     amount = float(value) * micros_per_unit

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import re
 import threading
+import time
 from collections import OrderedDict
 from collections.abc import Mapping
 from contextlib import suppress
@@ -11,23 +13,30 @@ from decimal import Decimal
 from typing import Any
 
 from tenure import errors
+from tenure._effects.arguments import NAME_BYTES_MAX, shorten
 from tenure._effects.drivers import Driver
 from tenure._effects.state import RunState
-from tenure._metering.request_log import current_logs
-from tenure._metering.requests import Assumptions, ModelRequest, read_request
+from tenure._metering import prices
+from tenure._metering.account import Account
+from tenure._metering.request_log import cause_of, current_logs
+from tenure._metering.requests import Assumptions, ModelRequest, as_object, read_request
 from tenure._metering.responses import stored_sizes
 from tenure._providers.errors import classify_response
-from tenure.budgets import Reservation, open_for_request
+from tenure.budgets import ANSWERED, Reservation, leave_unconfirmed, open_for_request
 from tenure.durations import Seconds, seconds
 from tenure.limits import Limit, limit_of, take_for_run, try_hold
 from tenure.run import current, state_of
 from tenure.usage import AMOUNT_MAX, Price, max_cost, read_usage
+from tenure.v1 import job_pb2
 
-__all__ = ["Call", "LimitUse", "Meter"]
+__all__ = ["Call", "LimitUse", "Meter", "notice_websocket"]
 
 log = logging.getLogger("tenure")
 
 SIZES_MAX, NOTES_MAX = 10_000, 100
+# A fee that raises reservations expires. Otherwise one costly call could keep all later ones from fitting a budget.
+FEES_MAX, FEE_AGE_S = 1_000, 3_600
+MODEL_SOCKETS = re.compile(r"/(responses|realtime|live)(/|$)|BidiGenerate")
 
 # A shared limit's name, the longest wait for it, and the priority in its queue.
 LimitUse = tuple[str, Seconds, int | None]
@@ -41,12 +50,15 @@ class Meter:
         limit: LimitUse | None,
         price: Price | None,
         provider: str | None,
+        models: Mapping[str, str],
         assumed: Assumptions,
         wait: float,
         strict: bool,
     ) -> None:
         self.limit, self.price, self._provider, self._assumed, self._strict = limit, price, provider, assumed, strict
-        self.wait, self._lock = wait, threading.Lock()
+        self.wait, self._models, self._lock = wait, models, threading.Lock()
+        # For each kind of request, the most that one has recently cost beyond its tokens' bound, and when.
+        self._fees: OrderedDict[int, tuple[int, float]] = OrderedDict()
         # The model tokens of recent responses and their items, to which a later request can refer by ID.
         self._sizes: OrderedDict[str, int] = OrderedDict()
         self._warned: set[str] = set()
@@ -62,8 +74,8 @@ class Meter:
                     f"a metered client was asked to call {path} inside a run.reserve block. Both would count the cost, "
                     "so the request was not sent. Remove the reservation, or move this call out of its block"
                 )
-            request = read_request(path, content, self._assumed, self._sizes.get)
-            return Call(self, state_of(run), request, self._provider or url)
+            request = read_request(path, content, self._assumed, self._sizes.get, self._models)
+            return Call(self, state_of(run), request, url)
         if self._strict:
             raise errors.InvalidArgument(
                 f"a metered client was asked to call {path} outside a run, so no budget could be charged and the "
@@ -87,6 +99,63 @@ class Meter:
                 if len(self._sizes) > SIZES_MAX:
                     self._sizes.popitem(last=False)
 
+    def fee_of(self, kind: int) -> int:
+        """Return the amount to reserve for this kind of request in addition to its tokens."""
+        fee, seen = self._fees.get(kind, (0, 0.0))
+        return fee if time.monotonic() - seen < FEE_AGE_S else 0
+
+    def learn_fee(self, kind: int, fee: int) -> None:
+        with self._lock:
+            if fee > 0 and fee >= self.fee_of(kind):
+                self._fees[kind] = fee, time.monotonic()
+                if len(self._fees) > FEES_MAX:
+                    self._fees.popitem(last=False)
+
+    def provider_of(self, url: str, mapped: str | None) -> str | None:
+        """Return the provider whose prices apply. A mapping may use the maker's name for a resold model."""
+        provider = self._provider or url
+        return None if mapped and prices.find(None, mapped, provider, None) is None else provider
+
+    def read(
+        self, answer: dict[str, Any], url: str, account: Account, request: ModelRequest | None = None
+    ) -> tuple[int | None, int]:
+        """Return the dollars and the model tokens of a response. Warn about the fees that they leave out."""
+        model, unpriced = answer.get("model"), list[str]()
+        if request is None:
+            model = mapped = self._models.get(str(model))
+        else:
+            mapped = request.alias and (request.model if model == request.alias else None)
+            model, unpriced, tools = request.model, list(request.unpriced), answer.get("tools")
+            answer = {**answer, "tools": [*(tools if isinstance(tools, list) else ()), *request.hosted]}
+            if request.tier and self.price is None and not _names_tier(answer):
+                unpriced.append(f"the service tier {request.tier}")
+        try:
+            usd, tokens = read_usage(
+                {**answer, "model": mapped} if mapped else answer,
+                self.price,
+                model=model,
+                provider=self.provider_of(url, model if request is None or request.alias else None),
+                unpriced=lambda more: account.warn_unpriced([*unpriced, *more]),
+            )
+        except Exception as error:  # noqa: BLE001  the call is paid, so the caller must get its response
+            self.warn_once(f"could not read the usage of a response, so its reservation counts: {error}")
+            return None, 0
+        return None if usd is None else min(usd, AMOUNT_MAX), min(tokens, AMOUNT_MAX)
+
+    def may_be_background(self, answer: dict[str, Any]) -> bool:
+        """Return whether a fetched response may have run in the background. Gemini does not say so."""
+        return bool(answer.get("background", answer.get("object") != "response")) and (
+            str(answer.get("id")) not in self._sizes
+        )
+
+    def charge(self, run: RunState, answer: dict[str, Any], url: str) -> None:
+        """Charge a response that has no reservation."""
+        usd, tokens = self.read(answer, url, run.account)
+        self.remember(answer, tokens)
+        run.account.has_metered = True
+        run.account.charge(usd, tokens)
+        run.calls.current().charge(usd, tokens)
+
     def stop_asking_for_usage(self, url: str) -> None:
         if len(self.without_stream_options) < NOTES_MAX:
             self.without_stream_options.add(url)
@@ -95,15 +164,26 @@ class Meter:
 class Call:
     """One paid request of one run. The first of `free` and `finish` ends it, and later calls do nothing."""
 
-    def __init__(self, meter: Meter, run: RunState, request: ModelRequest, provider: str) -> None:
-        self.request, self.io_thread = request, run.connection.io_thread
-        self._meter, self._run, self._provider = meter, run, provider
-        usd = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
-        self._usd = None if usd is None else min(usd, AMOUNT_MAX)
+    def __init__(self, meter: Meter, run: RunState, request: ModelRequest, url: str) -> None:
+        self.request, self.run, self.io_thread = request, run, run.connection.io_thread
+        self._meter, self._url = meter, url
+        provider = meter.provider_of(url, request.alias and request.model)
+        self._bound = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
+        self._kind = hash((url, request.alias, request.model, repr(request.hosted), request.unpriced))
+        self._usd = None if self._bound is None else min(self._bound + meter.fee_of(self._kind), AMOUNT_MAX)
         self._tokens = min(request.input + request.output, AMOUNT_MAX)
-        self._reservation = Reservation(run, _dollars(self._usd), self._tokens, None, meter.wait)
+        # A request directly inside a loop's turn is shown as that turn.
+        self._entry, model = run.calls.current(), shorten(request.alias or request.model or "model", NAME_BYTES_MAX)
+        self._is_turn = self._entry.message.kind == job_pb2.CALL_KIND_MODEL
+        if self._is_turn:
+            self._entry.message.detail = f"{self._entry.message.detail.partition(',')[0]}, {model}"
+        else:
+            self._entry = run.calls.start(job_pb2.CALL_KIND_MODEL, model)
+        with self._entry.entered():
+            self._reservation = Reservation(run, _dollars(self._usd), self._tokens, None, meter.wait)
         run.account.has_metered = True
         self._ended = threading.Lock()
+        self.cause = "no_usage"  # why the cost is unconfirmed, if it ends that way
         self._limit: Limit | None = None
         if meter.limit is not None:
             name, wait, priority = meter.limit
@@ -111,10 +191,21 @@ class Call:
             wait = min(seconds(wait, "wait"), run.remaining() / 2)
             self._limit = limit_of(run.connection, name, request.typical, wait, priority)
 
+    @property
+    def is_open(self) -> bool:
+        return not self._ended.locked()
+
     # ---- before the request --------------------------------------------------------------------------------------
 
     async def admit(self, driver: Driver) -> None:
         """Reserve the request's highest cost, and wait for the shared limit."""
+        try:
+            await self._admit(driver)
+        except BaseException as error:
+            self.report(error)
+            raise
+
+    async def _admit(self, driver: Driver) -> None:
         await open_for_request(self._reservation, driver)
         self._require_price()
         if (limit := self._limit) is not None:
@@ -126,19 +217,30 @@ class Call:
 
     def _require_price(self) -> None:
         """Reject a request that a cap in dollars could not bound. Only an admitted run knows which units are capped."""
-        if self._usd is None and self._run.account.caps_dollars:
+        if self._usd is None and self.run.account.caps_dollars:
             self.free()
             raise errors.InvalidArgument(
-                f"job {self._run.job} has a cap in dollars, but the price of model {self.request.model!r} is unknown, "
-                "so the request was not sent. Install or upgrade genai-prices, or create the metered client with "
-                "price=tenure.Price(input=..., output=...). For a model that costs nothing, both prices are 0"
+                f"job {self.run.job} has a cap in dollars, but the price of model {self.request.model!r} is unknown, "
+                "so the request was not sent. If that names a deployment or a router, create the metered client with "
+                f"models={{{self.request.model!r}: 'gpt-5'}}, naming the model behind it. Otherwise install or upgrade "
+                "genai-prices, or pass price=tenure.Price(input=..., output=...). For a model that costs nothing, both "
+                "prices are 0"
             )
 
     async def _take_from(self, limit: Limit) -> None:
-        await take_for_run(limit, self._run.run_id)
-        self._run.raise_if_cancelled()
+        await take_for_run(limit, self._entry)
+        self.run.raise_if_cancelled()
 
     # ---- after the request ---------------------------------------------------------------------------------------
+
+    def report(self, error: BaseException | str | None = None) -> None:
+        """Show that the request has ended. A turn has its own outcome, because its SDK may try again."""
+        if error is not None:
+            self.cause = cause_of(error)
+        if not self._is_turn:
+            if error is not None:
+                self._entry.fail(error)
+            self._entry.end()
 
     async def hold_limit(self, status: int, headers: Mapping[str, str], body: dict[str, Any] | None) -> None:
         """Hold the shared limit on all replicas, if the provider's error response asks for a pause."""
@@ -152,34 +254,44 @@ class Call:
             self._reservation.free()
 
     def finish(self, answer: dict[str, Any] | None = None, *, complete: bool = False) -> None:
-        """Charge the usage in ``answer``. Unless it is ``complete``, at least the reservation counts, as in doubt."""
+        """Charge the usage in ``answer``. Unless it is ``complete``, at least the reservation counts, unconfirmed."""
         if not self._ended.acquire(blocking=False):
             return
-        usd, tokens = self._read(answer)
-        if complete and answer is not None and tokens:
+        self.report()
+        if answer is None:
+            self.run.account.warn_unpriced(self.request.unpriced)
+        usd, tokens = (
+            (None, 0) if answer is None else self._meter.read(answer, self._url, self.run.account, self.request)
+        )
+        if usd is not None and self._bound is not None:
+            self._meter.learn_fee(self._kind, usd - self._bound)
+        if complete and answer is not None and (tokens or usd):
             self._meter.remember(answer, tokens)
-            self._reservation.settle(usd=_dollars(usd), tokens=tokens)
+            self._reservation.settle(usd=_dollars(usd), tokens=tokens or None)
             return
-        self._reservation.doubt()
+        leave_unconfirmed(self._reservation, self.cause)
         more_usd = None if usd is None else max(usd - (self._usd or 0), 0)
         if more_usd or tokens > self._tokens:
-            self._run.account.charge(more_usd, max(tokens - self._tokens, 0), in_doubt=True)
-
-    def _read(self, answer: dict[str, Any] | None) -> tuple[int | None, int]:
-        if answer is None:
-            return None, 0
-        try:
-            usd, tokens = read_usage(answer, self._meter.price, model=self.request.model, provider=self._provider)
-        except Exception as error:  # noqa: BLE001  the call is paid, so the caller must get its response
-            self._meter.warn_once(f"could not read the usage of a response, so its reservation counts: {error}")
-            return None, 0
-        return None if usd is None else min(usd, AMOUNT_MAX), min(tokens, AMOUNT_MAX)
+            more_tokens = max(tokens - self._tokens, 0)
+            self.run.account.charge(more_usd, more_tokens, in_doubt=True, failed=self.cause not in ANSWERED)
+            self._entry.charge(more_usd, more_tokens)
 
     def abandon(self, answer: dict[str, Any] | None, *, complete: bool) -> None:
         """Finish the call on the I/O thread. A finalizer can run while its own thread holds the account's lock."""
-        if not self._ended.locked():
+        if self.is_open:
             with suppress(RuntimeError):  # the process is exiting
                 self.io_thread.loop.call_soon_threadsafe(lambda: self.finish(answer, complete=complete))
+
+
+def notice_websocket(path: str) -> None:
+    """Warn about a WebSocket to a model. The SDKs open those without their HTTP client, so nothing can meter them."""
+    if (run := current.get(None)) is not None and (found := MODEL_SOCKETS.search(path.partition("?")[0])):
+        state_of(run).account.warn_unpriced([f"the WebSocket to {found[0].rstrip('/')}"])
+
+
+def _names_tier(answer: dict[str, Any]) -> bool:
+    holders = (answer, as_object(answer.get("usage")), as_object(answer.get("usageMetadata")))
+    return any(each.get(key) for each in holders for key in ("service_tier", "serviceTier", "trafficType"))
 
 
 def _dollars(micros: int | None) -> Decimal | None:

@@ -11,11 +11,16 @@ from datetime import UTC, datetime, timedelta
 from functools import cache, lru_cache
 from typing import Any, NamedTuple
 
+from tenure._metering.fees import VARIANT
 from tenure._metering.formats import MODALITIES, Call
 from tenure._metering.notices import warn_once
 
 # Anthropic and OpenAI bill cache writes at these multiples of the input price.
 CACHE_WRITE_FACTOR, LONG_WRITE_FACTOR = 1.25, 2
+# Anthropic bills all tokens of a request that is kept in a region at this multiple.
+REGION_FACTORS = {"us": 1.1}
+# The price of the image tool if its model is not named or not listed.
+IMAGE_MODEL = "gpt-image-2"
 SEARCHES = ("web_searches", "storage_searches")
 # Bedrock's model IDs start with a region or a vendor and a dot, as in us.anthropic.claude-sonnet-4-5-20250929-v1:0.
 BEDROCK_ID = re.compile(r"(^|[/:])[a-z-]+\.[a-z]")
@@ -41,9 +46,18 @@ def cost_of(call: Call, model: str | None, provider: str | None) -> float | None
         return call.billed
     if (listing := find(call.model, model, provider, call.provider)) is not None:
         return listed_cost(call, listing)
-    if call.estimated is None:
+    if call.estimated is None and call.reported is None:
         _warn_unpriced(call.model or model)
     return call.estimated
+
+
+def image_cost(call: Call) -> float | None:
+    """Return the cost of the image tool's tokens, or None if there is no price list."""
+    listing = find(call.image_model, None, None, None)
+    if listing is None and (listing := find(IMAGE_MODEL, None, None, None)) is not None:
+        text = "the tool image_generation uses %s, whose price is unknown, so the price of %s counts"
+        warn_once(text, call.image_model or "its default model", IMAGE_MODEL)
+    return None if listing is None else listed_cost(call, listing)
 
 
 def listed_cost(call: Call, listing: Listing) -> float:
@@ -69,7 +83,7 @@ def listed_cost(call: Call, listing: Listing) -> float:
         if prices.cache_write_1h_mtok is None and prices.cache_write_mtok is not None:
             money += call.long_write * (_long_write(prices, call.input) - _rate(prices.cache_write_mtok, call.input))
     highest = max(_rate(prices.input_mtok, call.input), _rate(prices.output_mtok, call.input))
-    return money + call.unexplained * highest + search_fees(call, listing)
+    return (money + call.unexplained * highest) * REGION_FACTORS.get(call.region or "", 1) + search_fees(call, listing)
 
 
 def search_fees(call: Call, listing: Listing | None) -> float:
@@ -77,7 +91,7 @@ def search_fees(call: Call, listing: Listing | None) -> float:
     for key in SEARCHES:
         if count := call.units.get(key):
             fee = listing and getattr(listing.model.get_prices(datetime.now(UTC)), f"{key}_kcount")
-            if fee is None:
+            if fee is None and call.reported is None:
                 text = "the fee for searches by model %s is unknown and not counted. Add it with run.spend(usd=...)"
                 warn_once(text, listing.model.id if listing else call.model)
             elif call.is_grounded and listing and listing.model.id.startswith(("gemini-1", "gemini-2")):
@@ -93,6 +107,8 @@ def highest_rates(model: str | None, provider: str | None, input_tokens: int) ->
     """
     listing = find(None, model, provider, None)
     if listing is None:
+        if model and model.endswith(":free") and VARIANT.fullmatch(model):
+            return 0, 0, 0
         _warn_unpriced(model)
         return None
     now, rates = datetime.now(UTC), []
@@ -112,7 +128,7 @@ def _prices_for(call: Call, listing: Listing) -> Any:
         context["speed"] = str(call.speed)
     variants = listing.variants() if context else []
     for key, value in context.items():
-        if not any(variant.when.get(key) == value for variant in variants):
+        if call.reported is None and not any(variant.when.get(key) == value for variant in variants):
             text = (
                 "the price list has no %s tier for model %s, so its standard price counts. Pass price= to change that"
             )
@@ -165,6 +181,12 @@ def find(answered: str | None, requested: str | None, provider: str | None, hint
     return _find(answered, requested, provider, hint, library().get_snapshot().timestamp)
 
 
+def is_listed(model: str) -> bool:
+    """Return whether any provider has a price for a model."""
+    sellers = () if library() is None else library().get_snapshot().providers
+    return any(find(None, model, seller, None) for seller in (None, *(each.id for each in sellers)))
+
+
 @lru_cache(maxsize=1024)
 def _find(
     answered: str | None, requested: str | None, provider: str | None, hint: str | None, _: datetime
@@ -172,6 +194,7 @@ def _find(
     names = [name.lower() for name in (answered, requested) if name]
     # Bedrock relays Anthropic's name for a model, but bills by its own ID.
     names.sort(key=lambda name: BEDROCK_ID.search(name) is None)
+    names += [variant[1] for name in names if (variant := VARIANT.fullmatch(name)) and ":free" not in variant[2]]
     providers = library().get_snapshot().providers
     for seller, name in _candidates(names, _provider(provider) or _provider(hint)):
         if seller is not None and (model := seller.find_model(name, all_providers=providers)) is not None:
@@ -236,4 +259,8 @@ def _warn_unpriced(model: str | None) -> None:
             "model %s has no price. Pass price=, or install the extra `prices`: pip install -U genai-prices", model
         )
     else:
-        warn_once("model %s is not in the price list. Pass price=, or upgrade the package genai-prices", model)
+        warn_once(
+            "model %s is not in the price list. Pass price=, map the name with models= of a metered client, "
+            "or upgrade the package genai-prices",
+            model,
+        )

@@ -14,7 +14,7 @@ from tenure._providers.error_outcomes import IN_DOUBT, NOT_DONE, outcome_of, out
 from tenure._providers.retry_after import attribute, status_of
 from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
 
-__all__ = ["RequestLog", "current_logs", "was_rejected"]
+__all__ = ["RequestLog", "cause_of", "current_logs", "was_rejected"]
 
 current_logs: ContextVar[tuple[RequestLog, ...]] = ContextVar("tenure_request_logs", default=())
 pass_to_thread_pools(current_logs)
@@ -53,6 +53,19 @@ def _record_request(_method: str) -> OnRequestEnd | None:
                 log.billable.discard(request)
 
     return finish if logs else None
+
+
+def cause_of(error: BaseException | str | None) -> str:
+    """Return the code of `CostCause` for a call that ended with an error, or with a text such as "HTTP 500"."""
+    if isinstance(error, str):
+        return f"http_{error[5:8]}" if error.startswith("HTTP ") else "error"
+    if not isinstance(error, Exception):
+        return "unsettled"
+    if (status := status_of(error) or 0) >= 400:
+        return f"http_{status}"
+    if any("Timeout" in kind.__name__ for kind in type(error).__mro__):
+        return "timeout"
+    return "connection" if outcome_of(error) == IN_DOUBT else "error"
 
 
 def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-__all__ = ["Assumptions", "ModelRequest", "as_object", "kind_of", "parse_json", "read_request"]
+from tenure._metering.fees import unpriced_in_request
+
+__all__ = ["Assumptions", "ModelRequest", "as_object", "fetched_id", "kind_of", "parse_json", "read_request"]
 
 # Model tokens that a provider adds: its chat template, and its instructions for calling tools.
 TEMPLATE_TOKENS, TOOLS_TOKENS = 100, 1_000
@@ -33,6 +35,7 @@ GENERATION_PATHS = re.compile(
     r"(/completions|/responses|/responses/compact|/messages|/interactions|/invoke|/invoke-with-response-stream"
     r"|/converse|/converse-stream|:generateContent|:streamGenerateContent|:rawPredict|:streamRawPredict)$"
 )
+STORED_RESPONSE = re.compile(r"/(?:responses|interactions)/([^/:]+)([/:]cancel)?/?$")
 MODEL_IN_PATH = re.compile(r"/models/([^/:]+):|/model/(.+)/[^/]+$|/deployments/([^/]+)/")
 
 IMAGE_TYPES = ("image", "image_url", "input_image", "computer_screenshot")
@@ -43,6 +46,7 @@ MEDIA_KEYS = ("inlineData", "inline_data", "fileData", "file_data")
 CONTEXT_KEYS = ("conversation", "cachedContent", "cached_content", "web_search_options", "mcp_servers", "container")
 # Tools that the caller runs. The provider runs all others itself, and adds their results to the input.
 CALLER_TOOLS = re.compile(r"function|custom|namespace|local_shell|apply_patch|computer|bash|text_editor|memory")
+PLAIN_TIERS = re.compile(r"none|auto|default|standard|on_demand|flex|unspecified")
 FUNCTION_KEYS = {"functionDeclarations", "function_declarations"}
 # The values of these keys are the caller's own JSON, in which "type": "image" does not mean an image.
 SCHEMA_KEYS = ("tools", "toolConfig", "toolUse", "functions", "response_format", "args", "response")
@@ -71,6 +75,15 @@ class ModelRequest:
     choices: int
     # The body to send instead, if the stream would otherwise not report its usage.
     body_with_usage: bytes | None
+    # The name in the request, if the client maps it to ``model``.
+    alias: str | None = None
+    # The tools that the provider runs, with only their type and model.
+    hosted: tuple[dict[str, str], ...] = ()
+    # The tools and options whose fees are counted only if the response reports its cost.
+    unpriced: tuple[str, ...] = ()
+    # The requested service tier, if it may cost more than the standard one.
+    tier: str | None = None
+    background: bool = False
 
 
 def kind_of(method: str, path: str) -> Kind:
@@ -83,14 +96,27 @@ def kind_of(method: str, path: str) -> Kind:
     return "free" if STORAGE_PATHS.search(path) else "unknown"
 
 
-def read_request(path: str, content: bytes, assumed: Assumptions, size_of: Callable[[str], int | None]) -> ModelRequest:
+def fetched_id(method: str, path: str) -> str | None:
+    """Return the ID of the stored response that a request retrieves or cancels, or None."""
+    found = STORED_RESPONSE.search(path)
+    return found[1] if found and method == ("POST" if found[2] else "GET") else None
+
+
+def read_request(
+    path: str,
+    content: bytes,
+    assumed: Assumptions,
+    size_of: Callable[[str], int | None],
+    models: Mapping[str, str] | None = None,
+) -> ModelRequest:
     """Bound a model request. ``size_of`` returns the model tokens that an ID stands for, if they are known."""
     path, body = path.rstrip("/"), as_object(parse_json(content))
     in_path = MODEL_IN_PATH.search(path)
-    model = body.get("model")
-    if not isinstance(model, str):
-        model = in_path[in_path.lastindex or 0] if in_path else ""
-    model = model.removeprefix("models/")
+    names = (body.get("model"), in_path and in_path[in_path.lastindex or 0])
+    named, models = [name.removeprefix("models/") for name in names if isinstance(name, str)], models or {}
+    # Azure ignores the body's model if the URL names a deployment.
+    alias = next((name for name in reversed(named) if name in models), None)
+    model = next(iter(named), "") if alias is None else models[alias]
 
     size, images, stored, unseen = len(content), 0, 0, assumed.input * _has_unseen_context(body)
     for kind, part in _attachments(body):
@@ -109,7 +135,7 @@ def read_request(path: str, content: bytes, assumed: Assumptions, size_of: Calla
     most += images * (MINI_IMAGE_TOKENS if "gpt-4o-mini" in model else IMAGE_TOKENS)
     typical = size // TYPICAL_BYTES_PER_TOKEN + stored + images * TYPICAL_IMAGE_TOKENS
     if EMBEDDING_PATHS.search(path):
-        return ModelRequest(model, most, 0, typical, 0, None)
+        return ModelRequest(model, most, 0, typical, 0, None, alias)
 
     most += TEMPLATE_TOKENS + (TOOLS_TOKENS if any(map(body.get, ("tools", "functions", "toolConfig"))) else 0)
     config = _object(body, "generationConfig", "generation_config", "inferenceConfig")
@@ -121,7 +147,20 @@ def read_request(path: str, content: bytes, assumed: Assumptions, size_of: Calla
     extra = _number(_object(config, "thinkingConfig", "thinking_config"), "thinkingBudget", "thinking_budget")
     extra += sum(len(each.encode(errors="replace")) for each in _strings(body.get("prediction")))
     output = generated * ((stated or assumed.output) + extra)
-    return ModelRequest(model, most, output, typical + generated * stated, choices, _ask_for_usage(path, body))
+    tier = str(body.get("service_tier") or body.get("serviceTier")).lower()
+    return ModelRequest(
+        model,
+        most,
+        output,
+        typical + generated * stated,
+        choices,
+        _ask_for_usage(path, body),
+        alias,
+        hosted=tuple({key: str(tool[key]) for key in ("type", "model") if tool.get(key)} for tool in _hosted(body)),
+        unpriced=tuple(unpriced_in_request(path, body)),
+        tier=None if PLAIN_TIERS.search(tier) else tier,
+        background=body.get("background") is True,
+    )
 
 
 def parse_json(content: bytes | bytearray) -> Any:
@@ -153,12 +192,16 @@ def _prompts(body: dict[str, Any]) -> int:
 
 
 def _has_unseen_context(body: dict[str, Any]) -> bool:
-    tools = body.get("tools")
     stored_prompt = isinstance(body.get("prompt"), dict)
-    hosted = isinstance(tools, list) and any(isinstance(tool, dict) and _is_hosted(tool) for tool in tools)
+    hosted = bool(_hosted(body))
     # A compaction is a further model call, whose summary is billed as output and then as input.
     compacts = any(each.startswith("compact") for each in _strings(body.get("context_management")))
     return stored_prompt or hosted or compacts or any(body.get(key) is not None for key in CONTEXT_KEYS)
+
+
+def _hosted(body: dict[str, Any]) -> list[dict[str, Any]]:
+    tools = body.get("tools")
+    return [tool for tool in tools if isinstance(tool, dict) and _is_hosted(tool)] if isinstance(tools, list) else []
 
 
 def _is_hosted(tool: dict[str, Any]) -> bool:

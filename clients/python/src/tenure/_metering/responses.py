@@ -30,6 +30,7 @@ DATA = b"data:"
 # White space and a byte order mark, which can precede both JSON and events.
 PADDING = b" \t\r\n\xef\xbb\xbf"
 ID_LENGTH_MAX = 256
+COST_HEADER = "x-litellm-response-cost"
 
 
 class Document:
@@ -110,21 +111,27 @@ class ResponseReader:
     """Reads the usage of one successful response.
 
     ``choices`` is the number of answers that were requested. With ``hide_usage``, `feed` removes the event that only
-    reports usage, because a caller that did not ask for it may expect a choice in each event.
+    reports usage, because a caller that did not ask for it may expect a choice in each event. ``cost`` is the value of
+    the response's `COST_HEADER`.
     """
 
-    def __init__(self, *, choices: int = 1, hide_usage: bool = False) -> None:
+    def __init__(self, *, choices: int = 1, hide_usage: bool = False, cost: str | None = None) -> None:
         # The latest object with a usage, in the format of a response that is not streamed.
         self.answer: dict[str, Any] | None = None
         # True if `answer` covers all the output, and if no later event can change it.
         self.complete = self.final = False
-        self._unfinished, self._hide_usage = choices, hide_usage
+        # Whether the body has held an error, and whether it has reached its end, with or without a usage.
+        self.failed = self.ended = False
+        # The ID under which the provider stores the response, and whether it has said that it works in the background.
+        self.id: str | None = None
+        self.background = False
+        self._unfinished, self._hide_usage, self._cost = choices, hide_usage, cost
         # The first byte shows whether the body has events, because not every server sends the right content type.
         self._events: bool | None = None
         self._frames: EventStream | None = None
         self._document = Document()
         self._field = b""  # the first bytes of the current line
-        self._after_cr = self._hidden = self._passing = self._failed = False
+        self._after_cr = self._hidden = self._passing = False
         self._withheld = bytearray()
 
     def feed(self, chunk: bytes) -> bytes:
@@ -170,8 +177,10 @@ class ResponseReader:
         elif isinstance(value := self._document.parse(), list):  # Gemini's stream without `alt=sse`
             for event in value:
                 self._read_event(event)
-        elif isinstance(value, dict) and self._take(value):
-            self.complete = value.get("status") not in UNFINISHED
+        elif isinstance(value, dict):
+            self._identify(value, UNFINISHED)
+            self.failed, self.ended = bool(value.get("error")), True
+            self.complete = self._take(value) and value.get("status") not in UNFINISHED
         self._document = Document()
         return b"" if self._hidden else bytes(self._withheld)
 
@@ -203,10 +212,13 @@ class ResponseReader:
     def _read_event(self, event: Any) -> None:
         self._hidden = False
         if event == "[DONE]":
-            self.complete = self.final = self.answer is not None and (self.complete or not self._failed)
+            self.ended = True
+            self.complete = self.final = self.answer is not None and (self.complete or not self.failed)
         if not isinstance(event, dict):
             return
-        kind, self._failed = event.get("type"), self._failed or bool(event.get("error"))
+        kind = event.get("type")
+        self.failed = self.failed or bool(event.get("error")) or kind in ("error", "response.failed")
+        self.ended = self.ended or kind in ("message_stop", "response.completed", "response.incomplete")
         if kind == "message_start" and isinstance(event.get("message"), dict):  # Anthropic
             self._take(event["message"])
         elif kind == "message_delta" and isinstance(event.get("usage"), dict):
@@ -217,6 +229,7 @@ class ResponseReader:
         elif kind == "message_stop":
             self.final = self.complete
         elif isinstance(inner := event.get("response") or event.get("interaction"), dict):  # OpenAI's responses
+            self._identify(inner, ("queued",))
             if inner.get("status") not in UNFINISHED and self._take(inner):
                 self.complete = self.final = True
         else:
@@ -230,13 +243,21 @@ class ResponseReader:
                 self._unfinished -= 1
         if isinstance(feedback := event.get("promptFeedback"), dict) and feedback.get("blockReason"):
             self._unfinished = 0
+        self.ended = self.ended or self._unfinished <= 0
         if self._take(event):
             self._hidden = "usage" in event and not choices and not event.get("error")
             self.complete = self._unfinished <= 0 or (self._hidden and "choices" in event)
 
+    def _identify(self, response: dict[str, Any], waiting: tuple[str, ...]) -> None:
+        if isinstance(name := response.get("id"), str) and len(name) <= ID_LENGTH_MAX:
+            self.id = name
+        self.background = self.background or response.get("background") is True or response.get("status") in waiting
+
     def _take(self, answer: dict[str, Any]) -> bool:
         if not any(isinstance(answer.get(key), dict) and answer[key] for key in USAGE_KEYS):
             return False
+        if self._cost and isinstance(usage := answer.get("usage"), dict) and not usage.get("cost"):
+            answer = {**answer, "usage": {**usage, "cost": self._cost}}
         self.answer = answer
         return True
 

@@ -14,12 +14,14 @@ from typing import Any, Self
 
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._fencing import await_if_needed
+from tenure._metering import background
 from tenure._metering.meter import Call, Meter
 from tenure._metering.rejections import carried
-from tenure._metering.requests import kind_of, parse_json
-from tenure._metering.responses import ResponseReader
+from tenure._metering.requests import fetched_id, kind_of, parse_json
+from tenure._metering.responses import COST_HEADER, ResponseReader
 from tenure._providers.error_outcomes import NOT_DONE, Outcome, outcome_of, outcome_of_status
 from tenure._providers.errors import LEFT_LIMIT
+from tenure.run import current, state_of
 
 __all__ = ["AsyncTransport", "Transport", "bind"]
 
@@ -49,6 +51,8 @@ class Exchange:
         self._asked_for_usage = False
         self._reader: ResponseReader | None = None
         self._call: Call | None = None
+        self._run = None if (run := current.get(None)) is None else state_of(run)
+        self._stored: background.Key | None = None  # set if the response's cost may arrive with another request
         self.guard = functools.partial(carried, through_anthropic=_is_from_anthropic(request))
 
     def prepare(self, content: bytes) -> Call | None:
@@ -70,16 +74,23 @@ class Exchange:
 
     def fail(self, call: Call, error: BaseException) -> None:
         """End the call after the transport has raised ``error``."""
+        call.report(error)
         _end(call, outcome_of(error, handled=self._handled))
 
     def receive(self, call: Call, response: Any) -> bool:
         """Read the response's status and headers. Return whether it is an error whose body must be examined."""
         status = response.status_code
         if response.is_success:
-            self._reader = ResponseReader(choices=call.request.choices, hide_usage=self._asked_for_usage)
+            cost = response.headers.get(COST_HEADER)
+            self._reader = ResponseReader(choices=call.request.choices, hide_usage=self._asked_for_usage, cost=cost)
             return False
+        call.report(f"HTTP {status} {response.reason_phrase}")
         _end(call, outcome_of_status(status))
         return (self._asked_for_usage and status in (400, 422)) or (self._meter.limit is not None and status >= 429)
+
+    def watch(self, stored_id: str) -> None:
+        """Read a stored response that the caller has fetched, in case it has finished in the background."""
+        self._reader, self._stored = ResponseReader(), (self._request.url.netloc.decode(), stored_id)
 
     def must_resend(self, status: int, body: bytes) -> bool:
         """Return whether the server has rejected only the field that was added to the caller's request."""
@@ -99,24 +110,45 @@ class Exchange:
         if self._reader is None:
             return chunk
         chunk = self._reader.feed(chunk)
+        self._notice_background()
         # Settle before the caller sees the last event, because it may stop reading there and never close the stream.
         if self._reader.final:
             self.finish()
         return chunk
 
     def end(self) -> bytes:
-        rest = b"" if self._reader is None else self._reader.end()
-        if self._reader is not None and self._reader.answer is None:
-            self._meter.warn_once(f"a response of {self._url} reported no usage, so its reservation counts as in doubt")
-        self.finish()
+        if (reader := self._reader) is None:
+            return b""
+        rest = reader.end()
+        self._notice_background()
+        if reader.answer is None and self._stored is None:
+            self._meter.warn_once(f"a response of {self._url} reported no usage, so its cost is unconfirmed")
+        is_cut = not (reader.complete or reader.ended or reader.failed)
+        self.finish(ConnectionResetError("the response was cut off") if is_cut else None)
         return rest
 
-    def finish(self) -> None:
-        if self._call is not None and self._reader is not None:
-            self._call.finish(self._reader.answer, complete=self._reader.complete)
+    def _notice_background(self) -> None:
+        call, reader = self._call, self._reader
+        if call and reader and reader.id and not self._stored and (call.request.background or reader.background):
+            self._stored = (self._request.url.netloc.decode(), reader.id)
+            background.expect(self._stored, call)
+
+    def finish(self, error: BaseException | None = None) -> None:
+        call, reader = self._call, self._reader
+        if reader is None:
+            return
+        if call is not None and (error is not None or reader.failed or self._stored is not None):
+            call.report("the response is an error" if error is None and reader.failed else error)
+        if self._stored is not None:
+            if call is None and self._run is not None and reader.background:
+                self._run.account.charge(0, 0)  # a run that only polls has reported its cost, so no estimate counts
+            if reader.complete and reader.answer is not None:
+                background.count(self._stored, reader.answer, self._meter, self._run, self._url)
+        elif call is not None:
+            call.finish(reader.answer, complete=reader.complete)
 
     def __del__(self) -> None:
-        if self._reader is not None and self._call is not None:
+        if self._reader is not None and self._call is not None and self._stored is None:
             self._call.abandon(self._reader.answer, complete=self._reader.complete)
 
 
@@ -177,9 +209,9 @@ class SyncBody(Body):
             chunk = self._take_ahead()
             while not chunk and not self._ended:
                 chunk = self._pass(next(self._chunks, None))
-        except BaseException:
+        except BaseException as error:
             self._ended = True
-            self._exchange.finish()
+            self._exchange.finish(error)
             raise
         if not chunk:
             raise StopIteration
@@ -212,9 +244,9 @@ class AsyncBody(Body):
             chunk = self._take_ahead()
             while not chunk and not self._ended:
                 chunk = self._pass(await anext(self._chunks, None))
-        except BaseException:
+        except BaseException as error:
             self._ended = True
-            self._exchange.finish()
+            self._exchange.finish(error)
             raise
         if not chunk:
             raise StopAsyncIteration
@@ -238,6 +270,14 @@ class BaseTransport:
             self._meter.warn_once(f"POST {path} is not metered. If it costs money, record that with run.spend(usd=...)")
         return Exchange(self._library, self._meter, request) if kind == "model" else None
 
+    def _watch(self, request: Any, response: Any, make_body: Any) -> Any:
+        """Return the response to a free request. If it is a stored response, read its usage on the way."""
+        if (stored_id := fetched_id(request.method, request.url.path)) is None or not response.is_success:
+            return response
+        exchange = Exchange(self._library, self._meter, request)
+        exchange.watch(stored_id)
+        return exchange.wrap(response, make_body(exchange, response))
+
     async def _handle(
         self, request: Any, driver: Driver, read: Callable[[], Any], send: Callable[[Any], Any], make_body: Any
     ) -> Any:
@@ -248,7 +288,7 @@ class BaseTransport:
                 if (call := exchange.prepare(await await_if_needed(read()))) is not None:
                     await call.admit(driver)
         if exchange is None or call is None:
-            return await await_if_needed(send(request))
+            return self._watch(request, await await_if_needed(send(request)), make_body)
         try:
             response = await await_if_needed(send(exchange.outgoing(call)))
         except BaseException as error:

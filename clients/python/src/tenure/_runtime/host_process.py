@@ -6,7 +6,8 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
 * ``executors``: wraps ``submit`` of the standard executors, to find calls that outlive a cancelled ``await``, and
   to give the calls of a thread pool the run that submitted them.
 * ``requests``: wraps the methods of HTTP libraries that send a request, to learn whether a reservation was billed,
-  and whether an effect that raised may have happened.
+  and whether an effect that raised may have happened. A metered client also wraps the handshake of ``websockets``, to
+  warn about model calls that bypass it.
 * ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
   of a task.
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
@@ -22,6 +23,7 @@ import asyncio
 import ctypes
 import functools
 import gc
+import importlib
 import inspect
 import logging
 import os
@@ -53,6 +55,7 @@ __all__ = [
     "task_context",
     "watch_executors",
     "watch_requests",
+    "watch_websockets",
 ]
 
 log = logging.getLogger("tenure")
@@ -194,6 +197,24 @@ def _start_request(*args: object) -> OnRequestEnd:
             end(result)
 
     return finish
+
+
+@functools.cache
+def watch_websockets(on_connect: Callable[[str], None]) -> None:
+    """Call ``on_connect`` with the path of each connection that the package websockets opens, if it is installed."""
+    if not enabled("requests"):
+        return
+    with suppress(ImportError, AttributeError):
+        # The SDKs import the package only when they connect, which would be too late.
+        protocol = importlib.import_module("websockets.client").ClientProtocol
+        original = protocol.send_request
+
+        @functools.wraps(original)
+        def send_request(self: object, request: Any) -> Any:
+            on_connect(request.path)
+            return original(self, request)
+
+        protocol.send_request = send_request
 
 
 # ---- inspection ------------------------------------------------------------------------------------------------

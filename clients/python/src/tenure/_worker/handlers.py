@@ -21,6 +21,7 @@ from tenure._runtime import forks
 from tenure._runtime.mailbox import Mailbox
 from tenure._runtime.spawned import SpawnTracker
 from tenure._worker import deadlines
+from tenure._worker.handler_errors import is_deferred
 from tenure._worker.tracing import in_span
 from tenure.run import Permanent, Run, SyncRun, enter, make_asynchronous, state_of
 
@@ -163,6 +164,7 @@ class Handlers:
 
     def start(self, handler: Handler, run: Run, caller: CallerContext) -> HandlerCall:
         call = HandlerCall(asyncio.get_running_loop().create_future(), caller)
+        state_of(run).calls.is_deferred = is_deferred
         if not is_async(handler):
             self._start_in_thread(handler, SyncRun.of(run), call)
         elif caller.mailbox is None or not caller.mailbox.post(_start_in_loop, handler, run, call):
@@ -259,6 +261,10 @@ async def _run_async(handler: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
             deadlines.check_start(state)
             state.started = True
             return await handler(run)
+    except asyncio.CancelledError as error:  # Its traceback shows where the handler was waiting.
+        if state.started:
+            state.calls.blame(error)
+        raise
     # Convert `sys.exit` into a result or an error, because SystemExit would stop the user's event loop.
     except SystemExit as end:
         if not state.connection.owner.is_current:

@@ -22,7 +22,7 @@ Rules:
 * A run that has requested approvals waits for them, whatever its handler has returned or raised.
 * A run is reported after its effects have finished, so that the cluster already knows which of them are in doubt.
 * A handler that returns without awaiting a step or an effect has failed, because that work never ran.
-* Every report includes what the run has spent, and how much of that is in doubt.
+* Every report includes what the run has spent, and how much of that is unconfirmed.
 * A report is retried until the cluster answers or the session ends.
 """
 
@@ -84,6 +84,8 @@ class Reports:
         """Report a finished handler. ``left`` names the tasks and calls that it has left running."""
         suffix = f"; still at work: {', '.join(left)}" if left else ""
         await self._wait_for_effects(run)
+        if not outcome.cancelled():
+            run.calls.blame(outcome.exception() or run.root.rejection)
         if run.requests and not run.interrupted_by_sidecar:
             await self._report_waiting(run, list(run.requests.values()))
             return
@@ -98,6 +100,7 @@ class Reports:
         if error is None and skipped:
             error = Permanent(f"{skipped[0]} was never awaited, so it did not run. Write `await` before it")
             log.error("the handler of run %s of %s failed: %s", run.run_id, run.job, error)
+            run.calls.blame(error)
         if error is None:
             await self._report_success(run, outcome.result())
             return
@@ -213,6 +216,8 @@ class Reports:
         if len(result) > RESULT_BYTES_MAX:
             problem = f"it has {len(result)} bytes, at most {RESULT_BYTES_MAX} are kept"
         request = job_pb2.CompleteRunRequest(run_id=run.run_id, token=run.token, result=result)
+        if isinstance(value, (str, bytes, bytearray, memoryview)) and Feature.RESULT_TYPES.is_in(run.message):
+            request.result_type = job_pb2.RESULT_TYPE_TEXT if isinstance(value, str) else job_pb2.RESULT_TYPE_BYTES
         if not problem:
             try:
                 await self._send(run, COMPLETE_RUN, request)
@@ -233,11 +238,14 @@ class Reports:
     async def _send(self, run: RunState, kind: Kind[Any, Any], request: Any) -> None:
         run.account.close(request)
         uncertain = False
+
+        def build() -> Any:
+            run.calls.send_last()  # The cluster accepts calls only until the run ends, so they go first in each try.
+            return request
+
         while True:
             try:
-                await self._connection.call(
-                    kind, lambda: request, timeout=self._connection.options.timeout, session=run.session
-                )
+                await self._connection.call(kind, build, timeout=self._connection.options.timeout, session=run.session)
                 took = run.session.clock() - run.received_at
                 how = "is deferred" if getattr(request, "not_now", False) else OUTCOME_TEXTS[kind.field]
                 how = request.error if getattr(request, "actions", ()) else how

@@ -1,15 +1,19 @@
-"""Wraps handlers in OpenTelemetry spans, but only if the application has already imported OpenTelemetry."""
+"""Wraps handlers and their calls in OpenTelemetry spans, if the application has already imported OpenTelemetry."""
 
 from __future__ import annotations
 
+import functools
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from tenure import errors
+from tenure._effects.call_log import Entry
 from tenure._worker.handler_errors import is_deferred
 from tenure.run import Retry, Run, state_of
+from tenure.switches import enum_name
+from tenure.v1 import job_pb2
 from tenure.version import __version__
 
 __all__ = ["current_traceparent", "in_span"]
@@ -78,7 +82,7 @@ def in_span(run: Run) -> Iterator[None]:
         "tenure.attempt": run.attempt,
     }
     name = f"run {run.job}"
-    with trace.get_tracer("tenure", __version__).start_as_current_span(
+    with (tracer := trace.get_tracer("tenure", __version__)).start_as_current_span(
         name,
         context=_parent(trace, run, name, attributes),
         kind=trace.SpanKind.CONSUMER,
@@ -87,6 +91,8 @@ def in_span(run: Run) -> Iterator[None]:
         set_status_on_exception=False,
     ) as span:
         outcome = "succeeded"
+        if span.is_recording():
+            state_of(run).calls.in_span = functools.partial(_in_call_span, trace, tracer, span)
         try:
             yield
         except BaseException as error:
@@ -99,3 +105,31 @@ def in_span(run: Run) -> Iterator[None]:
             span.set_attribute("tenure.outcome", outcome)
             if any(run.spent):
                 span.set_attributes({"tenure.cost.usd": run.spent.usd, "tenure.cost.tokens": run.spent.tokens})
+
+
+@contextmanager
+def _in_call_span(trace: Any, tracer: Any, run_span: Any, entry: Entry) -> Iterator[None]:
+    """Run a step, an effect or a turn in a span. Its key and detail are left out, because they contain arguments."""
+    call, parent = entry.message, trace.get_current_span()
+    if not parent.get_span_context().is_valid:  # A thread pool passes on Tenure's context, but not OpenTelemetry's.
+        parent = (entry.parent and entry.parent.span) or run_span
+
+    def name() -> str:
+        return f"{enum_name(job_pb2.CallKind, call.kind, 'CALL_KIND_')} {call.name}"
+
+    entry.span = span = tracer.start_span(name(), trace.set_span_in_context(parent))
+    with trace.use_span(span, end_on_exit=True, record_exception=False, set_status_on_exception=False):
+        try:
+            yield
+        finally:
+            span.update_name(name())  # A decorated tool's kind is known only now.
+            span.set_attribute("tenure.outcome", enum_name(job_pb2.CallState, call.state, "CALL_STATE_"))
+            if call.HasField("cost"):
+                span.set_attributes(
+                    {"tenure.cost.usd": call.cost.usd_micros / 1e6, "tenure.cost.tokens": call.cost.tokens}
+                )
+            if call.state == job_pb2.CALL_STATE_FAILED:
+                kind, _, text = call.error.partition(": ")
+                details = {"exception.type": kind, "exception.message": text, "exception.stacktrace": call.traceback}
+                span.add_event("exception", details)
+                span.set_status(trace.Status(trace.StatusCode.ERROR, call.error))

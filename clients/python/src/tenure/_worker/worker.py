@@ -390,6 +390,9 @@ class Worker(Feed):
             log.error("stopped serving jobs: %s", self._rejection)
             self.stop()
 
+    def defines(self, job: str) -> bool:
+        return job in self._definitions
+
     async def _announce_until_known(self) -> None:
         while not self._closing:
             session = self._connection.session

@@ -140,11 +140,15 @@ async def _call_model(loop: Loop, graph: Chain, driver: Driver, request: ModelRe
         answer = functools.partial(Told, store(told[-1]) if told else "The tool has failed.")
         await loop.tool(driver, index, call["name"], call["args"], Kind.STEP, answer, repr)
     prompt = f"{request.system_prompt or ''} {get_config()['configurable'].get('thread_id', '')}"
-    stored, structured = await loop.turn(driver, bind_work(driver, ask), prompt)
+    stored, structured = await loop.turn(driver, bind_work(driver, ask), prompt, _count_tokens)
     # LangGraph would overwrite an older message with the same ID, and not append this one.
     known = {each.id for each in messages}
     result = [each.model_copy(update={"id": str(uuid4())}) if each.id in known else each for each in restore(stored)]
     return ModelResponse(result, structured)
+
+
+def _count_tokens(response: list[Any]) -> int:
+    return int(restore(response[0])[0].usage_metadata["total_tokens"])
 
 
 async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCallRequest, handler: Handler) -> Any:

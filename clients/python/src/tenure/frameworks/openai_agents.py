@@ -177,7 +177,9 @@ class _Config(agents.RunConfig):
         """Return the stored response, and make the SDK call the recording copies of the request's tools."""
         tools = [_record(self, each) for each in request["tools"]]
         prompt = [request["system_instructions"], request["prompt"], _contents(request["input"], "system", "developer")]
-        stored = await self.loop.turn(IN_LOOP, ask, json.dumps(prompt, default=str))
+        stored = await self.loop.turn(
+            IN_LOOP, ask, json.dumps(prompt, default=str), lambda got: got["usage"]["total_tokens"]
+        )
         self.positions = {each.get("call_id"): at for at, each in enumerate(stored["output"])}
         request["tools"][:], request["handoffs"][:] = tools, map(self._follow, request["handoffs"])
         return responses.Response.model_construct(**stored)

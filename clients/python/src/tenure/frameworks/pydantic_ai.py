@@ -18,6 +18,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from tenure import errors
+from tenure._effects.call_log import current_entry
 from tenure._effects.drivers import IN_LOOP
 from tenure._loops.identity import plain_values
 from tenure._loops.loop import Framework, Loop
@@ -215,10 +216,10 @@ class _Model(_Watched):
         self, messages: Any, model_settings: Any, model_request_parameters: Any, run_context: Any = None
     ) -> AsyncIterator[models.StreamedResponse]:
         """Yield the live stream or a replay. The turn waits in a task of its own while the caller reads the stream."""
-        asked, answer = asyncio.Future[None](), asyncio.Future[Any]()
+        asked, answer = asyncio.Future[Any](), asyncio.Future[Any]()
 
         async def ask() -> Any:
-            asked.set_result(None)
+            asked.set_result(current_entry.get())
             return await answer
 
         turn = asyncio.create_task(self._turn(messages, ask))
@@ -231,8 +232,10 @@ class _Model(_Watched):
                 whole = RESPONSE.validate_python(stored)
                 yield models.CompletedStreamedResponse(whole, model_request_parameters=parameters, replay_events=True)
                 return
-            async with super().request_stream(messages, model_settings, model_request_parameters, run_context) as live:
-                yield live
+            stream = super().request_stream(messages, model_settings, model_request_parameters, run_context)
+            with asked.result().entered():  # The request belongs to the turn, which waits in another task.
+                async with stream as live:
+                    yield live
             # A stream that its reader has left is asked again. Tool calls are stored in any case, because they may run.
             if (response := live.get()).state != "incomplete" or response.tool_calls:
                 mode = live.model_request_parameters.output_mode
@@ -243,7 +246,11 @@ class _Model(_Watched):
 
     async def _turn(self, messages: list[ai.ModelMessage], ask: Callable[[], Awaitable[Any]]) -> Any:
         prompt = [*_contents(messages, ai.SystemPromptPart), getattr(messages[-1], "instructions", None)]
-        return await self._loop.turn(IN_LOOP, ask, "\n".join(filter(None, prompt)))
+        return await self._loop.turn(IN_LOOP, ask, "\n".join(filter(None, prompt)), _count_tokens)
+
+
+def _count_tokens(response: Any) -> int:
+    return int(response["usage"]["input_tokens"] + response["usage"]["output_tokens"])
 
 
 # ---- tool calls ------------------------------------------------------------------------------------------------------

@@ -6,13 +6,16 @@ Schedules are validated but never fire.
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from tenure.testing._fake.checks import (
     check_job_name,
+    check_key,
     check_reason,
     check_sizes,
     conflict,
@@ -22,7 +25,7 @@ from tenure.testing._fake.checks import (
 from tenure.testing._fake.history import History, first_run
 from tenure.testing._fake.lifecycle import CANCELLED, FAILED, OVER_CAP, RETRYING, SUCCEEDED, Outcome, Report
 from tenure.testing._fake.runs import FakeRuns
-from tenure.testing._fake.sessions import Session
+from tenure.testing._fake.sessions import Session, until
 from tenure.testing._fake.specs import check_spec, shortest_gap_ms
 from tenure.testing._fake.switches import KILL
 from tenure.v1 import dedup_pb2, job_pb2
@@ -58,6 +61,7 @@ class FakeJobs(FakeRuns):
         self._applied_at: dict[str, tuple[int, int]] = {}  # `wall_ms` and `advanced_ms` when each job last changed
         self._from_code: set[str] = set()
         self._triggered: list[_Triggered] = []
+        self._keys: dict[tuple[str, str, str], tuple[bytes | None, job_pb2.Occurrence]] = {}  # by tenant, job and key
 
     # ---- definitions -------------------------------------------------------------------------------------------
 
@@ -221,13 +225,41 @@ class FakeJobs(FakeRuns):
         return job_pb2.RetryOccurrenceResponse(occurrence=self._describe_occurrence(occurrence))
 
     def _trigger_job(self, session: Session, number: int, request: job_pb2.TriggerJobRequest) -> Any:
+        return job_pb2.TriggerJobResponse(occurrence=self._trigger(session.tenant, request))
+
+    async def _call_trigger_job_once(self, request: job_pb2.TriggerJobOnceRequest, context: Any) -> Any:
+        check_key(request.key)
+        key = (request.tenant, request.name, request.key)
+        payload = request.payload if request.HasField("payload") else None
+        if not (repeated := key in self._keys):
+            request.payload = self._spec(request.name).payload if payload is None else payload
+            self._keys[key] = (payload, self._trigger(request.tenant, request))
+        first_payload, occurrence = self._keys[key]
+        if payload != first_payload:
+            raise conflict("RECORD_MISMATCH", f"job {request.name} was triggered with this key and another payload")
+        return job_pb2.TriggerJobOnceResponse(occurrence=self._describe_occurrence(occurrence), repeated=repeated)
+
+    async def _call_get_occurrence(self, request: job_pb2.GetOccurrenceRequest, context: Any) -> Any:
+        wanted = (request.due_wall_ms, request.sequence)
+        if request.HasField("key"):
+            if (known := self._keys.get((request.tenant, request.job, request.key))) is None:
+                raise not_found("RECORD_NOT_FOUND", f"job {request.job} has no trigger with this key")
+            wanted = (known[1].due_wall_ms, known[1].sequence)
+        rows = (each for each in self._occurrences(request.job) if (each.due_wall_ms, each.sequence) == wanted)
+        found = next(rows, job_pb2.Occurrence(job=request.job, reason="it is not in the history"))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(until(lambda: found.state not in _UNFINISHED), request.wait_ms / 1000)
+        explanation = found.error or found.reason or "it has not ended"
+        return job_pb2.GetOccurrenceResponse(occurrence=found, explanation=explanation)
+
+    def _trigger(self, tenant: str, request: Any) -> job_pb2.Occurrence:
         name, spec = request.name, self._spec(request.name)
         check_sizes(request, payload=65_536)
         _check_supported(spec)
         if (switch := self._strongest_switch(name)) is not None:
             raise unsupported_error("despite_pause") if request.despite_pause else self._switched_off_error(switch)
         run = first_run(name, spec, self.wall_ms(), len(self._triggered) + 1)
-        run.tenant = session.tenant
+        run.tenant = tenant
         shared = ("tenant", "job", "due_wall_ms", "sequence", "origin", "idempotency_key")
         occurrence = job_pb2.Occurrence(state=PENDING, **{key: getattr(run, key) for key in shared})
         triggered = _Triggered(occurrence, History(self.store, spec, run))
@@ -239,7 +271,7 @@ class FakeJobs(FakeRuns):
             self._apply_outcome(triggered, Outcome(job_pb2.OCCURRENCE_STATE_SKIPPED, "overlap"))
         self._triggered.append(triggered)
         self._dispatch()
-        return job_pb2.TriggerJobResponse(occurrence=self._describe_occurrence(occurrence))
+        return self._describe_occurrence(occurrence)
 
     def _dispatch(self) -> None:
         """Start every queued occurrence that can start."""
@@ -268,6 +300,10 @@ class FakeJobs(FakeRuns):
             if each.occurrence.run_id == run.run_id:
                 each.occurrence.error = getattr(report, "error", "")
                 each.occurrence.result = getattr(report, "result", b"")
+                if isinstance(report, job_pb2.CompleteRunRequest) and each.history.outcome.state == SUCCEEDED:
+                    each.occurrence.result_type = (
+                        job_pb2.RESULT_TYPE_NOT_KEPT if report.not_kept else report.result_type
+                    )
                 self._apply_outcome(each, each.history.outcome)
         self._dispatch()
 

@@ -114,6 +114,9 @@ class FakeRuns(FakeRecords):
         self._call_hook(self.on_step, run)
         return job_pb2.SaveStepResponse()
 
+    def _report_calls(self, session: Session, number: int, request: job_pb2.ReportCallsRequest) -> Any:
+        return job_pb2.ReportCallsResponse()
+
     def _get_step(self, session: Session, number: int, request: job_pb2.GetStepRequest) -> Any:
         check_key(request.key)
         return self.store.get_step(self._find_run(request.run_id), request.key)
