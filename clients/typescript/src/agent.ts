@@ -1,11 +1,11 @@
 /** The entry point of the client. */
 
 import { checkOptions, jobName, type OptionType } from "./arguments.js";
-import { createConnection } from "./connection/connection.js";
+import { createConnection, type SidecarConnection } from "./connection/connection.js";
 import { CONNECTION_OPTIONS, type ConnectionOptions } from "./connection/options.js";
-import type { Connection } from "./connection/types.js";
 import { type Duration, toMs } from "./durations.js";
-import { finishCalls, type IdempotentOptions, idempotent } from "./effects/idempotent.js";
+import { acceptCalls, finishCalls, type IdempotentOptions, idempotent } from "./effects/idempotent.js";
+import { forgetDefinitions } from "./effects/path.js";
 import { AgentClosed, InvalidArgument } from "./errors.js";
 import { type Guard, type GuardOptions, openGuard } from "./guards.js";
 import * as approvals from "./jobs/approvals.js";
@@ -13,12 +13,14 @@ import * as calls from "./jobs/calls.js";
 import { toJobSpec } from "./jobs/definitions.js";
 import * as listing from "./jobs/listing.js";
 import type { JobOptions } from "./jobs/options.js";
+import { type ResultOptions, waitForResult } from "./jobs/results.js";
 import { acquireLease, type Lease, type LeaseOptions, stopLeases } from "./leases.js";
 import { acquireLimit, type LimitOptions, type LimitSlot } from "./limits.js";
 import { type Logger, neverThrowing, standardError } from "./log.js";
 import type { Handler } from "./run.js";
 import { currentRun } from "./worker/current.js";
 import { registered } from "./worker/registry.js";
+import { startServing } from "./worker/reloads.js";
 import { checkSchema, type Schema } from "./worker/schema.js";
 import { stopOnSignals } from "./worker/signals.js";
 import { currentTraceparent } from "./worker/tracing.js";
@@ -57,12 +59,13 @@ export type HandlerOptions<Payload> = (JobOptions | { [Name in keyof JobOptions]
 
 /** One replica of an agent. It connects at its first use. */
 export class Agent implements AsyncDisposable {
-  readonly #connection: Connection;
+  readonly #connection: SidecarConnection;
   readonly #log: Logger;
   readonly #slots: number;
   readonly #jobs = new Map<string, Job>();
   #worker: Worker | undefined;
   #served: Promise<unknown> | undefined;
+  #running: Promise<void> | undefined;
   #closed: Promise<void> | undefined;
 
   constructor(name: string, options: AgentOptions = {}) {
@@ -83,6 +86,7 @@ export class Agent implements AsyncDisposable {
    * Registers the handler of a job, or of all jobs that match a pattern such as "digest-*". Returns the handler.
    *
    * With `owner` and `runbookUrl`, the options define the job, and a new definition is deployed with the code.
+   * Once the agent serves, another call for the same job replaces its handler, as a hot reload needs.
    */
   job<H extends Handler>(name: string, handler: H): H;
   job<Payload = unknown>(name: string, options: HandlerOptions<Payload>, handler: Handler<Payload>): Handler<Payload>;
@@ -96,11 +100,12 @@ export class Agent implements AsyncDisposable {
     if (handler.constructor.name.includes("Generator")) {
       throw new InvalidArgument(`the handler of ${label} is a generator, which would never run. Use an async function`);
     }
-    if (this.#jobs.has(name)) throw new InvalidArgument(`${label} has a handler already`);
+    if (this.#jobs.has(name) && !this.#worker) throw new InvalidArgument(`${label} has a handler already`);
     const { schema, ...rest } = options as HandlerOptions<unknown>;
     const definition = Object.keys(rest).length ? (rest as JobOptions) : undefined;
     checkSchema(schema);
     if (definition) toJobSpec(name, definition);
+    if (this.#jobs.has(name)) forgetDefinitions();
     this.#jobs.set(name, { handler, schema, definition });
     registered.set(handler, { name, handler, schema, definition });
     this.#worker?.wake();
@@ -111,27 +116,40 @@ export class Agent implements AsyncDisposable {
    * Serves the jobs until SIGTERM, SIGINT, `signal` or `close`. Then it shuts down gracefully, and closes the agent.
    *
    * It waits until a sidecar is reachable, and rejects if the sidecar rejects the agent or a definition.
+   * Another call waits for the first, whose options apply. If `NODE_ENV` is "development", the agent replaces an
+   * earlier one of this process that has the same name and a job in common.
    */
   async run(options: ServeOptions = {}): Promise<void> {
     const types = { finishTimeout: "any", signal: "signal", handleSignals: "boolean", forceExit: "boolean" } as const;
     checkOptions(options, "run", types);
-    const { finishTimeout = "20s", signal, handleSignals = true, forceExit = true } = options;
-    const finishMs = toMs(finishTimeout, "finishTimeout");
+    const finishMs = toMs(options.finishTimeout ?? "20s", "finishTimeout");
     if (this.#closed) throw new AgentClosed("the agent is closed. Create a new one", { reason: "CLIENT_CLOSED" });
-    if (this.#worker) throw new InvalidArgument("the agent is already serving: call run() only once");
     if (!this.#jobs.size) throw new InvalidArgument("the agent has no handler: call agent.job(...) before run()");
+    this.#running ??= this.#serve(finishMs, options);
+    return this.#running;
+  }
+
+  async #serve(finishMs: number, { signal, handleSignals = true, forceExit = true }: ServeOptions): Promise<void> {
     const worker = new Worker(this.#connection, this.#jobs, this.#slots, this.#log);
     this.#worker = worker;
     const stop = (): void => worker.stop();
     if (signal?.aborted) stop();
     signal?.addEventListener("abort", stop);
     const afterSignals = handleSignals ? stopOnSignals(worker, forceExit, this.#log) : undefined;
+    const { info, tenant, addresses } = this.#connection.settings;
+    const replace = (): void => {
+      worker.replaced = true;
+      stop();
+    };
+    const identity = JSON.stringify([info.agent, tenant, addresses]);
+    const afterServing = startServing({ identity, jobs: this.#jobs, replace }, this.#log);
     try {
       this.#served = worker.serve(finishMs);
       await this.#served;
     } finally {
       signal?.removeEventListener("abort", stop);
-      await this.#close();
+      afterServing();
+      await (worker.replaced && !this.#closed ? this.#disconnect() : this.#close());
       afterSignals?.();
     }
   }
@@ -173,12 +191,21 @@ export class Agent implements AsyncDisposable {
 
   /** Creates or replaces a job, and returns its revision. */
   applyJob(name: string, options: calls.ApplyOptions): Promise<number> {
-    return calls.applyJob(this.#connection, name, options);
+    return calls.applyJob(this.#connection, name, options, this.#log);
   }
 
   /** Makes a job due now. Its run belongs to the trace of the active span. */
   triggerJob(name: string, options?: calls.TriggerOptions): Promise<listing.Occurrence> {
     return calls.triggerJob(this.#connection, this.#log, name, options, currentTraceparent());
+  }
+
+  /**
+   * Waits for an occurrence, given as itself, its `ref`, or a job's name with `key`. Returns what its handler returned.
+   *
+   * Other outcomes reject with `OccurrenceFailed`, `OccurrenceCancelled`, `Skipped`, `OccurrenceUnknown` or `ResultNotKept`.
+   */
+  waitForResult<T = unknown>(occurrence: listing.Occurrence | string, options?: ResultOptions): Promise<T> {
+    return waitForResult(this.#connection, occurrence, options) as Promise<T>;
   }
 
   /** Continues an unsuccessful occurrence with its payload, checkpoint, steps and effects. A name means the latest. */
@@ -209,6 +236,14 @@ export class Agent implements AsyncDisposable {
   /** Decides a request, or the one with this ID. It needs the operator role. Rejects with `NotFound` unless it is open. */
   decideApproval(request: approvals.ApprovalRequest | string, options: approvals.DecideOptions): Promise<void> {
     return approvals.decideApproval(this.#connection, request, options);
+  }
+
+  /** Releases everything, but leaves the agent usable: a server can keep older copies of a module for other routes. */
+  async #disconnect(): Promise<void> {
+    await finishCalls(this.#connection, CLOSE_CLEAN_UP_MS);
+    await stopLeases(this.#connection);
+    await this.#connection.disconnect();
+    if (!this.#closed) acceptCalls(this.#connection);
   }
 
   #close(): Promise<void> {

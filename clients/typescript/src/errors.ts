@@ -64,7 +64,17 @@ export class RecordUnknown extends TenureError {}
 export class RecordInProgress extends TenureError {}
 /** An earlier call with this idempotency key failed permanently. */
 export class RecordFailed extends TenureError {}
-/** The effect was done, but its result was not stored or cannot be read. */
+/** The effect or occurrence has ended, but its result is not stored or cannot be read. */
 export class ResultNotKept extends RecordFailed {}
 /** The key was used before with other arguments. */
 export class RecordMismatch extends TenureError {}
+/** The occurrence was skipped or missed, and will not run. */
+export class Skipped extends TenureError {}
+/** The occurrence has failed, and has no attempts left. `facts.error` is the handler's last error. */
+export class OccurrenceFailed extends TenureError {}
+/** A kill switch, an operator, the overlap policy or the deletion of its job has cancelled the occurrence. */
+export class OccurrenceCancelled extends TenureError {}
+/** The occurrence may have done its work. With the reason `HELD`, it needs review and can then continue. */
+export class OccurrenceUnknown extends TenureError {}
+/** The wait ended without an outcome. The occurrence is not affected, and you can wait again. */
+export class ResultTimeout extends TenureError {}

@@ -3,6 +3,7 @@
 import { checkOptions, text, whole } from "./arguments.js";
 import type { Connection } from "./connection/types.js";
 import { type Duration, toMs } from "./durations.js";
+import { shorten } from "./effects/descriptions.js";
 import { LimitService } from "./generated/tenure/v1/limit_pb.js";
 import { currentRun } from "./worker/current.js";
 
@@ -46,7 +47,8 @@ export async function acquireLimit(
     runId: options.priority == null ? run?.message.runId : undefined,
   };
   const timeoutMs = waitMs + RESPONSE_TIMEOUT_MS;
-  await connection.unary(LimitService.method.takeFromLimit, request, { timeoutMs, signal: options.signal });
+  const taking = connection.unary(LimitService.method.takeFromLimit, request, { timeoutMs, signal: options.signal });
+  await (run?.callLog.waiting(shorten(`limit ${name}`, 128), taking) ?? taking);
   const holds: Promise<unknown>[] = [];
   return {
     name,

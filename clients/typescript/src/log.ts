@@ -11,13 +11,18 @@ const write = (message: string): void => console.error(`tenure: ${message}`);
 
 export const standardError: Logger = { info: write, warn: write, error: write };
 
+const TOPICS_MAX = 10_000;
+/** The topics of each logger, least recently used first. */
 const warned = new WeakMap<Logger, Set<string>>();
 
 export function warnOnce(log: Logger, topic: string, message: string): void {
   const topics = warned.get(log) ?? new Set();
-  if (!topics.has(topic)) log.warn(message);
+  if (!topics.delete(topic)) log.warn(message);
   warned.set(log, topics.add(topic));
+  if (topics.size > TOPICS_MAX) topics.delete(topics.values().next().value as string);
 }
+
+const wrappers = new WeakMap<Logger, Logger>();
 
 /** Wraps a user's logger, so that its failure cannot keep a run from being reported. */
 export function neverThrowing(logger: Logger): Logger {
@@ -28,5 +33,8 @@ export function neverThrowing(logger: Logger): Logger {
       write(message);
     }
   };
-  return { info: guarded("info"), warn: guarded("warn"), error: guarded("error") };
+  // Agents that share a logger share its wrapper, and so the warnings that it has logged.
+  const wrapper = wrappers.get(logger) ?? { info: guarded("info"), warn: guarded("warn"), error: guarded("error") };
+  wrappers.set(logger, wrapper);
+  return wrapper;
 }

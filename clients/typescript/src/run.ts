@@ -92,7 +92,7 @@ export class Run<Payload = unknown> {
    */
   step<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: StepOptions): Promise<T> {
     const work = () => runStep(this.#journal, name, input, fn, options);
-    return this.#calls.start(`run.step(${String(name)})`, () => this.#account.saving(work));
+    return this.#calls.start(`run.step(${String(name)})`, work);
   }
 
   /**
@@ -103,7 +103,7 @@ export class Run<Payload = unknown> {
    */
   once<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: OnceOptions<I, T>): Promise<T> {
     const work = () => runOnce(this.#journal, name, input, fn, options);
-    return this.#calls.start(`run.once(${String(name)})`, () => this.#account.saving(work));
+    return this.#calls.start(`run.once(${String(name)})`, work);
   }
 
   /** The last state that this or an earlier attempt has stored with `checkpoint`, or undefined. */

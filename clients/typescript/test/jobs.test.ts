@@ -137,3 +137,30 @@ test("a failed occurrence is found and continued with its payload", async (t) =>
   await session.call("failRun", { runId, token, error: "no luck" });
   assert.equal((await retryJob(connection, "named")).retries, 1);
 });
+
+test("each warning of the sidecar is logged once, without the webhook's path", async (t) => {
+  const { connection, log, lines } = connect(t, sidecar.address);
+  const options = { ...REQUIRED, onFailure: "http://127.0.0.1:1/s3cret" };
+  for (let round = 0; round < 2; round++) {
+    const session = await connection.session();
+    await deployJobs(connection, session, [{ name: "warned", options }], log);
+    await applyJob(connection, "also-warned", options, log);
+    await session.close();
+  }
+  const why = "onFailure: nothing will be sent there, because the setting hooks_allowed does not cover";
+  assert.deepEqual(
+    lines.filter((line) => line.includes(why)).map((line) => /job "(.*?)"/.exec(line)?.[1]),
+    ["warned", "also-warned"],
+  );
+  assert.doesNotMatch(lines.join(), /s3cret/);
+});
+
+test("a target that the same program defines later is not missing", async (t) => {
+  const { connection, log, lines } = connect(t, sidecar.address);
+  const early = { name: "early", options: { ...REQUIRED, onFailure: "late", onMissed: "typo" } };
+  await deployJobs(connection, await connection.session(), [early, { name: "late", options: REQUIRED }], log);
+  assert.deepEqual(
+    lines.flatMap((line) => /there is no job (.*) yet/.exec(line)?.[1] ?? []),
+    ["typo"],
+  );
+});

@@ -12,10 +12,12 @@ import { readUsage } from "../src/costs/usage.js";
 import { InvalidArgument } from "../src/errors.js";
 import { Permanent } from "../src/worker/outcomes.js";
 
-const OPENAI = "https://api.openai.com/v1/chat/completions";
+const OPENAI = { seller: "https://api.openai.com/v1/chat/completions" };
 
 function micros(answer: Record<string, unknown>, price?: { input: number; output: number }): number {
-  const costs = readUsage(answer).map((call) => costOf(call, "", OPENAI, price && completePrice(price)) ?? Number.NaN);
+  const costs = readUsage(answer).map(
+    (call) => costOf(call, "", { ...OPENAI, price: price && completePrice(price) }) ?? Number.NaN,
+  );
   return roundUp(costs.reduce((sum, cost) => sum + cost));
 }
 
@@ -120,6 +122,9 @@ test("bad options are rejected at once", () => {
     { price: { input: 1 } },
     { price: { input: -1, output: 1 } },
     { outsideRun: "no" },
+    ...[null, "gpt-4o", ["gpt-4o"], new Map(), { chat: "" }, { chat: { input: 1, output: 1 } }].map((models) => ({
+      models,
+    })),
     null,
   ];
   for (const options of bad) assert.throws(() => meteredFetch(options as never), InvalidArgument);

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { SpanStatusCode, trace } from "@opentelemetry/api";
 import { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
-import { NotNow } from "../src/index.js";
+import { effect, NotDone, NotNow, step } from "../src/index.js";
 import { runHandler } from "../src/testing/index.js";
 
 const exporter = new InMemorySpanExporter();
@@ -25,9 +25,25 @@ test("each attempt has a span, and only a failure is an error", async () => {
       ["run report", "deferred", SpanStatusCode.UNSET],
       ["run report", "failed", SpanStatusCode.ERROR],
       ["model", undefined, SpanStatusCode.UNSET],
+      ["step draft", "done", SpanStatusCode.UNSET],
       ["run report", "succeeded", SpanStatusCode.UNSET],
     ],
   );
   assert.equal(spans[2]?.parentSpanContext?.spanId, spans[3]?.spanContext().spanId);
-  assert.deepEqual([spans[3]?.attributes["tenure.attempt"], spans[3]?.attributes["tenure.cost.usd"]], [3, 0.5]);
+  assert.equal(spans[3]?.parentSpanContext?.spanId, spans[4]?.spanContext().spanId);
+  assert.deepEqual([spans[4]?.attributes["tenure.attempt"], spans[4]?.attributes["tenure.cost.usd"]], [3, 0.5]);
+});
+
+test("a call's span shows reuse and errors, but no arguments", async () => {
+  const draft = step("draft", (topic: string) => topic);
+  const send = effect("send", (_to: string) => Promise.reject(new NotDone("mailbox full")));
+  exporter.reset();
+  await runHandler(async () => send(await draft("classified")), { attempts: 2 }).catch(() => {});
+  const spans = exporter.getFinishedSpans().filter((span) => !span.name.startsWith("run "));
+  assert.deepEqual(
+    spans.map((span) => `${span.name} ${span.attributes["tenure.outcome"]}`),
+    ["step draft done", "effect send failed", "step draft reused", "effect send failed"],
+  );
+  assert.deepEqual([spans[1]?.status.code, spans[1]?.events[0]?.name], [SpanStatusCode.ERROR, "exception"]);
+  assert.doesNotMatch(JSON.stringify(spans.map((span) => span.attributes)), /classified/);
 });

@@ -2,6 +2,7 @@
 
 import type { wrapLanguageModel } from "ai";
 import type { Loop } from "../loops/loop.js";
+import { currentRun } from "../worker/current.js";
 import type { OpenCalls } from "./tools.js";
 
 export type Model = ReturnType<typeof wrapLanguageModel>;
@@ -25,7 +26,7 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls): Model {
   async function record(request: Request, ask: () => Promise<Turn>): Promise<Turn> {
     const turn = await loop.turn(
       request.prompt.map((each) => (each.role === "system" ? each.content : "")).join(""),
-      ask,
+      () => ask().then(countTokens),
     );
     calls.clear();
     for (const [index, part] of turn.content.entries()) if (part.type === "tool-call") calls.set(index, part);
@@ -73,6 +74,14 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls): Model {
   }
 
   return { specificationVersion, provider, modelId, supportedUrls, doGenerate, doStream };
+}
+
+/** Shows the model tokens of a turn that no meter has counted. */
+function countTokens(turn: Turn): Turn {
+  const entry = currentRun.getStore()?.entry;
+  const tokens = (turn.usage?.inputTokens?.total ?? 0) + (turn.usage?.outputTokens?.total ?? 0);
+  if (entry && !entry.cost.tokens && Number.isSafeInteger(tokens)) entry.charge("tokens", Math.max(tokens, 0));
+  return turn;
 }
 
 /** Returns the turn of a stream. From the first part that can start a tool, the parts are held instead of emitted. */

@@ -3,7 +3,15 @@
 import { TenureError } from "../errors.js";
 
 /** The feature level that introduced each feature. Sidecars before 0.3.0 state no level, and lack detailed reports. */
-const LEVELS = { detailedReports: 1, steps: 3, effectNames: 3, paths: 4 };
+const LEVELS = {
+  detailedReports: 1,
+  steps: 3,
+  effectNames: 3,
+  paths: 4,
+  callReports: 4,
+  costCauses: 4,
+  resultTypes: 4,
+};
 
 export const LATEST_LEVEL = Math.max(...Object.values(LEVELS));
 

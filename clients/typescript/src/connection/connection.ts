@@ -14,13 +14,13 @@ import { UnaryCalls } from "./unary.js";
 const CLOSE_TIMEOUT_MS = 2_000;
 
 /** Checks the options' values. `Agent` checks their names and types. Nothing is dialed before the first call. */
-export function createConnection(name: string, options: ConnectionOptions, log: Logger): Connection {
+export function createConnection(name: string, options: ConnectionOptions, log: Logger): SidecarConnection {
   return new SidecarConnection(toSettings(name, options), log);
 }
 
 const closed = (): AgentClosed => new AgentClosed("the agent has been closed", { reason: "CLIENT_CLOSED" });
 
-class SidecarConnection implements Connection, SessionHost {
+export class SidecarConnection implements Connection, SessionHost {
   readonly tenant: string;
   addressIndex: number | undefined;
   private readonly calls: UnaryCalls;
@@ -65,6 +65,12 @@ class SidecarConnection implements Connection, SessionHost {
       this.calls.close(closed());
     });
     return this.closing;
+  }
+
+  /** Ends the session and closes the channel. Unary calls in progress finish, and a later call connects again. */
+  async disconnect(): Promise<void> {
+    await this.current?.close();
+    this.calls.dropClient();
   }
 
   attached(addressIndex: number): void {

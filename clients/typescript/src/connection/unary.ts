@@ -1,6 +1,7 @@
 /** Makes unary calls, and repeats them with the same request id while that is safe (requirements 4, 5 and 7). */
 
 import { randomUUID } from "node:crypto";
+import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
   type DescMessage,
@@ -12,7 +13,7 @@ import {
 import { Client, connectivityState } from "@grpc/grpc-js";
 import { now } from "../clock.js";
 import { AgentClosed, Indefinite } from "../errors.js";
-import { metadataOf, openChannel } from "./channel.js";
+import { metadataOf, openChannel, unreachable } from "./channel.js";
 import { type Failure, fromStatus, isReadOnly, retryDelayMs, timedOut, toError } from "./failures.js";
 import type { Address, Settings } from "./options.js";
 import { encodeRequest, timeoutOf } from "./requests.js";
@@ -21,6 +22,7 @@ import type { CallOptions } from "./types.js";
 export class UnaryCalls {
   private index = 0;
   private client: Client | undefined;
+  private dialing: Promise<unknown> | undefined;
   private readonly running = new Set<AbortController>();
 
   constructor(private readonly settings: Settings) {}
@@ -83,16 +85,27 @@ export class UnaryCalls {
   }
 
   private async tryOnce(method: DescMethodUnary, request: Buffer, expiresAt: number, signal: AbortSignal) {
+    // Share a connection that is being opened. A thousand calls that start together would otherwise open one each.
+    if (this.dialing) await Promise.race([this.dialing, once(signal, "abort")]);
     const { index, settings } = this;
     // A channel that has lost its connection is replaced, so that a failure to connect is never in doubt.
     if (this.client?.getChannel().getConnectivityState(false) !== connectivityState.READY) this.dropClient();
-    const opened = this.client ?? (await openChannel(settings.addresses[index] as Address, settings, signal));
+    const opened = this.client ?? (await this.dial(settings.addresses[index] as Address, signal));
     if (opened instanceof Client && index === this.index && !signal.aborted) this.client ??= opened;
     const answer = opened instanceof Client ? await this.send(opened, method, request, expiresAt, signal) : opened;
     if (opened instanceof Client && opened !== this.client) opened.close();
     const failed = !Buffer.isBuffer(answer) && (answer.kind === "Unavailable" || answer.kind === "Indefinite");
     if (failed && index === this.index) this.moveTo((index + 1) % settings.addresses.length);
     return answer;
+  }
+
+  private dial(address: Address, signal: AbortSignal) {
+    if (signal.aborted) return unreachable(address, "no answer to a connection attempt");
+    const dialing = openChannel(address, this.settings, signal).finally(() => {
+      if (this.dialing === dialing) this.dialing = undefined;
+    });
+    this.dialing = dialing;
+    return dialing;
   }
 
   private send(client: Client, method: DescMethodUnary, request: Buffer, expiresAt: number, signal: AbortSignal) {
@@ -115,7 +128,7 @@ export class UnaryCalls {
     });
   }
 
-  private dropClient(): void {
+  dropClient(): void {
     this.client?.close();
     this.client = undefined;
   }

@@ -2,7 +2,7 @@
  * A run's allowance and spending, and their reports to the cluster (requirement 16).
  *
  * Reservations within the allowance need no call. Reports state totals, so a repeated one counts nothing twice.
- * An amount in doubt counts as spent, but may not have been billed.
+ * An unconfirmed amount counts as spent, but may not have been billed.
  */
 
 import { setTimeout as sleep } from "node:timers/promises";
@@ -15,11 +15,14 @@ import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from ".
 import type { RunContext } from "../worker/context.js";
 import { AMOUNT_MAX, type Amount, type Cost, nothingOf, perUnit, toAmount, UNITS } from "./amounts.js";
 
+const CAUSES_MAX = 64;
 const REPORT_INTERVAL_MS = 1_000;
 /** A cluster without budgets rejects every report. */
 const REJECTED_PAUSE_MS = 60_000;
 /** The cluster may notice the loss of a run later than this process does, so settling takes several tries. */
 const SETTLE_AFTER_MS = [0, 5_000, 30_000];
+/** The causes of an unconfirmed cost with which the call has not failed. */
+const ANSWERED = ["no_usage", "background"];
 
 /** The highest cost of one call, for `run.reserve`. */
 export interface ReserveOptions extends Cost {
@@ -34,13 +37,13 @@ export interface CostReport {
   inDoubt?: CostMessage;
 }
 
-/** The highest cost of one call. If it is disposed of before it is settled or freed, all of it counts as in doubt. */
+/** The highest cost of one call. If it is disposed of before it is settled or freed, all of it counts as unconfirmed. */
 export interface Reservation extends AsyncDisposable {
-  /** Counts the real cost, and frees the rest. In a unit that is left out, the reserved amount counts as in doubt. */
+  /** Counts the real cost, and frees the rest. In a unit that is left out, the reserved amount counts as unconfirmed. */
   settle(cost: Cost): void;
   /** Frees the reservation of a call that is known not to have been processed. */
   free(): void;
-  /** Counts the whole reservation as in doubt, unless it has already ended. */
+  /** Counts the whole reservation as unconfirmed, unless it has already ended. */
   doubt(): void;
 }
 
@@ -51,10 +54,16 @@ export class Account {
   readonly #spent = perUnit(() => 0);
   readonly #open = perUnit(() => 0);
   readonly #inDoubt = perUnit(() => 0);
+  /** The number of calls with an unconfirmed cost, by the code of their `CostCause`. */
+  readonly #causes = new Map<string, number>();
   /** The units in which the handler has stated a cost. */
   readonly #named = new Set<keyof Amount>();
-  /** The cost that the next attempt need not spend again. */
+  /** The total without failed calls, which the next attempt need not repeat. */
+  readonly #answered = perUnit(() => 0);
+  /** The part of that which it need not repeat either: see `checkpointed` and `saving`. */
   #saved = perUnit(() => 0);
+  /** By the key of their step or effect. */
+  readonly #failedTries = new Map<string, Amount>();
   #allowance: Share;
   #confirmed = { spent: perUnit(() => 0), version: 0n };
   /** Set if the last report found a budget exhausted. */
@@ -88,19 +97,27 @@ export class Account {
     return this.#allowance.usdMicros !== undefined && !this.#allowance.free;
   }
 
+  /** Aborts when the final cost is taken. */
+  get finished(): AbortSignal {
+    return this.#finished.signal;
+  }
+
   /** Reserves the highest cost of a call. Rejects with `OverBudget` if it does not fit. */
   async reserve(options: ReserveOptions): Promise<Reservation> {
     const reserved = toAmount(options, { wait: "any", signal: "signal" });
-    await this.take(reserved, toMs(options.wait ?? "30s", "wait"), options.signal);
+    const { callLog } = this.#context;
+    const entry = callLog.current;
+    await callLog.waiting("budget", this.take(reserved, toMs(options.wait ?? "30s", "wait"), options.signal));
     let open = true;
-    const end = (known: Partial<Amount>): void => {
+    const end = (known: Partial<Amount>, cause?: string): void => {
       if (!open) throw new InvalidArgument("this reservation has already ended. Add further cost with run.spend()");
       open = false;
-      this.release(reserved, known);
+      this.release(reserved, known, {}, entry, cause);
     };
-    const doubt = (): void => (open ? end({}) : undefined);
+    const doubt = (cause: string): void => (open ? end({}, cause) : undefined);
     const free = (): void => end(nothingOf(reserved));
-    return { settle: (cost) => end(toAmount(cost)), free, doubt, [Symbol.asyncDispose]: async () => doubt() };
+    const settle = (cost: Cost): void => end(toAmount(cost));
+    return { settle, free, doubt: () => doubt("error"), [Symbol.asyncDispose]: async () => doubt("unsettled") };
   }
 
   /** Counts a cost that had no reservation. Then throws `OverBudget` if a budget is known to be exhausted. */
@@ -141,12 +158,21 @@ export class Account {
     for (const unit of UNITS) this.#open[unit] += amount[unit] ?? 0;
   }
 
-  /** Ends a reservation. A unit that is not `known` counts as in doubt, with the reserved amount or `atLeast`. */
-  release(reserved: Partial<Amount>, known: Partial<Amount>, atLeast: Partial<Amount> = {}): void {
+  /** Ends a reservation. A unit that is not `known` counts as unconfirmed, with the reserved amount or `atLeast`. */
+  release(
+    reserved: Partial<Amount>,
+    known: Partial<Amount>,
+    atLeast: Partial<Amount> = {},
+    entry = this.#context.callLog.current,
+    cause = "no_usage",
+  ): void {
+    if (UNITS.some((unit) => known[unit] === undefined && (reserved[unit] || atLeast[unit]))) this.#count(cause);
     for (const unit of UNITS) {
       const cost = known[unit] ?? Math.max(reserved[unit] ?? 0, atLeast[unit] ?? 0);
       this.#open[unit] -= reserved[unit] ?? 0;
       this.#spent[unit] += cost;
+      if (known[unit] !== undefined || ANSWERED.includes(cause)) this.#answered[unit] += cost;
+      entry.charge(unit, cost);
       if (known[unit] === undefined) this.#inDoubt[unit] += cost;
       else this.#named.add(unit);
     }
@@ -155,19 +181,31 @@ export class Account {
 
   /** Notes that the next attempt need not spend again what has been spent so far. */
   checkpointed(): void {
-    this.#saved = { ...this.#spent };
+    this.#saved = { ...this.#answered };
+    this.#failedTries.clear();
   }
 
-  /** Runs a step or an effect. Its result is stored, so the next attempt need not spend again what it spends. */
-  async saving<T>(work: () => Promise<T>): Promise<T> {
-    const [before, spent] = [{ ...this.#spent }, this.#spent];
-    const result = await work();
-    // Concurrent steps see each other's costs, so the sum is limited to the total.
-    this.#saved = perUnit((unit) => Math.min(this.#saved[unit] + spent[unit] - before[unit], spent[unit]));
-    return result;
+  /** Runs a step or an effect. The next attempt repeats only its last try, and only if that try failed. */
+  async saving<T>(key: string, work: () => Promise<T>): Promise<T> {
+    const save = (cost?: Amount): void => {
+      // Concurrent steps see each other's costs, so the sum is limited to the total.
+      this.#saved = perUnit((unit) => Math.min(this.#saved[unit] + (cost?.[unit] ?? 0), this.#answered[unit]));
+    };
+    save(this.#failedTries.get(key));
+    this.#failedTries.delete(key);
+    const before = { ...this.#answered };
+    const cost = (): Amount => perUnit((unit) => this.#answered[unit] - before[unit]);
+    try {
+      const result = await work();
+      save(cost());
+      return result;
+    } catch (error) {
+      this.#failedTries.set(key, cost());
+      throw error;
+    }
   }
 
-  /** Closes the account, and returns the final cost. Open reservations count as in doubt. */
+  /** Closes the account, and returns the final cost. Open reservations count as unconfirmed. */
   finish(): CostReport {
     if (this.#final) return this.#final;
     const { message, log } = this.#context;
@@ -175,11 +213,13 @@ export class Account {
     this.#unsubscribe();
     clearTimeout(this.#timer);
     const [total, inDoubt] = [this.#total(), perUnit((unit) => this.#inDoubt[unit] + this.#open[unit])];
+    if (UNITS.some((unit) => this.#open[unit])) this.#count("unsettled");
     const guesses = [this.#allowance.reserved, this.#allowance.fallback, message.share?.fallback].map(fromMessage);
     for (const unit of total.micros || total.tokens ? UNITS : []) {
       const assumed = Math.max(this.#limit()[unit], ...guesses.map((guess) => guess[unit]));
       if (this.#named.has(unit) || assumed === 0 || assumed === Infinity) continue;
       total[unit] = inDoubt[unit] = assumed;
+      this.#count("unreported");
       const name = unit === "micros" ? "usd" : "tokens";
       log.warn(`job ${message.job} has a budget in ${name} and reports none, so its estimate counts. Pass ${name}`);
     }
@@ -205,6 +245,11 @@ export class Account {
     }
   }
 
+  #count(cause: string): void {
+    if (!supports(this.#context.message, "costCauses")) return;
+    this.#causes.set(cause, (this.#causes.get(cause) ?? 0) + 1);
+  }
+
   #limit(): Amount {
     return {
       micros: Number(this.#allowance.usdMicros ?? Infinity),
@@ -222,11 +267,14 @@ export class Account {
 
   #fields(spent: Amount, inDoubt: Amount): CostReport {
     const hasDoubt = this.#sendsDoubt && (inDoubt.micros || inDoubt.tokens);
-    return { spent: toMessage(spent), ...(hasDoubt ? { inDoubt: toMessage(inDoubt) } : {}) };
+    const causes = [...this.#causes].slice(0, CAUSES_MAX).map(([code, count]) => ({ code, count: BigInt(count) }));
+    return { spent: toMessage(spent), ...(hasDoubt ? { inDoubt: toMessage(inDoubt, causes) } : {}) };
   }
 
   #over(answer: ExtendShareResponse, total: Amount): OverBudget {
-    const needed = toMessage(perUnit((unit) => total[unit] - this.#saved[unit]));
+    // A call may have ended since the request, below its reservation.
+    const more = perUnit((unit) => Math.max(total[unit] - this.#spent[unit], 0));
+    const needed = toMessage(perUnit((unit) => more[unit] + this.#answered[unit] - this.#saved[unit]));
     const facts = {
       budget: answer.refusedBy,
       new_window_wall_ms: String(answer.newWindowWallMs),
@@ -338,9 +386,9 @@ function unlessAborted<T>(work: Promise<T>, signals: AbortSignal[]): Promise<T> 
   });
 }
 
-function toMessage({ micros, tokens }: Amount): CostMessage {
+function toMessage({ micros, tokens }: Amount, causes: { code: string; count: bigint }[] = []): CostMessage {
   const clamp = (amount: number): bigint => BigInt(Math.min(amount, AMOUNT_MAX));
-  return create(CostSchema, { usdMicros: clamp(micros), tokens: clamp(tokens) });
+  return create(CostSchema, { usdMicros: clamp(micros), tokens: clamp(tokens), causes });
 }
 
 function fromMessage(cost?: CostMessage): Amount {

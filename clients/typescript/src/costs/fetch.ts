@@ -2,30 +2,41 @@
 
 import { checkChoice, checkOptions, wrongValue } from "../arguments.js";
 import { type Duration, toMs } from "../durations.js";
+import { shorten } from "../effects/descriptions.js";
 import { classifyError, outcomeOfStatus } from "../effects/outcomes.js";
 import { InvalidArgument } from "../errors.js";
+import { CallKind } from "../generated/tenure/v1/job_pb.js";
 import { acquireLimit, holdLimit } from "../limits.js";
-import { standardError } from "../log.js";
-import type { RunContext } from "../worker/context.js";
-import { currentRun } from "../worker/current.js";
-import type { Account } from "./account.js";
-import { AMOUNT_MAX, type Amount, checkTokens, nothingOf, roundUp } from "./amounts.js";
-import { entries, fields } from "./json.js";
-import { completePrice, costOf, highestCost, type Price } from "./prices.js";
+import type { CallLog, Entry } from "../worker/call-log.js";
+import { type CurrentRun, currentRun } from "../worker/current.js";
+import { AMOUNT_MAX, type Amount, checkTokens, nothingOf } from "./amounts.js";
+import { awaitUsage, countFinished } from "./background.js";
+import { fields } from "./json.js";
+import { Meter } from "./meter.js";
+import { checkModels, completePrice, type Price, type Pricing } from "./prices.js";
 import { deferralOf, LIMIT_HEADER } from "./providers.js";
 import { deliver, lastFailures } from "./rejections.js";
-import { kindOf, type ModelRequest, readRequest } from "./requests.js";
+import { kindOf, type ModelRequest, readRequest, storedResponseId } from "./requests.js";
 import { ResponseReader } from "./responses.js";
-import { readUsage } from "./usage.js";
+import { reportedCost } from "./usage.js";
+import { warnAboutWebSockets, watchWebSockets } from "./websockets.js";
 
-const [SIZES_MAX, NOTES_MAX, ERROR_BYTES_MAX, LIMIT_WAIT_MS] = [10_000, 100, 65_536, 60_000];
-const NO_PRICE = "Install or upgrade @pydantic/genai-prices, or pass meteredFetch({ price: { input, output } })";
+const [NOTES_MAX, ERROR_BYTES_MAX, LIMIT_WAIT_MS] = [100, 65_536, 60_000];
+const NO_PRICE =
+  'If that names a deployment or a router, pass its model: meteredFetch({ models: { NAME: "gpt-4o" } }). ' +
+  "Otherwise, install or upgrade @pydantic/genai-prices, or pass meteredFetch({ price: { input, output } })";
+const FETCHED_OUTSIDE = "a background response was fetched outside a run, so its cost counts toward no budget";
+const FETCHED_UNKNOWN =
+  "a fetched response is unknown to this process, so its cost counts now. If another process has counted it, it counts " +
+  "twice. To prevent that, fetch it inside a step";
 
 export interface MeteredFetchOptions {
   /** A shared limit that each request waits for, for up to 60 s. A 429 that names a delay holds it on all replicas. */
   limit?: string;
   /** The price of all models that this function calls. By default, @pydantic/genai-prices has the prices. */
   price?: Price;
+  /** Maps the name of a deployment or a router to the model whose price applies: `{ "prod-chat": "gpt-4o" }`. */
+  models?: Readonly<Record<string, string>>;
   /** The provider whose listed prices apply, such as "azure". By default the URL and the model decide. */
   provider?: string;
   /** The output to reserve for a request that states no maximum. Defaults to 8,192. */
@@ -40,13 +51,12 @@ export interface MeteredFetchOptions {
   fetch?: typeof fetch;
 }
 
-type Run = { context: RunContext; account: Account };
-
 /** Returns a `fetch` for the OpenAI, Anthropic and AI SDKs. One serves all runs of a process. */
 export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
   checkOptions(options, "meteredFetch", {
     limit: "string",
     price: "object",
+    models: "any",
     provider: "string",
     assumedOutputTokens: "number",
     assumedInputTokens: "number",
@@ -58,35 +68,31 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
   checkChoice(outsideRun, "outsideRun", ["throw", "allow"]);
   if (limit === "") throw wrongValue("limit", "the name of a shared limit", limit);
   const price = options.price && completePrice(options.price);
+  const models = options.models === undefined ? undefined : checkModels(options.models, options.provider);
   const waitMs = toMs(options.wait ?? "30s", "wait");
   const assumed = {
     input: checkTokens(options.assumedInputTokens ?? 100_000, "assumedInputTokens"),
     output: checkTokens(options.assumedOutputTokens ?? 8_192, "assumedOutputTokens"),
   };
-  /** The model tokens of recent responses and their items, to which a later request can refer by ID. */
-  const sizes = new Map<unknown, number>();
-  const [warned, rejectsStreamOptions] = [new Set<string>(), new Set<string>()];
-
-  function warnOnce(run: Run | undefined, text: string): void {
-    if (warned.has(text) || warned.size >= NOTES_MAX) return;
-    warned.add(text);
-    (run?.context.log ?? standardError).warn(text);
-  }
+  const [meter, rejectsStreamOptions] = [new Meter(), new Set<string>()];
+  watchWebSockets();
 
   /** Reserves the request's highest cost, and waits for the shared limit. */
-  async function admit(run: Run, request: ModelRequest, seller: string, cancel?: AbortSignal) {
+  async function admit(run: CurrentRun, request: ModelRequest, pricing: Pricing, cancel?: AbortSignal) {
     const { context, account } = run;
-    const cost = highestCost(request, seller, price);
-    const reserved = { micros: cost && roundUp(cost), tokens: Math.min(request.input + request.output, AMOUNT_MAX) };
-    await account.take(reserved, waitMs, cancel);
+    const cost = meter.estimate(run, request, pricing);
+    const reserved = { micros: cost, tokens: Math.min(request.input + request.output, AMOUNT_MAX) };
+    await context.callLog.waiting("budget", account.take(reserved, waitMs, cancel));
     try {
+      warnAboutWebSockets(run);
       const unpriced = `the price of model ${JSON.stringify(request.model)} is unknown`;
       // Only an admitted run knows which units are capped.
       if (cost === undefined && account.capsDollars) {
         const problem = `job ${context.message.job} has a cap in dollars, but ${unpriced}, so the request was not sent`;
         throw new InvalidArgument(`${problem}. ${NO_PRICE}. For a model that costs nothing, both prices are 0`);
       }
-      if (cost === undefined) warnOnce(run, `${unpriced}, so only its tokens count. ${NO_PRICE}`);
+      if (cost === undefined)
+        meter.warnOnce(run, `${unpriced}, so only its tokens and a reported charge count. ${NO_PRICE}`);
       if (limit) {
         // The wait must end before the run times out, because a timeout would use up an attempt.
         const wait = Math.min(LIMIT_WAIT_MS, Math.max(context.remainingMs() / 2, 0));
@@ -102,24 +108,20 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     return reserved;
   }
 
-  /** Returns the cost that a response has reported so far. */
-  function measure(run: Run, { answer, complete }: ResponseReader, model: string, seller: string): Partial<Amount> {
-    if (!answer) return {};
-    try {
-      const calls = readUsage(answer);
-      const tokens = calls.reduce((sum, call) => sum + call.input + call.output + call.unexplained, 0);
-      const micros = calls.reduce((sum, call) => sum + (costOf(call, model, seller, price) ?? Number.NaN), 0);
-      for (const each of complete ? [answer, ...entries(answer.output)] : []) {
-        if (typeof each.id !== "string" || each.id.length > 256) continue;
-        sizes.set(each.id, (each !== answer && calls[0]?.output) || tokens);
-        if (sizes.size > SIZES_MAX) sizes.delete(sizes.keys().next().value);
+  /** Passes on a response that an earlier request has started, and counts it if it has finished in the background. */
+  function observeStored(run: CurrentRun | undefined, key: string, response: Response, pricing: Pricing): Response {
+    const reader = new ResponseReader(1, false);
+    const charge = (isKnown: boolean): boolean => {
+      if (!run || run.account.finished.aborted) {
+        if (outsideRun === "throw") meter.warnOnce(run, FETCHED_OUTSIDE);
+        return false;
       }
-      // Some servers fill in zeros for a usage that they do not know.
-      return tokens ? { micros: Number.isNaN(micros) ? undefined : roundUp(micros), tokens } : {};
-    } catch (error) {
-      warnOnce(run, `the usage of a response cannot be read, so its reservation counts: ${fields(error).message}`);
-      return {};
-    }
+      if (!isKnown) meter.warnOnce(run, FETCHED_UNKNOWN);
+      const { known, atLeast } = meter.measure(run, reader, pricing);
+      run.account.release({}, known, atLeast);
+      return true;
+    };
+    return observe(response, reader, () => countFinished(key, reader, charge));
   }
 
   return async function metered(input, init): Promise<Response> {
@@ -127,11 +129,16 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     const url = new URL(original?.url ?? String(input));
     // The query is left out, because it can contain an API key.
     const path = url.pathname.replace(/\/+$/, "");
-    const [endpoint, kind] = [url.origin + path, kindOf(init?.method ?? original?.method ?? "GET", path)];
-    const run = currentRun.getStore();
+    const method = init?.method ?? original?.method ?? "GET";
+    const [endpoint, kind, storedId] = [url.origin + path, kindOf(method, path), storedResponseId(method, path)];
+    const [run, pricing] = [currentRun.getStore(), { seller: options.provider ?? endpoint, price, models }];
+    if (storedId) {
+      const response = await send(input, init);
+      return response.ok ? observeStored(run, `${url.host} ${storedId}`, response, pricing) : response;
+    }
     if (kind === "unknown") {
       const shown = path.replace(/\/[^/]*\d[^/]{7,}/g, "/ID");
-      warnOnce(run, `POST ${shown} is not metered. If it costs money, record that with run.spend({ usd })`);
+      meter.warnOnce(run, `POST ${shown} is not metered. If it costs money, record that with run.spend({ usd })`);
     }
     if (kind === "free" || kind === "unknown" || (!run && outsideRun === "allow")) return send(input, init);
     const headers = new Headers(init?.headers ?? original?.headers);
@@ -150,13 +157,16 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     const { account, context } = run;
     const given = init?.body ?? original?.body;
     const content = typeof given === "string" ? given : Buffer.from(await new Response(given).arrayBuffer());
-    const request = readRequest(path, content.toString(), assumed, sizes);
-    const seller = options.provider ?? endpoint;
+    const request = readRequest(path, content.toString(), assumed, meter.sizes, models);
+    const { entry, end } = showRequest(context.callLog, request.model);
     let reserved: Partial<Amount>;
     try {
-      reserved = await admit(run, request, seller, init?.signal ?? original?.signal);
+      reserved = await context.callLog.inside(entry, () =>
+        admit(run, request, pricing, init?.signal ?? original?.signal),
+      );
       lastFailures.delete(account);
     } catch (error) {
+      end(error);
       lastFailures.set(account, error);
       return deliver(error, headers);
     }
@@ -168,21 +178,45 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     try {
       response = await send(input, { ...init, headers: [...headers], body: bodyWithUsage ?? content });
     } catch (error) {
-      account.release(reserved, classifyError(error) === "notDone" ? nothingOf(reserved) : {});
+      account.release(
+        reserved,
+        classifyError(error) === "notDone" ? nothingOf(reserved) : {},
+        {},
+        entry,
+        causeOf(error, context.signal.aborted ? "unsettled" : "timeout"), // SDKs abort a request at their timeout
+      );
+      end(error);
       throw error;
     }
     if (response.ok) {
       const reader = new ResponseReader(request.choices, bodyWithUsage !== undefined);
-      return observe(response, reader, (ended) => {
-        if (ended && !reader.answer)
-          warnOnce(run, `${endpoint} reported no usage, so the reservation counts as in doubt`);
-        const cost = measure(run, reader, request.model, seller);
-        account.release(reserved, reader.complete ? cost : {}, cost);
+      reader.reported = reportedCost({ cost: response.headers.get("x-litellm-response-cost") });
+      const settle = (final = reader, cause = "background"): void => {
+        const { known, atLeast } = meter.measure(run, final, pricing, request);
+        account.release(reserved, known, atLeast, entry, cause);
+      };
+      reader.onBackground = (id) => awaitUsage(run, `${url.host} ${id}`, settle);
+      return observe(response, reader, (ended, thrown) => {
+        const isCut = ended && !(reader.complete || reader.ended);
+        const error =
+          thrown ?? (reader.failed ? "the response is an error" : isCut ? "the response was cut off" : undefined);
+        if (reader.backgroundId) countFinished(`${url.host} ${reader.backgroundId}`, reader);
+        else settle(reader, reader.failed ? "error" : causeOf(error));
+        if (ended && !reader.answer && !reader.backgroundId)
+          meter.warnOnce(run, `${endpoint} reported no usage, so its cost is unconfirmed`);
+        end(error);
       });
     }
 
     const { status } = response;
-    account.release(reserved, outcomeOfStatus(status) === "notDone" ? nothingOf(reserved) : {});
+    account.release(
+      reserved,
+      outcomeOfStatus(status) === "notDone" ? nothingOf(reserved) : {},
+      {},
+      entry,
+      `http_${status}`,
+    );
+    end(`HTTP ${status} ${response.statusText}`.trim());
     const text = await peek(response);
     if (bodyWithUsage && [400, 422].includes(status) && /stream_options|include_usage/.test(text)) {
       // The server has rejected only the field that was added to the caller's request.
@@ -203,11 +237,37 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
   };
 }
 
+/** Returns the code of `CostCause` for a request that ended without its usage. */
+function causeOf(error: unknown, ifAborted = "unsettled"): string {
+  if (error === undefined) return "no_usage";
+  const names = `${fields(error).name} ${fields(fields(error).cause).name}`;
+  return names.includes("Timeout") ? "timeout" : names.includes("Abort") ? ifAborted : "connection";
+}
+
+/** Reports a request as a call. Directly inside a loop's turn, it is that turn, which ends when the SDK stops trying. */
+function showRequest(callLog: CallLog, model: string): { entry: Entry; end(error: unknown): void } {
+  const [turn, name] = [callLog.current, shorten(model || "model", 128)];
+  if (turn.shown.kind === CallKind.MODEL) {
+    turn.shown.detail = `${turn.shown.detail?.split(",")[0]}, ${name}`;
+    return { entry: turn, end() {} };
+  }
+  const entry = callLog.start({ kind: CallKind.MODEL, name });
+  const end = (error: unknown): void => {
+    if (error !== undefined) entry.fail(error);
+    entry.end();
+  };
+  return { entry, end };
+}
+
 /** Passes the body through `reader`, and calls `settle` once: when the usage is final, or the body ends in any way. */
-function observe(response: Response, reader: ResponseReader, settle: (ended: boolean) => void): Response {
+function observe(
+  response: Response,
+  reader: ResponseReader,
+  settle: (ended: boolean, error: unknown) => void,
+): Response {
   let open = true;
-  const finish = (ended = false): void => {
-    if (open) settle(ended);
+  const finish = (ended = false, error?: unknown): void => {
+    if (open) settle(ended, error);
     open = false;
   };
   if (!response.body) {
@@ -215,7 +275,7 @@ function observe(response: Response, reader: ResponseReader, settle: (ended: boo
     return response;
   }
   const source = response.body.getReader();
-  source.closed.catch(() => finish());
+  source.closed.catch((error) => finish(false, error));
   const body = new ReadableStream<Uint8Array>({
     async pull(controller) {
       for (;;) {

@@ -5,8 +5,9 @@
  */
 
 import type * as Library from "@pydantic/genai-prices";
-import { checkOptions } from "../arguments.js";
+import { checkOptions, entries, invalid, wrongValue } from "../arguments.js";
 import { checkDollars } from "./amounts.js";
+import { isPlain } from "./fees.js";
 import type { ModelRequest } from "./requests.js";
 import type { Usage } from "./usage.js";
 
@@ -21,6 +22,23 @@ export interface Price {
   /** The price of a write that is kept for an hour or more. Defaults to twice `input`. */
   cacheWrite1h?: number;
 }
+
+/** The source of the prices for one request. */
+export interface Pricing {
+  /** An API's URL or a provider's ID. */
+  seller: string;
+  price?: Required<Price>;
+  /** Maps the names of deployments and routers to listed models. */
+  models?: ReadonlyMap<string, string>;
+}
+
+/** The price of the image tool if its model is not named or not listed. */
+const IMAGE_MODEL = "gpt-image-2";
+/** A router's suffix, as in "openai/gpt-4o-mini:online". */
+const VARIANT = /(?<=^[^:]+\/[^:]+):[a-z][a-z:-]*$/;
+/** Anthropic's surcharge on all model tokens for inference in the United States. */
+const US_FACTOR = 1.1;
+const FEES = { web_searches: "web_search", storage_searches: "file_search" };
 
 let library: typeof Library | null | undefined;
 
@@ -45,11 +63,25 @@ export function completePrice(price: Price): Required<Price> {
   return all;
 }
 
-/** Returns the highest cost of a request, or undefined. `seller` is an API's URL or a provider's ID. */
-export function highestCost(request: ModelRequest, seller: string, price?: Required<Price>): number | undefined {
-  const { input, output } = request;
+export function checkModels(models: unknown, seller = "openai"): Map<string, string> {
+  const pairs = entries(models, "models").map(([name, model]) => {
+    if (typeof model !== "string" || !model || !name) {
+      throw wrongValue("models", 'an object that maps names to models, such as { "prod-chat": "gpt-4o" }', models);
+    }
+    if (findMapped(model, seller)) return [name, model] as const;
+    const problem = `models maps ${JSON.stringify(name)} to ${JSON.stringify(model)}, which is not in the price list`;
+    const remedy =
+      "Check its spelling, name its provider, install or upgrade @pydantic/genai-prices, or pass price instead";
+    throw invalid("models", `${problem}. ${remedy}`);
+  });
+  return new Map(pairs);
+}
+
+/** Returns the highest cost of a request's model tokens, or undefined if they have no price. */
+export function highestCost(request: ModelRequest, pricing: Pricing): number | undefined {
+  const [{ input, output }, { price }] = [request, pricing];
   if (price) return input * Math.max(...Object.values({ ...price, output: 0 })) + output * price.output;
-  const listing = find(request.model, seller);
+  const listing = lookUp(request.model, pricing);
   if (!listing) return undefined;
   // An account's settings can choose any service tier, and a discount may end before the response arrives.
   const contexts = [{}, ...(listing.calculate({})?.model.price_variants ?? []).map((variant) => variant.when)];
@@ -58,26 +90,48 @@ export function highestCost(request: ModelRequest, seller: string, price?: Requi
   return Math.max(...lists.map((prices) => dearest(prices, input, output)));
 }
 
-/** Returns the cost of a call, or undefined if it has no price. */
-export function costOf(usage: Usage, requested: string, seller: string, price?: Required<Price>): number | undefined {
-  const { input, output, cacheRead, cacheWrite, longWrite, unexplained } = usage;
-  const { web_searches = 0, storage_searches = 0 } = usage.units;
-  const needsList = !price || usage.isAdvisor || web_searches || storage_searches;
-  const listing = needsList ? (find(usage.model, seller) ?? find(requested, seller)) : undefined;
-  const prices = listing?.calculate({}, usage.context)?.model_price ?? {};
-  const rateOf = (key: string) => rate(prices[key], input);
-  const fees =
-    1_000 * (web_searches * rateOf("web_searches_kcount") + storage_searches * rateOf("storage_searches_kcount"));
-  // The given price is that of the requested model, and an advisor is usually dearer.
-  if (price && !(usage.isAdvisor && listing)) {
-    const cache =
-      cacheRead * price.cacheRead + (cacheWrite - longWrite) * price.cacheWrite + longWrite * price.cacheWrite1h;
-    const rest = unexplained * Math.max(price.input, price.output) + fees;
-    return (input - cacheRead - cacheWrite) * price.input + output * price.output + cache + rest;
+/** Returns the cost of a call, or undefined if it has no price. Adds what that cost leaves out to `unpriced`. */
+export function costOf(usage: Usage, requested: string, pricing: Pricing, unpriced: string[] = []): number | undefined {
+  const { input, helper, context } = usage;
+  const fallback = helper === "image" ? IMAGE_MODEL : requested;
+  const own = lookUp(usage.model, pricing);
+  const listing = own ?? lookUp(fallback, pricing);
+  // The given price is that of the requested model, and a helper is usually dearer.
+  const price = helper && listing ? undefined : pricing.price;
+  if (helper && !own) unpriced.push(`the ${helper} model ${usage.model ?? "(unnamed)"}, priced as ${fallback},`);
+  const variant = VARIANT.exec(requested)?.[0];
+  if (variant && ![":free", ":latest"].includes(variant)) unpriced.push(`the model variant ${variant}`);
+  const listed = listing?.calculate({}, context);
+  const variants = price ? [] : (listed?.model.price_variants ?? []);
+  const isUs = context.inference_geo === "us";
+  for (const [key, value] of Object.entries(context)) {
+    const isListed = variants.some(({ when }) => when[key] === value) || (key === "inference_geo" && isUs);
+    if (!isListed && !isPlain(value)) unpriced.push(`${key} ${JSON.stringify(value)}`);
   }
-  if (usage.billed || !listing) return usage.billed;
+  let fees = 0;
+  for (const [unit, tool] of Object.entries(FEES)) {
+    const [uses = 0, fee] = [usage.units[unit], listed?.model_price[`${unit}_kcount`]];
+    if (uses && fee === undefined) unpriced.push(`the tool ${tool}`);
+    fees += 1_000 * uses * rate(fee, input);
+  }
+  const tokens = price ? givenCost(usage, price) : listing && listedCost(usage, listing);
+  return tokens === undefined ? undefined : tokens * (isUs ? US_FACTOR : 1) + fees;
+}
+
+function givenCost(usage: Usage, price: Required<Price>): number {
+  const { input, output, cacheRead, cacheWrite, longWrite, unexplained } = usage;
+  const cache =
+    cacheRead * price.cacheRead + (cacheWrite - longWrite) * price.cacheWrite + longWrite * price.cacheWrite1h;
+  const rest = unexplained * Math.max(price.input, price.output);
+  return (input - cacheRead - cacheWrite) * price.input + output * price.output + cache + rest;
+}
+
+function listedCost(usage: Usage, listing: NonNullable<ReturnType<typeof find>>): number {
+  const { input, output, cacheRead, cacheWrite, longWrite, unexplained } = usage;
+  const prices = listing.calculate({}, usage.context)?.model_price ?? {};
+  const rateOf = (key: string) => rate(prices[key], input);
   const counts = {
-    ...usage.units,
+    ...Object.fromEntries(Object.entries(usage.units).filter(([unit]) => !(unit in FEES))),
     input_tokens: input,
     output_tokens: output,
     cache_read_tokens: cacheRead,
@@ -87,7 +141,7 @@ export function costOf(usage: Usage, requested: string, seller: string, price?: 
   };
   const listed = listing.calculate(counts, usage.context)?.total_price;
   // The library rejects counts that contradict each other.
-  const cost = listed === undefined ? dearest(prices, input, output) + fees : listed * 1e6;
+  const cost = listed === undefined ? dearest(prices, input, output) : listed * 1e6;
   const unlisted = longWrite * Math.max(unlistedLongWrite(prices, input) - rateOf("cache_write_mtok"), 0);
   return cost + unlisted + unexplained * Math.max(rateOf("input_mtok"), rateOf("output_mtok"));
 }
@@ -114,9 +168,22 @@ function dearest(prices: Library.ModelPrice, input: number, output: number): num
   return input * inputRate + output * Math.max(0, ...rates(true)) + 1_000 * rate(prices.requests_kcount, input);
 }
 
-function find(model: string | undefined, seller: string) {
+function lookUp(model: string | undefined, { seller, models }: Pricing) {
+  if (!model) return undefined;
+  const base = model.replace(VARIANT, "");
+  const mapped = models?.get(model) ?? models?.get(base);
+  if (mapped) return findMapped(mapped, seller);
+  return find(model, seller) ?? (base === model || model.includes(":free") ? undefined : find(base, seller));
+}
+
+/** A mapping may name a model as its maker does, and not as its reseller does. */
+function findMapped(model: string, seller: string) {
+  return find(model, seller) ?? find(model, "openai");
+}
+
+function find(model: string, seller: string) {
   if (library === undefined) library = load();
-  if (!library || !model) return undefined;
+  if (!library) return undefined;
   const { calcPrice, findProvider } = library;
   const provider = findProvider(seller.includes("://") ? { providerApiUrl: seller } : { providerId: seller })?.id;
   const bare = model.slice(model.lastIndexOf("/") + 1);

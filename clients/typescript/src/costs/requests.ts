@@ -3,6 +3,7 @@
  * bounds the input. Content that the request only refers to counts as an assumption.
  */
 
+import { hostedTools, unpricedInRequest } from "./fees.js";
 import { entries, type Fields, fields, parse } from "./json.js";
 
 /** Model tokens that a provider adds: its chat template, and its instructions for calling tools. */
@@ -18,8 +19,6 @@ const FOREIGN_PATH =
   /([gG]enerateContent|[eE]mbedContents?|\/model\/.+\/(converse|invoke)[a-z-]*|\/(language|embedding)-model)$/;
 const IMAGE_TYPE = /^(image|image_url|input_image|computer_screenshot)$/;
 const FILE_TYPE = /^(file|input_file|document|input_audio|audio|audio_url|video|video_url)$/;
-/** The provider runs all other tools itself, and adds their results to the input. */
-const CALLER_TOOL = /^(function|custom|namespace|local_shell|apply_patch|computer|bash|text_editor|memory)/;
 /** These hold the caller's own JSON, in which "type": "image" does not mean an image. */
 const SCHEMA_KEYS = ["tools", "functions", "response_format"];
 const CONTEXT_KEYS = ["conversation", "web_search_options", "mcp_servers", "container"];
@@ -33,6 +32,14 @@ export interface ModelRequest {
   typical: number;
   /** The number of alternative answers. */
   choices: number;
+  /** The types of the tools that the provider runs. */
+  hosted: string[];
+  /** The tools and options whose fees count only if the response reports its cost. */
+  unpriced: string[];
+  /** The requested service tier. */
+  tier: string;
+  /** The model of the tool that generates images. */
+  imageModel?: string;
   /** The body to send instead, if the stream would otherwise not report its usage. */
   bodyWithUsage?: string;
 }
@@ -44,15 +51,26 @@ export function kindOf(method: string, path: string): "free" | "model" | "foreig
   return MODEL_PATH.test(path) ? "model" : STORAGE_PATH.test(path) ? "free" : "unknown";
 }
 
+/** Returns the ID of the stored response that a request fetches or cancels. */
+export function storedResponseId(method: string, path: string): string | undefined {
+  const [, id, cancel] = /\/responses\/([^/]+)(\/cancel)?$/.exec(path) ?? [];
+  return method.toUpperCase() === (cancel ? "POST" : "GET") ? id : undefined;
+}
+
 /** `sizes` has the model tokens that the IDs of earlier responses and their items stand for. */
 export function readRequest(
   path: string,
   content: string,
   assumed: { input: number; output: number },
   sizes: ReadonlyMap<unknown, number>,
+  models?: ReadonlyMap<string, string>,
 ): ModelRequest {
   const body = fields(parse(content));
-  const model = String(body.model ?? /\/(?:models|deployments)\/([^/:]+)/.exec(path)?.[1] ?? "");
+  const inPath = /\/(?:models|deployments)\/([^/:]+)/.exec(path)?.[1] ?? "";
+  // Azure calls the deployment in the URL, whichever model the body names.
+  const model = models?.has(inPath) ? inPath : String(body.model ?? inPath);
+  const [hosted, unpriced] = [hostedTools(body.tools), unpricedInRequest(path, body)];
+  const named = { model, hosted, unpriced, tier: String(body.service_tier ?? ""), imageModel: imageModelOf(body) };
   let [size, images, stored, unseen] = [Buffer.byteLength(content), 0, 0, hasUnseenContext(body) ? assumed.input : 0];
   const refer = (id: unknown, otherwise: number): void => {
     stored += sizes.get(id) ?? 0;
@@ -75,9 +93,10 @@ export function readRequest(
       }
     }
   }
-  let input = size + stored + unseen + images * (model.includes("gpt-4o-mini") ? MINI_IMAGE_TOKENS : IMAGE_TOKENS);
+  const isMini = (models?.get(model) ?? model).includes("gpt-4o-mini");
+  let input = size + stored + unseen + images * (isMini ? MINI_IMAGE_TOKENS : IMAGE_TOKENS);
   const typical = Math.floor(size / 4) + stored + images * TYPICAL_IMAGE_TOKENS;
-  if (path.endsWith("/embeddings")) return { model, input, output: 0, typical, choices: 0 };
+  if (path.endsWith("/embeddings")) return { ...named, input, output: 0, typical, choices: 0 };
 
   input += TEMPLATE_TOKENS + (body.tools || body.functions ? TOOLS_TOKENS : 0);
   // A list of numbers is one prompt, given as tokens.
@@ -92,7 +111,13 @@ export function readRequest(
     ? JSON.stringify({ ...body, stream_options: { ...options, include_usage: true } })
     : undefined;
   const choices = (largest(body.n) || 1) * prompts;
-  return { model, input, output, typical: typical + generated * stated, choices, bodyWithUsage };
+  return { ...named, input, output, typical: typical + generated * stated, choices, bodyWithUsage };
+}
+
+/** Returns the model of the tool that generates images, if a request or a response names it. */
+export function imageModelOf(body: Fields): string | undefined {
+  const model = entries(body.tools).find((tool) => tool.type === "image_generation")?.model;
+  return typeof model === "string" ? model : undefined;
 }
 
 function largest(...values: unknown[]): number {
@@ -100,7 +125,7 @@ function largest(...values: unknown[]): number {
 }
 
 function hasUnseenContext(body: Fields): boolean {
-  const hosted = entries(body.tools).some(({ type }) => typeof type === "string" && !CALLER_TOOL.test(type));
+  const hosted = hostedTools(body.tools).length > 0;
   // A compaction is a further model call, whose summary is billed as output and then as input.
   const compacts = JSON.stringify(body.context_management ?? "").includes('"compact');
   return hosted || compacts || "id" in fields(body.prompt) || CONTEXT_KEYS.some((key) => body[key] != null);

@@ -1,10 +1,13 @@
 /** Finds the usage in a provider's response while its body passes by, as JSON or as server-sent events. */
 
 import { entries, type Fields, fields, parse } from "./json.js";
+import { reportedCost } from "./usage.js";
 
 /** A larger document or event passes unread, which bounds memory. */
 const BYTES_MAX = 2 ** 26;
+export const ID_MAX = 256;
 const UNFINISHED: unknown[] = ["queued", "in_progress"];
+const LAST_EVENTS: unknown[] = ["message_stop", "response.completed", "response.incomplete"];
 
 /** Reads bytes as Latin-1, so that a chunk can end anywhere and the caller gets the same bytes. */
 export class ResponseReader {
@@ -14,12 +17,20 @@ export class ResponseReader {
   complete = false;
   /** True if no later event can change `answer`. */
   final = false;
+  /** Whether the body has held an error, and whether it has reached its end, with or without a usage. */
+  failed = false;
+  ended = false;
+  /** The highest charge that the provider has reported, in millionths of a dollar. */
+  reported?: number;
+  /** The ID of a response that the provider continues without this connection. */
+  backgroundId?: string;
+  /** Called once, as soon as that ID is known. */
+  onBackground?: (id: string) => void;
   #unfinished: number;
   readonly #hidesUsage: boolean;
   /** The first byte shows the format, because not every server sends the right content type. */
   #format?: "json" | "events" | "unread";
   #text = "";
-  #failed = false;
 
   /** `hidesUsage` removes the event that only reports usage, because the caller may expect a choice in each event. */
   constructor(choices: number, hidesUsage: boolean) {
@@ -52,6 +63,7 @@ export class ResponseReader {
   end(): Uint8Array {
     if (this.#format === "events") return Buffer.from(this.#readEvent(this.#text) ? this.#text : "", "latin1");
     const document = fields(parse(this.#text.slice(this.#text.indexOf("{"))));
+    [this.failed, this.ended] = [Boolean(document.error), true];
     if (this.#take(document)) this.complete = !UNFINISHED.includes(document.status);
     return new Uint8Array();
   }
@@ -61,9 +73,10 @@ export class ResponseReader {
     const lines = text.replace(/^\xef\xbb\xbf/, "").split(/[\r\n]+/);
     const data = lines.flatMap((line) => (line.startsWith("data:") ? line.slice(5) : [])).join("\n");
     const event = fields(parse(data));
-    this.#failed ||= Boolean(event.error);
+    this.failed ||= Boolean(event.error) || event.type === "error" || event.type === "response.failed";
+    this.ended ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
     if (data.trim() === "[DONE]") {
-      this.complete = this.final = this.answer !== undefined && (this.complete || !this.#failed);
+      this.complete = this.final = this.answer !== undefined && (this.complete || !this.failed);
     } else if (event.type === "message_start") {
       this.#take(fields(event.message));
     } else if (event.type === "message_delta" && event.usage) {
@@ -74,11 +87,12 @@ export class ResponseReader {
       this.final = this.complete;
     } else if (event.response) {
       const response = fields(event.response);
-      if (!UNFINISHED.includes(response.status) && this.#take(response)) this.complete = this.final = true;
+      if (this.#take(response)) this.complete = this.final = !UNFINISHED.includes(response.status);
     } else {
       // Some servers report a running total in each chunk of a chat.
       const choices = entries(event.choices);
       this.#unfinished -= choices.filter((choice) => choice.finish_reason).length;
+      this.ended ||= this.#unfinished <= 0;
       if (!this.#take(event)) return true;
       const onlyUsage = !choices.length && !event.error;
       this.complete = this.#unfinished <= 0 || (onlyUsage && "choices" in event);
@@ -88,7 +102,14 @@ export class ResponseReader {
   }
 
   #take(answer: Fields): boolean {
+    const outlives = answer.background === true || (this.#format === "json" && UNFINISHED.includes(answer.status));
+    if (outlives && !this.backgroundId && typeof answer.id === "string" && answer.id.length <= ID_MAX) {
+      this.backgroundId = answer.id;
+      this.onBackground?.(answer.id);
+    }
     if (!Object.keys(fields(answer.usage)).length) return false;
+    const reported = reportedCost(fields(answer.usage));
+    if (reported !== undefined) this.reported = Math.max(reported, this.reported ?? 0);
     this.answer = answer;
     return true;
   }

@@ -5,14 +5,15 @@
  * is checked against the reported total. Tokens that only the total contains still count.
  */
 
-import { checkTokens } from "./amounts.js";
+import { AMOUNT_MAX, checkTokens } from "./amounts.js";
 import { entries, type Fields, fields } from "./json.js";
 
 /** The usage of one model call. `input` includes all cached tokens, and `output` includes reasoning. */
 export interface Usage {
-  /** The model that answered, or the advisor that did this work for it. */
+  /** The model that answered, or the one that did this work for it. */
   model?: string;
-  isAdvisor?: boolean;
+  /** Set for the work of another model than the requested one. */
+  helper?: "advisor" | "image";
   input: number;
   output: number;
   cacheRead: number;
@@ -21,28 +22,52 @@ export interface Usage {
   longWrite: number;
   /** Tokens that only the reported total contains. */
   unexplained: number;
-  /** Audio tokens and searches, under the keys of genai-prices. */
+  /** Audio tokens, image tokens and searches, under the keys of genai-prices. */
   units: Record<string, number>;
-  /** The service tier and the speed, under the keys of genai-prices. */
+  /** The service tier, the speed and the region, under the keys of genai-prices. */
   context: Record<string, string>;
-  /** The charge that the provider reports, in millionths of a dollar. */
-  billed?: number;
 }
 
 /** Returns the model calls of a response. Throws if its usage is malformed. */
-export function readUsage(answer: Fields): Usage[] {
+export function readUsage(answer: Fields, imageModel?: string): Usage[] {
   const usage = fields(answer.usage);
   const whole = readCall(usage, answer);
   const items = entries(answer.output);
   const searches = items.filter((item) => item.type === "web_search_call").map((item) => fields(item.action).type);
   const web = searches.filter((action) => !action || action === "search").length; // opening a page is free
-  whole.units.web_searches = count(fields(usage.server_tool_use).web_search_requests) || web;
+  const tools = fields(answer.tool_usage);
+  const billable = fields(usage.server_tool_use).web_search_requests ?? fields(tools.web_search).num_requests;
+  whole.units.web_searches = count(billable) || web;
   whole.units.storage_searches = items.filter((item) => item.type === "file_search_call").length;
   // Anthropic bills a compaction and an advisor beside the counts of the message.
   const iterations = "input_tokens" in usage ? entries(usage.iterations) : [];
   const beside = iterations.filter(({ type }) => type !== "message" && type !== "fallback_message");
   const read = (each: Fields) => readCall(each, { model: each.model ?? answer.model });
-  return [whole, ...beside.map((each) => ({ ...read(each), context: whole.context }))];
+  const calls = [whole, ...beside.map((each) => ({ ...read(each), context: whole.context }))];
+  const image = fields(tools.image_gen);
+  return image.input_tokens || image.output_tokens ? [...calls, readImageCall(image, imageModel)] : calls;
+}
+
+/** Returns the millionths of a dollar that xAI, Perplexity, OpenRouter or another gateway charges. Never throws. */
+export function reportedCost(usage: Fields): number | undefined {
+  const money = (value: unknown, micros = 1e6): number =>
+    ["number", "string"].includes(typeof value) && Number(value) > 0 ? Math.min(Number(value) * micros, AMOUNT_MAX) : 0;
+  const cost = money(usage.cost_in_usd_ticks, 1e-4) || money(fields(usage.cost).total_cost ?? usage.cost);
+  // Other gateways report 0 for a model that they have no price for.
+  if (usage.is_byok === false) return cost || (usage.cost === 0 ? 0 : undefined);
+  // With the caller's own key, OpenRouter's cost is only its fee. Otherwise it includes the upstream cost.
+  const upstream = money(fields(usage.cost_details).upstream_inference_cost);
+  return cost + (usage.is_byok || upstream > cost ? upstream : 0) || undefined;
+}
+
+function readImageCall(usage: Fields, model?: string): Usage {
+  const call = readCall({ input_tokens: 0, ...usage }, { model });
+  const units = {
+    input_image_tokens: count(fields(usage.input_tokens_details).image_tokens),
+    cache_image_read_tokens: count(fields(usage.cached_tokens_details).cached_image_tokens),
+    output_image_tokens: count(fields(usage.output_tokens_details).image_tokens ?? call.output),
+  };
+  return { ...call, helper: "image", units };
 }
 
 function readCall(usage: Fields, answer: Fields): Usage {
@@ -71,9 +96,10 @@ function readCall(usage: Fields, answer: Fields): Usage {
   const tier = usage.service_tier ?? answer.service_tier;
   if (typeof tier === "string") context[tier === "batch" ? "processing" : "service_tier"] = tier;
   if (typeof usage.speed === "string") context.speed = usage.speed;
+  if (typeof usage.inference_geo === "string") context.inference_geo = usage.inference_geo;
   return {
     model: typeof answer.model === "string" ? answer.model : undefined,
-    isAdvisor: usage.type === "advisor_message",
+    helper: usage.type === "advisor_message" ? "advisor" : undefined,
     input,
     output,
     cacheRead,
@@ -82,7 +108,6 @@ function readCall(usage: Fields, answer: Fields): Usage {
     unexplained: Math.max(total - input - output, 0),
     units: { input_audio_tokens: count(inputs.audio_tokens), output_audio_tokens: count(outputs.audio_tokens) },
     context,
-    billed: count(usage.cost_in_usd_ticks) / 10_000 || undefined,
   };
 }
 

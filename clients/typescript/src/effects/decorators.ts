@@ -5,13 +5,14 @@ import { TenureError } from "../errors.js";
 import { warnOnce } from "../log.js";
 import { Run } from "../run.js";
 import { activeRuns, currentRun } from "../worker/current.js";
+import { captureSite } from "../worker/stacks.js";
 import { checkFunction, checkName } from "./checks.js";
 import { describeCall, quoted } from "./descriptions.js";
 import type { Call, Journal, Maker } from "./journal.js";
 import { isPlainObject, typeName } from "./json.js";
 import { checkIdentity, decoratedEffectSuffix, fingerprint, looseFingerprint } from "./keys.js";
 import { checkInDoubt, performEffect } from "./once.js";
-import { definitions } from "./path.js";
+import { addDefinition } from "./path.js";
 import { performNumberedStep } from "./steps.js";
 
 /** Matches the start of a function without default or rest parameters. */
@@ -94,7 +95,7 @@ export function effect<A extends unknown[], T, This = unknown>(
       keyDefinition: definition + shapeOf(key),
     }),
   );
-  if (definition) definitions.add(`${definition}/${name}`);
+  if (definition) addDefinition(`${definition}/${name}`);
   return wrapped;
 }
 
@@ -167,7 +168,15 @@ function wrap<A extends unknown[], T, This>(
     };
     // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
     const maker: Maker = kind === "step" && keyOf ? [source] : [fn, self];
-    const call = { name, description, decorated: true, maker, work, check };
+    const call = {
+      name,
+      description,
+      shown: { input: shown, site: captureSite() },
+      decorated: true,
+      maker,
+      work,
+      check,
+    };
     return perform(journal, call, { self, args, values, shown, key });
   }
 
@@ -188,7 +197,7 @@ function wrap<A extends unknown[], T, This>(
   function wrapped(this: This, ...args: A): Promise<Awaited<T>> {
     const run = currentRun.getStore();
     if (!run) return outsideRun(this, args);
-    return run.calls.start(`${kind}(${name})`, () => run.account.saving(() => start(run.journal, this, args)), kind);
+    return run.calls.start(`${kind}(${name})`, () => start(run.journal, this, args), kind);
   }
   wrappers.add(wrapped);
   return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });

@@ -5,6 +5,7 @@ import { escapeAscii, isPlainObject, typeName } from "./json.js";
 /** The most that the cluster accepts for an error, and for the reason why a result is not stored. */
 export const ERROR_BYTES_MAX = 4_096;
 export const NOT_STORED_BYTES_MAX = 256;
+const ARGUMENTS_BYTES_MAX = 4_096;
 const SECRET = /passw|secret|token|auth|credential|cookie|api.?key|private.?key/i;
 const TEXT_SHOWN_MAX = 80;
 const ITEMS_SHOWN_MAX = 12;
@@ -34,15 +35,31 @@ export function describeCall(name: string, input: unknown, key: unknown): { name
   return { name: shorten(name, 128), detail: text === "{}" || text === "[]" ? "" : shorten(text, 256) };
 }
 
-function summarize(value: unknown, depth: number): unknown {
+/** Returns a call's input as JSON with secrets masked, with as much detail as fits into a call report. */
+export function describeArguments(input: unknown): string {
+  let text = "";
+  try {
+    for (const [at, length] of [3_000, 400, 80, 80, 80].entries()) {
+      text = JSON.stringify(summarize(input, 5 - at, length, "...")) ?? "";
+      if (Buffer.byteLength(text) <= ARGUMENTS_BYTES_MAX) break;
+    }
+  } catch {} // A getter can throw.
+  return shorten(text, ARGUMENTS_BYTES_MAX);
+}
+
+/** `more` marks a collection whose further items are left out. */
+function summarize(value: unknown, depth: number, length = TEXT_SHOWN_MAX, more = ""): unknown {
   if (value === undefined || value === null || typeof value === "boolean" || typeof value === "number") return value;
-  if (depth && Array.isArray(value)) return value.slice(0, ITEMS_SHOWN_MAX).map((item) => summarize(item, depth - 1));
+  const inner = (item: unknown): unknown => summarize(item, depth - 1, length, more);
+  const first = <T>(all: T[], rest: T): T[] =>
+    all.slice(0, ITEMS_SHOWN_MAX).concat(more && all.length > ITEMS_SHOWN_MAX ? [rest] : []);
+  if (depth && Array.isArray(value)) return first(value, more).map(inner);
   if (depth && isPlainObject(value)) {
-    const shown = Object.entries(value).slice(0, ITEMS_SHOWN_MAX);
-    return Object.fromEntries(shown.map(([key, item]) => [key, SECRET.test(key) ? "***" : summarize(item, depth - 1)]));
+    const shown = first(Object.entries(value), [more, more]);
+    return Object.fromEntries(shown.map(([key, item]) => [key, SECRET.test(key) ? "***" : inner(item)]));
   }
   if (value instanceof Date) return value.toJSON();
   // Show only the type of any other object, because its text may contain credentials.
   const text = typeof value === "string" || typeof value === "bigint" ? String(value) : `<${typeName(value)}>`;
-  return text.length <= TEXT_SHOWN_MAX ? text : `${text.slice(0, TEXT_SHOWN_MAX)}...`;
+  return text.length <= length ? text : `${text.slice(0, length)}...`;
 }

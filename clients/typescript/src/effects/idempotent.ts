@@ -103,6 +103,8 @@ export async function finishCalls(connection: Connection, timeoutMs: number): Pr
   clearTimeout(timer);
 }
 
+export const acceptCalls = (connection: Connection): boolean => closing.delete(connection);
+
 /** Python compares arguments by name, so `charge({ order, amount })` equals its `charge(order, amount)`. */
 function defaultPayload(args: unknown[]): unknown {
   if (args.length === 0) return {};

@@ -2,8 +2,11 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { invalid } from "../arguments.js";
+import type { Account } from "../costs/account.js";
 import { ApprovalRejected, InvalidArgument, RecordFailed } from "../errors.js";
+import type { CallKind } from "../generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../log.js";
+import type { Shown } from "../worker/call-log.js";
 import type { RunContext } from "../worker/context.js";
 import { Approvals } from "./approvals.js";
 import { quoted } from "./descriptions.js";
@@ -22,6 +25,8 @@ export interface Call<T> {
   readonly description: { name: string; detail: string };
   /** True for `step()` and `effect()`, and false for `run.step` and `run.once`. */
   readonly decorated: boolean;
+  /** How the call is reported, beyond its description. Tenure's own steps lack it, and are not reported. */
+  readonly shown?: Partial<Shown>;
   readonly maker: Maker;
   readonly work: () => T | PromiseLike<T>;
   /** Throws if the call must not start after all. */
@@ -70,7 +75,10 @@ export class Journal {
   readonly #makers = new Map<string, Maker>();
   readonly #rejected = new Map<unknown, Failure>();
 
-  constructor(readonly context: RunContext) {
+  constructor(
+    readonly context: RunContext,
+    private readonly account: Account,
+  ) {
     this.path = new Path(context);
     this.approvals = new Approvals(context, this.path);
   }
@@ -119,7 +127,8 @@ export class Journal {
   }
 
   /** Runs a call, and remembers if it was rejected or aborted, until the same call is made again. */
-  async watch<T>({ decorated }: Call<T>, key: string, work: (own: Own) => Promise<T>): Promise<T> {
+  async watch<T>(call: Call<T>, kind: CallKind, key: string, work: (own: Own) => Promise<T>): Promise<T> {
+    const { decorated, description, shown } = call;
     const errors = new Set<unknown>();
     const own: Own = async (code) => {
       try {
@@ -129,10 +138,13 @@ export class Journal {
         throw error;
       }
     };
+    const start = async (): Promise<T> => {
+      this.context.throwIfEnded();
+      return await this.account.saving(key, () => this.path.during(key, () => work(own)));
+    };
     this.forget(key);
     try {
-      this.context.throwIfEnded();
-      return await this.path.during(key, () => work(own));
+      return await (shown ? this.context.callLog.record({ kind, key, ...description, ...shown }, start) : start());
     } catch (error) {
       // A stored failure is the call's answer, and a handler may catch its own errors with the methods of a run.
       const isAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;

@@ -3,8 +3,10 @@
 import { checkChoice, checkOptions, invalid } from "../arguments.js";
 import { effectsNotEnabled, supports } from "../compat/sidecars.js";
 import { BeginOutcome, type BeginRecordResponse, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
+import { CallKind, CallState } from "../generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../log.js";
 import { throwAsRunEnded } from "../worker/context.js";
+import { captureSite } from "../worker/stacks.js";
 import type { Approval } from "./approvals.js";
 import { checkFunction, checkName, ERROR_RULES } from "./checks.js";
 import { describeCall, quoted } from "./descriptions.js";
@@ -58,7 +60,8 @@ export async function runOnce<I, T>(
   const policy = { ...options, repeat: inDoubt !== "throw" };
   checkPolicy(policy, "Remove them, or remove inDoubt");
   const description = describeCall(name, input, options.key);
-  const call = { name, description, decorated: false, maker: [fn], work: () => fn(input) } as const;
+  const shown = { input, site: captureSite() };
+  const call = { name, description, shown, decorated: false, maker: [fn], work: () => fn(input) } as const;
   return performEffect(journal, call, effectSuffix(name, input, options.key), {
     policy,
     lookup: typeof inDoubt === "function" ? () => inDoubt(input) : undefined,
@@ -151,7 +154,9 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
     if (waits) await attempt.fail("the run waits for an approval", "notDone").then(() => approvals.wait(site));
     try {
       const work = () => approvals.enclose(site, attempt.requests, () => journal.enter(key, call.work));
-      return await own(() => attempt.perform(work, policy));
+      const value = await own(() => attempt.perform(work, policy));
+      if (attempt.returnedFailure) context.callLog.current.fail(attempt.returnedFailure);
+      return value;
     } catch (error) {
       if (attempt.isUncertain) journal.doubts.set(key, { error, inside });
       throw error;
@@ -160,6 +165,7 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
 
   function replayed(recordKey: string, begun: BeginRecordResponse): T {
     path.replayed.add(callId(key));
+    if (call.shown) context.callLog.current.state = CallState.REUSED;
     const result = replay(recordKey, begun) as T;
     const first = journal.arguments.get(key) ?? rules.arguments;
     journal.arguments.set(key, first);
@@ -169,7 +175,7 @@ export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string
     return result;
   }
 
-  return journal.watch(call, key, async (own) => {
+  return journal.watch(call, CallKind.EFFECT, key, async (own) => {
     if (inside.some((id) => journal.abandoned.has(id))) {
       throw invalid("fn", `effect ${quoted(call.name)} has not started, because its tool has already failed`);
     }

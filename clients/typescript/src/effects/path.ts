@@ -22,6 +22,18 @@ const REPORT_MS = 5_000;
 
 /** "SOURCE/NAME" for each effect with a key that this process has defined. A key's definition starts with its source. */
 export const definitions = new Set<string>();
+/** The definitions of this turn of the event loop, which belong to the modules that are being evaluated. */
+const newest = new Set<string>();
+
+export function addDefinition(definition: string): void {
+  if (!newest.size) setImmediate(() => newest.clear());
+  for (const each of [definitions, newest]) each.add(definition);
+}
+
+/** Forgets what older code has defined, because a reload may have renamed it. This can only cause more holds. */
+export function forgetDefinitions(): void {
+  for (const each of definitions) if (!newest.has(each)) definitions.delete(each);
+}
 
 type Described = Pick<Record, "name" | "detail">;
 

@@ -98,7 +98,8 @@ export function replay(key: string, { outcome, record }: BeginRecordResponse): u
   const which = record?.name ? `${record.name}${record.detail && ` (${record.detail})`}, ${where},` : where;
   const message =
     `${which} is in doubt: it ended without a clear answer or was lost in a restore, so it may have happened. ` +
-    "It is not repeated until someone has checked that, and has recorded it with `tenure dedup resolve`";
+    "It is not repeated until someone has checked that, and has recorded it with `tenure dedup resolve`. " +
+    "Without a --result, the handler then receives undefined";
   throw new RecordUnknown(message, { reason: "RECORD_UNKNOWN", facts });
 }
 
@@ -108,6 +109,8 @@ export class Attempt {
   untried = false;
   /** True if the attempt has failed, and the work may have happened. */
   isUncertain = false;
+  /** Set if the work has returned a failed response, which its caller gets as a value. */
+  returnedFailure: unknown;
   readonly requests = new RequestLog();
 
   constructor(
@@ -134,6 +137,7 @@ export class Attempt {
     }
     // Programs rely on `run.once` and `idempotent` to store a rejection that a further try would meet again.
     if (!failure || (failure.status && failure.status < 500 && failure.status !== 429)) return this.keep(value, policy);
+    this.returnedFailure = failure;
     await end(failure);
     return value;
   }

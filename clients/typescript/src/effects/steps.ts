@@ -4,9 +4,10 @@ import { checkOptions, invalid } from "../arguments.js";
 import { supports } from "../compat/sidecars.js";
 import { loadFromRecord, saveAsRecord } from "../compat/steps.js";
 import { RunEnded } from "../errors.js";
-import type { GetStepResponse } from "../generated/tenure/v1/job_pb.js";
+import { CallKind, CallState, type GetStepResponse } from "../generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../log.js";
 import type { RunContext } from "../worker/context.js";
+import { captureSite } from "../worker/stacks.js";
 import { checkFunction, checkName } from "./checks.js";
 import { describeCall, errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "./descriptions.js";
 import type { Call, Journal, Maker, Own } from "./journal.js";
@@ -34,7 +35,8 @@ export async function runStep<I, T>(
   checkOptions(options, "run.step", { key: "any" });
   const key = runKey(journal.context.message, stepSuffix(name, input, options.key));
   const description = describeCall(name, input, options.key);
-  const call = { name, description, decorated: false, maker: [fn], work: () => fn(input) } as const;
+  const shown = { input, site: captureSite() };
+  const call = { name, description, shown, decorated: false, maker: [fn], work: () => fn(input) } as const;
   return performStep(journal, call, key, ([first] = [undefined]) => {
     if (!first) return;
     if (first !== fn && input === undefined && (options.key ?? null) === null) {
@@ -82,6 +84,7 @@ export function performStep<T>(journal: Journal, call: Call<T>, key: string, che
       if (result) {
         const value = remember(readResult(result) as T);
         path.replayed.add(callId(key));
+        if (call.shown) context.callLog.current.state = CallState.REUSED;
         return value;
       }
     } catch (error) {
@@ -112,7 +115,7 @@ export function performStep<T>(journal: Journal, call: Call<T>, key: string, che
     return value;
   }
 
-  const result = step.turn.then(() => journal.watch(call, key, loadOrCall));
+  const result = step.turn.then(() => journal.watch(call, CallKind.STEP, key, loadOrCall));
   step.turn = result.then(
     () => {},
     () => {},

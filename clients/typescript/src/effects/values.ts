@@ -2,6 +2,7 @@
 
 import { isUtf8 } from "node:buffer";
 import { isUint8Array } from "node:util/types";
+import { ResultType } from "../generated/tenure/v1/job_pb.js";
 import { readJson, writeJson } from "./json.js";
 
 /** The largest result or checkpoint that the cluster stores. */
@@ -13,6 +14,12 @@ export function encodeValue(value: unknown, what = "value"): Uint8Array {
   if (isUint8Array(value)) return value;
   if (typeof value === "string" && decodeValue(Buffer.from(value)) === value) return Buffer.from(value);
   return Buffer.from(writeJson(value, what, { ascii: true }));
+}
+
+/** Returns the result of a run as its handler returned it. */
+export function decodeResult({ result, resultType }: { result: Uint8Array; resultType: ResultType }): unknown {
+  if (resultType === ResultType.TEXT) return Buffer.from(result).toString();
+  return resultType === ResultType.BYTES ? result : decodeValue(result);
 }
 
 /** Returns undefined for no bytes, the parsed value for JSON, a string for other UTF-8, and otherwise the bytes. */

@@ -21,6 +21,8 @@ export interface ApprovalRequest {
   readonly function: string;
   readonly arguments: string;
   readonly deadline: Date;
+  /** Warnings for the approver, such as that a change weakens the approval policy. */
+  readonly warnings: readonly string[];
 }
 
 /** The options of `agent.decideApproval`. */
@@ -55,7 +57,7 @@ export async function listApprovals(
   }
   return found.map((each) => ({
     ...{ id: each.approvalId, job: each.job, explanation: each.explanation },
-    ...{ function: each.function, arguments: each.arguments },
+    ...{ function: each.function, arguments: each.arguments, warnings: each.warnings },
     cause: String(ApprovalCause[each.cause] ?? each.cause).toLowerCase() as ApprovalRequest["cause"],
     due: new Date(Number(each.dueWallMs)),
     deadline: new Date(Number(each.deadlineWallMs)),

@@ -3,9 +3,9 @@
 import { checkOptions, entries, jobName, text, time, whole } from "../arguments.js";
 import type { Connection } from "../connection/types.js";
 import { encodeValue } from "../effects/values.js";
-import { InvalidArgument, NotFound, TenureError } from "../errors.js";
+import { InvalidArgument, NotFound, Skipped } from "../errors.js";
 import { JobService, type Occurrence as OccurrenceMessage } from "../generated/tenure/v1/job_pb.js";
-import type { Logger } from "../log.js";
+import { type Logger, standardError } from "../log.js";
 import { applyDefinition, defaultActor } from "./definitions.js";
 import { type Occurrence, occurrences, toOccurrence } from "./listing.js";
 import type { AppliedOptions } from "./options.js";
@@ -26,6 +26,12 @@ export interface ApplyOptions extends AppliedOptions, Omit<ChangeOptions, "reaso
 export interface TriggerOptions extends ChangeOptions {
   /** With a payload, the occurrence queues behind running ones. Without, the job's overlap policy applies. */
   payload?: unknown;
+  /**
+   * An idempotency key, such as the ID of an order. The occurrence is always queued. A repeat starts nothing: it returns
+   * the first occurrence with `repeated` set, or rejects with `RecordMismatch` if the payload differs. A job's keys are
+   * kept for 30 days, or one day if records use a quarter of their capacity.
+   */
+  key?: string;
   /** Throws an error with the reason SKIPPED if the occurrence will not run. By default, that logs a warning. */
   mustRun?: boolean;
   /** Allows one attempt even if the job is paused. */
@@ -50,7 +56,12 @@ function audit(options: ChangeOptions, verb: string): { actor: string; reason: s
 }
 
 /** Creates or updates a job, and returns its revision. A job that runs once removes itself with its history. */
-export async function applyJob(connection: Connection, name: string, options: ApplyOptions): Promise<number> {
+export async function applyJob(
+  connection: Connection,
+  name: string,
+  options: ApplyOptions,
+  log: Logger = standardError,
+): Promise<number> {
   entries(options, "the options of applyJob");
   const { expectedRevision, actor, signal, ...define } = options;
   checkOptions({ actor, signal }, "applyJob", CHANGE_OPTIONS);
@@ -62,7 +73,7 @@ export async function applyJob(connection: Connection, name: string, options: Ap
     expectedRevision: expectedRevision == null ? undefined : BigInt(whole(expectedRevision, "expectedRevision")),
   };
   const origin = { actor: actor ?? defaultActor() };
-  return Number((await applyDefinition(await connection.session({ signal }), job, origin, { signal })).revision);
+  return Number((await applyDefinition(await connection.session({ signal }), log, job, origin, { signal })).revision);
 }
 
 /** Triggers a job, and returns the new occurrence without waiting for it. Its idempotency keys are new. */
@@ -75,11 +86,12 @@ export async function triggerJob(
 ): Promise<Occurrence> {
   checkOptions(options, "triggerJob", {
     payload: "any",
+    key: "string",
     mustRun: "boolean",
     despitePause: "boolean",
     ...CHANGE_OPTIONS,
   });
-  const { payload, mustRun, signal } = options;
+  const { payload, key, mustRun, signal } = options;
   const request = {
     name: jobName(name, connection.tenant),
     payload: payload == null ? undefined : encodeValue(payload),
@@ -87,12 +99,14 @@ export async function triggerJob(
     traceparent,
     ...audit(options, "triggered"),
   };
-  const response = await connection.unary(JobService.method.triggerJob, request, { signal });
-  const found = toOccurrence(response.occurrence as OccurrenceMessage);
+  const response = await (key === undefined
+    ? connection.unary(JobService.method.triggerJob, request, { signal })
+    : connection.unary(JobService.method.triggerJobOnce, { ...request, key }, { signal }));
+  const repeated = "repeated" in response && response.repeated;
+  const found = { ...toOccurrence(response.occurrence as OccurrenceMessage), repeated };
   if (found.state === "skipped" || found.state === "missed") {
     const message = `job ${JSON.stringify(found.job)} was triggered, but will not run: ${found.state} (${found.reason})`;
-    if (mustRun)
-      throw new TenureError(message, { reason: "SKIPPED", facts: { state: found.state, why: found.reason } });
+    if (mustRun) throw new Skipped(message, { reason: "SKIPPED", facts: { state: found.state, why: found.reason } });
     log.warn(message);
   }
   return found;

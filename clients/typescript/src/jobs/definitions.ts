@@ -6,7 +6,7 @@ import { entries, flag, jobName } from "../arguments.js";
 import type { CallOptions, Connection, Session } from "../connection/types.js";
 import { InvalidArgument, LimitReached, PermissionDenied, TenureError } from "../errors.js";
 import type { AppliedJob, JobDefinitionSchema, JobSpec } from "../generated/tenure/v1/job_pb.js";
-import type { Logger } from "../log.js";
+import { type Logger, warnOnce } from "../log.js";
 import type { AppliedOptions, JobOptions } from "./options.js";
 import { buildSpec, inOptionTerms } from "./spec.js";
 
@@ -40,16 +40,24 @@ export function defaultActor(): string {
   }
 }
 
-/** Applies one definition. A rejection names options instead of the API's fields. */
+/** Applies one definition, and logs each warning once. `others` are about to be defined, so they are not missing. */
 export async function applyDefinition(
   session: Session,
+  log: Logger,
   job: MessageInitShape<typeof JobDefinitionSchema>,
   origin: { actor: string; fromCode?: boolean },
   options?: CallOptions,
+  others: readonly Definition[] = [],
 ): Promise<AppliedJob> {
   try {
     const response = await session.call("applyJobs", { jobs: [job], ...origin }, options);
-    return response.jobs[0] as AppliedJob;
+    const applied = response.jobs[0] as AppliedJob;
+    for (const warning of applied.warnings) {
+      if (others.some(({ name }) => warning.endsWith(`: there is no job ${name} yet`))) continue;
+      const message = `job ${JSON.stringify(job.name)}: ${warning.replace(/^[\w.]+(?=: )/, inOptionTerms)}`;
+      warnOnce(log, `${job.tenant} ${message}`, message);
+    }
+    return applied;
   } catch (error) {
     if (!(error instanceof InvalidArgument)) throw error;
     const field = error.facts.field ?? "";
@@ -85,7 +93,8 @@ export async function deployJobs(
       expectedRevision: options.replace ? undefined : 0n,
     };
     try {
-      const { differences } = await applyDefinition(session, job, { actor: defaultActor(), fromCode: true });
+      const origin = { actor: defaultActor(), fromCode: true };
+      const { differences } = await applyDefinition(session, log, job, origin, undefined, definitions);
       for (const difference of differences) {
         const why = "a newer program or an operator has changed it";
         log.warn(`${label} is not as this program defines it, since ${why}: ${JSON.stringify(difference)}`);

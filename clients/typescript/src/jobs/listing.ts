@@ -6,8 +6,8 @@ import { type Duration, toMs } from "../durations.js";
 import * as pb from "../generated/tenure/v1/job_pb.js";
 import { pages } from "./pages.js";
 
-/** The state of an occurrence. `Occurrence` lists the values. */
-export type OccurrenceState = Lowercase<Exclude<keyof typeof pb.OccurrenceState, "UNSPECIFIED">>;
+/** The state of an occurrence. Only a repeated trigger returns one that is "forgotten": it has left the history. */
+export type OccurrenceState = Lowercase<Exclude<keyof typeof pb.OccurrenceState, "UNSPECIFIED">> | "forgotten";
 
 /** An occurrence of a job and its outcome. */
 export interface Occurrence {
@@ -15,6 +15,8 @@ export interface Occurrence {
   readonly due: Date;
   /** Distinguishes occurrences with the same due time. */
   readonly sequence: number;
+  /** Identifies the occurrence for `waitForResult`, in any process and in either client. */
+  readonly ref: string;
   readonly state: OccurrenceState;
   readonly reason: string;
   readonly attempt: number;
@@ -35,6 +37,8 @@ export interface Occurrence {
   readonly retries: number;
   /** The step results that were evicted or never stored, if any. A retry runs those steps again. */
   readonly lostSteps: string;
+  /** True if `triggerJob` started nothing, because an earlier call with the same key created this occurrence. */
+  readonly repeated: boolean;
 }
 
 /** The current state of a job. */
@@ -75,9 +79,11 @@ export function toOccurrence(message: pb.Occurrence): Occurrence {
   return {
     ...{ job, reason, attempt, runId, error, held, approvalId, canRetry, whyNoRetry, restored, retries },
     lostSteps: message.lostSteps,
+    repeated: false,
+    ref: `${job}@${message.dueWallMs}.${message.sequence}`,
     due: new Date(Number(message.dueWallMs)),
     sequence: Number(message.sequence),
-    state: (STATES[message.state] ?? String(message.state)) as OccurrenceState,
+    state: (message.state ? (STATES[message.state] ?? String(message.state)) : "forgotten") as OccurrenceState,
     ended: dateOf(message.endedWallMs),
     count: Number(message.count),
     cost: costOf(message.cost),

@@ -12,6 +12,7 @@ import type { Scope } from "../effects/journal.js";
 import { digest, identify, runKey } from "../effects/keys.js";
 import { performEffect } from "../effects/once.js";
 import { performStep } from "../effects/steps.js";
+import { CallKind } from "../generated/tenure/v1/job_pb.js";
 import { type CurrentRun, currentRun } from "../worker/current.js";
 import { Numbering, type Place } from "./identity.js";
 import { findStop, performTool, type ToolCall } from "./tools.js";
@@ -77,7 +78,7 @@ export class Loop {
         this.#hasAsked = true;
       };
       journal.forget(place.key);
-      const recorded = await performStep(journal, { ...call, onMissing }, key);
+      const recorded = await performStep(journal, { ...call, onMissing, shown: { kind: CallKind.MODEL } }, key);
       if (!journal.steps.get(key)?.first) place.unstored.set(key, recorded);
       [this.#turn, this.#branch] = [this.#turn + 1, recorded[0]];
       return recorded[1];
@@ -93,12 +94,12 @@ export class Loop {
   }
 
   async #enter<T>(kind: "step" | "effect", systemPrompt: string, work: (place: Place) => Promise<T>): Promise<T> {
-    const { journal, calls, account } = this.run;
+    const { journal, calls } = this.run;
     const inLoop = async (): Promise<T> => {
       this.#taking ??= this.#numbering.take(this.hasKey ? "" : systemPrompt);
       const place = await this.#taking;
       [this.#place, this.#holdsPlace, place.isTaken] = [place, true, true];
-      return journal.enter(place.key, () => account.saving(() => work(place)));
+      return journal.enter(place.key, () => work(place));
     };
     this.check();
     try {

@@ -13,6 +13,7 @@ import { performEffect } from "../effects/once.js";
 import { storeResult } from "../effects/results.js";
 import { performStep } from "../effects/steps.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown, ResultNotKept, TenureError } from "../errors.js";
+import { CallKind } from "../generated/tenure/v1/job_pb.js";
 import { describe, unwrap } from "../worker/failures.js";
 import { NotNow, Permanent, Retry } from "../worker/outcomes.js";
 
@@ -52,10 +53,12 @@ export function performTool(
   which: string,
   { name, input, kind, invoke }: ToolCall,
 ): Promise<unknown> {
+  const { callLog } = journal.context;
   const key = runKey(journal.context.message, `tool-${which}`);
   const call = {
     name,
     description: describeCall(name, input, undefined),
+    shown: { input },
     decorated: true,
     maker: [performTool],
   } as const;
@@ -71,6 +74,7 @@ export function performTool(
   }
 
   function tell(error: unknown): Told {
+    callLog.current.fail(error);
     throwIfStopped();
     journal.context.throwIfEnded(); // The error may only say that the run's signal has aborted.
     const stop = findStop(error);
@@ -90,9 +94,14 @@ export function performTool(
     return kind === "wrapped" ? value : storable(value);
   }
 
-  const work = () =>
-    (kind === "effect" ? performEffect(journal, { ...call, work: act }, `${name}/${which}`, RULES) : act()).catch(tell);
-  return performStep(journal, { ...call, work, keeps: (value) => kind === "step" || isTold(value) }, key);
+  function work(): Promise<unknown> {
+    callLog.current.isWrapper = kind !== "step";
+    const done = kind === "effect" ? performEffect(journal, { ...call, work: act }, `${name}/${which}`, RULES) : act();
+    return done.catch(tell);
+  }
+
+  const shown = { input, kind: kind === "effect" ? CallKind.EFFECT : CallKind.STEP };
+  return performStep(journal, { ...call, shown, work, keeps: (value) => kind === "step" || isTold(value) }, key);
 }
 
 /** Returns whether `error` is an effect's final answer: a person has rejected it, or it has failed for good. */

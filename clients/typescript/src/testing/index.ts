@@ -4,32 +4,43 @@
 
 import { randomUUID } from "node:crypto";
 import { create } from "@bufbuild/protobuf";
+import type { Agent } from "../agent.js";
 import { checkOptions } from "../arguments.js";
 import { LATEST_LEVEL } from "../compat/sidecars.js";
 import { type Duration, toMs } from "../durations.js";
 import { readJson } from "../effects/json.js";
-import { decodeValue, encodeValue } from "../effects/values.js";
-import { InvalidArgument } from "../errors.js";
+import { decodeResult, decodeValue, encodeValue } from "../effects/values.js";
+import { InvalidArgument, NotFound } from "../errors.js";
 import {
   type ActionDecision,
   ActionDecisionSchema,
   Delivery,
   HolderLossPolicy,
   type JobSpec,
+  OccurrenceState,
+  ResultType,
   type Run as RunMessage,
   RunSchema,
 } from "../generated/tenure/v1/job_pb.js";
+import { triggerJob } from "../jobs/calls.js";
 import { toJobSpec } from "../jobs/definitions.js";
+import { waitForResult } from "../jobs/results.js";
 import type { Logger } from "../log.js";
 import type { Handler } from "../run.js";
 import { registered } from "../worker/registry.js";
 import { checkSchema, type Schema } from "../worker/schema.js";
 import { type Job, Worker } from "../worker/worker.js";
 import { type Crashes, type End, MemoryCluster } from "./memory.js";
+import { connectTriggers } from "./triggers.js";
 
 const TIMEOUT_MS = 3_600_000;
 const WAITS_MAX = 100;
 const CRASHES = ["crashAfter", "crashInStep", "crashInEffect"] as const;
+const OUTCOMES: Partial<Record<HandlerResult["state"], OccurrenceState>> = {
+  succeeded: OccurrenceState.SUCCEEDED,
+  held: OccurrenceState.UNKNOWN,
+  deferred: OccurrenceState.RETRYING,
+};
 const silent: Logger = { info() {}, warn() {}, error() {} };
 
 /** If the handler was passed to `agent.job`, then `job`, `schema`, `payload`, `zone` and `timeout` come from there. */
@@ -59,6 +70,8 @@ export interface HandlerResult {
   state: "succeeded" | "failed" | "retrying" | "deferred" | "crashed" | "held";
   /** The result as it is stored. */
   result: unknown;
+  /** The reason why the result could not be stored, or "". */
+  notKept: string;
   /** The text of the failure or deferral, or "". */
   error: string;
   /** The value that the handler threw. */
@@ -149,7 +162,8 @@ export async function runHandler<Payload>(
     const spent = end.case === "crash" ? undefined : end.value.spent;
     return {
       state,
-      result: end.case === "completeRun" ? decodeValue(end.value.result) : undefined,
+      result: end.case === "completeRun" ? decodeResult(end.value) : undefined,
+      notKept: end.case === "completeRun" ? end.value.notKept : "",
       error: failure?.error ?? "",
       thrown,
       attempts: attempt,
@@ -160,6 +174,32 @@ export async function runHandler<Payload>(
       spent: { usd: Number(spent?.usdMicros ?? 0) / 1e6, tokens: Number(spent?.tokens ?? 0) },
     };
   }
+}
+
+/**
+ * Makes the agent's `triggerJob` and `waitForResult` work without a cluster, until the result is disposed.
+ *
+ * Each trigger that is not a repeat runs the handler of its job at once, with `runHandler` and up to three attempts.
+ */
+export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>): Disposable {
+  const connection = connectTriggers((job, payload) => {
+    const handler = Object.hasOwn(handlers, job) ? handlers[job] : undefined;
+    if (!handler) throw new NotFound(`fakeJobs has no handler for job ${job}`, { reason: "JOB_NOT_FOUND" });
+    return runHandler(handler, { job, payload, attempts: 3 }).then(({ state, result, notKept, error }) => ({
+      state: OUTCOMES[state] ?? OccurrenceState.FAILED,
+      held: state === "held",
+      result: encodeValue(result),
+      resultType: ResultType[notKept ? "NOT_KEPT" : result instanceof Uint8Array ? "BYTES" : "UNSPECIFIED"],
+      error,
+    }));
+  });
+  agent.triggerJob = (name, options) => triggerJob(connection, silent, name, options);
+  agent.waitForResult = (occurrence, options) => waitForResult(connection, occurrence, options) as Promise<never>;
+  return {
+    [Symbol.dispose]() {
+      for (const method of ["triggerJob", "waitForResult"]) Reflect.deleteProperty(agent, method);
+    },
+  };
 }
 
 function check<Payload>(handler: Handler<Payload>, options: RunHandlerOptions<Payload>): void {

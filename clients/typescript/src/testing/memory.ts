@@ -147,6 +147,7 @@ export class MemoryCluster {
         return {};
       }
       case "getJob":
+      case "reportCalls":
       case "extendShare":
       case "completeRun":
       case "failRun":

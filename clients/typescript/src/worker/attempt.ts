@@ -8,9 +8,11 @@ import { setMaxListeners } from "node:events";
 import { setTimeout as sleep, setImmediate as turn } from "node:timers/promises";
 import { now } from "../clock.js";
 import type { Connection, Session } from "../connection/types.js";
+import { WAITING } from "../effects/approvals.js";
 import { RunEnded } from "../errors.js";
 import { JobService, type Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
 import type { Logger } from "../log.js";
+import { CallLog } from "./call-log.js";
 import type { RunContext } from "./context.js";
 
 const TIMER_MAX_MS = 2 ** 31 - 1;
@@ -27,6 +29,7 @@ export class Attempt implements RunContext {
   readonly receivedAt = now();
   /** Names the run in messages. */
   readonly label: string;
+  readonly callLog: CallLog;
   /** The reason why the handler must stop. */
   cause: string | undefined;
   /** True if the sidecar has asked the handler to stop. */
@@ -51,6 +54,7 @@ export class Attempt implements RunContext {
     readonly log: Logger,
   ) {
     this.label = `run ${message.runId} of ${JSON.stringify(message.job)}`;
+    this.callLog = new CallLog(this);
     setMaxListeners(0, this.signal); // A handler may pass it to any number of calls at once.
     const latest = this.receivedAt + Number(message.remainingMs);
     this.#deadline = Math.min(latest, this.#toLocal(message.deadlineMs) ?? Number.NEGATIVE_INFINITY);
@@ -126,6 +130,7 @@ export class Attempt implements RunContext {
     if (this.#over || this.cause !== undefined) return;
     this.cause = cause;
     if (this.working) this.log.info(`${this.label} must stop: ${cause}`);
+    if (cause !== WAITING) this.callLog.interrupt();
     this.#abort.abort(this.#ended(reason ? `${cause} (${JSON.stringify(reason)})` : cause));
     this.onChange();
   }

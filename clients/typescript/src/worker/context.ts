@@ -4,12 +4,14 @@ import type { Connection, Session } from "../connection/types.js";
 import { AgentClosed, RunEnded, SessionLost } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
 import type { Logger } from "../log.js";
+import type { CallLog } from "./call-log.js";
 
 export interface RunContext {
   readonly connection: Connection;
   readonly session: Session;
   readonly message: RunMessage;
   readonly log: Logger;
+  readonly callLog: CallLog;
   /** Aborts with `RunEnded` when the handler must stop. */
   readonly signal: AbortSignal;
   /** True if the handler may act now. */

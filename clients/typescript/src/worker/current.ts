@@ -3,6 +3,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { Account } from "../costs/account.js";
 import type { Journal } from "../effects/journal.js";
+import type { Entry } from "./call-log.js";
 import type { Calls } from "./calls.js";
 import type { RunContext } from "./context.js";
 
@@ -11,6 +12,8 @@ export interface CurrentRun {
   account: Account;
   calls: Calls;
   journal: Journal;
+  /** The innermost reported call. */
+  entry?: Entry;
 }
 
 /** Set in a handler and in everything that it starts. */

@@ -8,6 +8,7 @@
 import { once } from "node:events";
 import { setImmediate as turn } from "node:timers/promises";
 import { Account } from "../costs/account.js";
+import { WAITING } from "../effects/approvals.js";
 import { Journal } from "../effects/journal.js";
 import { decodeValue } from "../effects/values.js";
 import { warnOnce } from "../log.js";
@@ -36,7 +37,7 @@ type Outcome = { value: unknown } | { error: unknown };
 export async function execute(attempt: Attempt, served: Served | undefined): Promise<void> {
   const account = new Account(attempt);
   const report = new Report(attempt, account);
-  const journal = new Journal(attempt);
+  const journal = new Journal(attempt, account);
   const outcome = served && (await callHandler(attempt, account, journal, served));
   if (!outcome) account.release({}, { micros: 0, tokens: 0 }); // Otherwise its whole allowance would count as spent.
   if (outcome && "error" in outcome && attempt.expired && !attempt.signal.aborted && !isChosen(outcome.error)) {
@@ -44,6 +45,7 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
     await once(attempt.signal, "abort");
   }
   attempt.end();
+  if (outcome && "error" in outcome) attempt.callLog.blame(outcome.error, attempt.cause === WAITING);
   if (attempt.lost) {
     const how = !outcome ? "was not started" : "value" in outcome ? "finished anyway" : "has stopped";
     attempt.log.warn(`${attempt.label} ${how}; it had already been lost: ${attempt.cause}`);
@@ -53,6 +55,7 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
     await report.waiting([...journal.approvals.requests.values()]);
   else if ("value" in outcome) await report.success(outcome.value);
   else await report.failure(outcome.error);
+  attempt.callLog.close();
 }
 
 /** Returns undefined if the run was no longer valid, so that the handler was not called. */

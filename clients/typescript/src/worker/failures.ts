@@ -7,6 +7,7 @@ import { LimitReached, OverBudget, RunEnded, TenureError } from "../errors.js";
 import { NotNow, Permanent, Retry } from "./outcomes.js";
 
 const WRAPPERS_MAX = 8;
+const JOB_CAPS = ["max_cost_micros", "max_tokens"];
 
 /** Returns the errors inside an `AggregateError`, and the client's rejections that an SDK has wrapped. */
 export function unwrap(error: unknown, account?: Account, depth = 0): unknown[] {
@@ -23,6 +24,12 @@ export function unwrap(error: unknown, account?: Account, depth = 0): unknown[] 
     if (inner instanceof RunEnded || isDeferral(inner)) return [inner];
   }
   return [error];
+}
+
+/** Returns whether a handler that throws `error` is deferred. At the job's own cap, the cluster fails the run. */
+export function isDeferred(error: unknown): boolean {
+  const isCapped = (each: unknown) => each instanceof OverBudget && JOB_CAPS.includes(each.facts.budget ?? "");
+  return unwrap(error).every((each) => isDeferral(each) && !isCapped(each));
 }
 
 export function isDeferral(error: unknown): boolean {

@@ -23,7 +23,7 @@ import {
   TenureError,
   Unavailable,
 } from "../errors.js";
-import { DelaySource } from "../generated/tenure/v1/job_pb.js";
+import { DelaySource, ResultType } from "../generated/tenure/v1/job_pb.js";
 import { holdLimit } from "../limits.js";
 import type { Attempt } from "./attempt.js";
 import { describe, isDeferral, unwrap, withStack } from "./failures.js";
@@ -67,7 +67,10 @@ export class Report {
     let problem: string;
     try {
       const result = encodeValue(value, "result");
-      if (result.length <= VALUE_BYTES_MAX) return await this.#send("completeRun", { result }, "has succeeded");
+      // encodeValue returns bytes as they are, and only those can be mistaken for another type.
+      const isBytes = result === value && supports(this.attempt.message, "resultTypes");
+      const report = { result, resultType: isBytes ? ResultType.BYTES : undefined };
+      if (result.length <= VALUE_BYTES_MAX) return await this.#send("completeRun", report, "has succeeded");
       problem = `it has ${result.length} bytes, at most ${VALUE_BYTES_MAX} are kept`;
     } catch (error) {
       problem = error instanceof Error ? error.message : describe(error);
@@ -169,6 +172,7 @@ export class Report {
     let [uncertain, downgraded] = [false, false];
     for (;;) {
       try {
+        this.attempt.callLog.sendLast(name === "completeRun");
         await session.call(name, request);
         return log.info(`${label} ${how} after ${((now() - receivedAt) / 1000).toFixed(1)} s`);
       } catch (error) {

@@ -1,13 +1,14 @@
-/** Runs each handler in a span, if the application has installed OpenTelemetry. */
+/** Runs each handler and its calls in spans, if the application has installed OpenTelemetry. */
 
 import type * as OpenTelemetry from "@opentelemetry/api";
-import { OverBudget, RunEnded } from "../errors.js";
+import { RunEnded } from "../errors.js";
+import { CallKind, CallState } from "../generated/tenure/v1/job_pb.js";
 import type { Run } from "../run.js";
 import type { Attempt } from "./attempt.js";
-import { describe, isDeferral, unwrap } from "./failures.js";
+import type { Entry } from "./call-log.js";
+import { describe, isDeferred } from "./failures.js";
 import { Retry } from "./outcomes.js";
 
-const JOB_CAPS = ["max_cost_micros", "max_tokens"];
 const api = load();
 
 function load(): typeof OpenTelemetry | undefined {
@@ -61,11 +62,28 @@ export function inSpan<T>(attempt: Attempt, run: Run, work: () => Promise<T>): P
   });
 }
 
+/** Calls a step, an effect or a turn in a span. Its key and detail are left out, because they contain arguments. */
+export function inCallSpan<T>(entry: Entry, work: () => Promise<T>): Promise<T> {
+  if (!api?.trace.getActiveSpan()?.isRecording()) return work();
+  const name = (): string => `${CallKind[entry.shown.kind].toLowerCase()} ${entry.shown.name}`;
+  return api.trace.getTracer("tenure").startActiveSpan(name(), (span) =>
+    work().finally(() => {
+      const { state, cost, failure } = entry;
+      span.updateName(name()); // A wrapped tool's kind is known only now.
+      if (cost.micros || cost.tokens) {
+        span.setAttributes({ "tenure.cost.usd": cost.micros / 1e6, "tenure.cost.tokens": cost.tokens });
+      }
+      if (state === CallState.FAILED) {
+        span.recordException({ name: failure.error.split(":")[0], message: failure.error, stack: failure.traceback });
+        span.setStatus({ code: api.SpanStatusCode.ERROR, message: failure.error });
+      }
+      span.setAttribute("tenure.outcome", CallState[state].toLowerCase()).end();
+    }),
+  );
+}
+
 function outcomeOf(attempt: Attempt, error: unknown): string {
-  const found = unwrap(error);
-  // At the job's own cap, the cluster fails the run.
-  const capped = found.some((each) => each instanceof OverBudget && JOB_CAPS.includes(each.facts.budget ?? ""));
-  if (found.every(isDeferral) && !capped) return "deferred";
+  if (isDeferred(error)) return "deferred";
   if (error instanceof Retry) return "retry";
   return attempt.signal.aborted || error instanceof RunEnded ? "interrupted" : "failed";
 }

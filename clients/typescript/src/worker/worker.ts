@@ -33,6 +33,8 @@ export interface Job extends Served {
 
 /** Serves once. */
 export class Worker {
+  /** True once newer code serves the jobs. A run that still arrives is then returned without starting. */
+  replaced = false;
   readonly #runs = new Map<string, Attempt>();
   readonly #started = new Set<string>();
   readonly #checked = new Set<string>();
@@ -113,21 +115,20 @@ export class Worker {
     if (session !== this.#session) this.#follow(session);
     const over = (): boolean => signal.aborted || session.signal.aborted;
     const free = (): number => Math.max(this.slots - [...this.#runs.values()].filter((each) => each.lost).length, 0);
-    for (let deployed = 0; !over(); ) {
+    for (let deployed = new Set<Job>(); !over(); ) {
       const jobs = [...this.jobs];
-      const added = jobs
-        .slice(deployed)
-        .flatMap(([name, job]) => (job.definition ? { name, options: job.definition } : []));
+      const added = jobs.flatMap(([name, job]) =>
+        job.definition && !deployed.has(job) ? { name, options: job.definition } : [],
+      );
       if (added.length) await this.#unlessStopped(deployJobs(this.connection, session, added, this.log));
       if (over()) return;
       const [names, slots, followsPaths] = [jobs.map(([name]) => name), free(), this.#followsPaths];
       await session.call("serveJobs", { jobs: names, slots, plainKeys: true, followsPaths }, { signal });
       this.log.info(`serving ${names.map((name) => JSON.stringify(name)).join(", ")}: ${slots} at once`);
       for (const [name, job] of jobs) if (!job.definition) this.#warnIfUnknown(session, name);
-      deployed = jobs.length;
-      await this.#until(
-        () => over() || this.jobs.size !== deployed || free() !== slots || this.#followsPaths !== followsPaths,
-      );
+      deployed = new Set(jobs.map(([, job]) => job));
+      const changed = (): boolean => [...this.jobs.values()].some((job) => !deployed.has(job));
+      await this.#until(() => over() || changed() || free() !== slots || this.#followsPaths !== followsPaths);
     }
   }
 
@@ -187,7 +188,7 @@ export class Worker {
   #start(attempt: Attempt): void {
     const { runId, job } = attempt.message;
     this.#runs.set(runId, attempt);
-    if (this.#aborted) attempt.abort("stopped");
+    if (this.#aborted || this.replaced) attempt.abort("stopped");
     attempt.signal.addEventListener("abort", () => this.wake());
     void execute(attempt, this.#find(job))
       .catch((error) => this.log.error(`${attempt.label} could not be reported: ${withStack(error)}`))

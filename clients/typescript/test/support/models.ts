@@ -1,5 +1,6 @@
 /** A stand-in for the APIs of OpenAI and Anthropic, which keeps its own bill. */
 
+import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { createServer, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
@@ -12,10 +13,20 @@ export const [FRESH, CACHED, WRITTEN, OUTPUT] = [20, 10, 4, 100];
 /** "cut" ends a stream cleanly after its first text, and "stall" leaves it open there. */
 export type Fault = "reset" | "cut" | "stall" | { status: number; error: object; headers?: Record<string, string> };
 
+/** An addition to the bill of each request, and the fields of the usage and of the response that show it. */
+export interface Extra {
+  micros?: number;
+  usage?: object;
+  response?: object;
+}
+
 export interface ModelServer {
   url: string;
   /** The faults of the next requests. */
   faults: Fault[];
+  extra: Extra;
+  /** Finishes the responses that run in the background. */
+  finish(): void;
   bill: { micros: number; tokens: number; requests: number };
   close(): Promise<void>;
 }
@@ -23,18 +34,20 @@ export interface ModelServer {
 interface Body {
   model: string;
   stream?: boolean;
+  background?: boolean;
   stream_options?: { include_usage?: boolean };
 }
 
-function chat({ model, stream_options }: Body) {
+function chat({ model, stream_options }: Body, extra: Extra) {
   const usage = {
     prompt_tokens: FRESH + CACHED,
     completion_tokens: OUTPUT,
     total_tokens: FRESH + CACHED + OUTPUT,
     prompt_tokens_details: { cached_tokens: CACHED },
+    ...extra.usage,
   };
   const [head, message] = [
-    { id: "c1", created: 1, model },
+    { id: "c1", created: 1, model, ...extra.response },
     { role: "assistant", content: "héllo" },
   ];
   const events = [
@@ -48,17 +61,19 @@ function chat({ model, stream_options }: Body) {
   return { whole: { ...head, choices: [{ index: 0, message, finish_reason: "stop" }], usage }, events, written: 0 };
 }
 
-function responses({ model }: Body) {
+function responses({ model, background }: Body, extra: Extra, id = "r1") {
   const usage = {
     input_tokens: FRESH + CACHED,
     output_tokens: OUTPUT,
     input_tokens_details: { cached_tokens: CACHED },
+    ...extra.usage,
   };
   const content = [{ type: "output_text", text: "héllo", annotations: [] }];
   const item = { type: "message", id: "m1", role: "assistant", content };
-  const whole = { id: "r1", object: "response", created_at: 1, model, status: "completed", output: [item], usage };
+  const head = { id, object: "response", created_at: 1, model, background };
+  const whole = { ...head, status: "completed", output: [item], usage, ...extra.response };
   const events = [
-    { type: "response.created", response: { ...whole, status: "in_progress", output: [], usage: null } },
+    { type: "response.created", response: { ...head, status: "in_progress", output: [], usage: null } },
     { type: "response.output_item.added", output_index: 0, item: { ...item, content: [] } },
     { type: "response.output_text.delta", item_id: "m1", delta: "héllo" },
     { type: "response.output_item.done", output_index: 0, item },
@@ -67,7 +82,7 @@ function responses({ model }: Body) {
   return { whole, events, written: 0 };
 }
 
-function messages({ model }: Body) {
+function messages({ model }: Body, extra: Extra) {
   const usage = {
     input_tokens: FRESH,
     output_tokens: OUTPUT,
@@ -80,19 +95,38 @@ function messages({ model }: Body) {
     { type: "content_block_start", index: 0, content_block: { type: "text", text: "" } },
     { type: "content_block_delta", index: 0, delta: { type: "text_delta", text: "héllo" } },
     { type: "content_block_stop", index: 0 },
-    { type: "message_delta", delta: { stop_reason: "end_turn" }, usage: { output_tokens: OUTPUT } },
+    { type: "message_delta", delta: { stop_reason: "end_turn" }, usage: { output_tokens: OUTPUT, ...extra.usage } },
     { type: "message_stop" },
   ];
-  const whole = { ...head, content: [{ type: "text", text: "héllo" }], stop_reason: "end_turn", usage };
-  return { whole, events, written: WRITTEN };
+  const whole = { ...head, content: [{ type: "text", text: "héllo" }], stop_reason: "end_turn" };
+  return { whole: { ...whole, usage: { ...usage, ...extra.usage } }, events, written: WRITTEN };
 }
 
 export async function startModelServer(): Promise<ModelServer> {
   const [faults, bill] = [[] as Fault[], { micros: 0, tokens: 0, requests: 0 }];
+  const stored = new Map<string, ReturnType<typeof responses> & { finished?: boolean }>();
+  const type = { "content-type": "application/json" };
+
+  function stream(events: readonly (string | object)[], response: ServerResponse): ServerResponse {
+    response.writeHead(200, { "content-type": "text/event-stream" });
+    for (const event of events) {
+      if (typeof event === "object" && "type" in event) response.write(`event: ${event.type}\n`);
+      response.write(`data: ${typeof event === "string" ? event : JSON.stringify(event)}\n\n`);
+    }
+    return response;
+  }
+
+  /** Serves a stored response, its cancellation, or the rest of its stream. None of these is billed. */
+  function answerStored(id: string, path: string, response: ServerResponse): unknown {
+    const found = stored.get(id);
+    if (!found) return response.writeHead(404).end();
+    if (path.includes("stream=true")) return stream(found.events.slice(3), response).end();
+    if (path.endsWith("/cancel")) Object.assign(found, { finished: true }).whole.status = "cancelled";
+    return response.writeHead(200, type).end(JSON.stringify(found.finished ? found.whole : found.events[0]?.response));
+  }
 
   function answer(path: string, body: Body, response: ServerResponse): unknown {
     const fault = faults.shift();
-    const type = { "content-type": "application/json" };
     bill.requests++;
     if (typeof fault === "object") {
       const text = JSON.stringify({ type: "error", error: fault.error });
@@ -100,22 +134,24 @@ export async function startModelServer(): Promise<ModelServer> {
       return response.writeHead(fault.status, { ...type, ...fault.headers }).end(text);
     }
     const format = path.endsWith("/messages") ? messages : path.endsWith("/responses") ? responses : chat;
-    const { whole, events, written } = format(body);
+    const id = `resp_${randomUUID()}`;
+    const { whole, events, written } = format(body, self.extra, id);
+    if (format === responses) stored.set(id, { ...responses(body, self.extra, id), finished: !body.background });
+    bill.micros += self.extra.micros ?? 0;
     bill.tokens += FRESH + CACHED + written + OUTPUT;
     bill.micros += FRESH * PRICE.input + CACHED * PRICE.cacheRead + written * PRICE.cacheWrite + OUTPUT * PRICE.output;
     if (fault === "reset") return response.socket?.resetAndDestroy();
+    if (body.background && !body.stream) return answerStored(id, path, response);
     if (!body.stream) return response.writeHead(200, type).end(JSON.stringify(whole));
-    response.writeHead(200, { "content-type": "text/event-stream" });
-    for (const event of fault ? events.slice(0, 3) : events) {
-      if (typeof event === "object" && "type" in event) response.write(`event: ${event.type}\n`);
-      response.write(`data: ${typeof event === "string" ? event : JSON.stringify(event)}\n\n`);
-    }
+    stream(fault ? events.slice(0, 3) : events, response);
     return fault === "stall" || response.end();
   }
 
   const server = createServer((request, response) => {
-    json(request).then(
-      (body) => answer(request.url ?? "", body as Body, response),
+    const id = /\/responses\/(resp_[\w-]+)/.exec(request.url ?? "")?.[1];
+    if (id) return answerStored(id, request.url ?? "", response);
+    return json(request).then(
+      (body) => answer(request.url?.split("?")[0] ?? "", body as Body, response),
       () => response.destroy(),
     );
   });
@@ -124,5 +160,10 @@ export async function startModelServer(): Promise<ModelServer> {
     server.close().closeAllConnections();
     await once(server, "close");
   }
-  return { url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`, faults, bill, close };
+  function finish(): void {
+    for (const each of stored.values()) each.finished = true;
+  }
+  const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  const self: ModelServer = { url, faults, extra: {}, bill, finish, close };
+  return self;
 }

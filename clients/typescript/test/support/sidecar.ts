@@ -3,7 +3,7 @@
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, mkdtempSync, openSync, readFileSync, rmSync } from "node:fs";
-import { type AddressInfo, createServer, type Socket } from "node:net";
+import { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
@@ -133,7 +133,13 @@ export async function startSidecar(
   };
 }
 
-function isReady(address: string, level: number): Promise<boolean> {
+async function isReady(address: string, level: number): Promise<boolean> {
+  // A gRPC client that has failed to connect tries once more after its backoff, even if it is closed by then.
+  // It would leave a socket behind, which tests that count sockets would take for a leak.
+  const socket = connect(address.slice("unix:".length));
+  const listens = await once(socket, "connect").catch(() => false);
+  socket.destroy();
+  if (!listens) return false;
   const client = new Client(address, credentials.createInsecure());
   return new Promise<boolean>((done) => {
     client.makeUnaryRequest(

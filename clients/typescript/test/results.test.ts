@@ -1,0 +1,103 @@
+import assert from "node:assert/strict";
+import { Socket } from "node:net";
+import { after, before, type TestContext, test } from "node:test";
+import { Agent, effect, type Handler, Permanent, Retry } from "../src/index.js";
+import { fakeJobs } from "../src/testing/index.js";
+import { PATIENT } from "./support/connections.js";
+import { type Sidecar, startSidecar } from "./support/sidecar.js";
+
+const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/a" };
+const logger = { info() {}, warn() {}, error() {} };
+let sidecar: Sidecar;
+before(async () => {
+  sidecar = await startSidecar();
+});
+after(() => sidecar.stop());
+
+function agent(t: TestContext): Agent {
+  const made = new Agent("tests", { address: sidecar.address, logger, ...PATIENT });
+  t.after(() => made.close());
+  return made;
+}
+
+function serve(t: TestContext, job: string, handler: Handler<never>): void {
+  const worker = agent(t);
+  worker.job(job, handler as Handler);
+  void worker.run({ handleSignals: false });
+}
+
+for (const kind of ["fake", "real"]) {
+  async function webServer(t: TestContext, job: string, handler: Handler<never>): Promise<Agent> {
+    const web = agent(t);
+    if (kind === "fake") fakeJobs(web, { [job]: handler });
+    else await web.applyJob(job, JOB).then(() => serve(t, job, handler));
+    return web;
+  }
+
+  test(`${kind}: a repeated key starts one occurrence, and a timeout cancels nothing`, async (t) => {
+    let [runs, finish] = [0, (): void => {}];
+    const finished = new Promise<void>((resolve) => (finish = resolve));
+    const web = await webServer(t, "order", () => finished.then(() => ({ run: ++runs })));
+    await assert.rejects(web.waitForResult("order", { key: "a" }), { name: "NotFound" });
+    const same = await Promise.all([1, 2, 3].map(() => web.triggerJob("order", { key: "a", payload: { n: 1 } })));
+    assert.deepEqual(same.map((each) => each.repeated).sort(), [false, true, true]);
+    const [ref = "", ...others] = new Set(same.map((each) => each.ref));
+    assert.deepEqual(others, []);
+    await assert.rejects(web.triggerJob("order", { key: "a", payload: { n: 2 } }), { name: "RecordMismatch" });
+    await assert.rejects(web.triggerJob("order", { key: "" }), { reason: "KEY_INVALID" });
+    await assert.rejects(web.triggerJob("absent", { key: "a" }), { reason: "JOB_NOT_FOUND" });
+    await assert.rejects(web.waitForResult("order"), /also pass key/);
+    await assert.rejects(web.waitForResult(ref, { timeout: 10 }), { name: "ResultTimeout" });
+    await assert.rejects(web.waitForResult(ref, { signal: AbortSignal.timeout(10) }), /abort/);
+    finish();
+    assert.deepEqual(await web.waitForResult("order", { key: "a", timeout: Infinity }), { run: 1 });
+    assert.deepEqual(await web.waitForResult(ref, { timeout: 0 }), { run: 1 });
+  });
+
+  test(`${kind}: results keep their type, and each outcome has its own error`, async (t) => {
+    const values = [undefined, "", "42", "café", 42, { a: [1] }];
+    const charge = effect("charge", async () => Promise.reject(new Error("no response")));
+    const web = await webServer(t, "outcomes", async ({ payload, attempt }: { payload: unknown; attempt: number }) => {
+      if (payload === "fail") throw new Permanent("no such customer");
+      if (payload === "late" && attempt === 1) throw new Retry({ after: 1 });
+      if (payload === "doubt") await charge();
+      if (payload === "function") return () => {};
+      return payload === "bytes" ? Buffer.from("42") : typeof payload === "number" ? values[payload] : attempt;
+    });
+    const result = async (payload: unknown) => web.waitForResult(await web.triggerJob("outcomes", { payload }));
+    for (const [at, value] of values.entries()) assert.deepEqual(await result(at), value);
+    assert.deepEqual([...((await result("bytes")) as Uint8Array)], [52, 50]);
+    assert.equal(await result("late"), 2);
+    await assert.rejects(result("fail"), { name: "OccurrenceFailed", message: /no such customer/ });
+    await assert.rejects(result("doubt"), { name: "OccurrenceUnknown", reason: "HELD" });
+    await assert.rejects(result("function"), { name: "ResultNotKept" });
+  });
+}
+
+test("a wait reports a skip, a cancellation and a forgotten occurrence", async (t) => {
+  const web = agent(t);
+  await web.applyJob("idle", JOB);
+  const waiting = assert.rejects(web.waitForResult(await web.triggerJob("idle")), { name: "OccurrenceCancelled" });
+  await assert.rejects(web.waitForResult(await web.triggerJob("idle")), { name: "Skipped" });
+  await web.deleteJob("idle");
+  await waiting;
+  await assert.rejects(web.waitForResult("idle@1.1"), { name: "ResultNotKept", reason: "FORGOTTEN" });
+});
+
+test("waits that start together share one connection", async (t) => {
+  const [web, connect] = [agent(t), t.mock.method(Socket.prototype, "connect")];
+  const waits = Array.from({ length: 50 }, () => web.waitForResult("idle@1.1"));
+  await Promise.all(waits.map((wait) => assert.rejects(wait, { reason: "FORGOTTEN" })));
+  assert.equal(connect.mock.callCount(), 2); // a probe, and the channel
+});
+
+test("a key and a wait survive a restart of the sidecar", async (t) => {
+  const web = agent(t);
+  await web.applyJob("restart", JOB);
+  const waiting = web.waitForResult(await web.triggerJob("restart", { key: "a" }));
+  await sidecar.kill();
+  await sidecar.restart();
+  assert.equal((await web.triggerJob("restart", { key: "a" })).repeated, true);
+  serve(t, "restart", () => "done");
+  assert.equal(await waiting, "done");
+});
