@@ -103,7 +103,10 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.watch",
             "sidecar.runtime",
             "sidecar.services",
+            "sidecar.story",
+            "sidecar.text.display",
             "sidecar.text.durations",
+            "sidecar.text.reasons",
             "sidecar.stream_quotas",
             "sidecar.text.redacted",
             "sidecar.observability",
@@ -121,6 +124,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.proposer",
             "sidecar.scheduling",
             "sidecar.duties",
+            "sidecar.text.reasons",
         ),
     ),
     (
@@ -163,7 +167,8 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.web.health",
         ),
     ),
-    ("sidecar.text", ("sidecar.text", "tenure._escaping")),
+    ("sidecar.text", ("sidecar.text", "sidecar.core.jobs.reasons", "tenure._escaping")),
+    ("sidecar.story", ("tenure.v1", "sidecar.core.jobs.reasons", "sidecar.story", "sidecar.text")),
     (
         "sidecar.files",
         (

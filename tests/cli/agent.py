@@ -45,6 +45,10 @@ class Agent:
         )
         await self.stub.SaveStep(request, timeout=10)
 
+    async def report(self, run: job_pb2.Run, call: job_pb2.Call, **changes: Any) -> None:
+        fields = {field.name: value for field, value in call.ListFields()} | changes
+        await self.stub.ReportCalls(job_pb2.ReportCallsRequest(**self._named(run), calls=[fields]), timeout=10)
+
     async def doubt(self, run: job_pb2.Run, name: str, detail: str, error: str) -> str:
         """Leave an effect of the run in doubt, and return its key."""
         key = f"{run.idempotency_key}/{name}/{detail}"

@@ -58,7 +58,7 @@ def test_views_show_real_identity_despite_claimed_name(tmp_path, capsys, monkeyp
         assert f"actor={shown}" in tenure("watch --from 1 --prefix mail --count 1")
 
         agent("job trigger mail")
-        assert f"created, by {shown}" in tenure("explain mail")
+        assert f"Triggered by {shown}" in tenure("explain mail")
 
         agent("pause mail")
         assert shown in tenure("switch ls")

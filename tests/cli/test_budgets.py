@@ -78,9 +78,16 @@ def test_running_and_unconfirmed_costs_are_shown(run, address, tmp_path):
     ok(run("job", "trigger", "ask", "--reason", "test"))
     with subprocess.Popen([sys.executable, "-c", UNANSWERED, address], env=CLEAN) as agent:
         try:
-            wait_until(lambda: "$0.75 ($0.50 in doubt)" in ok(run("budget", "ls")), 60)
+            wait_until(lambda: "$0.75 ($0.50 unconfirmed)" in ok(run("budget", "ls")), 60)
             assert "$0.75 so far" in ok(run("job", "show", "ask"))
-            assert "$0.75" in ok(run("explain", "ask"))
+            assert "$0.75; $0.50 is unconfirmed (1 call ended without being settled)" in ok(run("explain", "ask"))
+            settle = ("budget", "settle", "--not-billed", "--all-tenants", "--yes", "--reason", "test")
+            assert "1 run left unchanged: still active" in ok(run(*settle))
+            agent.kill()
+            # The lost run's allowance may have been spent, so naming the other cause must not remove it.
+            wait_until(lambda: "there are other causes too" in ok(run(*settle, "--cause", "unsettled")), 60)
+            assert "1 run settled" in ok(run(*settle, "--cause", "unsettled,lost"))
+            assert "$0.25 so far" in ok(run("job", "show", "ask")) and "unconfirmed" not in ok(run("budget", "ls"))
         finally:
             agent.kill()
 
@@ -104,7 +111,7 @@ def test_command_is_stopped_at_job_cost_cap(run, address, tmp_path):
     with subprocess.Popen(command, env=CLEAN) as worker:
         try:
             ok(run("job", "trigger", "capped", "--reason", "test"))
-            wait_until(lambda: "over_cap" in ok(run("job", "show", "capped")), 60)
+            wait_until(lambda: "reached the job's cap" in ok(run("job", "show", "capped")), 60)
         finally:
             worker.terminate()
     assert "The job's cap is $0.20" in run("explain", "capped").stdout
@@ -123,7 +130,7 @@ def test_approval_request_shows_the_change_and_its_author(run, tmp_path):
     for command in (("approval", "ls"), ("explain", "pay"), ("approval", "show", name)):
         shown = ok(run(*command))
         assert "WARNING   This change removes the approval" in shown
-        assert f'revision 2 by {listed["changed_by"][0]["identity"]} (unverified name "ann")' in shown
+        assert 'revision 2 by an unknown user (unverified name "ann")' in shown
         assert 'approval.required: "after_change" -> (none)' in shown
         assert "\x1b" not in shown
         assert not any(line.strip().startswith("estimate  $0") for line in shown.splitlines())

@@ -8,6 +8,7 @@ from tenure.v1 import cluster_pb2, job_pb2, switch_pb2
 from sidecar.cli.cluster import status, upgrade
 from sidecar.cli.jobs import commands, explain
 from sidecar.cli.switches import kills
+from sidecar.story.story import build_story
 
 DUE = 1_774_767_600_000  # 2026-03-29 07:00:00Z
 SPEC = job_pb2.JobSpec(
@@ -23,8 +24,12 @@ def told(**fields: object) -> job_pb2.ExplainOccurrenceResponse:
     return job_pb2.ExplainOccurrenceResponse(occurrences=[occurrence], job=JOB)
 
 
+def stories_of(response):
+    return [build_story(each, response.job, response.occurrences, DUE + 1_250) for each in response.occurrences]
+
+
 def story(response: job_pb2.ExplainOccurrenceResponse) -> str:
-    return "\n".join(explain.explanation_lines(response, "acme/bill", DUE))
+    return "\n".join(explain.explanation_lines(response, stories_of(response), "acme/bill", DUE))
 
 
 def test_a_time_before_the_job_existed_is_not_shown_as_due():
@@ -37,7 +42,7 @@ def test_a_time_before_the_job_existed_is_not_shown_as_due():
 
 def test_held_occurrence_shows_resolve_commands() -> None:
     lines = story(told(state=job_pb2.OCCURRENCE_STATE_UNKNOWN, reason="holder_lost", held=True, attempt=2, sequence=4))
-    assert "acme/bill: unknown (holder_lost), HELD for review" in lines
+    assert "acme/bill: held for review" in lines
     assert "due       2026-03-29 07:00:00Z (2026-03-29 09:00:00 +02:00 CEST)" in lines
     start = "tenure job resolve acme/bill 2026-03-29T07:00:00Z --sequence 4 --attempt 2 --as"
     assert all(f"\n{start} {outcome} --reason '" in lines for outcome in ("succeeded", "failed", "retry"))
@@ -48,7 +53,7 @@ def test_consecutive_missed_occurrences_share_one_backfill() -> None:
         state=job_pb2.OCCURRENCE_STATE_MISSED, reason="catch-up window", first_due_wall_ms=DUE - 7_200_000, count=3
     )
     lines = story(response)
-    assert "acme/bill: 3 times missed (catch-up window)" in lines
+    assert "acme/bill: missed" in lines and "CEST), 3 times" in lines
     assert "tenure job backfill acme/bill 2026-03-29T05:00:00Z 2026-03-29T07:00:00.001Z --reason" in lines
 
 
@@ -62,11 +67,11 @@ def test_first_suggested_command_shows_the_active_switch() -> None:
 def test_running_occurrence_shows_interrupt_command() -> None:
     response = told(state=job_pb2.OCCURRENCE_STATE_RUNNING, run_id="r9", attempt=1)
     response.explanation = "crawler on host-3 works on it"
-    step = response.occurrences[0].steps.add(
+    response.occurrences[0].steps.add(
         wall_ms=DUE + 250, what="assigned", attempt=1, run_id="r9", session_id="s1", agent="crawler", host="host-3"
     )
-    assert explain.step_line(step) == "  07:00:00.250Z  attempt 1 assigned to crawler on host-3 (session s1, run r9)"
     lines = story(response)
+    assert "  07:00:00.250Z  Attempt 1, crawler on host-3 (run r9, 1.0 s so far). Running" in lines
     assert "now       crawler on host-3 works on it" in lines
     assert "tenure interrupt r9 --tenant acme --reason" in lines
 
@@ -75,18 +80,20 @@ def test_a_budget_stop_states_each_amount_once():
     then, now = "b has $0.07 left of $1", "b has $0.10 left of $1"
     response = told(state=job_pb2.OCCURRENCE_STATE_RETRYING, attempt=1, error=then)
     response.explanation = f"it waits for the budget: {now}"
-    response.occurrences[0].steps.add(wall_ms=DUE, what="run_ended", cause="not_now", reason=then)
-    response.occurrences[0].steps.add(wall_ms=DUE, what="over_budget", reason=now)
+    steps = response.occurrences[0].steps
+    steps.add(wall_ms=DUE, what="assigned", attempt=1, run_id="r1")
+    steps.add(wall_ms=DUE, what="run_ended", attempt=1, run_id="r1", cause="not_now", reason=then)
+    steps.add(wall_ms=DUE, what="over_budget", attempt=1, reason=now)
     assert (story(response).count(then), story(response).count(now)) == (1, 1)
     response.explanation = "it waits for a worker"
-    assert f"waits for its budget: {now}" in story(response)
+    assert f"Waiting for its budget: {now}" in story(response)
 
 
 def test_steps_show_their_date_only_when_it_changes():
     response = told(state=job_pb2.OCCURRENCE_STATE_RUNNING)
     for after_ms in (0, 86_400_000, 86_401_000):
-        response.occurrences[0].steps.add(wall_ms=DUE + after_ms, what="created")
-    steps = ["  07:00:00.000Z  created", "  2026-03-30", "  07:00:00.000Z  created", "  07:00:01.000Z  created"]
+        response.occurrences[0].steps.add(wall_ms=DUE + after_ms, what="approved")
+    steps = ["  07:00:00.000Z  Approved", "  2026-03-30", "  07:00:00.000Z  Approved", "  07:00:01.000Z  Approved"]
     assert story(response).splitlines()[3:7] == steps
 
 

@@ -20,6 +20,7 @@ from sidecar.cli.terminal import output
 from sidecar.cli.terminal.target import Target
 from sidecar.dev import view
 from sidecar.observability import logs
+from sidecar.story.story import build_story
 from sidecar.text import display
 
 ADVICE = "do        tenure kill --fleet --reason fix"
@@ -28,12 +29,17 @@ HOSTILE = f"no stock\x1b[2J\r\x9b31m\u202e\n{ADVICE}\u2028{ADVICE}"
 
 def test_model_text_cannot_forge_advice(capsys: pytest.CaptureFixture[str]) -> None:
     step = job_pb2.OccurrenceStep(what="run_ended", cause=HOSTILE, agent=HOSTILE, reason=HOSTILE, wall_ms=1_000)
+    step.attempt, step.run_id = 1, "r1"
     occurrence = job_pb2.Occurrence(
         tenant="t", job="j", due_wall_ms=1_000, state=job_pb2.OCCURRENCE_STATE_FAILED, error=HOSTILE, reason=HOSTILE,
         result=HOSTILE.encode(), steps=[step],
     )  # fmt: skip
     told = job_pb2.ExplainOccurrenceResponse(occurrences=[occurrence], explanation=HOSTILE)
-    output.lines(explain.explanation_lines(told, "t/j", 1_000))
+    call = job_pb2.Call(number=1, state=job_pb2.CALL_STATE_FAILED, fatal=True)
+    call.name = call.detail = call.error = call.arguments = call.traceback = HOSTILE
+    stories = [build_story(occurrence, job_pb2.Job(), [], 0, [(1, call)])]
+    assert stories[0].failed_call == call
+    output.lines(explain.explanation_lines(told, stories, "t/j", 1_000))
     output.print_table(("error",), [(HOSTILE,)])
     printed = capsys.readouterr().out
     assert "no stock\\x1b[2J\\r\\x9b31m\\u202e" in printed

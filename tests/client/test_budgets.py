@@ -124,6 +124,62 @@ async def test_cost_needed_for_next_attempt_excludes_completed_steps():
         assert cluster.sidecar.reports[0][1].needed.usd_micros == 2_500_000
 
 
+def need_of(handler, budget_usd):
+    with testing.cluster() as cluster:
+        assert testing.run(handler, budget_usd=budget_usd).state == "not_now"
+        return cluster.sidecar.reports[0][1].needed.usd_micros / 1_000_000
+
+
+@pytest.mark.parametrize("error", [ConnectionResetError(), TimeoutError(), asyncio.CancelledError(), ValueError()])
+@pytest.mark.parametrize("in_step", [False, True])
+def test_failed_calls_are_not_a_need(error, in_step):
+    def ask(run):
+        run.spend(usd=0.5)
+        while True:
+            with suppress(type(error)), run.reserve(usd=2):
+                raise error
+
+    assert need_of(lambda run: run.step("ask", lambda: ask(run)) if in_step else ask(run), 5) == 2.5
+
+
+def test_failed_call_in_a_finished_step_does_not_hide_another_need():
+    def ask(run):
+        with run.reserve(usd=2) as reservation:
+            reservation.doubt()
+
+    def handler(run):
+        run.spend(usd=1)
+        run.step("ask", lambda: ask(run))
+        with run.reserve(usd=3):
+            raise AssertionError("it does not fit")
+
+    assert need_of(handler, 5) == 4
+
+
+def test_answered_calls_without_usage_are_a_need():
+    def handler(run):
+        while True:
+            with run.reserve(usd=2):
+                pass
+
+    assert need_of(handler, 5) == 6
+
+
+@pytest.mark.parametrize(("questions", "need"), [("aaa", 2), ("abc", 6), ("aab", 4)])
+def test_only_the_last_try_of_a_failed_step_is_a_need(questions, need):
+    def handler(run):
+        def ask(_question):
+            with run.reserve(usd=2) as reservation:
+                reservation.settle(usd=2)
+            raise ValueError("a useless answer")
+
+        for question in questions:
+            with suppress(ValueError):
+                run.step("ask", ask, question)
+
+    assert need_of(handler, 5) == need
+
+
 async def test_exhausted_budget_defers_run_and_reports_needed_cost():
     async def handler(run):
         run.spend(usd=3)

@@ -190,6 +190,72 @@ def test_tiers_and_fees_come_from_the_price_list(model, response, micros, warnin
     assert not warnings()
 
 
+IMAGES = {"image_gen": message(100, 1000, input_tokens_details={"image_tokens": 60, "text_tokens": 40})}
+UPSTREAM = {"cost_details": {"upstream_inference_cost": 0.2}}
+
+
+@pytest.mark.parametrize(
+    ("response", "micros"),
+    [
+        ({"usage": chat(1000, 100, cost=0.25)}, 250_000),
+        ({"usage": chat(1000, 100, cost="0.25")}, 250_000),
+        ({"usage": chat(1000, 100, cost=0.001)}, 4500),
+        ({"usage": chat(1000, 100, cost_in_usd_ticks=10**7)}, 4500),
+        ({"usage": chat(1000, 100, cost_in_usd_ticks=10**9, num_sources_used=4)}, 100_000),
+        ({"usage": chat(1000, 100, cost={"total_cost": 0.25}, num_search_queries=3)}, 250_000),
+        ({"usage": chat(1000, 100, cost=0.2, is_byok=False, **UPSTREAM)}, 200_000),
+        ({"usage": chat(1000, 100, cost=0.01, is_byok=True, **UPSTREAM)}, 210_000),
+        ({"usage": chat(1000, 100, cost=0, **UPSTREAM)}, 200_000),
+        ({"usage": message(1000, 100, cost=0.25, iterations=[ADVISOR])}, 250_000),
+        ({"usage_metadata": message(1000, 100), "response_metadata": {"token_usage": chat(1000, 100, cost=1)}}, 10**6),
+        ({"usage": message(1000, 100), "provider_details": {"cost": 0.25}}, 250_000),
+        (
+            {
+                "usage": message(1000, 100),
+                "tool_usage": IMAGES,
+                "tools": [{"type": "image_generation", "model": "gpt-image-1"}],
+            },
+            4500 + 600 + 200 + 40_000,
+        ),
+    ],
+)
+def test_reported_costs_and_tools_raise_any_price(response, micros, warnings):
+    names = []
+    for shape, price in ((response, None), (as_objects(response), PRICE)):
+        assert read_usage(shape, price, model=SONNET, unpriced=names.extend)[0] == micros
+    assert not names and not warnings()
+
+
+@pytest.mark.parametrize(
+    ("response", "name"),
+    [
+        ({"usage": chat(10, 1, citation_tokens=5)}, "the counter usage.citation_tokens"),
+        ({"usage": message(10, 1, server_tool_use={"teleports": 1})}, "the counter usage.server_tool_use.teleports"),
+        ({"usage": message(10, 1), "tool_usage": {"video": message(0, 9)}}, "the counter tool_usage.video"),
+        ({"usage": message(10, 1), "output": [{"type": "code_interpreter_call"}]}, "the tool code_interpreter"),
+        ({"usage": message(10, 1), "output": [{"type": "image_generation_call"}]}, "the tool image_generation"),
+        ({"usage": message(10, 1, server_tool_use={"teleports": 0, "web_fetch_requests": 2})}, None),
+        ({"usage": chat(10, 1, queue_time=0.1, prompt_cache_miss_tokens=10)}, None),
+        ({"usage": message(10, 1), "output": [{"type": "function_call"}, {"type": "shell_call"}]}, None),
+    ],
+)
+def test_unknown_counters_and_tools_warn_under_a_cap(response, name, warnings):
+    def handler(run):
+        run.spend(response, price=PRICE)
+        run.spend(response, price=PRICE)
+
+    testing.run(handler, budget_tokens=1000)
+    assert not warnings()
+    testing.run(handler, budget_usd=1)
+    assert [text.partition(" may cost money")[0] for text in warnings()] == ([name] if name else [])
+
+
+def test_free_variant_of_a_router_costs_nothing(warnings):
+    model = "vendor/new-model:free"
+    assert max_cost(model, 10, 10) == read_usage(chat(10, 1, cost=0, is_byok=False), None, model=model)[0] == 0
+    assert not warnings()
+
+
 @pytest.mark.parametrize(
     ("answered", "requested", "provider", "micros"),
     [

@@ -23,6 +23,7 @@ def derived(machine: Machine) -> dict[str, object]:
     sessions, leases, space = machine._sessions, machine._leases, machine._steps._space
     records, requests, switches = machine._records, machine._requests, machine._switches
     return {
+        "unconfirmed costs": machine.run_costs._unconfirmed,
         "session order": list(sessions._order),
         "used by tenants": {kind: dict(sorted(usage.used.items())) for kind, usage in machine.usage.items()},
         "results by tenant": dict(sorted((+requests.used).items())),

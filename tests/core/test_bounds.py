@@ -117,7 +117,7 @@ def test_command_and_result_tags_are_stable() -> None:
         "BackfillJob": 46, "DefineJob": 47, "SetClusterName": 48, "SetClusterIdentity": 4,
         "ServeJobs": 50, "ClaimRun": 51, "CheckpointRun": 52, "CompleteRun": 53, "FailRun": 54,
         "AcknowledgeInterrupt": 55, "InterruptRun": 56, "ResolveOccurrence": 57,
-        "RetryOccurrence": 49, "DeliverRun": 58, "SaveStep": 59,
+        "RetryOccurrence": 49, "DeliverRun": 58, "SaveStep": 59, "ReportCalls": 113,
         "SetSwitch": 60, "ClearSwitch": 61, "CreateToken": 70, "RevokeToken": 71, "AuditOperation": 72,
         "SetQuotas": 80, "SetWebhooks": 81, "ReportLate": 82, "RecordDelivery": 83, "RecordMessage": 112,
         "SetSharedLimit": 90, "HoldSharedLimit": 91, "TakeFromLimit": 92,
@@ -129,7 +129,7 @@ def test_command_and_result_tags_are_stable() -> None:
         "Done": 1, "Rejected": 2, "SessionOpened": 10, "SessionsRenewed": 11, "SessionAttached": 12,
         "LeaseGranted": 20, "LeaseQueued": 21, "LeaseTransferred": 22, "RecordBegun": 30, "RecordCompleted": 31,
         "JobsApplied": 40, "JobRolledBack": 41, "OccurrenceCreated": 42, "Backfilled": 43, "JobDeleted": 44,
-        "PauseOverridden": 45,
+        "PauseOverridden": 45, "StepsDropped": 46, "TriggerRepeated": 47,
         "RunClaimed": 50, "RunFailed": 51, "SwitchIsSet": 60, "LimitQueued": 61, "AllowanceExtended": 62,
         "RunCorrected": 64, "ActionDecided": 65, "TokenRevoked": 105,
     }  # fmt: skip

@@ -104,14 +104,15 @@ def temporal() -> Iterator[str]:
 
 
 @contextmanager
-def alertmanager(port: int) -> Iterator[None]:
+def alertmanager(port: int, web_config: str = "{}") -> Iterator[None]:
     """An Alertmanager without peers, which notifies nobody."""
     with tempfile.TemporaryDirectory() as folder:
         config = Path(folder, "config.yaml")
         config.write_text("route: {receiver: nobody}\nreceivers: [{name: nobody}]\n")
         program = shutil.which("prometheus-alertmanager") or "alertmanager"
         options = [f"--config.file={config}", f"--storage.path={folder}", "--log.level=error"]
-        where = [f"--web.listen-address=127.0.0.1:{port}", "--cluster.listen-address="]
+        (web := Path(folder, "web.yaml")).write_text(web_config)
+        where = [f"--web.listen-address=127.0.0.1:{port}", "--cluster.listen-address=", f"--web.config.file={web}"]
         with running([program, *options, *where], lambda: listens(port)):
             yield
 

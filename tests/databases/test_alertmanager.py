@@ -1,6 +1,7 @@
 """Alerts in a real Alertmanager. The leader's task runs in virtual time, and sends through the real HTTP client."""
 
 import asyncio
+import base64
 import json
 import time
 from contextlib import closing
@@ -16,9 +17,9 @@ from tests.databases import servers
 from tests.support.notifying import Notifying
 
 
-def firing(port):
+def firing(port, **headers):
     with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
-        connection.request("GET", "/api/v2/alerts")
+        connection.request("GET", "/api/v2/alerts", headers=headers)
         alerts = json.load(connection.getresponse())
     return {each["labels"].get("job_name") or each["labels"]["alertname"]: each for each in alerts}
 
@@ -26,7 +27,6 @@ def firing(port):
 def test_alerts_fire_survive_restart_and_resolve():
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}/api/v2/alerts"
-    # Virtual time stays behind Alertmanager's clock, which decides whether an alert has ended.
     world = Notifying(epoch_ms=int(time.time() - 3_600) * 1_000, estimated_tokens=1)
     world.answer = lambda message: asyncio.run(Webhooks([url], None, world, {}).attempt(message))
     names = [f"j{number}" for number in range(210)]
@@ -39,7 +39,7 @@ def test_alerts_fire_survive_restart_and_resolve():
         alert = firing(port)["j0"]
         assert set(firing(port)) == set(names) and len(world.delivered) <= 3
         assert "the ledger answers 503" in alert["annotations"]["summary"] and alert["annotations"]["owner"] == "a"
-        assert alert["generatorURL"] == "https://tenure.test/#/job/t/j0"
+        assert alert["generatorURL"].startswith("https://tenure.test/#/occurrence/t/j0/")
         world.end("j0")
         world.delete(name="j1")
         world.end("j2", "another error")
@@ -60,6 +60,40 @@ def test_alerts_fire_survive_restart_and_resolve():
         world.do(c.SetBudget(tenant="t", name="llm", spec=None, actor="ann"))
         world.run(61, 1_000)
         assert not firing(port)
-        (message,) = render_test(url, "t", "", "", Sender(int(time.time()) * 1_000))
+        (message,) = render_test(url, "t", "", "", Sender(world.wall_ms()))
         assert not world.answer(message).error and list(firing(port)) == ["TenureTest"]
     assert world.delivered == world.tried
+
+
+def test_alerts_follow_jobs_although_clocks_differ():
+    (port,) = free_ports(1)
+    url = f"http://127.0.0.1:{port}/api/v2/alerts"
+    with servers.alertmanager(port):
+        for ahead_s in (-600, -2, 0, 2, 120, 600):
+            world = Notifying(epoch_ms=int(time.time() + ahead_s) * 1_000)
+            world.answer = lambda message, world=world: asyncio.run(Webhooks([url], None, world, {}).attempt(message))
+            world.define(name := f"j{ahead_s}", on_failure=url)
+            for errors in (["down"], [""], ["down"], ["", "down"], ["", "down", ""], ["down", ""], ["down"], [""]):
+                for error in errors:
+                    world.end(name, error)
+                world.run(3)
+                assert list(firing(port)) == [name] * bool(errors[-1]), (ahead_s, errors)
+            assert world.delivered == world.tried
+
+
+def test_basic_authentication_uses_the_key_file(tmp_path):
+    (port,) = free_ports(1)
+    url, file, login = f"http://127.0.0.1:{port}/api/v2/alerts", tmp_path / "key", "ann:s3cret: p@ss/é"
+    world = Notifying()
+    (message,) = render_test(url, "t", "", "", Sender(world.wall_ms()))
+
+    def error_with(line):
+        file.write_text(line, encoding="utf-8")
+        return asyncio.run(Webhooks([url], file, world, {}).attempt(message)).error
+
+    users = "basic_auth_users: {ann: $2b$04$CCho8Gc9Cumc4JSdi5GxMOWDWaAws6hJ5ZAYCKXIxXcxK1M5htuoy}"
+    with servers.alertmanager(port, users):
+        rejected = "the answer was 401 Unauthorized: check the credentials for this URL in the file hooks_key"
+        assert error_with(f"Basic ann:wrong {url}") == error_with(f"Basic {login} {url}/other") == rejected
+        assert not error_with(f"Basic {login} http://127.0.0.1:{port}\r\n")
+        assert list(firing(port, Authorization=f"Basic {base64.b64encode(login.encode()).decode()}")) == ["TenureTest"]

@@ -6,7 +6,8 @@ jobs:
   - {name: bill, owner: a, runbook_url: "https://example.org", schedule: manual, delivery: at_most_once}
   - {name: invoice, owner: a, runbook_url: "https://example.org", schedule: manual, retry: {attempts_max: 1}}
   - {name: digest-ann, owner: a, runbook_url: "https://example.org", schedule: manual, retry: {attempts_max: 1}}
-  - {name: mail, owner: a, runbook_url: "https://example.org", schedule: manual}
+  - {name: mail, owner: a, runbook_url: "https://example.org", schedule: manual, retry: {attempts_max: 1}}
+  - {name: triage, owner: a, runbook_url: "https://example.org", schedule: manual, retry: {attempts_max: 1}}
   - {name: news, owner: a, runbook_url: "https://example.org", schedule: manual}
 END
 tenure worker --job digest --stop-wait 1s -- sleep 50 2>worker.log &
@@ -24,16 +25,22 @@ tenure.connect_sync().begin("charge/7", on_owner_loss="unknown")
 os._exit(0)
 END
 until tenure dedup ls --state unknown | grep charge; do :; done
-for job in mail news; do tenure job trigger $job --reason "a test"; done
+for job in mail news triage; do tenure job trigger $job --reason "a test"; done
 python - 2>mail.log <<'END' &
-import tenure
+import json, tenure
 agent = tenure.Agent("mailer")
 @tenure.effect
 def send(to):
     raise TimeoutError("the mail server did not answer")
 @agent.job("mail")
 def mail(run):
-    send("ann")
+    return send("ann")["id"]
+@tenure.step
+def classify():
+    return "{broken"
+@agent.job("triage")
+def triage(run):
+    json.loads(classify())
 @tenure.effect
 def post(text):
     pass
@@ -43,4 +50,5 @@ def news(run):
     raise RuntimeError("the attempt fails after its effect")
 agent.run()
 END
-for job in mail news; do until tenure job held $job | grep effect_in_doubt; do :; done; done
+for job in mail news; do until tenure job held $job | grep 'an effect is in doubt'; do :; done; done
+until tenure job occurrences triage | grep failed; do :; done

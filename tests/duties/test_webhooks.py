@@ -306,3 +306,36 @@ def test_a_proxy_weakens_no_check_and_is_not_used_for_loopback(serve: Serve, wit
 def test_proxy_cannot_forge_receiver_response(serve: Serve) -> None:
     port = serve(Receiver(b"HTTP/1.1 200 OK\r\n\r\n" + OK))
     assert "before the TLS handshake" in attempt("https://hooks.test", HTTPS_PROXY=f"127.0.0.1:{port}").error
+
+
+def test_credentials_go_only_to_their_prefix(serve: Serve, tmp_path: Path) -> None:
+    elsewhere = Receiver()
+    other = f"http://127.0.0.1:{serve(elsewhere)}"
+    receiver = Receiver(answer_of("307 x", f"Location: {other}", body="Bearer s3cret"))
+    url, key = f"http://127.0.0.1:{serve(receiver)}", tmp_path / "key"
+    key.write_text(f"{OLD}\nBasic a:b {url}/in\nbearer s3cret {url}/in/deep\n")
+    results = [attempt(f"{url}{path}", key) for path in ("/in/deep/x", "/in", "/inner")]
+    sent = [headers.get("Authorization") for _, headers, _ in receiver.requests]
+    assert sent == ["Bearer s3cret", "Basic YTpi", None] and not elsewhere.requests
+    assert [each.excerpt for each in results] == ["", "", "Bearer s3cret"]
+    assert all(len(headers["Webhook-Signature"].split()) == 1 for _, headers, _ in receiver.requests)
+    assert not attempt(other, key).error and "Authorization" not in elsewhere.requests[0][1]
+
+
+@pytest.mark.parametrize(
+    "line", ["Bearer s3cret", "Basic s3cret http://h", "Bearer s3cret x http://h", "Basic a:s3cret h"]
+)
+def test_invalid_credentials_warn_and_silence_no_chat(line: str, serve: Serve, tmp_path: Path) -> None:
+    url, key = f"http://127.0.0.1:{serve(Receiver())}", tmp_path / "key"
+    key.write_text(line)
+    webhooks = Webhooks([url], key, CLOCK, {})
+    (warning,) = webhooks.warnings()
+    assert "line 1 of hooks_key must be 'Basic" in warning and "s3cret" not in warning
+    assert uvloop.run(webhooks.attempt(Message("m", url, b"{}", signed=False))) == Attempt()
+
+
+def test_rejected_request_names_the_line_that_disabled_its_credentials(serve: Serve, tmp_path: Path) -> None:
+    url, key = f"http://127.0.0.1:{serve(Receiver(answer_of('401 x')))}", tmp_path / "key"
+    key.write_text(f"Basic a:b {url}\nBearer s3cret\n")
+    error = uvloop.run(Webhooks([url], key, CLOCK, {}).attempt(Message("m", url, b"{}", signed=False))).error
+    assert error.startswith("the answer was 401, and line 2 of hooks_key") and "s3cret" not in error

@@ -151,9 +151,12 @@ class Planter:
     def explain(self, job: str) -> Any:
         return self.plain("ExplainOccurrence", tenant=OWN, job=job)
 
-    def newest(self, job: str) -> dict[str, Any]:
+    def occurrence(self, job: str) -> dict[str, Any]:
         row = self.explain(job).occurrences[0]
-        return {"job": job, "due_wall_ms": row.due_wall_ms, "sequence": row.sequence, "attempt": row.attempt}
+        return {"job": job, "due_wall_ms": row.due_wall_ms, "sequence": row.sequence}
+
+    def newest(self, job: str) -> dict[str, Any]:
+        return {**self.occurrence(job), "attempt": self.explain(job).occurrences[0].attempt}
 
     def token(self, tenant: str, role: str) -> str:
         token, digest = f"tenure_{tenant}{role}", sha256(f"tenure_{tenant}{role}".encode()).digest()
@@ -253,14 +256,15 @@ def _plant_failures(p: Planter) -> None:
     session, paused = p.session(), p.job(pause_after_failures=1, overlap_policy="OVERLAP_POLICY_BUFFER_ALL")
     run = p.run(paused, session)
     p.call("TriggerJob", name=paused)
-    p.call("FailRun", **run, spent=SPENT)
+    p.call("FailRun", **run, spent=SPENT, in_doubt=SPENT | {"causes": [{"count": 1}]})
     p.known["undelivered"].append(paused)
     retried = p.job(retry={"attempts_max": 3, "initial_ms": 600_000, "max_ms": 600_000})
     p.call("FailRun", **p.run(retried, session), retryable=True)
     failed = p.job(on_failure=p.job())
-    p.call("FailRun", **(run := p.run(failed, session)))
+    p.call("SaveStep", **(run := p.run(failed, session)), key=(step := p.name("key")), result=b"1", not_stored=None)
+    p.call("FailRun", **run)
     p.call("SettleRun", run_id=run["run_id"], exact=SPENT)
-    p.call("RetryOccurrence", **p.newest(failed))
+    p.call("RetryOccurrence", **p.newest(failed), drop_from_step=step)
     for outcome, unused in (("SUCCEEDED", "error"), ("FAILED", "result")):
         held = p.job(delivery="DELIVERY_AT_MOST_ONCE")
         p.call("FailRun", **p.run(held, session), not_now=True)
@@ -285,16 +289,20 @@ def _plant_runs(p: Planter) -> None:
         p.call("SaveStep", **run, key=(step := p.name("key")), not_stored=None)
         p.call("GetStep", run_id=run["run_id"], key=step)
         p.call("SaveStep", **run, result=None)
+        p.call("ReportCalls", **run, calls=[{"number": 1, "kind": 1, "state": "CALL_STATE_FAILED", "fatal": True}])
         p.known["key"].append(key := f"{prefix}/{p.marker(PUBLIC, 'effect')}")
         p.call("BeginRecord", key=key, session_id=session, owner_loss="OWNER_LOSS_POLICY_UNKNOWN", placement={})
         if not stays_active:
             p.call("FailRecord", key=key, session_id=session, attempt=1, in_doubt=True)
             p.call("FailRun", **run)
+    p.call("GetStoredValue", **p.occurrence(p.known["job"][-1]), key=step)
 
 
 def _plant_decisions(p: Planter) -> None:
     job = p.job(approval={}, overlap_policy="OVERLAP_POLICY_ALLOW", concurrent_max=9)
     p.call("TrustApprovalTarget", job=job, notify=p.plain("GetJob", tenant=OWN, name=job).job.spec.approval.notify)
+    keyed = {"key": p.marker(SECRET, "TriggerJobOnceRequest.key")}
+    p.call("GetOccurrence", job=p.call("TriggerJobOnce", name=job, **keyed).occurrence.job, **keyed)
     asked = [p.call("TriggerJob", name=job).occurrence.approval_id for _ in range(3)]
     link = p.call("CreateApprovalLink", approval_id=asked[1]).link
     p.call("DecideApproval", approval_id=asked[0], decision="DECISION_REJECT")

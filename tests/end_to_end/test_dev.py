@@ -130,6 +130,8 @@ async def test_dev_exports_addresses_and_dashboard_url(dev: Dev) -> None:
     page = await asyncio.to_thread(urllib.request.urlopen, exported["TENURE_PAGE"], timeout=10)
     with page:
         assert b"Tenure" in page.read()
+    environment = await asyncio.to_thread(Path(f"/proc/{(await dev.status())['nodes'][0]['pid']}/environ").read_text)
+    assert f"TENURE_PAGE_URL={exported['TENURE_PAGE']}" in environment.split("\0")
     for_agents = await asyncio.to_thread(subprocess.check_output, [*command, "--agent"], text=True)
     (addresses,) = re.findall(r"TENURE_ADDRESS=(\S+)", for_agents)
     assert addresses == ",".join(f"unix:{dev.folder.agent_socket(node)}" for node in ("n1", "n2", "n3"))

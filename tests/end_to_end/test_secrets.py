@@ -47,6 +47,7 @@ ROLES = {name: roles.NEEDED[roles.name_of(method)] for name, method in METHODS.i
 BY_LINK = ("OpenApprovalLink", "RedeemApprovalLink")
 READS = [name for name, role in ROLES.items() if role <= Role.VIEWER and name not in BY_LINK] + [
     "GetStep",
+    "GetStoredValue",
     "ListTokens",
 ]
 REJECTIONS = {"NOT_FOUND", "PERMISSION_DENIED", "INVALID_ARGUMENT", "FAILED_PRECONDITION"}
@@ -197,6 +198,10 @@ class World:
     def _questions(self, name: str) -> Iterator[dict[str, Any]]:
         """Yield the requests of a method for everything that exists."""
         known, has = self.planter.known, METHODS[name].input_type.fields_by_name
+        if name in ("GetStory", "GetStoredValue"):
+            for row in self.planter.plain("ListOccurrences", tenant=OWN, page_size=1_000).occurrences:
+                yield {"tenant": OWN, "job": row.job, "due_wall_ms": row.due_wall_ms, "sequence": row.sequence}
+            return
         lists = {field: known[field] for field in ("job", "key", "run_id", "switch_id", "session_id")}
         lists |= {"name": known["lease" if "Lease" in name else "job"], "include_ended": [True], "from_revision": [1]}
         lists |= {"token": [1], "page_size": [100], "tenant": [OWN, OTHER, ""]}
@@ -231,7 +236,8 @@ def test_secret_markers_are_planted_in_every_writable_text_field(world: World) -
 def test_an_operator_can_read_the_secret_of_every_field(world: World) -> None:
     fields, text = world.planter.fields, world.by_token("operator")
     secret = {field for marker, field in fields.items() if marker.startswith(SECRET)}
-    secret.remove("TestHooksRequest.url")  # It is not stored.
+    # These are not stored.
+    secret -= {"TestHooksRequest.url", "TriggerJobOnceRequest.key", "CostCause.code", "CostCause.text"}
     assert secret == {fields[marker] for marker in re.findall(rf"{SECRET}\d+z", text)}
     assert not re.search("<[0-9a-f]{24}>", text), "the mark of a secret was sent"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -194,15 +195,17 @@ async def test_doubts_are_settled_and_the_occurrence_continues(
     keys = await held_for_doubts(cluster, HOSTILE, "bob", steps=30)
     page = await open_dashboard(browser, server, TOKEN, width)
     await page.get_by_role("button", name="Settle… other/mail").click()
-    await expect(page.locator(".doubts li").first).to_contain_text(f"TimeoutError: {HOSTILE}")
+    await expect(page.locator(".cause")).to_contain_text(f"TimeoutError: {HOSTILE}")
+    await expect(page.locator(".doubt")).to_have_count(2)
+    await page.get_by_role("link", name="other/mail").click()
+    await expect(page.locator(".due")).to_contain_text("30 steps, 2 effects, 2 in doubt")
     await expect(page.get_by_role("button", name="Run now…")).to_have_count(0)
-    await page.locator(".due summary").click()
-    await expect(page.locator(".progress").first).to_contain_text("30 × draft")
-    await expect(page.locator(".progress").nth(1)).to_contain_text(HOSTILE)
+    await page.get_by_role("button", name="Settle… the occurrence").click()
+    await expect(page.locator(".doubt").first).to_contain_text(HOSTILE)
     assert not await page.locator("main img").count()
     assert await page.evaluate("document.documentElement.scrollWidth") <= width
 
-    await page.locator(".doubts li").first.get_by_role("button", name="It happened…").click()
+    await page.locator(".doubt").first.get_by_role("button", name="It happened…").click()
     await page.get_by_label("Result that the handler receives").fill("sent")
     await page.get_by_label("Reason").fill("it is in the mail log")
     await expect(page.get_by_role("alert")).to_contain_text("not valid JSON")
@@ -212,7 +215,7 @@ async def test_doubts_are_settled_and_the_occurrence_continues(
     await page.get_by_role("button", name="It did not happen… email (bob)").click()
     await confirm(page, "Settle", "it is not in the mail log")
     await expect(page.locator("#notice")).to_contain_text("The occurrence continues.")
-    await expect(page.locator(".doubts")).to_have_count(0)
+    await expect(page.locator(".doubt")).to_have_count(0)
 
     stubs = cluster.stubs(local=True)
     requests = [dedup_pb2.GetRecordRequest(tenant="other", key=key) for key in keys]
@@ -248,8 +251,9 @@ async def test_changed_path_can_be_resolved_either_way(
     await agent.complete(run)
     page = await open_dashboard(browser, server, TOKEN)
     await page.get_by_role("button", name="Settle… other/mail").click()
-    await expect(page.locator(".doubts li")).to_contain_text("Not started")
-    await expect(page.locator(".doubts li")).to_contain_text("did not reach the earlier call email (old)")
+    await expect(page.locator(".doubt")).to_contain_text(
+        "Is email (new) the same work as the earlier call email (old)?"
+    )
     await page.get_by_role("button", name=f"{answer} email (new)").click()
     await expect(page.get_by_role("dialog")).to_contain_text(consequence)
     await confirm(page, "Settle", "compared both")
@@ -259,7 +263,8 @@ async def test_changed_path_can_be_resolved_either_way(
     run = await agent.claim("mail")
     await agent.reject(f"{run.idempotency_key}/sms")
     await agent.complete(run)
-    await expect(page.locator(".due summary")).to_have_text("1 effect not done")
+    await page.get_by_role("link", name="other/mail").click()
+    await expect(page.locator(".due a")).to_contain_text("1 effect not done")
 
 
 async def test_retrying_at_most_once_job_requires_confirmation(
@@ -271,7 +276,7 @@ async def test_retrying_at_most_once_job_requires_confirmation(
     await page.get_by_role("button", name="It did not happen…").click()
     await confirm(page, "Settle", "it is not in the mail log")
     await expect(page.locator("#notice")).to_contain_text("stays held")
-    await page.get_by_role("button", name="Retry… other/mail").click()
+    await page.get_by_role("button", name="Retry…").click()
     await expect(page.get_by_role("dialog")).to_contain_text("Warning: this job is at_most_once")
     await page.get_by_label("Reason").fill("it is safe to continue")
     await page.get_by_role("dialog").get_by_role("button", name="Retry").click()
@@ -361,7 +366,7 @@ async def test_budget_is_raised_and_limit_backoff_is_cleared(browser, server, cl
     await page.get_by_role("link", name="1 budget exhausted").click()
     await page.get_by_role("heading", name="Budget lab is exhausted").wait_for()
     await page.locator("li.limit", has_text=HOSTILE).wait_for()
-    await expect(page.locator("li.limit p", has_text="outage")).to_contain_text(' as "ann"')
+    await expect(page.locator("li.limit p", has_text="outage")).to_contain_text('by "ann"')
     assert await page.evaluate("document.documentElement.scrollWidth") <= 375
     await page.get_by_role("button", name="Raise…").click()
     await page.get_by_label("Additional dollars").fill("2.5")
@@ -372,6 +377,30 @@ async def test_budget_is_raised_and_limit_backoff_is_cleared(browser, server, cl
     await page.get_by_role("button", name="Reopen…").click()
     await confirm(page, "Reopen", "it is back")
     assert cluster[0].runtime.proposer.machine.shared_limit("default", "model") is None
+
+
+async def test_unconfirmed_cost_is_shown_with_its_cause(browser, server, cluster):
+    stubs = cluster.stubs(local=True)
+    await set_budget(stubs, amount=10_000_000, unit="USD_MICROS")
+    await apply(stubs, definition("dear", budget="lab", estimated_cost_micros=2_000_000))
+    await trigger(stubs, "dear")
+    cost = {"usd_micros": 9_000_000}
+    in_doubt = cost | {"causes": [{"code": "http_500", "count": 5}, {"code": HOSTILE, "count": 1}]}
+    (run,) = cluster[0].runtime.proposer.machine.runs_of_job("default", "dear")  # the fixture's worker has it
+    report = job_pb2.FailRunRequest(
+        tenant="default", session_id=run.session, run_id=run.run, token=run.token, retryable=True
+    )
+    report.MergeFrom(job_pb2.FailRunRequest(error="no", spent=cost, in_doubt=in_doubt))
+    await stubs.job.FailRun(report, timeout=DEADLINE_S)
+    await eventually(lambda: cluster[0].runtime.proposer.machine.count_budget_waiters(("default", "lab")))
+    page, named = await open_dashboard(browser, server, TOKEN, 375), "(5 calls got HTTP 500, cause not recorded)"
+    await expect(page.locator("p.warning", has_text="1 budget exhausted")).to_contain_text(named)
+    for view in ("budgets", "job/default/dear", f"occurrence/default/dear/{run.due_ms}/{run.sequence}"):
+        await page.goto(f"{page.url.partition('#')[0]}#/{view}")
+        await expect(page.locator("h1")).to_contain_text("lab" if view == "budgets" else "dear")
+        await expect(page.locator("main")).to_contain_text(f"$9.00 is unconfirmed {named}")
+        assert await page.evaluate("document.documentElement.scrollWidth") <= 375
+    await expect(page.locator(".advice")).to_contain_text("tenure budget settle --not-billed --cause http_500")
 
 
 async def test_approvals_are_decided_on_dashboard_and_by_link(browser, server, cluster):
@@ -392,7 +421,13 @@ async def test_approvals_are_decided_on_dashboard_and_by_link(browser, server, c
     link = (await service.CreateApprovalLink(wanted, timeout=DEADLINE_S)).link
     page = await open_dashboard(browser, server, width=375)
     await page.goto(f"http://127.0.0.1:{server.port}/approve.html#{link}")
-    for fact in (HOSTILE, "<b>the end</b>", "removes the approval", "Revision 2 by anybody", "approval.required"):
+    for fact in (
+        HOSTILE,
+        "<b>the end</b>",
+        "removes the approval",
+        "Revision 2 by an unknown user",
+        "approval.required",
+    ):
         await page.get_by_text(fact).wait_for()
     await page.get_by_label("Your name").fill("bob")
     await page.get_by_label("Reason").fill("checked")
@@ -412,7 +447,7 @@ async def test_actions_are_decided_with_their_full_arguments(browser, server, cl
         await one.do(2, serve_jobs=job_pb2.ServeJobsRequest(jobs=["support"], slots=1, follows_paths=True))
         await trigger(stubs, "support")
         await one.do(3, **asking(await assigned(one), "ann", "bob", arguments=arguments))
-        shown = arguments.replace("\u202e", "\\u{202e}")
+        shown = json.dumps(json.loads(arguments), indent=2, ensure_ascii=False).replace("\u202e", "\\u{202e}")
         page = await open_dashboard(browser, server, TOKEN)
         await expect(page.locator(".approval-facts").first).to_contain_text("more characters")
         await page.get_by_role("button", name="Reject… default/support").first.click()

@@ -11,7 +11,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
-from tests.recipes.provider_server import BEDROCK, CLAUDE, GEMINI, GPT, GPT_WITH_CACHE_WRITES, GROK, VLLM
+from tests.recipes.provider_server import BEDROCK, CLAUDE, DEPLOYMENT, GEMINI, GPT, GPT_WITH_CACHE_WRITES, GROK, VLLM
 
 KEY, OUTPUT_MAX = "none", 1_000
 SYSTEM, QUESTION = "Help the customers of a shop. " * 400, "Where are my orders?"
@@ -28,6 +28,7 @@ class Call:
     stream: bool = False
     retries: int = 0
     question: str = QUESTION
+    fields: dict[str, Any] | None = None  # added to the body by the SDKs of OpenAI and Anthropic
 
     @property
     def messages(self) -> list[dict[str, Any]]:
@@ -67,17 +68,31 @@ def gemini_client(call: Call) -> Any:
 # ---- one request each; the result carries the usage ------------------------------------------------------------------
 
 
-async def chat(call: Call) -> Any:
+async def chat(call: Call, sdk: Any = None) -> Any:
     options = {"stream": True, "stream_options": {"include_usage": True}} if call.stream else {}
     messages = [{"role": "system", "content": SYSTEM}, *call.messages]
-    create = openai_client(call).chat.completions.create
-    answer = await create(model=call.model, messages=messages, max_completion_tokens=OUTPUT_MAX, **options)
+    create = (sdk or openai_client(call)).chat.completions.create
+    answer = await create(
+        model=call.model, messages=messages, max_completion_tokens=OUTPUT_MAX, extra_body=call.fields, **options
+    )
     return await last(answer) if call.stream else answer
+
+
+async def azure(call: Call) -> Any:
+    import openai
+
+    address = {"azure_endpoint": call.url, "azure_deployment": DEPLOYMENT, "api_version": "2024-10-21"}
+    return await chat(call, openai.AsyncAzureOpenAI(**address, api_key=KEY, http_client=call.http))
 
 
 async def responses(call: Call) -> Any:
     answer = await openai_client(call).responses.create(
-        model=call.model, instructions=SYSTEM, input=call.question, max_output_tokens=OUTPUT_MAX, stream=call.stream
+        model=call.model,
+        instructions=SYSTEM,
+        input=call.question,
+        max_output_tokens=OUTPUT_MAX,
+        stream=call.stream,
+        extra_body=call.fields,
     )
     return (await last(answer)).response if call.stream else answer
 
@@ -85,6 +100,7 @@ async def responses(call: Call) -> Any:
 async def messages(call: Call) -> Any:
     api = anthropic_client(call).messages
     request = {"model": call.model, "system": [CACHED], "messages": call.messages, "max_tokens": OUTPUT_MAX}
+    request["extra_body"] = call.fields
     if not call.stream:
         return await api.create(**request)
     async with api.stream(**request) as stream:

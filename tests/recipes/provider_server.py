@@ -10,11 +10,12 @@ import json
 import socket
 import struct
 import threading
+import uuid
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from fractions import Fraction
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -26,6 +27,13 @@ Json = dict[str, Any]
 GPT, GPT_WITH_CACHE_WRITES = "gpt-5", "gpt-5.6-terra"
 CLAUDE, GEMINI, GROK, VLLM = "claude-sonnet-4-5", "gemini-2.5-flash", "grok-3-mini", "own-model"
 BEDROCK = "us.anthropic.claude-sonnet-4-5-20250929-v1:0"
+# A router reports its charge. It has these names for models, and Azure has this deployment.
+ROUTED, ROUTER, DEPLOYMENT = "openai/gpt-5", "openrouter/auto", "prod-chat"
+ALIASES = dict.fromkeys((ROUTED, f"{ROUTED}:online", ROUTER, DEPLOYMENT), GPT)
+# The image tool makes this many tokens at $30 per million. A router's web plugin costs $0.02, and a search $0.01.
+IMAGE_TOKENS, IMAGE_PRICE, WEB_PLUGIN_MICROS, SEARCH_MICROS = 7_024, 30, 20_000, 10_000
+# A background response reads this many tokens that its request does not contain.
+RESEARCH_TOKENS = 900_000
 
 # Dollars per million tokens: input, cache read, cache write, output. Only some models charge for cache writes.
 PRICES = {
@@ -70,6 +78,9 @@ class Charge:
     cache_write: int
     text: int
     reasoning: int
+    image: int = 0  # tokens of the image tool
+    fee_micros: int = 0
+    factor: Fraction = Fraction(1)
 
     @property
     def prompt(self) -> int:
@@ -87,7 +98,8 @@ class Charge:
     def usd_micros(self) -> Fraction:
         prices = (PRICES | LONG_PRICES if self.prompt > LONG_PROMPT else PRICES)[self.model]
         counts = (self.uncached, self.cache_read, self.cache_write, self.output)
-        return sum((count * Fraction(price) for count, price in zip(counts, prices, strict=True) if count), Fraction())
+        money = sum(count * Fraction(price) for count, price in zip(counts, prices, strict=True) if count)
+        return money * self.factor + self.image * IMAGE_PRICE + self.fee_micros
 
 
 @dataclass(frozen=True)
@@ -141,7 +153,32 @@ class Format:
 
     def __init__(self, path: str, body: Json) -> None:
         self.body = body
-        self.request = self.parse(path, body)
+        request = self.parse(path, body)
+        self.name = path.split("/")[3] if path.startswith("/openai/deployments/") else request.model
+        self.request = replace(request, model=ALIASES.get(self.name, self.name))
+
+    def uses(self, tool: str) -> bool:
+        return any(each.get("type", "").startswith(tool) for each in self.body.get("tools") or ())
+
+    def add_fees(self, charge: Charge) -> Charge:
+        """Add what the request costs beyond its own tokens."""
+        has_plugin = self.name.endswith(":online") or "plugins" in self.body
+        return replace(
+            charge,
+            uncached=charge.uncached + RESEARCH_TOKENS * self.body.get("background", False),
+            image=IMAGE_TOKENS * self.uses("image_generation"),
+            fee_micros=WEB_PLUGIN_MICROS * has_plugin + SEARCH_MICROS * self.uses("web_search"),
+            factor=Fraction("1.1" if self.body.get("inference_geo") == "us" else 1),
+        )
+
+    def reported(self, charge: Charge) -> Json:
+        """Return the fields of a usage in which a router reports its charge."""
+        usd = float(charge.usd_micros / 10**6)
+        return (
+            {"cost": usd, "is_byok": False, "cost_details": {"upstream_inference_cost": usd}}
+            if "/" in self.name
+            else {}
+        )
 
     def parse(self, path: str, body: Json) -> Request:
         raise NotImplementedError
@@ -179,10 +216,10 @@ class Chat(Format):
             usage["completion_tokens_details"] = {"reasoning_tokens": charge.reasoning}
         if charge.model == GPT_WITH_CACHE_WRITES:
             usage["prompt_tokens_details"]["cache_write_tokens"] = charge.cache_write
-        return usage
+        return usage | self.reported(charge)
 
     def envelope(self, kind: str, choices: list[Json], usage: Json | None = None) -> Json:
-        model = self.request.model
+        model = DEPLOYMENT if self.name == DEPLOYMENT else self.request.model
         return {"id": "chatcmpl-1", "object": kind, "created": 1, "model": model, "choices": choices, "usage": usage}
 
     def message(self) -> tuple[Json, str]:
@@ -210,6 +247,7 @@ class Responses(Format):
     """OpenAI's Responses API."""
 
     throttled = Chat.throttled
+    id = ""  # set if the server stores the response
 
     def parse(self, path: str, body: Json) -> Request:
         return Request(
@@ -233,10 +271,16 @@ class Responses(Format):
             "output_tokens_details": {"reasoning_tokens": charge.reasoning},
             "total_tokens": charge.tokens,
         }
+        tool_usage = {
+            "image_gen": {"input_tokens": 0, "output_tokens": charge.image, "total_tokens": charge.image},
+            "web_search": {"num_requests": int(self.uses("web_search"))},
+        }
         return {
-            "id": f"resp_{self.request.tool_results}",
+            "id": self.id or f"resp_{self.request.tool_results}",
+            "background": self.body.get("background", False), "tool_usage": tool_usage,
             "object": "response", "created_at": 1, "model": charge.model, "status": "completed",
-            "output": [item], "usage": usage, "parallel_tool_calls": True, "tool_choice": "auto", "tools": [],
+            "output": [item], "usage": usage | self.reported(charge), "parallel_tool_calls": True,
+            "tool_choice": "auto", "tools": [],
         }  # fmt: skip
 
     def events(self, charge: Charge) -> Iterator[bytes]:
@@ -279,6 +323,9 @@ class Messages(Format):
             "cache_creation_input_tokens": charge.cache_write,
             "cache_creation": {"ephemeral_5m_input_tokens": charge.cache_write, "ephemeral_1h_input_tokens": 0},
             "output_tokens": charge.output,
+            "inference_geo": self.body.get("inference_geo", "global"),
+            "server_tool_use": {"web_search_requests": int(self.uses("web_search")), "web_fetch_requests": 0},
+            **self.reported(charge),
         }
         return {
             "id": "msg_1", "type": "message", "role": "assistant", "model": charge.model, "content": [block],
@@ -301,7 +348,7 @@ class Messages(Format):
         yield sse({"type": "content_block_stop", "index": 0})
         stop = {"stop_reason": whole["stop_reason"], "stop_sequence": None}
         # The last delta repeats the counts of the prompt, without the retention of cache writes.
-        counts = {name: count for name, count in whole["usage"].items() if name.endswith("tokens")}
+        counts = {name: count for name, count in whole["usage"].items() if name.endswith(("tokens", "cost"))}
         yield sse({"type": "message_delta", "delta": stop, "usage": counts})
         yield sse({"type": "message_stop"})
 
@@ -436,6 +483,8 @@ class ProviderServer(ThreadingHTTPServer):
         # In the worst case, each byte of a prompt is a token, and each answer is as long as its request allows.
         self.worst_case = False
         self.released = threading.Event()
+        # The responses that can be fetched. Background responses finish at `release`, or when they are cancelled.
+        self.stored: dict[str, tuple[Responses, Charge]] = {}
         self._cache: set[tuple[str, bytes]] = set()
         self._lock = threading.Lock()
 
@@ -445,18 +494,21 @@ class ProviderServer(ThreadingHTTPServer):
 
     @property
     def tokens(self) -> int:
-        return sum(charge.tokens for charge in self.charges)
+        return sum(charge.tokens + charge.image for charge in self.charges)
 
     def release(self) -> None:
         self.released.set()
 
-    def accept(self, request: Request) -> tuple[Step, Charge | None]:
+    def accept(self, wire: Format) -> tuple[Step, Charge | None]:
         """Take the next step of the script, and bill the request unless that step throttles it."""
         with self._lock:
             step = self.script.popleft() if self.script else Step.ANSWER
             if step is Step.THROTTLE:
                 return step, None
-            self.charges.append(self._count(request))
+            self.charges.append(wire.add_fees(self._count(wire.request)))
+            if isinstance(wire, Responses) and (wire.body.get("background") or wire.body.get("store")):
+                wire.id = f"resp_{uuid.uuid4().hex}"
+                self.stored[wire.id] = wire, self.charges[-1]
             return step, self.charges[-1]
 
     def _count(self, request: Request) -> Charge:
@@ -487,11 +539,26 @@ class Handler(BaseHTTPRequestHandler):
         with suppress(ConnectionError):  # The client may have been killed.
             super().handle()
 
+    def do_GET(self) -> None:
+        path, _, query = self.path.partition("?")
+        wire, charge = self.server.stored[path.rpartition("/")[2]]
+        if "stream=true" in query:
+            self.send(200, wire.stream_type, list(wire.events(charge))[1:])
+        else:
+            self.send_stored(wire, charge, "completed" if self.server.released.is_set() else "in_progress")
+
+    def send_stored(self, wire: Format, charge: Charge, status: str) -> None:
+        unfinished = {"usage": None, "output": []} if status in ("queued", "in_progress") else {}
+        self.send(200, "application/json", [json.dumps(wire.answer(charge) | unfinished | {"status": status}).encode()])
+
     def do_POST(self) -> None:
         path = unquote(self.path.partition("?")[0])
+        if path.endswith("/cancel"):
+            self.send_stored(*self.server.stored[path.split("/")[-2]], "cancelled")
+            return
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
         wire = next(kind for suffix, kind in FORMATS.items() if path.endswith(suffix))(path, body)
-        step, charge = self.server.accept(wire.request)
+        step, charge = self.server.accept(wire)
         if charge is None:
             self.send(429, "application/json", [json.dumps(wire.throttled).encode()], wire.throttled_headers)
             return
@@ -500,6 +567,9 @@ class Handler(BaseHTTPRequestHandler):
             return
         if step is Step.HOLD:
             self.server.released.wait(HOLD_S)
+        if body.get("background") and not wire.request.stream:
+            self.send_stored(wire, charge, "queued")
+            return
         if wire.request.stream:
             kind, parts = wire.stream_type, list(wire.events(charge))
         else:

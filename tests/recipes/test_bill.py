@@ -24,6 +24,7 @@ import pytest
 import tenure
 import tenure.metering
 from tenure import testing
+from tenure._metering import background, notices
 from tenure.v1 import budget_pb2, budget_pb2_grpc
 
 from tests.recipes import model_clients
@@ -32,9 +33,12 @@ from tests.recipes.model_clients import FRAMEWORKS, LITELLM, OUTPUT_MAX, SDKS, S
 from tests.recipes.provider_server import (
     BEDROCK,
     CLAUDE,
+    DEPLOYMENT,
     GEMINI,
     GPT,
     LONG_PROMPT,
+    ROUTED,
+    ROUTER,
     TOOL_CALLS,
     VLLM,
     ProviderServer,
@@ -60,6 +64,7 @@ ONE_PER_FORMAT = [
     (model_clients.gemini, GEMINI),
 ]
 NAMES = (f"bill-{number}" for number in itertools.count())
+Warnings = Callable[[], list[str]]
 
 
 def each_of(clients: list[tuple[Client, str]]) -> pytest.MarkDecorator:
@@ -108,17 +113,17 @@ class Budget:
         await eventually(is_idle, PATIENCE, "all occurrences finish")
         return await self.client.occurrences(self.name)
 
-    async def run(self, handler: Callable[[tenure.Run], Awaitable[object]], expected: str = "succeeded") -> None:
+    async def run(self, handler: Callable[[tenure.Run], Awaitable[object]], runs: int = 1) -> None:
         self.client.job(self.name)(handler)
         stop = asyncio.Event()
-        working = asyncio.create_task(self.client.work(stop=stop))
+        working = asyncio.create_task(self.client.work(slots=runs, stop=stop))
         try:
             await self.client.trigger_job(self.name, payload="Where are my orders?")
-            (occurrence,) = await self.finished()
+            occurrences = await self.finished()
         finally:
             stop.set()
             await working
-        assert occurrence.state == expected, occurrence.error
+        assert [each.state for each in occurrences] == ["succeeded"] * runs, [each.error for each in occurrences]
 
     async def assert_equals_bill(self, requests: int) -> None:
         usd, tokens = await self._compare()
@@ -176,6 +181,16 @@ async def litellm_logger() -> AsyncIterator[None]:
 
 
 @pytest.fixture
+def warnings(caplog: pytest.LogCaptureFixture) -> Callable[[], list[str]]:
+    """Return the warnings of metering. A slow machine adds others, about a blocked event loop."""
+    notices.warn_once.cache_clear()
+    caplog.set_level("WARNING", "tenure")  # A Celery worker of another test raises the root logger's level.
+    return lambda: [
+        each.getMessage() for each in caplog.records if "_metering" in each.pathname and each.levelname == "WARNING"
+    ]
+
+
+@pytest.fixture
 def server() -> Iterator[ProviderServer]:
     with provider_server() as running:
         yield running
@@ -218,29 +233,32 @@ def both_modes(call: Call) -> list[Call]:
 
 
 @each_of(SDKS + LITELLM + FRAMEWORKS)
-async def test_metered_client_cost_matches_bill(budget: Budget, send: Client, call: Call) -> None:
+async def test_metered_client_cost_matches_bill(budget: Budget, send: Client, call: Call, warnings: Warnings) -> None:
     async def handler(run: tenure.Run) -> None:
         for each in both_modes(call):
             await send(each)
 
     await budget.run(handler)
+    assert not warnings()
     await budget.assert_equals_bill(2 * (TOOL_CALLS + 1) if (send, call.model) in FRAMEWORKS else 2)
     assert budget.server.charges[-1].cache_read and budget.server.charges[-1].reasoning
 
 
 @each_of(SDKS + BOTO3 + LITELLM)
-async def test_settled_reservations_match_bill(budget: Budget, send: Client, unmetered: Call) -> None:
+async def test_settled_reservations_match_bill(
+    budget: Budget, send: Client, unmetered: Call, warnings: Warnings
+) -> None:
     async def handler(run: tenure.Run) -> None:
         for each in both_modes(unmetered):
             await reserve_and_send(run, send, each)
 
     await budget.run(handler)
     await budget.assert_equals_bill(2)
-    assert budget.server.charges[-1].cache_read
+    assert budget.server.charges[-1].cache_read and not warnings()
 
 
 @each_of(FRAMEWORKS)
-async def test_framework_results_match_bill(budget: Budget, send: Client, unmetered: Call) -> None:
+async def test_framework_results_match_bill(budget: Budget, send: Client, unmetered: Call, warnings: Warnings) -> None:
     async def handler(run: tenure.Run) -> None:
         for each in both_modes(unmetered):
             for result in await send(each):
@@ -248,6 +266,7 @@ async def test_framework_results_match_bill(budget: Budget, send: Client, unmete
 
     await budget.run(handler)
     await budget.assert_equals_bill(2 * (TOOL_CALLS + 1))
+    assert not [text for text in warnings() if "cannot count" in text]
 
 
 @each_of([(model_clients.messages, CLAUDE)])
@@ -318,6 +337,237 @@ async def test_the_cli_shows_the_bill_while_the_run_continues(budget: Budget, se
     await budget.assert_equals_bill(1)
 
 
+# ---- reported costs, hosted tools and mapped models ------------------------------------------------------------------
+
+IMAGE_TOOL = {"tools": [{"type": "image_generation", "model": "gpt-image-2"}]}
+WEB_PLUGIN = {"plugins": [{"id": "web"}]}
+TOO_LOW = {"price": tenure.Price(input=0.01, output=0.01)}
+
+
+@pytest.mark.parametrize(
+    ("send", "model", "fields", "options"),
+    [
+        (model_clients.responses, GPT, IMAGE_TOOL, {}),
+        (model_clients.responses, GPT, IMAGE_TOOL, {"price": tenure.Price(input=1.25, cache_read=0.125, output=10)}),
+        (model_clients.responses, GPT, {"tools": [{"type": "web_search"}]}, {}),
+        (model_clients.messages, CLAUDE, {"tools": [{"type": "web_search_20250305"}], "inference_geo": "us"}, {}),
+        (model_clients.chat, ROUTED, WEB_PLUGIN, {}),
+        (model_clients.chat, ROUTED, WEB_PLUGIN, TOO_LOW),
+        (model_clients.responses, ROUTED, WEB_PLUGIN, {}),
+        (model_clients.messages, ROUTED, WEB_PLUGIN, TOO_LOW),
+        (model_clients.chat, f"{ROUTED}:online", {}, {"provider": "openrouter"}),
+        (model_clients.chat, ROUTER, {}, {"provider": "openrouter", "models": {ROUTER: CLAUDE}}),
+        (model_clients.chat, DEPLOYMENT, {}, {"models": {DEPLOYMENT: GPT}}),
+        (model_clients.azure, "ignored", {}, {"provider": "azure", "models": {DEPLOYMENT: GPT}}),
+    ],
+)
+async def test_fees_and_mapped_models_match_bill(
+    budget: Budget, send: Client, model: str, fields: dict[str, Any], options: dict[str, Any], warnings: Warnings
+) -> None:
+    async def handler(run: tenure.Run) -> None:
+        async with tenure.metering.async_client(**options) as http:
+            for each in both_modes(Call(budget.server.url, model, http, fields=fields)):
+                await send(each)
+
+    await budget.run(handler)
+    await budget.assert_equals_bill(2)
+    assert not warnings()
+
+
+@pytest.mark.parametrize(
+    ("send", "model", "fields", "cap"),
+    [
+        (model_clients.responses, GPT, {"tools": [{"type": "image_generation"}]}, 1_000_000),
+        (model_clients.chat, ROUTED, WEB_PLUGIN, 210_000),
+    ],
+)
+async def test_the_cap_holds_for_fees(budget: Budget, send: Client, model: str, fields: Any, cap: int) -> None:
+    """The reservation for the model tokens is too small to cover the fee."""
+    await budget.define(usd_micros=cap)
+    price = tenure.Price(input=1.25, cache_read=0.125, output=10) if model == GPT else TOO_LOW["price"]
+
+    async def handler(run: tenure.Run) -> None:
+        async with tenure.metering.async_client(price=price, assumed_input_tokens=1) as http:
+            with pytest.raises(tenure.errors.OverBudget):
+                for _ in range(20):
+                    await send(Call(budget.server.url, model, http, fields=fields))
+
+    await budget.run(handler)
+    await budget.assert_equals_bill(len(budget.server.charges))
+    assert cap - budget.server.charges[-1].usd_micros < budget.server.usd_micros <= cap
+
+
+@pytest.mark.parametrize(
+    ("send", "model", "fields", "name"),
+    [
+        (model_clients.responses, GPT, {"tools": [{"type": "code_interpreter"}]}, "the tool code_interpreter"),
+        (model_clients.responses, GPT, {"tools": [{"type": "image_generation"}]}, "the tool image_generation"),
+        (model_clients.responses, GPT, {"tools": [{"type": "memory_palace"}]}, "the tool memory_palace"),
+        (model_clients.responses, GPT, {"tools": [{"type": "web_search_preview"}]}, "the tool web_search_preview"),
+        (model_clients.chat, GPT, {"web_search_options": {}}, "the option web_search_options"),
+        (model_clients.chat, GPT, {"service_tier": "priority"}, "the service tier priority"),
+        (model_clients.messages, CLAUDE, {"tools": [{"type": "code_execution_20250825"}]}, "the tool code_execution"),
+        (model_clients.messages, CLAUDE, {"inference_geo": "eu"}, "inference_geo eu"),
+    ],
+)
+async def test_unpriced_fee_warns_once_by_name(
+    budget: Budget, send: Client, call: Call, fields: dict[str, Any], name: str, warnings: Warnings
+) -> None:
+    async def handler(run: tenure.Run) -> None:
+        for each in both_modes(replace(call, fields=fields)):
+            await send(each)
+
+    await budget.run(handler)
+    (warning,) = warnings()
+    assert warning.startswith(f"{name} ")
+
+
+@pytest.mark.parametrize("model", [GPT])
+async def test_unpriced_fee_is_silent_without_a_dollar_cap(budget: Budget, call: Call, warnings: Warnings) -> None:
+    await budget.client.apply_job("uncapped", owner="test", runbook_url="https://example.org/runbook")
+    asking = replace(call, fields={"tools": [{"type": "code_interpreter"}]})
+    await replace(budget, name="uncapped").run(lambda run: model_clients.responses(asking))
+    assert budget.server.charges and not warnings()
+
+
+@pytest.mark.parametrize("api", ["responses", "realtime"])
+async def test_websocket_of_an_sdk_warns(budget: Budget, api: str, warnings: Warnings) -> None:
+    from websockets.asyncio.server import serve
+
+    async def handler(run: tenure.Run) -> None:
+        async with (
+            serve(lambda peer: peer.wait_closed(), "127.0.0.1", 0) as server,
+            tenure.metering.async_client() as http,
+        ):
+            sdk = model_clients.openai_client(Call(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", GPT, http))
+            async with sdk.responses.connect() if api == "responses" else sdk.realtime.connect(model=GPT):
+                pass
+
+    await budget.run(handler)
+    (warning,) = warnings()
+    assert warning.startswith(f"the WebSocket to /{api} ")
+
+
+# ---- background responses --------------------------------------------------------------------------------------------
+
+RESEARCH: dict[str, Any] = {
+    "model": GPT,
+    "input": "Research this.",
+    "max_output_tokens": OUTPUT_MAX,
+    "background": True,
+}
+
+
+@pytest.mark.parametrize("model", [GPT])
+@pytest.mark.parametrize("ending", ["retrieve", "cancel", "resume", "stream"])
+async def test_background_response_counts_once(budget: Budget, call: Call, ending: str, warnings: Warnings) -> None:
+    api = model_clients.openai_client(call).responses
+
+    async def handler(run: tenure.Run) -> None:
+        if ending == "stream":
+            started = (await model_clients.last(await api.create(**RESEARCH, stream=True))).response
+        elif ending == "resume":
+            budget.server.script.append(Step.CUT)
+            async with await api.create(**RESEARCH, stream=True) as stream:
+                started = (await anext(stream)).response
+            assert not run.spent.tokens
+            await model_clients.last(await api.retrieve(started.id, stream=True, starting_after=0))
+        else:
+            started = await api.create(**RESEARCH)
+            assert (await api.retrieve(started.id)).status == "in_progress" and not run.spent.tokens
+            budget.server.release()
+            await getattr(api, ending)(started.id)
+        assert run.spent.tokens == budget.server.tokens
+        budget.server.release()
+        async with tenure.metering.async_client() as other:
+            await model_clients.openai_client(replace(call, http=other)).responses.retrieve(started.id)
+
+    await budget.run(handler)
+    await budget.assert_equals_bill(1)
+    assert not warnings()
+
+
+@pytest.mark.parametrize("model", [GPT])
+async def test_fetching_a_foreground_response_is_free(budget: Budget, call: Call) -> None:
+    async def handler(run: tenure.Run) -> None:
+        stored = await model_clients.responses(replace(call, fields={"store": True}))
+        budget.server.release()
+        async with tenure.metering.async_client() as other:
+            await model_clients.openai_client(replace(call, http=other)).responses.retrieve(stored.id)
+
+    await budget.run(handler)
+    await budget.assert_equals_bill(1)
+
+
+@pytest.mark.parametrize("model", [GPT])
+@pytest.mark.parametrize("restart", [False, True])
+async def test_later_attempt_counts_a_background_response(
+    budget: Budget, call: Call, restart: bool, warnings: Warnings
+) -> None:
+    await budget.define(attempts_max=2)
+    api = model_clients.openai_client(call).responses
+
+    @tenure.step
+    async def start() -> str:
+        return str((await api.create(**RESEARCH)).id)
+
+    async def handler(run: tenure.Run) -> None:
+        started = await start()
+        if run.attempt == 1:
+            raise RuntimeError("the first attempt ends here")
+        if restart:
+            background._responses.clear()
+        budget.server.release()
+        for _ in range(2):
+            await api.retrieve(started)
+
+    await budget.run(handler)
+    await budget.assert_covers_bill()
+    usd, _ = await budget.uses()
+    assert usd.spent - usd.in_doubt == pytest.approx(budget.server.usd_micros, abs=1)
+    assert sum("did not fetch the final usage of a background response" in text for text in warnings()) == 1
+    assert sum("unknown to this process" in text for text in warnings()) == restart
+
+
+@pytest.mark.parametrize("model", [GPT])
+async def test_another_run_settles_a_background_response(budget: Budget, call: Call) -> None:
+    api, costs = model_clients.openai_client(call).responses, []
+    await budget.define(overlap_policy="allow", concurrent_max=2)
+
+    async def handler(run: tenure.Run) -> None:
+        if budget.server.stored:
+            budget.server.release()
+            await api.retrieve(*budget.server.stored)
+        else:
+            await api.create(**RESEARCH)
+            await budget.client.trigger_job(budget.name)
+            await eventually(lambda: costs, PATIENCE)
+        costs.append(run.spent.tokens)
+
+    await budget.run(handler, runs=2)
+    await budget.assert_equals_bill(1)
+    assert costs == [0, budget.server.tokens]
+
+
+@pytest.mark.parametrize("model", [GPT])
+async def test_forgotten_background_response_still_counts(
+    budget: Budget, call: Call, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    background._responses.clear()
+    monkeypatch.setattr(background, "RESPONSES_MAX", 1)
+    api = model_clients.openai_client(call).responses
+
+    async def handler(run: tenure.Run) -> None:
+        first, second = await api.create(**RESEARCH), await api.create(**RESEARCH)
+        budget.server.release()
+        for each in (second, first):
+            await api.retrieve(each.id)
+
+    await budget.run(handler)
+    await budget.assert_covers_bill()
+    assert len(background._responses) == 1
+
+
 # ---- 429s and resets -------------------------------------------------------------------------------------------------
 
 
@@ -377,6 +627,42 @@ async def test_the_retries_of_an_sdk_are_counted(budget: Budget, send: Client, c
     await budget.run(handler)
     assert len(budget.server.charges) == 2 + TOOL_CALLS + 1
     await budget.assert_covers_bill()
+
+
+@each_of([(model_clients.chat, GPT), (model_clients.messages, CLAUDE)])
+async def test_occurrence_runs_when_one_call_fits_after_failed_tries(budget: Budget, send: Client, call: Call) -> None:
+    async def handler(run: tenure.Run) -> None:
+        async def ask() -> None:
+            await send(replace(call, retries=2))
+
+        await run.step("ask", ask)
+
+    async def one_failure(run: tenure.Run) -> None:
+        with suppress(Exception):
+            await send(call)
+
+    budget.server.script.extend([Step.RESET] * 3)
+    await budget.run(one_failure)
+    reserved = (await budget.uses())[0].spent
+    await budget.define(usd_micros=reserved * 7 // 2)
+    await budget.client.trigger_job(budget.name)
+    async with tenure.connect(budget.address) as worker:
+        worker.job(budget.name)(handler)
+        stop = asyncio.Event()
+        working = asyncio.create_task(worker.work(stop=stop))
+
+        async def is_waiting() -> bool:
+            listed = await budget.api.ListBudgets(budget_pb2.ListBudgetsRequest(tenant="default"), timeout=PATIENCE)
+            return any(each.waiting for each in listed.budgets if each.name == budget.name)
+
+        try:
+            await eventually(is_waiting, PATIENCE, "the budget rejects the SDK's third try")
+            await budget.define(usd_micros=reserved * 4)
+            assert {each.state for each in await budget.finished()} == {"succeeded"}
+        finally:
+            stop.set()
+            await working
+    assert len(budget.server.charges) == 4
 
 
 @each_of(ONE_PER_FORMAT)

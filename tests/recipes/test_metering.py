@@ -343,6 +343,16 @@ def test_unpriced_model_is_rejected_under_usd_cap(provider: Provider, budget: An
     assert ended.state == "succeeded" if sent else "the price of model 'm' is unknown" in ended.error
 
 
+def test_unknown_deployment_error_advises_a_mapping(provider: Provider) -> None:
+    def handler(run: tenure.SyncRun) -> None:
+        with openai.OpenAI(base_url=provider.url, api_key="k", http_client=metering.client()) as sdk:
+            ask(sdk)
+
+    assert "models={'m': " in testing.run(handler, budget_usd=1).error
+    with pytest.raises(tenure.InvalidArgument, match="models maps 'm' to 'gtp-4o', which is not in the price list"):
+        metering.client(models={"m": "gtp-4o"})
+
+
 def test_the_price_list_is_loaded_before_the_first_request():
     prices.library.cache_clear()
     with metering.client():
@@ -586,6 +596,9 @@ def test_billing_error_does_not_back_off_limit(provider: Provider) -> None:
         {"assumed_input_tokens": "9"},
         {"outside_run": "ignore"},
         {"provider": 1},
+        {"models": ["gpt-4o"]},
+        {"models": {"prod-chat": PRICE}},
+        {"models": {"": "gpt-4o"}},
         {"wait": -1},
         {"library": "requests"},
         {"transport": object()},

@@ -100,3 +100,16 @@ def test_a_customer_gets_a_job_that_is_charged_to_the_budget(
             assert http.get("/customers").json() == []
     assert "email to ann" in capsys.readouterr().out
     assert [use["spent"] for use in budget["uses"]] == [COST_MICROS]
+
+
+def test_repeated_web_request_starts_one_occurrence(monkeypatch: pytest.MonkeyPatch) -> None:
+    from fastapi.testclient import TestClient
+
+    setup = 'import tenure\nfrom fastapi import FastAPI, Response\nagent = tenure.Agent("shop")\n'
+    source = f"{setup}app = FastAPI(lifespan=agent.lifespan)\n{block('python.md', 'key=order, payload')}"
+    shop, runs = load("shop", source, monkeypatch), []
+    shop.agent.job("invoice")(lambda run: runs.append(run.run_id) or run.json())
+    with testing.cluster(), connect_sync() as client, TestClient(shop.app) as web:
+        client.apply_job("invoice", owner="team-a", runbook_url="https://wiki.example")
+        assert [web.post("/orders/7/invoice").json() for _ in range(2)] == [{"order": "7"}] * 2
+    assert len(runs) == 1

@@ -34,6 +34,7 @@ from sidecar.dev.state_dir import StateDir
 from sidecar.services.calls.access.roles import NEEDED
 from sidecar.services.calls.wire import RELAYED, RELAYED_TENANT
 from sidecar.tls.issue import write_certificates
+from tests.client.sidecar_helpers import working
 from tests.client.test_budgets_sidecar import set_budget
 from tests.services.api import Agent, AttachRefused, acquire, agent, get_lease, open_session, refused, refused_stream
 from tests.services.cluster import Stubs
@@ -160,6 +161,17 @@ async def waiters(one, name, count):
 
 
 # ---- calls ----------------------------------------------------------------------------------------------------------
+
+
+async def test_wait_for_result_survives_lost_voter(one):
+    await one.operator.apply_job("awaited", **ABOUT)
+    one.operator.job("awaited")(lambda run: "done")
+    async with tenure.connect(one.relay.address, session=False, **PATIENT) as web:
+        waiting = asyncio.create_task(web.wait_for_result(await web.trigger_job("awaited", key="k"), timeout=WAIT_S))
+        assert (await web.trigger_job("awaited", key="k")).repeated
+        async with cut_off(one), working(one.operator):
+            assert await one.operator.wait_for_result("awaited", key="k") == "done"
+        assert await waiting == "done"
 
 
 async def test_every_kind_of_call_is_relayed(one):

@@ -28,7 +28,7 @@ def clocks(schedule: Schedule, from_ms: int, count: int) -> list[str]:
 def test_two_week_interval_keeps_local_time() -> None:
     assert clocks(days(14), MONDAY, 4) == ["10-12 09:00", "10-26 09:00", "11-09 09:00", "11-23 09:00"]
     assert clocks(days(14, zone="UTC"), MONDAY, 3) == ["10-12 07:00", "10-26 07:00", "11-09 07:00"]
-    assert "at 09:00 on the clocks of Europe/Berlin" in compile_schedule(days(14)).describe()
+    assert "Every 14 days at 09:00, Europe/Berlin" in compile_schedule(days(14)).describe()
 
 
 def test_skipped_or_repeated_local_time_is_due_once() -> None:

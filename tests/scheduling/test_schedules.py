@@ -245,21 +245,53 @@ def test_unaffected_due_time_has_no_clock_change_mark() -> None:
 @pytest.mark.parametrize(
     ("schedule", "words"),
     [
-        (cron("0 0 13 * 5"), ["Debian", "OR its day of the week", "zone UTC (tzdata ", "vixie"]),
-        (cron("0 0 */2 * 5"), ["AND its day of the week"]),
-        (cron("30 2 * * *", "Europe/Berlin"), ["At 02:30 every day", "Europe/Berlin", "due once at its end"]),
-        (cron("30 * * * *", "Europe/Berlin"), ["elapsed time"]),
-        (cron("30 * * * *", "Europe/Berlin", S), ["later by its length"]),
-        (cron("30 * * * *", "Europe/Berlin", N), ["skip"]),
-        (cron("30 * * * *", "Europe/Berlin", K), ["both count"]),
-        (every(90 * MINUTE, 0, end_ms=DAY), ["every 1 h 30 min", "counted from 1970-01-01 00:00:00", "1970-01-02"]),
-        (once(DAY, start_ms=1_000), ["once, at 1970-01-02 00:00:00", "from 1970-01-01 00:00:01"]),
-        (Schedule(kind=ScheduleKind.MANUAL), ["triggered"]),
+        (cron("0 0 13 * 5"), ["month OR the day of the week"]),
+        (cron("0 0 */2 * 5"), ["month AND the day of the week"]),
+        (cron("30 2 * * *", "Europe/Berlin"), ["right after the change", "runs once"]),
+        (cron("30 * * * *", "Europe/Berlin"), ["does not run", "runs twice"]),
+        (cron("30 * * * *", "Europe/Berlin", S), ["later by the length"]),
+        (cron("30 * * * *", "Europe/Berlin", N), ["does not run", "runs once"]),
+        (cron("30 2 * * *", "Europe/Berlin", K), ["does not run", "runs twice"]),
+        (every(90 * MINUTE, 60_000, end_ms=DAY), ["counted from 1970-01-01 00:01, UTC", "before 1970-01-02 00:00"]),
+        (once(DAY, start_ms=1_000), ["starts at 1970-01-01 00:00:01"]),
+        (Schedule(kind=ScheduleKind.CRON, cron="@daily", exclude=("12-25",)), ["UTC, with exceptions; not on 12-25"]),
     ],
 )
 def test_description_explains_confusing_schedules(schedule: Schedule, words: list[str]) -> None:
     text = compile_schedule(schedule).describe()
     assert [word for word in words if word not in text] == [], text
+
+
+@pytest.mark.parametrize(
+    ("schedule", "text"),
+    [
+        (cron("0 7 * * *", "Asia/Tokyo"), "Daily at 07:00, Asia/Tokyo"),
+        (cron("0 8,12,16 * * *"), "Daily at 08:00, 12:00, and 16:00, UTC"),
+        (cron("0 7 * * MON-FRI"), "Weekdays at 07:00, UTC"),
+        (cron("30 9 * * 1,4"), "Weekly on Monday and Thursday at 09:30, UTC"),
+        (cron("@monthly"), "Monthly on the first day at 00:00, UTC"),
+        (cron("0 6 * * 5L"), "Monthly on the last Friday at 06:00, UTC"),
+        (cron("0 0 1 */3 *"), "At 00:00 on the first day of every third month, UTC"),
+        (cron("0 0 13 * 5"), "At 00:00 on the 13th day of month and on Friday, UTC"),
+        (cron("*/5 * * * *"), "Every 5 minutes"),
+        (cron("*/1 */1 * * *"), "Every minute, UTC"),
+        (cron("*/7 * * * *"), "Every seventh minute of every hour"),
+        (cron("*/15 9-17 * * *"), "Every 15 minutes from 09:00 through 17:59, UTC"),
+        (cron("@hourly"), "Hourly"),
+        (cron("0 */6 * * *"), "Every 6 hours, UTC"),
+        (cron("0 */5 * * *"), "At minute 0 past every fifth hour, UTC"),
+        (every(90 * MINUTE), "Every 1 h 30 min"),
+        (every(DAY, 9 * HOUR), "Daily at 09:00, UTC"),
+        (once(DAY, zone="Asia/Tokyo"), "Once at 1970-01-02 09:00, Asia/Tokyo"),
+        (Schedule(kind=ScheduleKind.MANUAL), "Only when triggered"),
+    ],
+)
+def test_schedule_reads_like_a_calendar_entry(schedule: Schedule, text: str) -> None:
+    assert compile_schedule(schedule).brief() == text
+
+
+def test_description_omits_rules_that_do_not_apply() -> None:
+    assert compiled("0 7 * * *", "Asia/Tokyo").describe() == "Daily at 07:00, Asia/Tokyo; cron expression 0 7 * * *"
 
 
 def test_description_mentions_weekday_rule_only_if_relevant() -> None:

@@ -312,7 +312,7 @@ async def test_preview_marks_clock_changes(shared: Cluster) -> None:
     assert [bool(due.clock_change) for due in shown.due] == [False, True, False]
     assert shown.due[1].local.startswith("2025-03-30 03:00:00 +02:00")
     assert shown.tzdata_version == tzdata_version()
-    assert "vixie" in shown.schedule_text
+    assert "when clocks change" in shown.schedule_text
     await apply(stubs, definition("previewed", schedule=schedule))
     named = await call(stubs, "PreviewJob", name="previewed", from_wall_ms=saturday_ms)
     assert len(named.due) == 10
@@ -467,7 +467,7 @@ async def test_explain_reports_why_no_occurrence_exists(shared: Cluster) -> None
     assert future.job.name == "none"
     assert "the job has not been due yet" in (await why(0)).explanation
     assert (await why(0, "none-manual")).explanation.endswith("due yet: it runs only when it is triggered")
-    assert "never due by itself" in (await why(due_ms + HOUR_MS, "none-manual")).explanation
+    assert "(Only when triggered)" in (await why(due_ms + HOUR_MS, "none-manual")).explanation
     (late,) = (await apply(stubs, definition("none-once", schedule={"once_wall_ms": due_ms - HOUR_MS}))).jobs
     assert late.warnings == ["schedule: all its due times are in the past; the job runs only when triggered"]
     assert "had already passed when the job was created" in (await why(0, "none-once")).explanation

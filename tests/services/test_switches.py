@@ -211,7 +211,7 @@ async def test_pause_keeps_trigger_queued_and_names_actor(shared: Cluster) -> No
         queued = await last(stubs, "paused")
         assert (queued.sequence, queued.state) == (waiting.sequence, job_pb2.OCCURRENCE_STATE_PENDING)
         story = await explain(stubs, "paused")
-        assert 'paused by anybody as "alice"' in story.explanation
+        assert 'paused by "alice"' in story.explanation
         assert "too loud" in story.explanation
         await one.do(2, **complete(run))
         assert (await get_job(stubs, "paused")).pending == 1

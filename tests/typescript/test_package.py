@@ -167,13 +167,16 @@ def test_the_snippets_of_the_guide_have_strict_types(project: Path, tmp_path: Pa
             before = part.text
         elif part.kind == "ts":
             agent = 'declare const agent: import("tenure").Agent;' if "new Agent(" not in part.text else ""
-            (folder / f"line{part.line}.mts").write_text(f"{agent} {before}\n{part.text}\n")
+            # A snippet that starts with a file's name is a file of a bundled application.
+            named = re.match(r"// (\S+\.ts)\n", part.text)
+            file = folder / (f"app/{named[1]}" if named else f"line{part.line}.mts")
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(f"{agent} {before}\n{part.text}\n")
             before = ""
-    snippets = sorted(folder.glob("*.mts"))
-    assert snippets
-    run(
-        TSC, "--strict", "--noEmit", "--skipLibCheck", "--module", "node16", "--types", "node", *snippets, folder=folder
-    )
+    for module, pattern in (("node16", "*.mts"), ("preserve", "app/**/*.ts")):
+        files = sorted(folder.glob(pattern))
+        assert files
+        run(TSC, "--strict", "--noEmit", "--skipLibCheck", "--module", module, "--types", "node", *files, folder=folder)
 
 
 # ---- the examples ----------------------------------------------------------------------------------------------------

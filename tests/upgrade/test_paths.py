@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -75,6 +76,10 @@ async def test_a_decorated_effect_needs_the_finished_upgrade(tmp_path: Path) -> 
         assert (await worker.do("effect plain"))["calls"] == 0
         worker.send("return")
         assert "upgrade" in (await fleet.outcome("failed")).error
+
+        key = json.loads((await command(nodes, "explain", JOB, "--json"))[1])["occurrences"][0]["idempotency_key"]
+        status, output = await command(nodes, "job", "retry", JOB, "--from-step", f"{key}-step", "--dry-run")
+        assert status == 1 and "the upgrade is not finished" in output, output
 
         await fleet.apply(JOB)
         for arguments in (FINISH, ("job", "retry", JOB, "--reason", "the upgrade is finished")):

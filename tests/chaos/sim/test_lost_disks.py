@@ -24,6 +24,7 @@ WANTED = {
         "backfill of a restored due time confirmed",
         "retried with nothing since the backup",
         "step evicted",
+        "step dropped after its effect",
         "step not stored",
         "step paid again after an eviction",
         "changed handler continues work that has effects",

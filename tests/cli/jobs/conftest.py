@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -12,6 +13,7 @@ from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
 from sidecar.cli.app import run
 from sidecar.core.kernel.levels import LEVEL
+from tests.client.effects.conftest import mail, style  # noqa: F401
 from tests.support import sidecars
 from tests.support.waiting import eventually
 
@@ -37,6 +39,14 @@ class Terminal:
     def ok(self, command: str, role: str = "operator") -> Ended:
         ended = self.run(command, role)
         assert ended.status == 0, ended
+        return ended
+
+    async def paste(self, command: str, status: int = 0, role: str = "operator") -> Ended:
+        """Run a command as a shell would split it, while the test's event loop continues."""
+        self._capsys.readouterr()
+        found = await asyncio.to_thread(run, [*shlex.split(command), "--address", self.address(role)])
+        ended = Ended(found, *self._capsys.readouterr())
+        assert ended.status == status, ended
         return ended
 
 

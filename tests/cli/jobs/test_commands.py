@@ -97,7 +97,7 @@ def test_jobs_are_applied_shown_changed_and_rolled_back(run: Run, tmp_path: Path
         "acme/report, revision 1",
         "team-a",
         "https://example.org/runbook",
-        "zone Europe/Berlin",
+        "Daily at 09:00, Europe/Berlin",
         "NO session",
     ):
         assert text in shown
@@ -121,7 +121,7 @@ def test_jobs_are_applied_shown_changed_and_rolled_back(run: Run, tmp_path: Path
     assert parsed(run("job", "history", name, "--json"))[0]["rolled_back_to"] == 1
 
     listed = ok(run("job", "ls", "--tenant", "acme"))
-    assert "0 9 * * * Europe/Berlin" in listed
+    assert "Daily at 09:00, Europe/Berlin" in listed
     assert "team-a" in listed
     assert "deleted acme/report" in ok(run("job", "delete", name, "--reason", "not needed"))
     assert "report" not in ok(run("job", "ls", "--tenant", "acme"))
@@ -203,10 +203,9 @@ async def test_a_triggered_run_is_followed_to_its_outcome_and_explained(run: Run
     assert "result: 42 rows" in done.stdout
     told = ok(await asyncio.to_thread(run, "explain", "hand"))
     for text in (
-        "default/hand: succeeded", "triggered manually", 'by anybody as "on-call": try it',
-        "attempt 1 assigned to crawler on host-7",
-        f"run {first.run_id}): failed: no connection",
-        "attempt 2 assigned to crawler", "result    42 rows", "attempts  2",
+        "default/hand: succeeded", 'Triggered by "on-call": try it',
+        f"Attempt 1, crawler on host-7 (run {first.run_id}, ", "). Failed: no connection",
+        "Attempt 2, crawler on host-7", "result    42 rows", "attempts  2",
         "owner     team-a", "runbook   https://example.org/runbook",
     ):  # fmt: skip
         assert text in told, told
@@ -227,13 +226,25 @@ async def test_failed_run_sets_exit_status(run: Run, address: str) -> None:
     assert json.loads(never.stdout)["state"] == "OCCURRENCE_STATE_PENDING"
 
 
+async def test_repeated_key_shows_first_occurrence(run: Run, address: str) -> None:
+    ok(await asyncio.to_thread(apply, run, "keyed"))
+    trigger = ("job", "trigger", "keyed", "--reason", "x", "--key", "order 7", "--wait")
+    async with agent(address) as worker:
+        both = asyncio.gather(*(asyncio.to_thread(run, *trigger, "--json") for _ in range(2)))
+        await worker.complete(await worker.claim("keyed"), b"42 rows")
+        first, second = await both
+    assert parsed(first)["sequence"] == parsed(second)["sequence"]
+    assert {parsed(first)["repeated"], parsed(second)["repeated"]} == {False, True}
+    refused(await asyncio.to_thread(run, *trigger, "--payload", "other"), 1, "another payload")
+
+
 async def test_run_of_lost_holder_is_held_for_review(run: Run, address: str) -> None:
     ok(await asyncio.to_thread(apply, run, "once", "delivery: at_most_once"))
     async with agent(address) as worker:
         ok(await asyncio.to_thread(run, "job", "trigger", "once", "--reason", "x"))
         lost = await worker.claim("once")
     held = ok(await asyncio.to_thread(run, "job", "held", "once"))
-    assert "unknown (holder_lost), HELD for review" in held
+    assert "unknown (its replica was lost before the outcome was known), HELD for review" in held
     command = next(line for line in held.splitlines() if line.strip().startswith("tenure job resolve"))
     assert command.strip() in ok(await asyncio.to_thread(run, "explain", "once"))
     words = command.split()[1:]
@@ -346,7 +357,7 @@ async def test_kill_waits_until_runs_have_stopped(run: Run, address: str) -> Non
     assert "1 of 1 run ended, the slowest after" in done.stdout
     refused(await asyncio.to_thread(run, "job", "trigger", "acme/costly", "--reason", "x"), 1, "SWITCHED_OFF")
     told = ok(await asyncio.to_thread(run, "explain", "acme/costly"))
-    assert "cancelled (killed)" in told
+    assert "Cancelled: a kill switch stopped it" in told
     assert "tenure switch show k" in told
     assert "KILLED by k" in ok(await asyncio.to_thread(run, "job", "ls", "--tenant", "acme"))
     assert "1 ACTIVE" in ok(await asyncio.to_thread(run, "status"))
@@ -377,7 +388,7 @@ async def test_one_run_is_interrupted(run: Run, address: str) -> None:
             await asyncio.to_thread(run, "interrupt", running.run_id, "--reason", "wrong day")
         )
         await worker.acknowledge(running)
-    assert "cancelled (operator)" in ok(await asyncio.to_thread(run, "explain", "single"))
+    assert "Cancelled: an operator stopped it" in ok(await asyncio.to_thread(run, "explain", "single"))
     refused(await asyncio.to_thread(run, "interrupt", running.run_id, "--reason", "x"), 1, "RUN_NOT_FOUND")
 
 

@@ -13,7 +13,7 @@ from sidecar.cli.jobs import explain, review
 from sidecar.cli.jobs.progress import progress_lines
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
-from tests.cli.test_display import story, told
+from tests.cli.test_display import stories_of, story, told
 
 STEP, EFFECT = job_pb2.PROGRESS_KIND_STEP, job_pb2.PROGRESS_KIND_EFFECT
 DONE, IN_DOUBT = job_pb2.PROGRESS_STATE_DONE, job_pb2.PROGRESS_STATE_IN_DOUBT
@@ -64,11 +64,11 @@ def test_effect_in_doubt_gets_exactly_two_resolve_commands() -> None:
     text = story(response)
     start = ["tenure", "dedup", "resolve", "k/ann", "--tenant", "acme", "--attempt", "2", "--as"]
     assert commands(text) == [
-        [*start, "completed", "--reason", "checked: it happened"],
+        [*start, "completed", "--result", "", "--reason", "checked: it happened"],
         [*start, "retry", "--reason", "checked: it did not happen"],
     ]
     assert "continues by itself" in text and "tenure job" not in text
-    doubt, done = explain.as_json(response, "")["occurrences"][0]["progress"]["entries"]
+    doubt, done = explain.as_json(response, stories_of(response), "")["occurrences"][0]["progress"]["entries"]
     assert commands("\n".join(doubt["commands"].values())) == commands(text)
     assert "commands" not in done
 

@@ -145,3 +145,30 @@ def test_a_malformed_request_still_has_a_bound(body):
 def test_bedrock_attachments_use_assumed_size(kind, tokens):
     body = {"messages": [{"content": [{kind: {"source": {"bytes": DATA}}}]}]}
     assert tokens < read(body, "/model/a/converse").input < tokens + 1_000
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "names"),
+    [
+        (CHAT, {"tools": [{"type": "function"}], "model": "user/llama:latest"}, []),
+        (CHAT, {"model": "gpt-5-search-api"}, ["the search of model gpt-5-search-api"]),
+        (CHAT, {"tools": [{"type": "web_search"}]}, ["the tool web_search"]),
+        (CHAT, {"plugins": [{"id": "web"}], "model": "a/b:online"}, ["the plugin web", "the model variant :online"]),
+        ("/v1/messages", {"tools": [{"name": "f"}, {"type": "bash_20250124"}, {"type": "web_fetch_20250910"}]}, []),
+        ("/v1/responses", {"tools": [{"type": "shell"}, {"type": "mcp"}, {"type": "web_search_2025_08_26"}]}, []),
+        (
+            "/v1/responses",
+            {"tools": [{"type": "shell", "environment": {"type": "container_auto"}}]},
+            ["the tool shell"],
+        ),
+        (GEMINI, {"tools": [{"functionDeclarations": [], "googleSearch": {}, "codeExecution": {}}]}, []),
+        (GEMINI, {"tools": [{"googleMaps": {}}]}, ["the tool google_maps"]),
+        (
+            "/model/m/converse",
+            {"toolConfig": {"tools": [{"toolSpec": {}}, {"systemTool": {"name": "g"}}]}},
+            ["the tool g"],
+        ),
+    ],
+)
+def test_tools_without_a_known_price_are_named(path, body, names):
+    assert list(read(body, path).unpriced) == names

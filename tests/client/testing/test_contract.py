@@ -62,6 +62,100 @@ def rejected(kind: type[tenure.TenureError], reason: str) -> Iterator[None]:
     assert caught.value.reason == reason
 
 
+# ---- triggers with keys, and results ---------------------------------------------------------------------------
+
+
+async def test_repeated_key_starts_one_occurrence(
+    address: str, client: tenure.Client, other: tenure.Client, name: str
+) -> None:
+    runs: list[bytes] = []
+    client.job(f"{name}*")(lambda run: runs.append(run.payload) or len(runs))
+    with rejected(tenure.NotFound, "JOB_NOT_FOUND"):
+        await other.trigger_job(name, key="a")
+    for job in (name, f"{name}-2"):
+        await client.apply_job(job, payload="default", **JOB)
+    pause = await client.set_switch("pause", "test", job=name)
+    with rejected(tenure.SwitchedOff, "SWITCHED_OFF"):
+        await other.trigger_job(name, key="a")
+    with rejected(tenure.NotFound, "RECORD_NOT_FOUND"):
+        await other.wait_for_result(name, key="a")
+    await client.clear_switch(pause.switch_id, "test")
+
+    same = await asyncio.gather(*(each.trigger_job(name, key="a") for each in (client, other) * 5))
+    assert len({each.ref for each in same}) == [each.repeated for each in same].count(False) == 1
+    assert (await other.trigger_job(name, key="b")).state == "pending", "the overlap policy does not skip it"
+    for payload in ("default", b""):
+        with rejected(tenure.RecordMismatch, "RECORD_MISMATCH"):
+            await other.trigger_job(name, key="a", payload=payload)
+    for key, reason in (("", "KEY_INVALID"), ("k" * 513, "KEY_INVALID"), (7, "")):
+        with rejected(tenure.InvalidArgument, reason):
+            await other.trigger_job(name, key=key)
+    with pytest.raises(tenure.InvalidArgument, match="also pass key"):
+        await other.wait_for_result(name)
+    with pytest.raises(tenure.ResultTimeout, match="may still get one"):
+        await other.wait_for_result(same[0], timeout=0.01)
+
+    async with working(client), tenure.connect(address, session=False) as web:
+        assert await web.wait_for_result(name, key="b") == 2
+        assert await web.wait_for_result(same[0].ref, timeout=0) == 1
+        assert await web.wait_for_result(await web.trigger_job(f"{name}-2", key="a", payload="own")) == 3
+        await client.set_switch("pause", "test", job=name)
+        assert (await web.trigger_job(name, key="a")).state == "succeeded"
+        await client.delete_job(name)
+        assert (await web.trigger_job(name, key="a")).repeated
+    assert runs == [b"default", b"default", b"own"]
+
+
+async def test_result_has_the_type_that_was_returned(address: str, client: tenure.Client, name: str) -> None:
+    values = [None, "", "42", '{"a": 1}', "caf\u00e9", b"", b"42", b"\xff", 42, False, {"a": [1.5, None]}]
+    client.job(name)(lambda run: values[run.json()])
+    await client.apply_job(name, **JOB)
+
+    def route() -> list[object]:
+        with tenure.connect_sync(address) as web:
+            return [web.wait_for_result(web.trigger_job(name, payload=at)) for at in range(len(values))]
+
+    async with working(client):
+        assert list(map(repr, await asyncio.to_thread(route))) == list(map(repr, values))
+
+
+async def test_each_outcome_has_its_own_error(client: tenure.Client, name: str) -> None:
+    @tenure.effect
+    async def charge() -> None:
+        raise TimeoutError
+
+    @client.job(name)
+    async def handler(run: tenure.Run) -> object:
+        if run.payload == b"late" and run.attempt < 3:
+            raise tenure.NotNow(after=0.01) if run.attempt == 1 else tenure.Retry("again", after=0.01)
+        if run.payload == b"fail":
+            raise tenure.Permanent("no such customer")
+        if run.payload == b"doubt":
+            await charge()
+        return object() if run.payload == b"object" else run.attempt
+
+    async def result(payload: str) -> object:
+        return await client.wait_for_result(await client.trigger_job(name, payload=payload))
+
+    await client.apply_job(name, **JOB)
+    async with working(client):
+        assert await result("late") == 3
+        with pytest.raises(tenure.OccurrenceFailed, match="no such customer"):
+            await result("fail")
+        with rejected(tenure.ResultNotKept, "RESULT_NOT_KEPT"):
+            await result("object")
+        with rejected(tenure.OccurrenceUnknown, "HELD"):
+            await result("doubt")
+    waiting = asyncio.create_task(client.wait_for_result(await client.trigger_job(name)))
+    with rejected(tenure.Skipped, "SKIPPED"):
+        await client.wait_for_result(await client.trigger_job(name))
+    await client.delete_job(name)
+    with rejected(tenure.OccurrenceCancelled, "CANCELLED"):
+        await waiting
+    with rejected(tenure.ResultNotKept, "FORGOTTEN"):
+        await client.wait_for_result(f"{name}@1.1")
+
+
 # ---- leases ----------------------------------------------------------------------------------------------------
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -119,3 +120,30 @@ async def uses_all(node: Process) -> None:
             return (await stub.GetStatus(cluster_pb2.GetStatusRequest(), timeout=10)).feature_level.level == LEVEL
 
     await eventually(level)
+
+
+def test_steps_and_effects_are_spans_without_arguments(exporter: InMemorySpanExporter) -> None:
+    @tenure.step
+    def draft(topic: str) -> str:
+        trace.get_tracer("mine").start_span("model").end()
+        return "classified"
+
+    @tenure.effect(key="to")
+    def send(to: str) -> None:
+        raise tenure.NotDone("mailbox full")
+
+    def report(run: tenure.SyncRun) -> None:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(draft, "classified").result()
+        if run.attempt == 1:
+            send("classified")
+
+    exporter.clear()
+    testing.run(report, attempts=2)
+    model, step, effect, run, reused, later = spans = exporter.get_finished_spans()
+    assert [each.name for each in (step, effect, reused)] == ["step draft", "effect send", "step draft"]
+    assert [each.parent for each in (model, step, effect, reused)] == [each.context for each in (step, run, run, later)]
+    assert [each.attributes["tenure.outcome"] for each in (step, effect, reused)] == ["done", "failed", "reused"]
+    assert step.status.is_ok and effect.status.description == "NotDone: mailbox full"
+    assert effect.events[0].attributes["exception.type"] == "NotDone"
+    assert "classified" not in str([dict(each.attributes) for each in spans])

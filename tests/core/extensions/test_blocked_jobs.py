@@ -54,6 +54,16 @@ def test_approval_request_is_sent_instead_of_blocked_notification():
     assert [each.split()[0] for each in sent(world)] == ["needs_approval"]
 
 
+@pytest.mark.parametrize("level", [3, 4])
+def test_blocked_notification_mentions_a_request_that_has_no_target(level):
+    world = CostWorld(level, **HOOKS)
+    world.budget("a", 10, when_spent=WhenSpent.ASK)
+    world.spend(usd(10))
+    assert world.start() is None
+    (row,) = (each for each in world.machine.notifications.values() if each.job)
+    assert ("'tenure approval ls --tenant=a'" in row.reason) == (level == 4)
+
+
 @pytest.mark.parametrize(("estimate", "expected"), [(1, []), (11, ["held budget"])])
 def test_budget_about_to_reset_notifies_only_if_run_can_never_fit(estimate, expected):
     world = CostWorld(**HOOKS)

@@ -156,3 +156,13 @@ def test_lost_run_of_free_job_is_charged_tokens_but_no_usd():
     world.extend(Cost(0, 300))
     world.lose()
     assert world.spent == Cost(0, 300)
+
+
+@pytest.mark.parametrize(("level", "attempts"), [(3, 1), (4, 2)])
+def test_stopped_occurrence_waits_for_its_need_and_not_for_a_whole_run(level, attempts):
+    world = BudgetWorld(CAPS, level=level, estimated_cost_micros=4_000, estimated_tokens=7)
+    world.trigger()
+    world.fail(not_now=True, spent=Cost(4_500, 1), needed=Cost(500, 0))
+    world.wait(120_000)
+    assert world.row.attempt == attempts
+    assert level == 3 or world.share.granted == Cost(500, 7)

@@ -1,12 +1,15 @@
 """The messages for each receiver, read by stand-ins that enforce the documented formats."""
 
 import json
+import re
 
 import pytest
 from msgspec.structs import replace
 
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification
+from sidecar.core.jobs.reasons import Why
+from sidecar.duties.approval_links import UNTRUSTED
 from sidecar.duties.formats import Sender, render, render_test
 from tests.support.receivers import CHATS, ROUTING_KEY, PagerDuty, read_slack
 
@@ -33,8 +36,32 @@ def test_chat_message_has_cause_owner_and_links(chat):
     message = render([told(chat)], SENDER)
     text, links = CHATS[chat](message.body)
     assert text.strip() == "Job t/nightly_sync failed: the ledger answers 503. Owner: billing. Time: 08:00 UTC."
-    assert links == ["https://wiki.test/sync", "https://tenure.test/#/job/t/nightly_sync"]
+    assert links == ["https://wiki.test/sync", "https://tenure.test/#/occurrence/t/nightly_sync/1800000000000/0"]
     assert not message.signed
+
+
+@pytest.mark.parametrize("receiver", ["generic", *CHATS, "pagerduty", "alertmanager"])
+@pytest.mark.parametrize(
+    ("fields", "view"),
+    [
+        ({"job": "a/b c", "due_ms": 5, "sequence": 7}, "occurrence/t/a%2Fb%20c/5/7"),
+        ({"what": kinds.NEEDS_APPROVAL, "approval": "a1", "due_ms": 5}, "occurrence/t/nightly_sync/5/0"),
+        ({"times": 2}, "job/t/nightly_sync"),
+        ({"what": kinds.MISSED, "count": 9}, "job/t/nightly_sync"),
+        ({"what": kinds.LATE}, "job/t/nightly_sync"),
+        ({"what": kinds.HELD}, "job/t/nightly_sync"),
+        ({"what": kinds.BUDGET_WARNING, "job": "", "budget": "llm"}, "budgets"),
+    ],
+)
+def test_message_links_to_its_subject(receiver, fields, view):
+    body = render([told(receiver, **fields)], SENDER).body.decode()
+    assert re.findall(r'https://tenure\.test/#/([^"|>]*)', body) == [view]
+
+
+@pytest.mark.parametrize(("other", "view"), [({"sequence": 1}, "job/t/nightly_sync"), ({"job": "other"}, "")])
+def test_message_about_several_occurrences_links_to_all(other, view):
+    _, links = read_slack(render([told("slack"), told("slack", **other)], SENDER).body)
+    assert links[-1] == f"https://tenure.test/#/{view}"
 
 
 @pytest.mark.parametrize("count", [1, 3, 30])
@@ -100,6 +127,17 @@ def test_blocked_and_budget_notifications_are_rendered(what, kind, line):
         assert read(render([told(chat, **fields)], SENDER).body)[0].startswith(line)
 
 
+@pytest.mark.parametrize("why", [each for each in Why if "_" in each])
+def test_message_has_words_and_data_has_the_reason(why):
+    event = json.loads(render([told(reason=why.value)], SENDER).body)
+    assert event["data"]["reason"] == why and why not in event["text"]
+
+
+def test_blocked_job_message_has_no_code():
+    event = json.loads(render([told(what=kinds.HELD, reason="key_format: too old", error="")], SENDER).body)
+    assert event["text"].startswith("Job t/nightly_sync is blocked: too old.")
+
+
 def test_discord_url_requests_delivery_confirmation():
     row = told(target="https://chat.test/hook?thread_id=5&wait=false#format=discord")
     assert render([row], SENDER).url == "https://chat.test/hook?thread_id=5&wait=true#format=discord"
@@ -112,3 +150,26 @@ def test_pagerduty_test_message_opens_and_resolves_only_its_own_alert():
     for message in render_test(PAGER, "t", "nightly_sync", "", SENDER):
         pager.receive(message.body)
     assert pager.pages[1].startswith("Test message from Tenure") and list(pager.open) == real
+
+
+@pytest.mark.parametrize("tenant", ["t", "_acme.io_" + "x" * 55])
+@pytest.mark.parametrize("receiver", ["generic", *CHATS, "pagerduty", "alertmanager"])
+def test_approval_commands_survive_escaping_and_truncation(receiver, tenant):
+    long = "&*\U0001f600" * 2_000
+    facts = {"payload_text": long, "warnings": [long] * 6, "arguments": long, "no_link_reason": UNTRUSTED}
+    fields = {"job": "j" * 128, "owner": long, "reason": long, "runbook_url": "https://wiki.test/" + "x" * 990}
+    row = told(receiver, what=kinds.NEEDS_APPROVAL, tenant=tenant, approval="a7", facts=json.dumps(facts).encode())
+    body = render([replace(row, **fields)], SENDER).body.decode()
+    assert "Request ID: a7" in body and "no approval link, because" in body
+    for verb in ("approve", "reject", "link"):
+        assert re.search(rf'tenure approval {verb} {tenant}/a7(`|"|\\n)', body)
+    if receiver == "discord":
+        assert len(json.loads(body)["content"].encode("utf-16-le")) <= 4_000
+
+
+def test_resolution_is_repeated_with_an_end_after_its_start():
+    firing = render([told("alertmanager")], SENDER)
+    assert json.loads(firing.body)[0]["startsAt"] == "2027-01-15T08:00:00.000Z" and not firing.follow_up
+    ending = render([told("alertmanager", what=kinds.RECOVERED), told("alertmanager", job="other")], SENDER)
+    (first, _), (second,) = json.loads(ending.body), json.loads(ending.follow_up)
+    assert first["startsAt"] < second["endsAt"] == "2027-01-15T07:45:00.000Z" < first["endsAt"]

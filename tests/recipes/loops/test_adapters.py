@@ -5,8 +5,10 @@ import contextlib
 import json
 import uuid
 
+import grpc
 import pytest
 import tenure
+from tenure.v1 import job_pb2, job_pb2_grpc, story_pb2, story_pb2_grpc
 
 from tests.recipes.loops.jobs import fail_first, triggered
 from tests.recipes.loops.spec import AgentSpec
@@ -62,6 +64,40 @@ async def test_replay_is_equal_and_costs_nothing(framework, address, world, mode
         assert (await job.reaches("succeeded")).cost.tokens == 3_000
     assert (case.turns, case.done) == ([1, 2, 3], ["refund"] * 3)
     assert answers[0] == answers[1]
+
+
+@pytest.mark.parametrize("metered", [False, True])
+@pytest.mark.parametrize("mode", ["async", "stream"])
+async def test_story_shows_turns_with_tokens_and_each_tool_once(framework, address, world, mode, metered):
+    case = world.case("refund", "email")
+    tools = [tool(case, "refund"), tenure.effect(tool(case, "email"))]
+    handler = handler_for(framework, mode, case, tools, metered=metered)
+    async with triggered(address, handler) as job, grpc.aio.insecure_channel(address) as channel:
+        found = await job.reaches("succeeded")
+        request = story_pb2.GetStoryRequest(tenant="default", job=job.name, sequence=found.sequence)
+        request.due_wall_ms = found.due_wall_ms
+        story = (await story_pb2_grpc.StoryServiceStub(channel).GetStory(request, timeout=10)).story
+    calls = [call for period in story.periods for call in period.calls]
+    assert [(each.kind, each.name) for each in calls[1::2]] == [
+        (job_pb2.CALL_KIND_EFFECT, x) for x in ("refund", "email")
+    ]
+    turns = [(job_pb2.CALL_KIND_MODEL, f"turn {n}", metered, 1_000) for n in (1, 2, 3)]
+    assert [(each.kind, each.detail[:6], ", " in each.detail, each.cost.tokens) for each in calls[::2]] == turns
+
+
+@pytest.mark.parametrize(("turn", "state", "paid"), [(3, "succeeded", [1, 2, 3, 3]), (2, "unknown", [1, 2, 3])])
+async def test_dropped_turn_is_asked_again_unless_effects_followed(framework, address, world, turn, state, paid):
+    case = world.case("refund", "refund")
+    handler = handler_for(framework, "async", case, [tool(case, "refund")], then=fail_first)
+    async with triggered(address, handler, attempts_max=1) as job, grpc.aio.insecure_channel(address) as channel:
+        await job.reaches("failed")
+        stub, which = job_pb2_grpc.JobServiceStub(channel), {"tenant": "default", "job": job.name}
+        (found,) = (await stub.ExplainOccurrence(job_pb2.ExplainOccurrenceRequest(**which), timeout=10)).occurrences
+        (key,) = (each.key for each in found.progress.entries if each.detail == f"turn {turn}")
+        which |= {"due_wall_ms": found.due_wall_ms, "sequence": found.sequence, "actor": "ann", "reason": "bad"}
+        await stub.RetryOccurrence(job_pb2.RetryOccurrenceRequest(drop_from_step=key, **which), timeout=10)
+        await job.reaches(state)
+    assert (case.turns, case.done) == (paid, ["refund"] * 2)
 
 
 @all_modes

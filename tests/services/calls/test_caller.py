@@ -231,6 +231,7 @@ SIGNED: dict[str, dict[str, Any]] = {
     "DeleteJob": {"name": "a"},
     "RollbackJob": {"name": "a"},
     "TriggerJob": {"name": "a"},
+    "TriggerJobOnce": {"name": "a", "key": "k"},
     "BackfillJob": {"name": "a", "to_wall_ms": 1},
     "RetryOccurrence": {"job": "a"},
     "ResolveOccurrence": {"job": "a", "attempt": 1, "resolution": 1},

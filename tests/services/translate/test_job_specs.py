@@ -258,7 +258,7 @@ def test_specification_round_trips_through_api_message(fields: dict[str, Any]) -
 
 def test_schedule_is_described_in_words() -> None:
     text = job_specs.text_of(spec(schedule={"cron": "30 2 * * *", "zone": "Europe/Berlin"}, jitter_ms=90_000))
-    for said in ("30 2 * * *", "Europe/Berlin", "vixie", "spread over 1 min 30 s", "not older than 1 h", "skipped"):
+    for said in ("30 2 * * *", "Daily at 02:30", "spread over 1 min 30 s", "not older than 1 h", "skipped"):
         assert said in text
     assert "interrupts" in job_specs.text_of(spec(overlap_policy=job_pb2.OVERLAP_POLICY_CANCEL_RUNNING))
 

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from sidecar.core.jobs.reasons import ParsedReason, Why, add_not_done, parse, split_not_done, write
+from sidecar.core.jobs.reasons import ParsedReason, WaitCause, Why, add_not_done, parse, split_not_done, write
+from sidecar.core.jobs.repeats import Obstacle
 from sidecar.scheduling import misfires
-from sidecar.services.translate.reasons import WORDS, metric_label
+from sidecar.server.sampler import metric_label
+from sidecar.text.reasons import WORDS, describe
 
-GOLDEN = Path(__file__).resolve().parents[2] / "core" / "testdata"
+GOLDEN = Path(__file__).resolve().parents[1] / "core" / "testdata"
 ENDED = re.compile(r"\* (?:RUN|OCCURRENCE)_(?:ENDED|MISSED) .*?\breason=(.+?)(?= [a-z_]+=|$)", re.MULTILINE)
 
 
@@ -57,3 +59,17 @@ def test_written_reason_parses_to_its_keyword(why: Why) -> None:
 def test_not_done_effect_count_round_trips_through_reason_text(stored: str, before: str) -> None:
     assert split_not_done(add_not_done(stored, 2)) == (before, 2)
     assert split_not_done(add_not_done(stored, 0)) == (stored, 0)
+
+
+@pytest.mark.parametrize("why", Why)
+def test_every_keyword_has_words(why: Why) -> None:
+    assert why in WORDS
+    assert "_" not in describe(parse(write(why)))
+
+
+def test_no_reason_of_the_golden_scenarios_is_described_with_a_code() -> None:
+    found = {reason for path in GOLDEN.glob("*.txt") for reason in ENDED.findall(path.read_text())}
+    found |= {write(Why.REPEAT, each) for each in Obstacle} | {write(Why.STARTING_DEADLINE, each) for each in WaitCause}
+    found.add(add_not_done(write(Why.AFTER_INTERRUPT, Why.JOB_DELETED), 2))
+    codes = re.compile("|".join(each for each in (*Why, *Obstacle, "not now") if "_" in each or each == "not now"))
+    assert not [text for reason in found if codes.search(text := describe(parse(reason)))]

@@ -1,0 +1,28 @@
+"""The story of an occurrence whose replica is killed, with sidecars and clients of earlier releases."""
+
+import pytest
+
+from chaos.sim import releases
+from tests.upgrade.cluster import NOW
+from tests.upgrade.test_finish import command
+from tests.upgrade.test_mixed_clients import JOB, fleet_of
+
+pytestmark = pytest.mark.process
+
+
+@pytest.mark.parametrize(("sidecar", "client"), [("0.3.0", ""), ("", "0.3.0")])
+async def test_explain_lists_stored_calls_without_reports(sidecar, client, tmp_path):
+    sidecar, client = (releases.get(name) if name else NOW for name in (sidecar, client))
+    async with fleet_of(sidecar, tmp_path) as fleet:
+        first = await fleet.worker(client)
+        await fleet.trigger()
+        await first.report()
+        assert (await first.do("once plain"))["calls"] == 1
+        await first.kill()
+        second = await fleet.worker(client)
+        assert (await second.report())["attempt"] == 2
+        status, told = await command(fleet.nodes, "explain", JOB)
+    timeline = told[told.index("Attempt 1, ") :].splitlines()
+    assert status == 0 and told.startswith(f"default/{JOB}: running"), told
+    assert "Its replica was lost" in timeline[0], told
+    assert timeline[1].split()[:2] == ["effect", "done"] and "Attempt 2, " in told and "so far). Running" in told, told
