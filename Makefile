@@ -101,6 +101,9 @@ endif
 run: $(VENV)/.run  ## three sidecars, three agents and their jobs on this machine, with a live view
 	@$(BIN)/tenure dev
 
+dist: | $(BIN)/python  ## build the wheels, the npm tarball, the chart and the image into dist/, with checksums (DIST="wheels chart" BASE=IMAGE)
+	@$(BIN)/python scripts/dist.py $(DIST) $(if $(BASE),--base '$(BASE)') $(if $(BUILD_BASE),--build-base '$(BUILD_BASE)')
+
 smoke: $(VENV)/.examples  ## example agents under kills, a partition and a kill switch; counts repeated, missing and partial work (SMOKE="agent llm")
 	@$(BIN)/python -m chaos smoke $(SMOKE)
 
@@ -242,6 +245,7 @@ mutation-testing: $(VENV)/.with-mutation  ## random mutants of the safety code; 
 	@$(BIN)/python -u -m scripts.mutation $(if $(SEED),--seed $(SEED)) $(if $(SAMPLE),--sample $(SAMPLE))
 
 clean:  ## remove all generated files
+	$(PYTHON) scripts/dist.py --clean
 	rm -rf $(VENV) .tenure build/docs build/mutation chaos-report bench-report .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	rm -rf $(foreach folder,$(TS) examples/typescript scripts/docs,$(addprefix $(folder)/,node_modules build dist *.tgz))
 	find . -name __pycache__ -prune -exec rm -rf {} +
