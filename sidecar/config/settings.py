@@ -123,9 +123,7 @@ class Settings:
     operator_group: str = _setting(
         parse_text, "", "group that may use operator_socket; empty allows only the sidecar's own user"
     )
-    socket: str = _setting(
-        parse_text, "", "a single Unix socket with full access, as in release 0.1.0, instead of the two sockets"
-    )
+    socket: str = _setting(parse_text, "", "a single Unix socket with full access, instead of the two sockets")
     socket_mode: int = _setting(parse_mode, 0o660, "file mode of the agent socket, in octal")
     socket_group: str = _setting(
         parse_text, "", "group of the agent socket, by name or number; empty for the sidecar's own group"
