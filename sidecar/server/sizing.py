@@ -1,6 +1,6 @@
 """Estimates the memory and disk that a node needs when the state reaches all its limits.
 
-The factors are measured (see docs/operate/runbook-sidecars.md). Every node holds the whole state, so if the state
+The factors are measured (see bench/RESULTS.md). Every node holds the whole state, so if the state
 outgrows memory, all nodes crash and none can restart.
 """
 
