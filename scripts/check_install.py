@@ -1,11 +1,13 @@
-"""Install Tenure outside the checkout, as documented: the sidecar as a tool, and the client into a project.
+"""Install Tenure outside the checkout, and work through the README's first job with that installation.
 
-The check runs twice: with uv from the repository URL and the newest dependencies, and with pipx from wheels and the
-oldest dependencies.
+The check runs twice: with the README's install commands as pasted and the newest dependencies, and with uv from the
+files of `make dist` and the oldest dependencies. tests/typescript/test_package.py checks the npm tarball.
 """
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
 import os
 import re
 import shutil
@@ -14,13 +16,17 @@ import sys
 import tempfile
 import threading
 import tomllib
-import venv
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+from scripts.dist import ROOT, SUMS, find_helm, read_version
+from tests.docs.page import Part, parts
+from tests.docs.test_pages import Reader
+
+README = ROOT / "README.md"
 LIMIT_S = 120.0
-PIP = ("-m", "pip", "--quiet", "--disable-pip-version-check")
 # Some agent frameworks need a protobuf that is older than the sidecar's.
 CONFLICTING = "protobuf<6"
 USE_SIDECAR = """
@@ -37,32 +43,56 @@ def lowest_versions() -> list[str]:
     return [re.sub(r"[>=]=([\w.]+).*", r"==\1", each) for each in dependencies]
 
 
-def create_environment(folder: Path, *packages: str | Path) -> Path:
-    """Install the packages into a new virtual environment, and return its Python executable."""
-    venv.create(folder, with_pip=True)
-    run([folder / "bin/python", *PIP, "install", *packages], folder)
-    return folder / "bin/python"
+def run(command: Sequence[str | Path], folder: Path, environment: Mapping[str, object] | None = None) -> str:
+    variables = os.environ | {name: str(value) for name, value in (environment or {}).items()}
+    done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=600, check=False)
+    assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+    return done.stdout
 
 
-def check(folder: Path, install_tool: Sequence[str | Path], client: str | Path) -> None:
-    """Install the sidecar with the command ``install_tool`` and the client with pip, and use both."""
-    print("installing", *install_tool[1:], "and", client, flush=True)
-    tools, project = folder / "tools", folder / "project"
-    project.mkdir(parents=True)
-    # The tool's directory is not on the PATH, so `tenure.testing.sidecar` has to find it.
-    environment = {"PIPX_BIN_DIR": tools / "bin", "UV_TOOL_BIN_DIR": tools / "bin"}
-    environment |= {"PIPX_HOME": tools / "pipx", "PIPX_MAN_DIR": tools / "man", "UV_TOOL_DIR": tools / "uv"}
-    run(install_tool, project, environment)
-    run([(tools / "bin/tenure").resolve().with_name("python"), "-m", "tenure", "--version"], project)
-    check_dev_cluster(tools / "bin/tenure", project)
-    python = create_environment(folder / "venv", client, CONFLICTING)
-    run([python, "-c", USE_SIDECAR], project, environment | {"PATH": tools / "nothing"})
-    assert not os.listdir(project), "it has left files behind"
+def verify_checksums(dist: Path) -> None:
+    files = set(dist.iterdir()) - {dist / SUMS}
+    actual = {f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}" for file in files}
+    assert actual == set((dist / SUMS).read_text().splitlines())
 
 
-def run(command: Sequence[str | Path], folder: Path, environment: Mapping[str, Path] | None = None) -> None:
-    variables = os.environ | {name: str(path) for name, path in (environment or {}).items()}
-    subprocess.run(command, cwd=folder, env=variables, check=True, timeout=600)
+def split_readme() -> tuple[str, list[Part]]:
+    """Return the README's install commands, and the reader's steps after them."""
+    steps = list(parts(README))
+    at = [(step.kind, step.text) for step in steps].index(("elsewhere", "scripts/check_install.py"))
+    # The directive `with` would put the checkout's own environment on the PATH.
+    return steps[at + 1].text, [step for step in steps[at + 2 :] if step.kind != "with"]
+
+
+async def run_first_job(project: Path, path: str) -> None:
+    reader = Reader(README, project)
+    reader.environment["PATH"] = f"{path}:{reader.environment['PATH']}"
+    try:
+        for step in split_readme()[1]:
+            await reader.read(step)
+    finally:
+        async with AsyncExitStack() as closing:
+            for terminal in reader.terminals.values():
+                closing.push_async_callback(terminal.close)
+
+
+def check(checkout: Path, commands: str, environment: Mapping[str, object]) -> None:
+    """Run the install commands in ``checkout``, delete it, and use the sidecar and the client."""
+    home = checkout.parent
+    # uv's directory is not on the PATH, so `tenure.testing.sidecar` has to find it.
+    tools = {name: home / name for name in ("PIPX_HOME", "PIPX_MAN_DIR", "UV_TOOL_DIR", "UV_TOOL_BIN_DIR")}
+    script = f'{commands}\ntest $? = 0; pwd; echo "${{VIRTUAL_ENV:?}}"'
+    project, venv = map(Path, run(["bash", "-ec", script], checkout, {**tools, **environment}).splitlines()[-2:])
+    shutil.rmtree(checkout)
+    path, before = f"{venv}/bin:{tools['UV_TOOL_BIN_DIR']}", set(project.iterdir())
+    tenure = shutil.which("tenure", path=path)
+    assert tenure, "the command is not installed"
+    assert read_version() in run([Path(tenure).resolve().with_name("python"), "-m", "tenure", "--version"], project)
+    check_dev_cluster(Path(tenure), project)
+    run([venv / "bin/python", "-c", USE_SIDECAR], project, tools | {"PATH": home / "nothing"})
+    assert set(project.iterdir()) == before, "it has left files behind"
+    asyncio.run(run_first_job(project, path))
+    print(f"the first job has run after:\n{commands}", flush=True)
 
 
 def check_dev_cluster(tenure: Path, folder: Path) -> None:
@@ -78,22 +108,43 @@ def check_dev_cluster(tenure: Path, folder: Path) -> None:
             dev.terminate()
     watchdog.cancel()
     assert dev.wait() == 0 and "succeeded" in "".join(output), "".join(output)
-    print("a job has run", flush=True)
+
+
+def check_readme(home: Path) -> None:
+    checkout = home / "checkout"
+    for name in run(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"], ROOT).split("\0"):
+        if (ROOT / name).is_file():
+            (checkout / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, checkout / name)
+    check(checkout, split_readme()[0], {})
+
+
+def check_dist(home: Path) -> None:
+    dist, version = home / "dist", read_version()
+    if not shutil.which("uv"):
+        run([sys.executable, "-m", "pip", "install", "--target", home / "uv", "uv"], ROOT)
+    run([sys.executable, "scripts/dist.py", "wheels", "chart", "--out", dist], ROOT)
+    verify_checksums(dist)
+    assert f"tenure:{version}" in run([find_helm(), "template", f"tenure-chart-{version}.tgz"], dist)
+    (home / "lowest.txt").write_text("\n".join(lowest_versions()))
+    # Adapt the README's commands, so that the project also gets the other packages that they install.
+    commands, uv = split_readme()[0], f"--compile-bytecode --python '{sys.executable}' --constraints ../lowest.txt"
+    for old, new in {
+        "-m venv": "-m venv --without-pip",
+        "pip install": f"uv pip install '{CONFLICTING}'",
+        "./clients/python": f"./tenure-{version}-py3-none-any.whl",
+        "pipx install .": f"uv tool install {uv} ./tenure_sidecar-{version}-py3-none-any.whl",
+    }.items():
+        assert old in commands, f"the README's install commands no longer contain '{old}'"
+        commands = commands.replace(old, new)
+    check(dist, commands, {"PATH": f"{home}/uv/bin:{os.environ['PATH']}"})
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as name:
-        folder, url = Path(name), f"git+file://{ROOT}"
-        python = create_environment(folder / "installers", "pipx", "uv")
-        uv = (python.with_name("uv"), "tool", "install", "--quiet", "--python", sys.executable, url)
-        check(folder / "newest", uv, f"{url}#subdirectory=clients/python")
-        # Build from a copy, because setuptools leaves files in the source tree.
-        source = shutil.copytree(ROOT / "clients/python", folder / "source")
-        run([python, *PIP, "wheel", "--no-deps", ROOT, source], folder)
-        (sidecar,), (client,) = folder.glob("tenure_sidecar-*.whl"), folder.glob("tenure-*.whl")
-        (folder / "lowest.txt").write_text("\n".join(lowest_versions()))
-        pipx = (python.with_name("pipx"), "install", "--quiet", f"--pip-args=--constraint={folder}/lowest.txt", sidecar)
-        check(folder / "oldest", pipx, client)
+    # The names are short, because the path of a socket has a limit.
+    with tempfile.TemporaryDirectory(prefix="t-") as name, ThreadPoolExecutor() as pool:
+        for each in [pool.submit(check_readme, Path(name, "a")), pool.submit(check_dist, Path(name, "b"))]:
+            each.result()
 
 
 if __name__ == "__main__":

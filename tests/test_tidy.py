@@ -40,7 +40,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
     ),
     ("sidecar.core", ("sidecar.core",)),
     ("sidecar.consensus", ("sidecar.consensus",)),
-    ("sidecar.config", ("sidecar.config", "sidecar.core", "sidecar.text.decoding")),
+    ("sidecar.config", ("sidecar.config", "sidecar.core", "sidecar.text.decoding", "sidecar.text.packages")),
     ("sidecar.tls", ("sidecar.tls",)),
     ("sidecar.observability", ("sidecar.observability", "tenure._escaping")),
     ("sidecar.proposer", ("sidecar.core", "sidecar.consensus", "sidecar.proposer")),
@@ -524,6 +524,22 @@ def test_no_todo_markers_or_machine_specific_paths() -> None:
         if path.suffix in suffixes and "inbox" not in path.parts:
             for number, line in enumerate(path.read_text(errors="replace").splitlines(), 1):
                 assert not banned.search(line), f"{path.relative_to(ROOT)}:{number}: {line.strip()[:80]}"
+
+
+INSTALL_BY_NAME = re.compile(
+    r"git\+URL|(?<![\w/.-])tenure([-_]sidecar)?\[[a-z,-]+\]"
+    r"|\b((pip[3x]?|uv|uv tool|poetry|p?npm|yarn) (install|add|i)|uvx|npx|(docker|podman|helm) pull)"
+    r"( -[\w-]+)* ['\"]?tenure([-_]sidecar)?(?![\w/-])"
+)
+
+
+def test_nothing_advises_installing_tenure_by_name() -> None:
+    """The packages are on no public index, where their names may belong to someone else."""
+    examples = ("pipx install git+URL", "`tenure[redis]`", "pip install -U 'tenure-sidecar'", "docker pull tenure:1")
+    assert all(map(INSTALL_BY_NAME.search, examples)) and not INSTALL_BY_NAME.search("npm i tenure-npm-1.tgz")
+    texts = {path: path.read_text(errors="replace") for path in tracked() if not path.is_relative_to(ROOT / "tests")}
+    found = {str(path.relative_to(ROOT)): INSTALL_BY_NAME.search(text) for path, text in texts.items()}
+    assert not {name: match[0] for name, match in found.items() if match}
 
 
 def test_both_clients_have_the_same_version() -> None:

@@ -9,6 +9,7 @@ from typing import Annotated
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import USAGE, CliError
+from sidecar.text.packages import install_command
 
 Where = Annotated[str, Argument("URL", help="postgresql://... The default is $DATABASE_URL, then $PGHOST etc.")]
 
@@ -27,8 +28,8 @@ def install(url: Where = "") -> None:
     try:
         import psycopg
     except ImportError:
-        todo = "pip install 'psycopg[binary]'; or run what 'tenure postgres sql' prints"
-        message = "this needs psycopg, which comes with the extra tenure[postgres]"
+        todo = f"run what 'tenure postgres sql' prints, or install it: {install_command('psycopg[binary]')}"
+        message = "this needs psycopg, which is not installed"
         raise CliError(message, reason="NOT_INSTALLED", status=USAGE, todo=todo) from None
     # Remove the driver name from SQLAlchemy URLs, such as postgresql+psycopg://.
     url = re.sub(r"^postgres(ql)?\+\w+:", "postgresql:", url or os.environ.get("DATABASE_URL", ""))

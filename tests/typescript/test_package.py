@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import tarfile
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -21,6 +22,7 @@ from aiohttp import web
 from tenure.v1 import job_pb2
 from tenure.v1.cluster_pb2 import GetStatusRequest
 
+from scripts.check_install import verify_checksums
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.processes import Process
 from tests.docs.page import parts
@@ -35,7 +37,7 @@ pytestmark = pytest.mark.process
 
 CLIENT = ROOT / "clients" / "typescript"
 EXAMPLES = ROOT / "examples" / "typescript"
-GUIDE = ROOT / "docs" / "guide" / "typescript.md"
+PAGES = [ROOT / "docs/guide/typescript.md", ROOT / "docs/reference/typescript-client.md"]
 TSC = CLIENT / "node_modules" / ".bin" / "tsc"
 NODE = shutil.which("node") or "node"
 PATIENCE_S = 60
@@ -51,12 +53,11 @@ def run(*command: object, folder: Path) -> str:
 
 @pytest.fixture(scope="module")
 def tarball(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Pack a copy of the client, because packing rebuilds dist/, which other tests use."""
-    copy = tmp_path_factory.mktemp("packed") / "client"
-    shutil.copytree(CLIENT, copy, ignore=shutil.ignore_patterns("node_modules", "dist", "*.tgz"))
-    (copy / "node_modules").symlink_to(CLIENT / "node_modules")
-    run("npm", "pack", folder=copy)
-    (packed,) = copy.glob("tenure-*.tgz")
+    """Build the tarball as `make dist` does."""
+    out = tmp_path_factory.mktemp("dist")
+    run(sys.executable, "scripts/dist.py", "npm", "--out", out, folder=ROOT)
+    verify_checksums(out)
+    (packed,) = out.glob("tenure-npm-*.tgz")
     return packed
 
 
@@ -160,16 +161,16 @@ async def test_documented_snippets_work(project: Path, name: str) -> None:
                 closing.push_async_callback(terminal.close)
 
 
-def test_the_snippets_of_the_guide_have_strict_types(project: Path, tmp_path: Path) -> None:
+def test_the_snippets_of_the_manual_have_strict_types(project: Path, tmp_path: Path) -> None:
     folder, before = with_libraries(project, tmp_path), ""
-    for part in parts(GUIDE):
+    for page, part in ((each, one) for each in PAGES for one in parts(each)):
         if part.kind == "before":
             before = part.text
         elif part.kind == "ts":
             agent = 'declare const agent: import("tenure").Agent;' if "new Agent(" not in part.text else ""
             # A snippet that starts with a file's name is a file of a bundled application.
             named = re.match(r"// (\S+\.ts)\n", part.text)
-            file = folder / (f"app/{named[1]}" if named else f"line{part.line}.mts")
+            file = folder / (f"app/{named[1]}" if named else f"{page.stem}-line{part.line}.mts")
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(f"{agent} {before}\n{part.text}\n")
             before = ""

@@ -12,6 +12,7 @@ from sidecar.cli.terminal import output
 from sidecar.cli.terminal.commands import Option
 from sidecar.cli.terminal.failures import USAGE, CliError
 from sidecar.text.durations import rounded_duration
+from sidecar.text.packages import install_command
 
 if TYPE_CHECKING:
     from tenure.redis import ChangeOver
@@ -39,8 +40,8 @@ def connect_redis(url: str) -> Iterator[Any]:
     try:
         import redis
     except ImportError:
-        message = "this needs redis-py, which comes with the extra tenure[redis]"
-        raise CliError(message, reason="NOT_INSTALLED", status=USAGE, todo="pip install redis") from None
+        message = "this needs redis-py, which is not installed"
+        raise CliError(message, reason="NOT_INSTALLED", status=USAGE, todo=install_command("redis")) from None
     try:
         client = redis.Redis.from_url(url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S, protocol=2)
     except ValueError as error:

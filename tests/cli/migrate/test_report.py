@@ -157,15 +157,15 @@ def test_migration_report_works_end_to_end(tmp_path, capsys, monkeypatch):
 
 @pytest.mark.process
 @pytest.mark.parametrize(
-    ("package", "program", "extra"),
+    ("package", "program", "advice"),
     [
-        ("redis", "import tenure.redis", "redis"),
-        ("temporalio", "from tenure import temporal", "temporal"),
-        ("redis", "run(['migrate', 'watch', '--redis', 'unix:///nowhere'])", "redis"),
-        ("psycopg", "run(['postgres', 'install', 'host=/nowhere'])", "postgres"),
+        ("redis", "import tenure.redis", "pip install redis"),
+        ("temporalio", "from tenure import temporal", "pip install temporalio"),
+        ("redis", "run(['migrate', 'watch', '--redis', 'unix:///nowhere'])", f"{sys.executable} install redis"),
+        ("psycopg", "run(['postgres', 'install', 'host=/nowhere'])", f"{sys.executable} install 'psycopg[binary]'"),
     ],
 )
-def test_missing_optional_package_error_names_extra_to_install(package, program, extra):
+def test_missing_optional_package_error_names_install_command(package, program, advice):
     program = f"import sys; sys.modules[{package!r}] = None; from sidecar.cli.app import run; {program}"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=120)
-    assert f"the extra tenure[{extra}]" in done.stderr
+    assert advice in done.stderr

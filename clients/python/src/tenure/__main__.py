@@ -10,8 +10,8 @@ from importlib.util import find_spec
 def main() -> None:
     if find_spec("sidecar") is None:
         sys.exit(
-            "tenure: only the client is installed here. Install the command with 'pipx install git+URL', "
-            "where URL is the address of Tenure's repository, and run it as 'tenure'"
+            "tenure: only the client is installed here. Install the command with 'pipx install .' "
+            "in a checkout of Tenure's repository, and run it as 'tenure'"
         )
     runpy.run_module("sidecar", run_name="__main__", alter_sys=True)
 

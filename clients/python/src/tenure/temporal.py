@@ -34,7 +34,7 @@ try:
     from temporalio.exceptions import WorkflowAlreadyStartedError
     from temporalio.service import RPCError, RPCStatusCode
 except ModuleNotFoundError as missing:
-    message = "tenure.temporal needs the extra tenure[temporal]: pip install temporalio"
+    message = "tenure.temporal needs Temporal's SDK: pip install temporalio"
     raise ModuleNotFoundError(message, name=missing.name) from missing
 
 __all__ = ["activity_key", "execute", "lease", "start", "workflow_key"]

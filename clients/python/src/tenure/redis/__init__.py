@@ -11,7 +11,7 @@
 from importlib.util import find_spec
 
 if find_spec("redis") is None:
-    raise ModuleNotFoundError("tenure.redis needs the extra tenure[redis]: pip install redis", name="redis")
+    raise ModuleNotFoundError("tenure.redis needs redis-py: pip install redis", name="redis")
 
 from tenure.redis.change_over import ChangeOver
 from tenure.redis.fence import once, once_sync, write, write_sync

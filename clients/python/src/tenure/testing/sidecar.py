@@ -43,7 +43,7 @@ def _serve_command() -> list[str]:
             return [found, "serve"]
     raise RuntimeError(
         "a real sidecar needs the `tenure` command, which is not on the PATH or in ~/.local/bin. Install it with "
-        "`pipx install git+URL` or `uv tool install git+URL`, where URL is the address of Tenure's repository"
+        "`pipx install .` or `uv tool install .` in a checkout of Tenure's repository"
     )
 
 
