@@ -33,7 +33,7 @@ PROGRAM = str(ROOT / "clients" / "conformance" / "conform.py")
 
 @pytest.mark.parametrize("files", ["proto/tenure/v1/*.proto", "clients/python/src/tenure/**/*.py"])
 def test_every_documented_requirement_is_checked(files: str) -> None:
-    numbered = set(re.findall(r"^\| (\d+) \|", (ROOT / "docs/guide/other-languages.md").read_text(), re.MULTILINE))
+    numbered = set(re.findall(r"^\| (\d+) \|", (ROOT / "docs/reference/protocol.md").read_text(), re.MULTILINE))
     text = " ".join(path.read_text() for path in ROOT.glob(files) if "_pb2" not in path.name)
     named = re.findall(r"\b[Rr]equirements? (\d+)(?: and (\d+))?", text)
     assert {number for pair in named for number in pair if number} == numbered

@@ -254,7 +254,7 @@ async def test_sync_sqlalchemy_connection_is_rejected_in_autocommit_mode(url, le
 
 
 def test_documented_change_data_capture_works(url, judge):
-    page = (Path(__file__).parents[2] / "docs/guide/postgres.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/integrations.md").read_text()
     publish, slot, tidy = re.search(r"```sql\n(create publication.*?)\n```", page, re.DOTALL)[1].splitlines()
     judge(publish)
     judge(slot)

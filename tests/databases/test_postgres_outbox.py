@@ -106,7 +106,7 @@ async def test_an_undeliverable_message_is_kept_and_frees_its_lane(database, adm
 
 
 async def test_documented_outbox_repair_commands_work(database, admin, lease):
-    page = (Path(__file__).parents[2] / "docs/guide/postgres.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/integrations.md").read_text()
     block = re.search(r"```sql\n(select key, .*?)\n```", page, re.DOTALL)[1]
     stuck = admin.execute(send("a", 0)).fetchone()[0]
     failing, set_aside, listing, resend, discard = block.replace("KEY", stuck).splitlines()

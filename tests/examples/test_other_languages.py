@@ -36,7 +36,7 @@ def run(*command: str, folder: Path, **environment: str) -> None:
 
 
 def in_go(folder: Path) -> tuple[list[str], dict[str, str]]:
-    """Follow docs/guide/other-languages.md, but use the installed libraries."""
+    """Follow docs/reference/protocol.md, but use the installed libraries."""
     module = folder / "src" / "agent"
     module.mkdir(parents=True)
     shutil.copy(EXAMPLES / "go" / "agent.go", module)

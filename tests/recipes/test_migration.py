@@ -1,4 +1,4 @@
-"""The functions in docs/guide/migrate.md. The old scheduler's own due times judge those of a real sidecar."""
+"""The functions in docs/reference/importers.md. The old scheduler's own due times judge those of a real sidecar."""
 
 import json
 import re
@@ -16,7 +16,7 @@ celery = pytest.importorskip("celery", reason="make test-frameworks")
 
 page = SimpleNamespace()
 for block in re.findall(
-    r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/guide/migrate.md").read_text(), re.S
+    r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/reference/importers.md").read_text(), re.S
 ):
     exec(block, vars(page))
 FROM = datetime(2041, 4, 2, 0, 0, 30, tzinfo=UTC)
