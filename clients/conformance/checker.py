@@ -1,4 +1,4 @@
-"""The client requirements in docs/guide/other-languages.md, and a checker that tracks whether a client meets them.
+"""The client requirements in docs/reference/protocol.md, and a checker that tracks whether a client meets them.
 
 All times are seconds on one monotonic clock.
 """

@@ -1,4 +1,4 @@
-"""Check a client against the numbered requirements in docs/guide/other-languages.md.
+"""Check a client against the numbered requirements in docs/reference/protocol.md.
 
     python clients/conformance/conform.py --sidecar unix:.tenure/dev/n1.sock --listen unix:/tmp/conform.sock
 

@@ -1,4 +1,4 @@
-// An agent that holds a lease, serves a job, runs an effect once, and stops on a kill. Numbers refer to docs/guide/other-languages.md.
+// An agent that holds a lease, serves a job, runs an effect once, and stops on a kill. Numbers refer to docs/reference/protocol.md.
 package main
 
 import (

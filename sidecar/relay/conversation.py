@@ -1,6 +1,6 @@
 """The state that a relay keeps about an agent's stream, so that it can move the stream to another voter.
 
-A failover is invisible to the agent, so the relay performs requirements 13 and 14 of docs/guide/other-languages.md on
+A failover is invisible to the agent, so the relay performs requirements 13 and 14 of docs/reference/protocol.md on
 its behalf: it resends pending operations and reconciles leases and runs.
 
 Rules:

@@ -1,4 +1,4 @@
-/** The clock for sessions and deadlines (requirement 1 of docs/guide/other-languages.md). */
+/** The clock for sessions and deadlines (requirement 1 of docs/reference/protocol.md). */
 
 import { uptime } from "node:os";
 import { getEnvironmentData, setEnvironmentData } from "node:worker_threads";

@@ -3,7 +3,7 @@
 * The clock is ``CLOCK_BOOTTIME`` if available, otherwise ``CLOCK_MONOTONIC``. On Linux and macOS it keeps running while
   the machine is suspended, unlike ``time.monotonic()``. The wall clock is never used.
 * A renewal takes effect only once it is confirmed, but its TTL is counted from the moment it was sent (requirement 1 of
-  docs/guide/other-languages.md). The server counts the TTL from the later moment when it applies the renewal, so
+  docs/reference/protocol.md). The server counts the TTL from the later moment when it applies the renewal, so
   the holder always stops first.
 * A margin of 1 % of the TTL, and at least 5 ms, covers the drift between this clock and the cluster's.
 * When the stream breaks, the sidecar may shorten the session's remaining time to the disconnect grace period. This is

@@ -5,7 +5,7 @@
   the run, or when the switch state is unknown. It never becomes true again. The handler is then cancelled once, and has
   ``remaining()`` seconds to clean up.
 * A handler should pass ``token`` to receivers that can reject an older fencing token (requirement 6 of
-  docs/guide/other-languages.md), and ``idempotency_key`` to receivers that can recognize a repeated request.
+  docs/reference/protocol.md), and ``idempotency_key`` to receivers that can recognize a repeated request.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 /**
- * The approval of one call of an effect. Requirement 18 of docs/guide/other-languages.md has the rules.
+ * The approval of one call of an effect. Requirement 18 of docs/reference/protocol.md has the rules.
  *
  * A handler can catch any error. So once the other calls of a waiting run have finished, the run is aborted, and the
  * handler can store nothing that is based on the missing result.

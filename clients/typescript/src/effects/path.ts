@@ -1,6 +1,6 @@
 /**
  * Keeps an attempt on the recorded path: a new effect starts only when the attempt has reached every earlier effect
- * that may have happened. Otherwise it is held. Requirement 17 of docs/guide/other-languages.md has the rules.
+ * that may have happened. Otherwise it is held. Requirement 17 of docs/reference/protocol.md has the rules.
  */
 
 import { setTimeout as delay } from "node:timers/promises";

@@ -1,6 +1,6 @@
 """Keeps a session attached to a sidecar for as long as the client is open.
 
-Rules (numbered requirements refer to docs/guide/other-languages.md):
+Rules (numbered requirements refer to docs/reference/protocol.md):
 
 * One stream carries the session. When the stream breaks, the session resumes on a new stream, within milliseconds if
   the sidecar is up. Otherwise the client retries forever with bounded, jittered backoff, trying each address in turn.

@@ -3,7 +3,7 @@
 Rules:
 
 * Operation ids count up from 1. An operation is pending until its response has been processed. A pending operation is
-  resent with the same id on every new stream (requirement 13 in docs/guide/other-languages.md), and the sidecar
+  resent with the same id on every new stream (requirement 13 in docs/reference/protocol.md), and the sidecar
   answers a repeat with the original outcome. ``acknowledged_id`` tells the sidecar which responses it may discard
   (requirement 15).
 * An operation is abandoned when its caller stops waiting. If its effect must be undone (a granted lease, a started

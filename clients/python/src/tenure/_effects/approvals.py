@@ -1,6 +1,6 @@
 """The approval of one call of an effect.
 
-Rules (requirement 18 of docs/guide/other-languages.md)
+Rules (requirement 18 of docs/reference/protocol.md)
   * A decision is about one effect with exactly the arguments that the approver saw. Every later attempt gets it.
   * A call without a decision makes its run *wait*: no new effect starts, and the run's report files all requests,
     whatever the handler returns or raises.

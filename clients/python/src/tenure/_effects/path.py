@@ -1,6 +1,6 @@
 """Keeps a later attempt on the path that earlier attempts have recorded, or holds the occurrence.
 
-Rules (requirement 17 of docs/guide/other-languages.md)
+Rules (requirement 17 of docs/reference/protocol.md)
   * These rules apply to all effects of an occurrence, once one of them is decorated.
   * A new effect starts only when the attempt has reached every earlier effect that may have happened. Trying a
     rejected effect again counts as new.

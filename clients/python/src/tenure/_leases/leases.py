@@ -114,7 +114,7 @@ class Leases:
             return
         lease = self._new_lease(session, name, token, already_held=True)
         # Without a callback, no code would ever release the lease, so release it now (requirement 9 of
-        # docs/guide/other-languages.md).
+        # docs/reference/protocol.md).
         if self.on_granted is None:
             log.warning(
                 "lease %r (token %d) was transferred here and is released: no on_granted callback is set", name, token

@@ -1,6 +1,6 @@
 """Releases leases that a session holds, but that no caller has received.
 
-This is requirement 9 in docs/guide/other-languages.md. It happens in two ways:
+This is requirement 9 in docs/reference/protocol.md. It happens in two ways:
 
 * A lease is transferred to the session while an acquire of that name is pending, and that acquire then fails.
 * A kill switch invalidates a grant before the client has seen it. The cluster keeps the slot reserved until the holder

@@ -1,7 +1,7 @@
 """Converts the deadlines of runs to this process's clock, and decides whether a handler may start.
 
 A message can be arbitrarily old when it is read, for example because the process was frozen. So a deadline never counts
-from the arrival of its message alone (requirement 1 of docs/guide/other-languages.md).
+from the arrival of its message alone (requirement 1 of docs/reference/protocol.md).
 
 Rules:
 

@@ -4,7 +4,7 @@ Rules:
 
 * A run starts only once in this process, even if it arrives both in a push and in the run list of a newly attached
   stream. A run that is missing from that list has ended in the cluster, so its handler is cancelled and nothing is
-  reported (requirements 3 and 14 in docs/guide/other-languages.md).
+  reported (requirements 3 and 14 in docs/reference/protocol.md).
 * A handler starts only while its run is valid, even if the process was frozen (deadlines.py).
 * A run is reported after its handler has finished and the wait for its leftover tasks and calls is over (leftovers.py,
   requirement 8). A failure report lists the work that is still running.
