@@ -91,15 +91,18 @@ class Cluster(ABC):
                 self.is_healthy = False
                 raise NotMeasured(describe_exit(process))
 
-    async def wait_until_healthy(self) -> str:
-        """Wait until all nodes agree on a leader and a write succeeds through each node. Return the leader."""
+    async def wait_until_healthy(self, *, under_load: bool = False) -> str:
+        """Wait until all nodes agree on a leader and a write succeeds through each node. Return the leader.
+
+        ``under_load`` skips the writes. They need new sessions, which a saturated cluster rightly rejects.
+        """
         self.is_healthy = False
         try:
             async with asyncio.timeout(HEALTHY_WITHIN_S):
                 while True:
                     self.require_running()
                     leaders = {await self.leader(node) for node in self.names}
-                    if len(leaders) == 1 and "" not in leaders and await self._can_write_everywhere():
+                    if len(leaders) == 1 and "" not in leaders and (under_load or await self._can_write_everywhere()):
                         self.is_healthy = True
                         return leaders.pop()
                     await asyncio.sleep(POLL_S)

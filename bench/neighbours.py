@@ -198,16 +198,22 @@ async def make_noise(address: str, webhooks: str) -> None:
                     async with client.lease(f"lock-{number}"):
                         await asyncio.sleep(LOCKERS / LOCKS_PER_S)
 
+        async def open_session() -> None:
+            with contextlib.suppress(tenure.TenureError):
+                await stack.enter_async_context(tenure.connect(address, tenant=NOISY, agent="crowd"))
+
         async def open_sessions() -> None:
             while True:
-                with contextlib.suppress(tenure.TenureError):
-                    await stack.enter_async_context(tenure.connect(address, tenant=NOISY, agent="crowd"))
+                await open_session()
 
         await set_quotas(channel, {"notifications": NOTIFICATIONS})
         for name in (f"{kind}-{number}" for kind in ("urgent", "nobody") for number in range(URGENT)):
             await apply(channel, NOISY, [name], every_second(f"{webhooks}/{name}", 100, piling_up=True))
         await fill_tables(channel, client)
         other = await stack.enter_async_context(tenure.connect(address, tenant=NOISY, agent="waiter"))
+        # Open most sessions before the load starts. Later, each one waits behind the locks and the watches.
+        for _ in range(math.ceil(FULL * LIMITS["sessions"] / LOCKERS)):
+            await asyncio.gather(*(open_session() for _ in range(LOCKERS)))
         start(open_sessions())
         for number in range(LIMITS["waiters"]):
             start(other.acquire(f"held-{number}", wait=None))

@@ -169,7 +169,7 @@ async def leader_outage(cluster: Cluster, fault: Fault) -> Round:
         took_s = LIMIT_S
         try:
             await sleep_randomly()
-            victim = await cluster.wait_until_healthy()
+            victim = await cluster.wait_until_healthy(under_load=True)
             done = {node: probe.done[node] for node in cluster.names if node != victim}
             struck_s = time.perf_counter()
             fault.strike(cluster, victim, cluster.nodes[victim])
@@ -195,13 +195,13 @@ async def _wait_for_new_leader(cluster: Cluster, victim: str, done: Mapping[str,
 async def _writer(cluster: Cluster, node: str, stack: contextlib.AsyncExitStack) -> Client:
     """Return a client that has completed one write and has a write timeout of one second."""
     (client,) = await stack.enter_async_context(open_clients(cluster.clients[0], [cluster.addresses[node]]))
-    client.timeout_s = WRITE_S
     await client.write()
+    client.timeout_s = WRITE_S
     return client
 
 
 async def holder_gap(cluster: Cluster, fault: Fault) -> Round:
-    leader = await cluster.wait_until_healthy()
+    leader = await cluster.wait_until_healthy(under_load=True)
     near, far = (node for node in cluster.names if node != leader)
     lock = f"bench/{time.time_ns()}"
     grace = () if fault.grace_ms is None else ("--grace-ms", str(fault.grace_ms))

@@ -73,7 +73,7 @@ async def test_a_surviving_node_that_cannot_write_is_an_outage(monkeypatch: pyte
     class Led:
         names, nodes = ("n1", "n2", "n3"), dict.fromkeys(("n1", "n2", "n3"))
 
-        async def wait_until_healthy(self) -> str:
+        async def wait_until_healthy(self, under_load: bool) -> str:
             return "n1"
 
         async def leader(self, _: str) -> str:
