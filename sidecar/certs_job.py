@@ -13,7 +13,7 @@ import sys
 import tempfile
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from http import HTTPStatus
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
@@ -24,7 +24,7 @@ from cryptography import x509
 
 from sidecar.tls import issue
 from sidecar.tls.contexts import WARN_BEFORE, CertificateError, identity_uri
-from sidecar.tls.issue import uris_of
+from sidecar.tls.ownership import SUBJECT_PREFIX, uris_of
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT_S = 30
@@ -99,16 +99,19 @@ class Secrets:
 def renew(plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime) -> list[str]:
     """Bring all Secrets up to date, working in the empty directory ``directory``. Return a report line per holder."""
     authority = secrets.read(plan.namespace, plan.authority)
+    _check_own(authority, "ca.pem", plan.cluster)
     if authority.get("data"):
         for name in AUTHORITY_FILES:
             (directory / name).write_bytes(_content(authority, name))
     found, failures = {}, []
     for holder in plan.holders:
         try:
-            found[holder] = secret = secrets.read(holder.namespace, holder.secret)
+            secret = secrets.read(holder.namespace, holder.secret)
+            _check_own(secret, "tls.crt", plan.cluster)
         except CertificateError as error:  # One deleted namespace must not block the other renewals.
             failures.append(str(error))
             continue
+        found[holder] = secret
         if _still_good(_content(secret, "tls.crt"), plan.cluster, holder, now):
             (directory / f"{holder.name}.pem").write_bytes(_content(secret, "tls.crt"))
             (directory / f"{holder.name}.key").write_bytes(_content(secret, "tls.key"))
@@ -140,6 +143,24 @@ def _issue(plan: Plan, directory: Path, now: datetime.datetime) -> dict[str, iss
 
 def _content(secret: Secret, key: str) -> bytes:
     return b64decode(secret.get("data", {}).get(key) or "")
+
+
+def _check_own(secret: Secret, key: str, cluster: str) -> None:
+    """Raise CertificateError unless the Secret is empty, or ``key`` holds a certificate of this cluster."""
+    if not any(secret.get("data", {}).values()):
+        return
+    with suppress(ValueError, x509.ExtensionNotFound):
+        certificate = x509.load_pem_x509_certificate(_content(secret, key))
+        if [each.value for each in certificate.issuer] == [SUBJECT_PREFIX + cluster]:
+            return
+        if any(uri.startswith(f"tenure://{cluster}/") for uri in uris_of(certificate)):  # from cert-manager
+            return
+    about = secret["metadata"]
+    raise CertificateError(
+        f"Secret {about['namespace']}/{about['name']}: it holds something other than a certificate of the cluster "
+        f"{cluster}, and was not changed. What to do: correct clusterId. If nothing needs the Secret's content, delete "
+        "the Secret and reapply the chart"
+    )
 
 
 def _still_good(pem: bytes, cluster: str, holder: Holder, now: datetime.datetime) -> bool:

@@ -2,7 +2,8 @@
 
 This is meant for development and for small installations without their own CA. One directory holds ``ca.pem``,
 ``ca.key``, and ``<name>.pem`` and ``<name>.key`` for each name. Only the owner can read the keys. Issuing again keeps
-valid certificates and renews those that are corrupt, expire soon or no longer match the request.
+valid certificates and renews those that expire soon or no longer match the request. It also updates the copies in the
+nodes' directories, which ``tenure config init`` creates.
 
 A node is identified by the URI ``tenure://<cluster>/<node>`` in its subject alternative names. Host names and IP
 addresses are included for other programs. Peers ignore them, so a node's address can change. A client certificate has
@@ -28,18 +29,28 @@ from pathlib import Path
 from urllib.parse import quote, unquote, urlsplit
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from sidecar.tls.contexts import CertificateError, check_server_handshake, identity_uri
+from sidecar.tls.ownership import (
+    SUBJECT_PREFIX,
+    certificates_in,
+    find_cluster,
+    load_certificates,
+    load_key,
+    names_of,
+    require_replaceable,
+    signed_by,
+)
 
 NODE_DAYS = 90
 AUTHORITY_DAYS = 365
 RENEW_BEFORE_DAYS = 30
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 ALL_TENANTS = "*"
+NODE_SETTINGS = "tenure.toml"
 
 _OF_NODES = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
 _OF_CLIENTS = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
@@ -97,11 +108,13 @@ def write_certificates(
 
     This is safe to repeat, even from several processes at once. All failures raise CertificateError, never OSError.
     """
-    names = (*nodes, *clients)
-    for name in (cluster_id, *names):
+    for name in (cluster_id, *nodes, *clients):
         if not _NAME.fullmatch(name):
             raise CertificateError(f"{name!r} cannot be the name of a cluster, a node or a client")
-    if "ca" in names:
+    if len(SUBJECT_PREFIX + cluster_id) > 64:
+        raise CertificateError(f"a cluster id in a CA's name can have at most {64 - len(SUBJECT_PREFIX)} characters")
+    names = (*nodes, *clients)
+    if "ca" in map(str.lower, names):  # Some file systems ignore case.
         raise CertificateError("the name ca is reserved for the files of the certificate authority")
     twice = sorted({name for name in names if names.count(name) > 1})
     if twice:
@@ -124,9 +137,11 @@ def renew_certificates(
 ) -> list[Issued]:
     """Renew the certificates that expire soon, including the CA, in a directory from ``write_certificates``.
 
-    With ``new_authority``, replace the CA and all certificates now. All failures raise CertificateError, never OSError.
+    Certificates of another cluster than the CA's are left alone. With ``new_authority``, replace the CA and all its
+    certificates now. All failures raise CertificateError, never OSError.
     """
-    members, cluster_id = {}, ""
+    with explaining_file_errors(directory):
+        members, cluster_id = {}, find_cluster(directory)
     for path in sorted(directory.glob("*.pem")):
         if path.stem == "ca":
             continue
@@ -139,10 +154,12 @@ def renew_certificates(
             uri = urlsplit("")
         if uri.scheme != "tenure":
             raise CertificateError(f"{path}: it was not issued by 'tenure certs'. What to do: move it elsewhere")
-        members[path.stem], cluster_id = Member(names, usage), unquote(uri.netloc)
+        if unquote(uri.netloc) == cluster_id:
+            members[path.stem] = Member(names, usage)
     if not members:
         raise CertificateError(
-            f"{directory}: there are no certificates to renew. What to do: name the cluster and its nodes"
+            f"{directory}: there are no certificates to renew, or their CA is elsewhere. What to do: name the "
+            f"directory that holds ca.key with --out, or name a new cluster and its nodes"
         )
     return _issue(directory, cluster_id, members, days, now, may_make_authority=True, new_authority=new_authority)
 
@@ -160,16 +177,31 @@ def _issue(
     now = now or datetime.datetime.now(datetime.UTC)
     if not 1 <= days <= AUTHORITY_DAYS:
         raise CertificateError(f"a certificate must be valid for 1 to {AUTHORITY_DAYS} days, not {days}")
-    try:
-        with _lock_directory(directory):
-            authority, renewed = _authority(
-                directory, cluster_id, now, may_make=may_make_authority, replace=new_authority
+    with explaining_file_errors(directory), _lock_directory(directory):
+        if (owner := find_cluster(directory)) not in ("", cluster_id):
+            raise CertificateError(
+                f"{directory} holds the CA of the cluster {owner}, not {cluster_id}. Nothing was changed. What to do: "
+                f"correct the cluster id, or give a new cluster an empty directory"
             )
-            expires = authority.certificate.not_valid_after_utc
-            issued = [Issued("ca", directory / "ca.pem", directory / "ca.key", expires, renewed)]
-            return issued + [_member(directory, authority, name, member, days, now) for name, member in members.items()]
-    except OSError as error:
-        raise CertificateError(f"{error.filename or directory}: {error.strerror or error}") from error
+        copied = [name for name in members if (directory / name / NODE_SETTINGS).is_file()]
+        authorities = load_certificates(directory / "ca.pem")
+        for place, name in [(directory, name) for name in members] + [(directory / name, name) for name in copied]:
+            uris = members[name].names.get_values_for_type(x509.UniformResourceIdentifier)
+            require_replaceable(place / f"{name}.pem", uris, authorities, now)
+        authority, renewed = _authority(directory, cluster_id, now, may_make=may_make_authority, replace=new_authority)
+        expires = authority.certificate.not_valid_after_utc
+        issued = [Issued("ca", directory / "ca.pem", directory / "ca.key", expires, renewed)]
+        issued += [_member(directory, authority, name, member, days, now) for name, member in members.items()]
+        for each in issued:
+            each.key.chmod(0o600)
+        for name in copied:
+            copy_to_node_directory(directory, name)
+        return issued
+
+
+def copy_to_node_directory(directory: Path, node: str) -> None:
+    for name, mode in (("ca.pem", 0o644), (f"{node}.pem", 0o644), (f"{node}.key", 0o600)):
+        write_file(directory / node / name, (directory / name).read_bytes(), mode)
 
 
 # ---- certificate authority -------------------------------------------------------------------------------------------
@@ -180,15 +212,10 @@ def _authority(
 ) -> tuple[CertificateAuthority, bool]:
     """Load the CA, or create or rotate it if necessary. Return the CA and whether it is new."""
     path, key_path, links_path = directory / "ca.pem", directory / "ca.key", directory / ".links"
-    if path.exists() and not key_path.exists():
-        raise CertificateError(
-            f"{path}: the CA cannot sign because its key {key_path.name} is missing. What to do: copy the key "
-            f"here, issue the certificates where the key is, or choose an empty directory"
-        )
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"Tenure cluster {cluster_id}")])
-    key = _key(key_path)
-    known = [each for each in _certificates(path) if each.subject == subject and each.not_valid_after_utc > now]
-    links = [each for each in _certificates(links_path) if each.not_valid_after_utc > now]
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, SUBJECT_PREFIX + cluster_id)])
+    key = load_key(key_path)
+    known = [each for each in load_certificates(path) if each.not_valid_after_utc > now]
+    links = [each for each in load_certificates(links_path) if each.not_valid_after_utc > now]
     present = next((each for each in known if key is not None and each.public_key() == key.public_key()), None)
     if not replace and key is not None and present is not None and _lasts(present, now, RENEW_BEFORE_DAYS):
         return CertificateAuthority(present, key, links), False
@@ -204,14 +231,14 @@ def _authority(
         links = [_sign_authority(subject, new_key, key, now, until), *links]
         # Drop any CA certificate that is newer than the CA whose key is on disk. Such a certificate is left over from a
         # rotation that crashed before it wrote the new key, so it cannot be used.
-        known = [each for each in known if each.not_valid_after_utc <= until]
+        known = [each for each in known if each.subject != subject or each.not_valid_after_utc <= until]
     else:
         links = []
     # Write the key last. If this process crashes before that write, the previous key stays in use, and its certificate
     # is still in ca.pem.
-    _replace(links_path, _pem(links), 0o644)
-    _replace(path, _pem([new, *known]), 0o644)
-    _replace(key_path, _pem_of_key(new_key), 0o600)
+    write_file(links_path, _pem(links), 0o644)
+    write_file(path, _pem([new, *known]), 0o644)
+    write_file(key_path, _pem_of_key(new_key), 0o600)
     return CertificateAuthority(new, new_key, links), True
 
 
@@ -239,14 +266,8 @@ def _member(
     directory: Path, authority: CertificateAuthority, name: str, member: Member, days: int, now: datetime.datetime
 ) -> Issued:
     path, key_path = directory / f"{name}.pem", directory / f"{name}.key"
-    key, found = _key(key_path), _certificates(path)
+    key, found = load_key(key_path), load_certificates(path)
     certificate = found[0] if found else None
-    before = uris_of(certificate) if certificate is not None and signed_by(certificate, authority.certificate) else []
-    if before and not {*before} & {*member.names.get_values_for_type(x509.UniformResourceIdentifier)}:
-        raise CertificateError(
-            f"{path}: it is the certificate of {', '.join(before)}, and would be overwritten. What to do: move it "
-            f"away, or choose a name other than {name}"
-        )
     good = (
         certificate is not None
         and key is not None
@@ -268,9 +289,9 @@ def _member(
         ):
             builder = builder.add_extension(extension, critical=critical)
         certificate = builder.sign(authority.key, hashes.SHA256())
-        # Write the key first. A crash between the two writes leaves a mismatched pair, which the next run replaces.
-        _replace(key_path, _pem_of_key(key), 0o600)
-        _replace(path, _pem([certificate, *authority.links]), 0o644)
+        # Write the certificate first. After a crash between the writes, it lets the next run replace the pair.
+        write_file(path, _pem([certificate, *authority.links]), 0o644)
+        write_file(key_path, _pem_of_key(key), 0o600)
     return Issued(name, path, key_path, certificate.not_valid_after_utc, not good)
 
 
@@ -332,26 +353,6 @@ def _lasts(certificate: x509.Certificate, now: datetime.datetime, days: int) -> 
 # ---- files -----------------------------------------------------------------------------------------------------------
 
 
-def _certificates(path: Path) -> list[x509.Certificate]:
-    """Load the certificates in a file. Return an empty list if the file is missing or corrupt."""
-    try:
-        return x509.load_pem_x509_certificates(path.read_bytes())
-    except (FileNotFoundError, ValueError):
-        return []
-
-
-def _key(path: Path) -> ec.EllipticCurvePrivateKey | None:
-    """Load an elliptic-curve key and restrict its file mode. Return None if the file holds no such key."""
-    try:
-        key = serialization.load_pem_private_key(path.read_bytes(), None)
-    except (FileNotFoundError, ValueError, TypeError, UnsupportedAlgorithm):
-        return None
-    if not isinstance(key, ec.EllipticCurvePrivateKey):
-        return None
-    os.chmod(path, 0o600)
-    return key
-
-
 def _pem(certificates: Sequence[x509.Certificate]) -> bytes:
     return b"".join(each.public_bytes(serialization.Encoding.PEM) for each in certificates)
 
@@ -359,6 +360,14 @@ def _pem(certificates: Sequence[x509.Certificate]) -> bytes:
 def _pem_of_key(key: ec.EllipticCurvePrivateKey) -> bytes:
     none = serialization.NoEncryption()
     return key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, none)
+
+
+@contextmanager
+def explaining_file_errors(directory: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise CertificateError(f"{error.filename or directory}: {error.strerror or error}") from error
 
 
 @contextmanager
@@ -373,50 +382,16 @@ def _lock_directory(directory: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _replace(path: Path, content: bytes, mode: int) -> None:
-    draft = path.with_name(path.name + ".new")
+def write_file(path: Path, content: bytes, mode: int) -> None:
+    draft = path.with_name(f".{path.name}.part")
     draft.unlink(missing_ok=True)
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     with os.fdopen(descriptor, "wb") as file:
+        os.fchmod(descriptor, mode)  # Whatever the umask, a service's user must be able to read the public files.
         file.write(content)
         file.flush()
         os.fsync(descriptor)
     os.rename(draft, path)
-
-
-# ---- reading ---------------------------------------------------------------------------------------------------------
-
-
-def certificates_in(path: Path) -> list[x509.Certificate]:
-    try:
-        return x509.load_pem_x509_certificates(path.read_bytes())
-    except OSError as error:
-        raise CertificateError(f"{path}: {error.strerror or error}") from error
-    except ValueError:
-        raise CertificateError(f"{path}: it holds no certificate in PEM form") from None
-
-
-def names_of(certificate: x509.Certificate) -> x509.SubjectAlternativeName | None:
-    """Return the certificate's subject alternative names, or None if it has none."""
-    try:
-        return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError):
-        return None
-
-
-def uris_of(certificate: x509.Certificate) -> list[str]:
-    """Return the URIs among the certificate's subject alternative names."""
-    names = names_of(certificate)
-    return names.get_values_for_type(x509.UniformResourceIdentifier) if names is not None else []
-
-
-def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    """Return True if ``authority`` directly signed the certificate."""
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
 
 
 def check_agent_certificate(certificate: Path, key: Path) -> None:

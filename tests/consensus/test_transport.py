@@ -985,9 +985,9 @@ def test_certificate_of_another_node_or_cluster_is_rejected(
 ) -> None:
     """The authority is right, the name is not: n3 says that it is n2, and a node of another cluster that it is ours."""
     ours = authorities["ours"]
-    key = issue._key(ours / "ca.key")
+    key = issue.load_key(ours / "ca.key")
     assert key is not None
-    authority = issue.CertificateAuthority(issue._certificates(ours / "ca.pem")[0], key, ())
+    authority = issue.CertificateAuthority(issue.load_certificates(ours / "ca.pem")[0], key, ())
     theirs = issue.Member(issue._names(contexts.identity_uri("cluster-b", "n2")), issue._OF_NODES)
     issue._member(tmp_path, authority, "n2", theirs, 90, datetime.datetime.now(datetime.UTC))
     (tmp_path / "ca.pem").write_bytes((ours / "ca.pem").read_bytes())

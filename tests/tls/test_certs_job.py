@@ -6,7 +6,7 @@ import json
 import ssl
 import tempfile
 import threading
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from sidecar.certs_job import Secrets, renew
-from sidecar.tls import contexts, issue
+from sidecar.tls import contexts, ownership
 from sidecar.tls.issue import write_certificates
 from tests.deploy.test_manifests import VOTERS, of_kind, plan
 
@@ -82,8 +82,8 @@ def test_rerun_rewrites_only_changed_secrets(kubernetes):
     assert kubernetes.run_job() == []
     moved = replace(PLAN, holders=[*PLAN.holders[:-1], replace(AGENTS, tenant="other")])
     assert kubernetes.run_job(plan=moved) == [AGENTS.secret]
-    (certificate,) = issue.certificates_in(kubernetes.mount(AGENTS.secret)[0])
-    assert issue.uris_of(certificate) == ["tenure://tenure/tenant/other/agent"]
+    (certificate,) = ownership.certificates_in(kubernetes.mount(AGENTS.secret)[0])
+    assert ownership.uris_of(certificate) == ["tenure://tenure/tenant/other/agent"]
 
 
 def test_year_of_renewals_has_no_warning_or_mismatch(kubernetes):
@@ -120,3 +120,20 @@ def test_server_with_other_ca_is_rejected(kubernetes, tmp_path):
     write_certificates(tmp_path / "other", "other", {"api": []})[0].certificate.rename(tmp_path / "ca.crt")
     with pytest.raises(contexts.CertificateError, match="CERTIFICATE_VERIFY_FAILED"):
         kubernetes.run_job()
+
+
+def test_mistyped_cluster_id_replaces_nothing(kubernetes):
+    kubernetes.run_job()
+    with pytest.raises(contexts.CertificateError, match=rf"Secret tenure/{PLAN.authority}: .*correct clusterId"):
+        kubernetes.run_job(plan=replace(PLAN, cluster="tenur"))
+    assert kubernetes.written == []
+
+
+@pytest.mark.parametrize("name", [PLAN.authority, AGENTS.secret])
+def test_secret_with_another_key_is_not_replaced(kubernetes, tmp_path, name):
+    files = {"tls.crt": tmp_path / "api.pem", "tls.key": tmp_path / "api.key"}
+    data = {key: b64encode(file.read_bytes()).decode() for key, file in files.items()}
+    kubernetes.secrets[name] = kubernetes.secrets[name] | {"data": data}
+    with pytest.raises(contexts.CertificateError, match=rf"{name}: .*was not changed"):
+        kubernetes.run_job()
+    assert name not in kubernetes.written

@@ -34,9 +34,9 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "certs"
 
 
-def made(folder: Path, now: datetime.datetime = NOW, cluster: str = "prod") -> list[str]:
+def made(folder: Path, now: datetime.datetime = NOW) -> list[str]:
     """What a repetition makes anew."""
-    return [issued.name for issued in write_certificates(folder, cluster, NODES, now=now) if issued.renewed]
+    return [issued.name for issued in write_certificates(folder, "prod", NODES, now=now) if issued.renewed]
 
 
 def load(path: Path) -> x509.Certificate:
@@ -110,13 +110,12 @@ def test_no_certificate_outlives_its_ca(folder: Path) -> None:
     assert load(folder / "n1.pem").not_valid_after_utc == NOW + 365 * DAY
 
 
-@pytest.mark.parametrize("name", ["n1.pem", "n1.key"])
 @pytest.mark.parametrize("content", [None, b"", b"garbage"])
-def test_damaged_certificate_is_renewed(folder: Path, name: str, content: bytes | None) -> None:
+def test_damaged_key_is_renewed(folder: Path, content: bytes | None) -> None:
     if content is None:
-        (folder / name).unlink()
+        (folder / "n1.key").unlink()
     else:
-        (folder / name).write_bytes(content)
+        (folder / "n1.key").write_bytes(content)
     assert made(folder) == ["n1"]
     use(folder)
 
@@ -131,11 +130,6 @@ def test_changed_hosts_and_new_nodes_get_new_certificates(folder: Path) -> None:
     assert [i.name for i in write_certificates(folder, "prod", nodes, now=NOW) if i.renewed] == ["n1", "n3"]
 
 
-def test_another_cluster_gets_another_ca(folder: Path) -> None:
-    assert made(folder, cluster="staging") == ["ca", "n1", "n2"]
-    use(folder, cluster="staging")
-
-
 def test_ca_without_its_key_is_not_replaced(folder: Path) -> None:
     (folder / "ca.key").unlink()
     before = hashlib.blake2b((folder / "ca.pem").read_bytes()).digest()
@@ -144,7 +138,7 @@ def test_ca_without_its_key_is_not_replaced(folder: Path) -> None:
     assert hashlib.blake2b((folder / "ca.pem").read_bytes()).digest() == before
 
 
-@pytest.mark.parametrize("name", ["", "a/b", "../x", "-x", "x" * 65, "ca"])
+@pytest.mark.parametrize("name", ["", "a/b", "../x", "-x", "x" * 65, "ca", "CA"])
 def test_unsafe_file_names_are_rejected(tmp_path: Path, name: str) -> None:
     with pytest.raises(CertificateError):
         write_certificates(tmp_path / "certs", "prod", {name: ()})

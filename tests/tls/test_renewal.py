@@ -13,7 +13,8 @@ from tenure.v1 import session_pb2, session_pb2_grpc
 
 from sidecar.server.cert_reload import CertReload
 from sidecar.tls.contexts import CertificateError, PeerContexts, peer_contexts, read_validities
-from sidecar.tls.issue import certificates_in, renew_certificates, uris_of, write_certificates
+from sidecar.tls.issue import renew_certificates, write_certificates
+from sidecar.tls.ownership import certificates_in, uris_of
 from tests.tls.test_contexts import shake_hands
 
 DAY = datetime.timedelta(days=1)
@@ -110,7 +111,7 @@ def test_client_certificate_carries_role_and_tenant(tmp_path: Path) -> None:
         assert uris_of(certificates_in(tmp_path / "billing.pem")[0]) == ["tenure://prod/tenant/acme/agent"]
         assert uris_of(certificates_in(tmp_path / "ann.pem")[0]) == ["tenure://prod/tenant/*/viewer"]
         renew_certificates(tmp_path, new_authority=True)
-    with pytest.raises(CertificateError, match="What to do: move it away"):
+    with pytest.raises(CertificateError, match=r"What to do: move \w+\.pem and \w+\.key away"):
         write_certificates(tmp_path, "prod", {}, clients={"ann": ("*", "admin")})
     with pytest.raises(CertificateError, match="'a/b' cannot be the name of a tenant"):
         write_certificates(tmp_path, "prod", {}, clients={"bob": ("a/b", "agent")})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -48,7 +49,8 @@ def certs(
 ) -> None:
     """Create a certificate authority (CA) and a certificate for each node and client.
 
-    Run the command again to renew certificates that expire soon. All other certificates are kept.
+    Run the command again to renew certificates that expire soon. All other certificates are kept. Files of another
+    cluster or CA are never replaced.
     """
     from sidecar.tls.contexts import CertificateError
     from sidecar.tls.issue import ALL_TENANTS, LOCAL_HOSTS, renew_certificates, write_certificates
@@ -81,6 +83,8 @@ def certs(
             issued = write_certificates(out, cluster, wanted, clients=clients, days=days)
     except CertificateError as error:
         raise CliError(str(error), reason="CERTIFICATE") from error
+    for path in sorted({*out.glob("*.pem")} - {each.certificate for each in issued}) if renew else ():
+        output.line(f"tenure: warning: {path} belongs to another cluster, and was not renewed", sys.stderr)
     if json:
         output.print_json(
             [
