@@ -209,7 +209,10 @@ app = Group(
         "Run sidecars": {
             "dev": DEV,
             "serve": "sidecar.cli.cluster.setup:serve",
-            "config": Group("Check the settings of a sidecar.", {"": {"check": "sidecar.cli.cluster.setup:check"}}),
+            "config": Group(
+                "Write the files of a new cluster's nodes, or check a sidecar's settings.",
+                {"": {"init": "sidecar.cli.cluster.node_files:init", "check": "sidecar.cli.cluster.setup:check"}},
+            ),
             "certs": "sidecar.cli.cluster.setup:certs",
             "auth": AUTH,
             "health": "sidecar.cli.cluster.status:health",

@@ -23,6 +23,7 @@ from sidecar.config.values import (
     is_loopback,
     split_address,
 )
+from sidecar.text.packages import install_command
 
 CLUSTER_SIZES = (1, 3, 5, 7)
 # The kernel allows 108 bytes, including the final NUL. The socket is first created under a slightly longer name.
@@ -194,7 +195,8 @@ def _check_otlp(s: Settings, checks: _Checks) -> None:
     else:
         http = HTTP_URL.fullmatch(s.otlp_endpoint) is not None
         checks.require(http, "otlp_endpoint", "must be a URL such as http://localhost:4318/v1/traces, or env")
-    checks.require(_has_otlp(), "otlp_endpoint", "needs the otel extra: pip install 'tenure-sidecar[otel]'")
+    install = install_command("opentelemetry-sdk", "opentelemetry-exporter-otlp-proto-http")
+    checks.require(_has_otlp(), "otlp_endpoint", f"needs the packages of the otel extra: {install}")
 
 
 def _has_otlp() -> bool:
@@ -260,6 +262,9 @@ def _check_directory(checks: _Checks, name: str, directory: Path) -> None:
         existing = existing.parent
     if not existing.is_dir():
         checks.require(False, name, f"{existing} is not a directory")
+    elif os.statvfs(existing).f_flag & os.ST_RDONLY:
+        remedy = "add it to ReadWritePaths= under systemd, or mount a writable volume there"
+        checks.require(False, name, f"{directory} is on a read-only file system: {remedy}")
     else:
         writable = os.access(existing, os.W_OK | os.X_OK)
         checks.require(writable, name, f"this user (uid {os.geteuid()}) cannot write to the directory {existing}")

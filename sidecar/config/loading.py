@@ -136,7 +136,7 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None) ->
     """
     file = file or (Path(os.environ[f"{PREFIX}CONFIG"]) if os.environ.get(f"{PREFIX}CONFIG") else None)
     problems: list[Problem] = []
-    from_file = dict(_read_file(file, problems)) if file else {}
+    from_file = _find_keys_beside(file, _read_file(file, problems)) if file else {}
     from_flags = {name: value for name, value in (flags or {}).items() if value is not None}
     problems += [*_find_unknown(from_file, FILE), *_find_unknown(from_flags, FLAG), *unknown_variables(os.environ)]
     variables = {name.upper(): value for name, value in os.environ.items()}
@@ -239,6 +239,16 @@ def _read_file(file: Path, problems: list[Problem]) -> Mapping[str, object]:
         allowed = f"must be TOML ({error}{f': {typed}' if typed else ''})"
     problems.append(Problem(setting="config", value=str(file), source="the settings file", allowed=allowed))
     return {}
+
+
+def _find_keys_beside(file: Path, values: Mapping[str, object]) -> dict[str, object]:
+    """Look beside the settings file for the keys and certificates that are not in the working directory."""
+    found = dict(values)
+    for name, value in values.items():
+        missing = isinstance(value, str) and name.endswith(("_cert", "_key", "_ca")) and not os.path.exists(value)
+        if missing and os.path.isfile(beside := file.parent / str(value)):
+            found[name] = str(beside)
+    return found
 
 
 def _find_unknown(found: Mapping[str, object], source: str) -> Iterator[Problem]:

@@ -10,28 +10,33 @@ from pathlib import Path
 
 import pytest
 
+from sidecar.cli.cluster.node_files import TEMPLATES
 from sidecar.config.settings import SETTINGS
 from sidecar.server.process import Status
 
-UNIT = Path(__file__).resolve().parents[2] / "deploy" / "systemd" / "tenure.service"
+UNITS = [Path(__file__).resolve().parents[2] / "deploy/systemd/tenure.service", TEMPLATES / "tenure.service"]
+
+pytestmark = pytest.mark.parametrize("path", UNITS, ids=["environment", "generated"])
 
 
-def test_unit_file_matches_sidecar_settings() -> None:
+def test_unit_file_matches_sidecar_settings(path: Path) -> None:
     unit = configparser.ConfigParser()
     unit.optionxform = str  # type: ignore[assignment, method-assign]
-    unit.read(UNIT)
+    unit.read(path)
     service = unit["Service"]
     assert service["RestartPreventExitStatus"].split() == [str(int(each)) for each in (Status.CONFIG, Status.STORE)]
-    assert SETTINGS["data_dir"].default == Path("/var/lib") / service["StateDirectory"]
+    data, backups = (Path("/var/lib", name) for name in service["StateDirectory"].split())
+    assert SETTINGS["data_dir"].default == data
+    assert f'backup_dir = "{backups}"' in (TEMPLATES / "tenure.toml").read_text()
     assert Path(SETTINGS["agent_socket"].default).parent == Path("/run") / service["RuntimeDirectory"]
     assert int(service["TimeoutStopSec"]) * 1_000 > SETTINGS["drain_timeout_ms"].default
 
 
 @pytest.mark.process
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed here")
-def test_unit_file_passes_systemd_analyze(tmp_path: Path) -> None:
-    unit = tmp_path / UNIT.name
-    unit.write_text(UNIT.read_text().replace("/opt/tenure/bin/tenure", str(Path(sys.executable).with_name("tenure"))))
+def test_unit_file_passes_systemd_analyze(path: Path, tmp_path: Path) -> None:
+    unit = tmp_path / path.name
+    unit.write_text(path.read_text().replace("/opt/tenure/bin/tenure", str(Path(sys.executable).with_name("tenure"))))
     checked = subprocess.run(
         ["systemd-analyze", "verify", unit], check=False, capture_output=True, text=True, timeout=60
     )

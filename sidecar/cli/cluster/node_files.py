@@ -1,0 +1,106 @@
+"""``tenure config init``: write a directory for each node, with everything that it needs to start."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from string import Template
+from typing import Annotated
+
+from tenure.version import __version__
+
+from sidecar.cli.terminal import output
+from sidecar.cli.terminal.commands import Argument, Option
+from sidecar.cli.terminal.failures import CliError, UsageError
+from sidecar.cli.terminal.options import Json
+from sidecar.text import display
+
+TEMPLATES = Path(__file__).with_name("templates")
+PEER_PORT = 7070
+_NODE = re.compile(r"([^=]+)=([A-Za-z0-9][\w.-]*|\[[0-9A-Fa-f:.]+\])(?::(\d{1,5}))?", re.ASCII)
+
+
+def init(
+    nodes: Annotated[
+        list[str],
+        Argument("NODE=HOST[:PORT]...", help="Each node's address. Peers use PORT (7070), and clients the next port."),
+    ],
+    cluster: Annotated[str, Option("--cluster", metavar="ID", help="The cluster's id.")],
+    out: Annotated[Path, Option("--out", help="The directory for the CA and the nodes' directories.")] = Path("certs"),
+    json: Json = False,
+) -> None:
+    """Write a directory for each node: certificates, settings, a systemd unit and a Compose file.
+
+    To add a node later, name it together with the existing nodes. Their settings are not changed.
+    """
+    from sidecar.config.checks import CLUSTER_SIZES
+    from sidecar.config.values import ID_ALLOWED, is_id
+    from sidecar.tls import issue
+    from sidecar.tls.contexts import CertificateError
+
+    addresses = _parse_nodes(nodes)
+    if wrong := [name for name in (cluster, *addresses) if not is_id(name)]:
+        raise UsageError(f"the id {wrong[0]!r} must be {ID_ALLOWED}")
+    new = {node: [host.strip("[]")] for node, (host, _) in addresses.items() if not os.path.lexists(out / node)}
+    # Where a CA exists, its cluster may be running. A node that bootstrapped could then start a second one.
+    joins = os.path.lexists(out / "ca.pem")
+    if not new or (not joins and len(new) < len(addresses)):
+        message = f"{out / min(addresses.keys() - new)} already exists. Nothing was changed"
+        raise CliError(message, reason="FILE_EXISTS", todo="edit the files there, or give a new cluster another --out")
+    if joins and not any(os.path.exists(out / f"{node}.pem") for node in addresses):
+        todo = "to add a node, also name the existing nodes; give a new cluster another --out"
+        raise CliError(f"{out} already holds a CA. Nothing was changed", reason="FILE_EXISTS", todo=todo)
+    if len(addresses) not in (range(CLUSTER_SIZES[-1] + 2) if joins else CLUSTER_SIZES):
+        raise UsageError(f"a cluster has 1, 3, 5 or 7 nodes, not {len(addresses)}")
+    peers = ",".join(f"{node}={host}:{port}" for node, (host, port) in addresses.items())
+    shared = {"cluster": cluster, "peers": peers, "bootstrap": str(not joins).lower(), "version": __version__}
+    try:
+        issue.write_certificates(out, cluster, new)
+        with issue.explaining_file_errors(out):
+            for node in new:
+                (out / node).mkdir()
+                (out / node).chmod(0o755)
+                issue.copy_to_node_directory(out, node)
+                for template in TEMPLATES.iterdir():
+                    text = Template(template.read_text()).substitute(shared | _listeners(*addresses[node]), node=node)
+                    issue.write_file(out / node / template.name, text.encode(), 0o644)
+    except CertificateError as error:
+        raise CliError(str(error), reason="CERTIFICATE") from error
+    if json:
+        output.print_json([{"name": node, "directory": str(out / node), "bootstrap": not joins} for node in new])
+        return
+    output.line(f"Keep {out / 'ca.key'} here: it renews the certificates. Copy each node's directory to its host:")
+    for node in new:
+        source, target = map(display.quote, (f"{out / node}", f"root@{addresses[node][0]}:/etc/tenure"))
+        output.line(f"  scp -r {source} {target}")
+    print("Then run one of these commands on each host:")
+    print("  systemctl enable --now /etc/tenure/tenure.service")
+    print("  docker compose -f /etc/tenure/compose.yaml up --detach")
+    if joins:
+        print("The CA already existed, so bootstrap is off. To add a voter, see docs/operate/scale.md#add-a-voter")
+
+
+def _parse_nodes(words: Sequence[str]) -> dict[str, tuple[str, int]]:
+    """Return the host and the peer port of each node. An IPv6 host keeps its brackets."""
+    addresses: dict[str, tuple[str, int]] = {}
+    for word in words:
+        if not (found := _NODE.fullmatch(word)) or not 0 < (port := int(found[3] or PEER_PORT)) < 65_535:
+            raise UsageError(f"{word!r} must be like n1=host, n1=10.0.0.1:7070 or n1=[fd00::1]")
+        node, host = found[1], found[2].lower()
+        if node in addresses:
+            raise UsageError(f"node {node} is named twice")
+        if any(host == other and abs(port - taken) < 2 for other, taken in addresses.values()):
+            raise UsageError(f"{node} needs the ports {port} and {port + 1} of {host}, but another node uses one")
+        addresses[node] = host, port
+    return addresses
+
+
+def _listeners(host: str, port: int) -> dict[str, str]:
+    try:
+        ipaddress.ip_address(host.strip("[]"))
+    except ValueError:  # Many hosts resolve their own name to a loopback address, which no peer can reach.
+        host = host if host == "localhost" else "0.0.0.0"
+    return {"peer_listen": f"{host}:{port}", "grpc_listen": f"{host}:{port + 1}"}

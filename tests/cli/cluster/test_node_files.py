@@ -1,0 +1,104 @@
+"""`tenure config init` writes complete directories, and changes none that exists."""
+
+import shutil
+import tomllib
+from pathlib import Path
+
+import pytest
+import yaml
+from tenure.version import __version__
+
+from sidecar.cli.app import run
+
+THREE = "n1=a.example n2=10.0.0.2:9000 n3=[fd00::3]"
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def init(words, out="prod"):
+    return run(["config", "init", "--cluster", "prod", "--out", out, *words.split()])
+
+
+def settings(node):
+    return tomllib.loads(Path("prod", node, "tenure.toml").read_text())
+
+
+def contents():
+    return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize(
+    ("node", "listen"), [("n1", "0.0.0.0:7071"), ("n2", "10.0.0.2:9001"), ("n3", "[fd00::3]:7071")]
+)
+def test_copied_directory_passes_config_check(node, listen):
+    assert init(THREE) == 0
+    assert settings(node)["grpc_listen"] == listen and settings(node)["bootstrap"]
+    assert {key.name: key.stat().st_mode & 0o777 for key in Path("prod", node).glob("*.key")} == {f"{node}.key": 0o600}
+    shutil.move(f"prod/{node}", "host")
+    shutil.rmtree("prod")
+    local = ["--data-dir", "data", "--backup-dir", ".", "--agent-socket", "", "--operator-socket", ""]
+    assert run(["config", "check", "--config", "host/tenure.toml", *local]) == 0
+
+
+def test_compose_file_mounts_what_the_settings_name():
+    init(THREE)
+    for service in yaml.safe_load(Path("prod/n1/compose.yaml").read_text())["services"].values():
+        assert (service["image"], service["pull_policy"]) == (f"tenure:{__version__}", "never")
+        assert {"{0}:{0}".format(settings("n1")[name]) for name in ("data_dir", "backup_dir")} < {*service["volumes"]}
+
+
+def test_added_node_does_not_bootstrap():
+    init(THREE)
+    before = contents()
+    assert init(f"{THREE} n4=d") == 0
+    assert not settings("n4")["bootstrap"] and settings("n4")["peers"].startswith(settings("n1")["peers"])
+    assert before.items() < contents().items()
+
+
+@pytest.mark.parametrize("words", [THREE, "n1=moved", "n4=d", "x=a y=b z=c", f"{THREE} n4=d --cluster prd"])
+def test_second_init_changes_nothing(words, capsys):
+    init(THREE)
+    before = contents()
+    assert init(words) == 1
+    assert "Nothing was changed" in capsys.readouterr().err and contents() == before
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "",
+        "n1",
+        "n1=",
+        "n1=a n2=b",
+        "n1=a n2=a n3=c",
+        "n1=a n1=b n3=c",
+        "n1=a:0",
+        'n1=a"b',
+        "../n=a",
+        "ca=a",
+        "n1=a --cluster " + "c" * 60,
+    ],
+)
+def test_bad_arguments_write_nothing(words):
+    assert init(words) in (1, 2)
+    assert not contents()
+
+
+def test_renewal_updates_the_nodes_directories():
+    init(THREE)
+    before = contents()
+    assert run(["certs", "--renew", "--new-authority", "--out", "prod"]) == 0
+    for name in ("ca.pem", "n2.pem", "n2.key"):
+        assert before[Path("prod/n2", name)] != Path("prod/n2", name).read_bytes() == Path("prod", name).read_bytes()
+
+
+def test_renewal_keeps_another_clusters_node_directory():
+    init(THREE)
+    init(THREE, out="other")
+    shutil.copytree("other/n2", "prod/n2", dirs_exist_ok=True)
+    before = contents()
+    assert run(["certs", "--renew", "--out", "prod"]) == 1
+    assert contents() == before
