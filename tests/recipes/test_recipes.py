@@ -1,4 +1,4 @@
-"""The programs in docs/guide/frameworks.md, as they stand there, with the real packages (``make test-frameworks``)."""
+"""The programs in docs/guide/frameworks.md and docs/reference/recipes.md work with the real packages."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def read_programs(page: str) -> dict[str, str]:
 
 
 PAGE = (GUIDE / "frameworks.md").read_text()
-PROGRAMS = read_programs(PAGE)
+PROGRAMS = read_programs(PAGE) | read_programs((GUIDE.parent / "reference/recipes.md").read_text())
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def recipe(title: str, package: str) -> Any:
     pytest.importorskip(package, reason="make test-frameworks")
     module = ModuleType(f"recipe_{package}")
     sys.modules[module.__name__] = module  # annotations are looked up there
-    exec(compile(PROGRAMS[title], f"frameworks.md, {title}", "exec"), module.__dict__)
+    exec(compile(PROGRAMS[title], f"recipe: {title}", "exec"), module.__dict__)
     return module
 
 
