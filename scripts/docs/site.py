@@ -4,7 +4,8 @@ The pages are written for GitHub, so this script first adapts a copy of them:
 
 * The navigation lists the pages in the order in which the index, docs/README.md, links to them.
 * A linked file outside docs/ becomes a page under repository/, so the site needs no public URL of the repository.
-* The pages at the top of docs/ only keep old links working. They are in neither the navigation nor the search.
+
+The addresses of moved pages then get redirects.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+
+from scripts.docs.redirects import write_redirects
 
 ROOT = Path(__file__).resolve().parents[2]
 SECTIONS = ("start", "guide", "operate", "reference", "design")
@@ -37,7 +40,7 @@ def read_navigation(docs: Path) -> dict[str, list[str]]:
     links = [each for each in MARKUP.finditer((docs / "README.md").read_text()) if not each["anchor"]]
     linked = dict.fromkeys(each["path"] for each in links if each["path"])
     sections = {name: [path for path in linked if path.startswith(f"{name}/")] for name in SECTIONS}
-    pages = {page.relative_to(docs).as_posix() for page in docs.glob("*/**/*.md")}
+    pages = {page.relative_to(docs).as_posix() for page in docs.rglob("*.md")} - {"README.md"}
     if missing := pages.difference(*sections.values()):
         raise ManualError(
             f"not in the navigation: {', '.join(sorted(missing))}. "
@@ -110,7 +113,7 @@ class Source:
         if file.suffix != ".md":
             return f"{UNSEARCHED}{title}``````{file.suffix[1:] or 'text'}\n{file.read_text()}\n``````\n"
         # The search covers the manual, and files such as CHANGELOG.md at the top of the repository.
-        is_searched = file.parent == self._root or self._docs in file.parent.parents or file == self._docs / "README.md"
+        is_searched = file.parent == self._root or file.is_relative_to(self._docs)
         return ("" if is_searched else UNSEARCHED) + adapt_syntax(self._convert(file.read_text(), file, file.parent))
 
     def _convert(self, text: str, file: Path, base: Path) -> str:
@@ -150,6 +153,7 @@ def main() -> None:
     zensical = Path(sys.executable).with_name("zensical")
     if subprocess.run([zensical, "build", "--strict"], cwd=build, check=False, timeout=300).returncode:
         sys.exit("The site was not built. The paths above are those of docs/; repository/ stands for the checkout.")
+    write_redirects(ROOT / "docs", build / "site")
     print("To read it, run: python3 -m http.server --bind 127.0.0.1 --directory build/docs/site")
 
 

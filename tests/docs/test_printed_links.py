@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from chaos.sim.releases import RELEASES
+from scripts.docs.redirects import read_moves
 from tests.docs.test_links import anchors
 from tests.docs.test_pages import ROOT
 
@@ -17,8 +18,9 @@ pytestmark = pytest.mark.process
 SHIPPED = ("sidecar", "clients/python/src", "clients/typescript/src", "clients/*/README.md", "proto", "deploy")
 PAGE_LINK = r"docs/[A-Za-z0-9_/-]+\.md(#[A-Za-z0-9_-]+)?"
 # The dashboard renders the runbooks, and the alert rules link to them there.
-DASHBOARD_LINK = r"#/runbook/[A-Za-z0-9_-]+"
+DASHBOARD_LINK = r"#/(runbook|cluster)/[A-Za-z0-9_-]+"
 VERSIONS = [*RELEASES, "today"]
+MOVES = read_moves(ROOT / "docs")
 
 
 def find(pattern: str, version: str) -> set[str]:
@@ -34,27 +36,32 @@ def resolves(link: str) -> bool:
     return (ROOT / path).is_file() and (not anchor or anchor in anchors(ROOT / path))
 
 
-def is_pointer(link: str) -> bool:
-    return link.count("/") == 1 and not link.startswith("docs/README.md")
+def follow_move(link: str) -> str:
+    """Return the address that the table of moved pages gives for a link, or the link if its page has not moved."""
+    page, mark, anchor = link.removeprefix("docs/").partition("#")
+    targets = MOVES.get(page, {"": page})
+    return "docs/" + targets.get(mark + anchor, targets[""] + mark + anchor)
 
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_links_to_pages_resolve(version: str) -> None:
     links = find(PAGE_LINK, version)
     assert links
-    assert [link for link in sorted(links) if not resolves(link)] == []
+    assert [link for link in sorted(links) if not resolves(follow_move(link) if version in RELEASES else link)] == []
 
 
-def test_links_to_the_dashboards_runbook_resolve() -> None:
+def test_links_to_the_dashboards_runbooks_resolve() -> None:
     script = (ROOT / "sidecar/web/page/runbook.js").read_text()
-    (name,) = re.findall(r"\brunbook: '(.+?)'", script)
-    sections = {link.rpartition("/")[2].lower() for version in VERSIONS for link in find(DASHBOARD_LINK, version)}
-    assert sections
-    assert sections - anchors(ROOT / "docs/operate" / name) == set()
+    files = dict(re.findall(r"(\w+): '([\w-]+\.md)'", script))
+    links = [link.lower().split("/") for version in VERSIONS for link in find(DASHBOARD_LINK, version)]
+    assert {view for _, view, _ in links} == set(files)
+    assert [section for _, view, section in links if not resolves(f"docs/operate/{files[view]}#{section}")] == []
 
 
-def test_redirect_pages_exist_only_for_links_printed_by_past_releases() -> None:
-    pointers = {f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md")} - {"docs/README.md"}
+def test_moved_pages_are_those_that_releases_name() -> None:
     released = {link.partition("#")[0] for version in RELEASES for link in find(PAGE_LINK, version)}
-    assert pointers - released == set()
-    assert list(filter(is_pointer, find(PAGE_LINK, "today"))) == []
+    assert {f"docs/{page}" for page in MOVES} == {page for page in released if not resolves(page)}
+
+
+def test_the_index_leads_to_the_moved_pages() -> None:
+    assert "(operate/upgrade.md#moved-pages)" in (ROOT / "docs/README.md").read_text()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.docs.site import UNSEARCHED, ManualError, adapt_syntax, prepare
+from scripts.docs.site import ManualError, adapt_syntax, prepare
 
 INDEX = "# Manual\n\n[How](guide/a.md#how) [B](guide/b.md) [A](guide/a.md) [First](start/first.md)\n"
 
@@ -21,16 +21,16 @@ def build(root: Path, files: dict[str, str]) -> Path:
     return root / "build/source"
 
 
-def test_the_navigation_follows_the_index_and_omits_pointer_pages(tmp_path: Path) -> None:
-    source = build(tmp_path, {"docs/OLD.md": "# Old\n"})
+def test_the_navigation_follows_the_index(tmp_path: Path) -> None:
+    build(tmp_path, {})
     navigation = tomllib.loads((tmp_path / "build/zensical.toml").read_text())["project"]["nav"]
     assert navigation[:3] == ["README.md", {"Start": ["start/first.md"]}, {"Guide": ["guide/b.md", "guide/a.md"]}]
-    assert (source / "OLD.md").read_text() == f"{UNSEARCHED}# Old\n"
 
 
-def test_a_page_that_the_index_omits_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(ManualError, match=r"not in the navigation: guide/c\.md"):
-        build(tmp_path, {"docs/guide/c.md": ""})
+@pytest.mark.parametrize("page", ["guide/c.md", "TOP.md"])
+def test_a_page_that_the_index_omits_is_an_error(tmp_path: Path, page: str) -> None:
+    with pytest.raises(ManualError, match=f"not in the navigation: {page}"):
+        build(tmp_path, {f"docs/{page}": ""})
 
 
 def test_a_link_to_a_missing_file_is_an_error(tmp_path: Path) -> None:
