@@ -196,7 +196,11 @@ class Reader:
         documents, wrong = formats.documents(content, self._report.file)
         for error in wrong:
             self._report.add(error.line, str(error))
-        return [job for document in documents for job in self._document(document)]
+        jobs = [job for document in documents for job in self._document(document)]
+        # Broken JSON is often valid YAML with another meaning. Its syntax error then explains the other problems.
+        if self._report.problems and not wrong and (cause := formats.json_error(content, self._report.file)):
+            self._report.add(cause.line, str(cause))
+        return jobs
 
     def _document(self, document: Node) -> list[Located]:
         add_problem = self._report.add

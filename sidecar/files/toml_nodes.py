@@ -13,6 +13,7 @@ from datetime import date, time
 from typing import Any
 
 from sidecar.files.yaml_nodes import DEPTH_MAX, NODE_WEIGHT, NODES_MAX, Entry, Items, Mapping, Node, Text, YamlError
+from sidecar.text import decoding
 
 # The keys and list positions that lead to a value.
 KeyPath = tuple[str | int, ...]
@@ -39,8 +40,8 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
     except ValueError as error:  # a syntax error, or an integer with thousands of digits
         at = _POSITION.search(str(error))
         line, column = (int(at[1]), f" in {at[2]}") if at and at[1] else (text.rstrip().count("\n") + 1, "")
-        problem = _POSITION.sub("", str(error))
-        return [], [YamlError(line, f"not TOML: {problem[:1].lower()}{problem[1:]}{column}")]
+        problem, cause = _POSITION.sub("", str(error)), decoding.guess_toml_cause(text, error)
+        return [], [YamlError(line, f"not TOML: {problem[:1].lower()}{problem[1:]}{column}{cause}")]
 
 
 class _Float(str):

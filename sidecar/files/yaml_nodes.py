@@ -7,7 +7,6 @@ caller decides how to interpret text. Tags are rejected, so no objects are ever 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
@@ -22,10 +21,6 @@ NODES_MAX = 600_000
 NODE_WEIGHT = 16
 DEPTH_MAX = 64
 MERGE = "<<"
-# Template syntax of Helm, Go or Jinja.
-TEMPLATE = re.compile(r"\{[{%]")
-# Number of lines to search for the cause of a syntax error. The parser may notice an error a few lines too late.
-CAUSE_LINES = 3
 
 
 class YamlError(ValueError):
@@ -99,29 +94,13 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
         mark = error.problem_mark or error.context_mark
         line = mark.line + 1 if mark else 1
         composer.problems.append(
-            YamlError(line, f"not YAML: {error.problem or error.context}{_guess_cause(text, line)}")
+            YamlError(line, f"not YAML: {error.problem or error.context}{decoding.guess_cause(text, line, 'YAML')}")
         )
     except yaml.YAMLError as error:  # a character that YAML does not allow
         position = getattr(error, "position", 0)
         line = text[:position].count("\n") + 1 if isinstance(position, int) else 1
         composer.problems.append(YamlError(line, f"not YAML: {getattr(error, 'reason', error)}"))
     return found, composer.problems
-
-
-def _guess_cause(text: str, line: int) -> str:
-    """Return a hint about the likely cause of a syntax error reported at ``line``, or "" if none is found."""
-    lines = text.split("\n")[:line]
-    for number in range(len(lines), max(0, len(lines) - CAUSE_LINES), -1):
-        found = lines[number - 1]
-        if typed := decoding.lookalike(found):
-            return f"; in line {number} {typed}"
-        if "\t" in found[: len(found) - len(found.lstrip())]:
-            return f"; line {number} is indented with a tab, and YAML allows only spaces"
-        if found.startswith("```"):
-            return f"; line {number} is a Markdown code fence; delete it"
-        if TEMPLATE.search(found):
-            return f"; line {number} is part of a template, which must be rendered first"
-    return ""
 
 
 class _Composer:

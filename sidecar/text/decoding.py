@@ -1,8 +1,9 @@
-"""Decodes text files saved by editors and spreadsheets, and detects characters that only resemble ASCII."""
+"""Decodes text files saved by editors and spreadsheets, and finds the typing mistakes that parsers reject."""
 
 from __future__ import annotations
 
 import codecs
+import re
 import unicodedata
 
 # Byte-order marks. UTF-32 comes before UTF-16 because its little-endian mark starts with UTF-16's.
@@ -23,6 +24,38 @@ ASCII_EQUIVALENTS = {
     **dict.fromkeys("\u2217\u22c6\u204e", "*"),
 }
 QUOTES = frozenset("'\"") | {typed for typed, meant in ASCII_EQUIVALENTS.items() if meant in ("'", '"')}
+
+# Common causes of syntax errors: the formats that reject each, its pattern, and its description with the remedy.
+MISTAKES = (
+    ("YAML", r"^ *\t", "is indented with a tab, and YAML allows only spaces"),
+    ("YAML JSON TOML", r"^ *(```|~~~)", "is a Markdown code fence; delete it"),
+    ("YAML JSON TOML", r"^(<{7}|={7}|>{7})(\s|$)", "marks a merge conflict; resolve it"),
+    ("YAML JSON TOML", r"\{[{%]", "is part of a template, which must be rendered first"),
+    ("JSON TOML", r"\$[{A-Z]", "has a variable, which must be replaced first"),
+    ("JSON", r"(?<!\w:)//|/\*|#", "has a comment, and JSON allows none; delete it"),
+    ("YAML TOML", r"^\s*(//|/\*|;)", "has a comment that does not start with #; use #"),
+    ("TOML", r"\s(//|/\*|;)", "has a comment that does not start with #; use #"),
+    ("JSON", r",\s*+[]}]", "has a trailing comma; delete it"),
+    ("TOML", r",\s*+}|^[^][{=]*+=[^[{,]*+,\s*$", "has a trailing comma; delete it"),
+    ("JSON TOML", r'^[^"]*+(""[^"]*+)*+"[^"]', "has a string that does not end on that line; close it"),
+    ("JSON", "'", "has single quotes; use double quotes"),
+    ("JSON TOML", r"[:=,[]\s*+(True|False|TRUE|FALSE)\b", "has a capitalized boolean; write true or false"),
+    ("JSON", r"[:,[]\s*+(None|NULL|undefined|NaN|-?Infinity)\b", "has a value that JSON lacks; write null"),
+    ("TOML", r"=\s*+(null|None)?\s*$", "has no value, and TOML has no null; give a value or delete the line"),
+    ("TOML", r'^\s*+[\w."-]++\s*+:', "has a colon after its key; write key = value"),
+    ("TOML", r"=\s*+\{[^]{}[]*+$", "starts an inline table, which must end on the same line"),
+    ("TOML", r"=\s*+(?!true\b|false\b)([A-Za-z/*@]|\d++([a-z]+\b| [\d*]))", "has text without quotes; quote it"),
+)
+# Strings and comments, which may contain anything. The group `open` matches a string that lacks its closing quote, or
+# has a typographic quote in its place.
+_STRING = r""" "(?:[^"\\\n”]++|\\.|”(?![,:][ ]?"\w))*+" | (?P<open>"[^\n]*+) """
+_FREE_TEXT = {
+    "JSON": _STRING,
+    "TOML": r""" "{3}(?:[^"\\]++|\\[\s\S]|"(?!""))*+"{0,5} | '{3}(?:[^']++|'(?!''))*+'{0,5} | '[^'\n]*+' | \#.* | """
+    + _STRING,
+}
+# A YAML parser may notice an error a few lines too late.
+YAML_CAUSE_LINES = 3
 
 
 class EncodingError(ValueError):
@@ -70,3 +103,34 @@ def lookalike(text: str) -> str:
             wanted = {"": "delete it", " ": "type a space"}.get(meant, f"type {meant}")
             return f"it has {shown}, {name}; {wanted}"
     return ""
+
+
+def guess_cause(text: str, line: int, syntax: str) -> str:
+    """Return a clause with the likely cause of an error at ``line`` of a YAML, JSON or TOML file, or ""."""
+    if syntax in _FREE_TEXT:
+        text = re.sub(_FREE_TEXT[syntax], _blank, text, flags=re.VERBOSE)
+    lines = text.split("\n")[:line]
+    if syntax == "JSON" and lines[-1].lstrip().startswith(("]", "}")):
+        # The parser notices a trailing comma only at the closing bracket.
+        before = "\n".join(lines[:-1]).rstrip()
+        lines = f"{before}]".split("\n") if before.endswith(",") else lines
+    for number in range(len(lines), 0, -1)[: YAML_CAUSE_LINES if syntax == "YAML" else 1]:
+        if typed := lookalike(lines[number - 1]):
+            return f"; in line {number} {typed}"
+        for syntaxes, pattern, description in MISTAKES:
+            if syntax in syntaxes and re.search(pattern, lines[number - 1]):
+                return f"; line {number} {description}"
+    return ""
+
+
+def _blank(found: re.Match[str]) -> str:
+    """Remove a comment or the content of a string, and keep the line numbers."""
+    if found["open"]:
+        return '" ' + "".join(each for each in found[0] if each in QUOTES and not each.isascii())
+    return "" if found[0].startswith("#") else '""' + "\n" * found[0].count("\n")
+
+
+def guess_toml_cause(text: str, error: ValueError) -> str:
+    """Like ``guess_cause``, for an error of ``tomllib``, which has its position only in its message."""
+    at = re.search(r"\(at line (\d+), column \d+\)$", str(error))
+    return guess_cause(text, int(at[1]) if at else text.rstrip().count("\n") + 1, "TOML")

@@ -97,6 +97,49 @@ def test_an_error_names_the_line(load, text, error):
         load(text)
 
 
+@pytest.mark.parametrize("named", [True, False])
+@pytest.mark.parametrize(
+    ("syntax", "text", "cause"),
+    [
+        ("JSON", '// mine\n{\n"jobs": []}', "line 1 has a comment"),
+        ("JSON", '{\n/* mine */ "jobs": []}', "line 2 has a comment"),
+        ("JSON", '```json\n{"jobs": []}\n```', "line 1 is a Markdown code fence"),
+        ("JSON", '{\n\u00a0"jobs": []}', "line 2 it has U.00A0, no-break space"),
+        ("JSON", "{“jobs”: []}", "line 1 it has “"),
+        ("JSON", '{"jobs": [{"name": "a”, "owner": "b"}]}', "line 1 it has ”"),
+        ("JSON", '{"jobs": [{},\n\n]}', "line 1 has a trailing comma"),
+        ("JSON", "{\"jobs\": ['a']}", "line 1 has single quotes"),
+        ("JSON", '{"jobs": None}', "write null"),
+        ("JSON", '{"jobs": "a #1,\n}', "line 1 has a string that does not end"),
+        ("JSON", '{"jobs": {{ jobs }}}', "line 1 is part of a template"),
+        ("TOML", "```toml\n[[jobs]]\n```", "line 1 is a Markdown code fence"),
+        ("TOML", "// mine\n[[jobs]]", "line 1 has a comment that does not start with #"),
+        ("TOML", "jobs = [] ; mine", "line 1 has a comment that does not start with #"),
+        ("TOML", "jobs\u00a0= []", "line 1 it has U.00A0, no-break space"),
+        ("TOML", "[[jobs]]\nname = “a”", "line 2 it has “"),
+        ("TOML", '[[jobs]]\r\nname = "a",\r\n', "line 2 has a trailing comma"),
+        ("TOML", '[[jobs]]\nname: "a"', "line 2 has a colon"),
+        ("TOML", "[[jobs]]\ntimeout = 5m", "line 2 has text without quotes"),
+        ("TOML", "[[jobs]]\npaused = True", "write true or false"),
+        ("TOML", "[[jobs]]\nowner = null", "TOML has no null"),
+        ("TOML", "[[jobs]]\nowner = ${USER}", "line 2 has a variable"),
+        ("TOML", "[[jobs]]\nschedule = {\n=\n}", "line 2 starts an inline table"),
+        ("TOML", "[[jobs]]\n<<<<<<< HEAD", "line 2 marks a merge conflict"),
+    ],
+)
+def test_syntax_error_names_its_cause(load, syntax, text, cause, named):
+    with pytest.raises(FileError, match=f"not {syntax}: .*{cause}"):
+        load(text, f"jobs.{syntax.lower()}" if named else "jobs")
+
+
+@pytest.mark.parametrize(
+    "text", ['{"a": "Ann\'s “x” // {{ y }}" "b": 1}', "a = '“x”' 1  # {{ y }} – z", 'a = """\n``` “x” \\q\n"""']
+)
+def test_strings_and_comments_are_not_blamed(text):
+    _, (problem,) = formats.documents(text.encode())
+    assert ";" not in str(problem)
+
+
 @pytest.mark.parametrize(
     ("text", "error"),
     [
