@@ -17,6 +17,7 @@ from tenure._commands.child import NotStarted
 from tenure._commands.guard import MARGIN_S
 from tenure._commands.run_deadline import OWN_GRACE_S, RunDeadline
 
+from sidecar.cli.programs.cluster_wait import wait_for_cluster
 from sidecar.cli.programs.cost_follower import CostFollower
 from sidecar.cli.programs.lock import CONNECT_S, find
 from sidecar.cli.programs.run_process import Outcome, RunDetails, RunProcess
@@ -44,6 +45,8 @@ CHECKPOINT_S = 2.0
 SIGTERM_STATUS, STOPPING_TOO_S = 143, 1.0
 
 HELP = """Run any command as the worker for scheduled jobs. Each run starts the command once.
+
+The worker waits without a time limit for a sidecar or a cluster that is still starting.
 
 The command receives TENURE_RUN_ID, TENURE_JOB, TENURE_TENANT, TENURE_DUE (RFC 3339), TENURE_DUE_MS, TENURE_DUE_LOCAL, \
 TENURE_ZONE, TENURE_ATTEMPT, \
@@ -107,12 +110,14 @@ async def worker(
         from tenure.client import state_of
         from tenure.errors import TenureError
 
-        with target.notice_if_slow(target.address, CONNECT_S):
-            client = await tenure.connect(
+        client = await wait_for_cluster(
+            target,
+            lambda: tenure.connect(
                 target.address, tenant=tenant, credentials=target.credentials(), version=version, labels=labels,
                 agent=(agent or f"worker {command[0]}")[:128], ttl_ms=round(ttl * 1_000), timeout=target.timeout,
                 connect_timeout=CONNECT_S,
-            )  # fmt: skip
+            ),
+        )  # fmt: skip
         async with client:
             serving = CommandWorker(target, program, command[1:], keep_background=keep_background)
             state_of(client).worker.slot_warning.option = "--slots "
