@@ -24,7 +24,7 @@ from cryptography import x509
 
 from sidecar.tls import issue
 from sidecar.tls.contexts import WARN_BEFORE, CertificateError, identity_uri
-from sidecar.tls.ownership import SUBJECT_PREFIX, uris_of
+from sidecar.tls.ownership import SUBJECT_PREFIX, load_certificates, signed_by, uris_of
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT_S = 30
@@ -103,7 +103,7 @@ def renew(plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime)
     if authority.get("data"):
         for name in AUTHORITY_FILES:
             (directory / name).write_bytes(_content(authority, name))
-    found, failures = {}, []
+    found, failures, signers = {}, [], load_certificates(directory / "ca.pem")
     for holder in plan.holders:
         try:
             secret = secrets.read(holder.namespace, holder.secret)
@@ -112,7 +112,7 @@ def renew(plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime)
             failures.append(str(error))
             continue
         found[holder] = secret
-        if _still_good(_content(secret, "tls.crt"), plan.cluster, holder, now):
+        if _still_good(_content(secret, "tls.crt"), plan.cluster, holder, signers, now):
             (directory / f"{holder.name}.pem").write_bytes(_content(secret, "tls.crt"))
             (directory / f"{holder.name}.key").write_bytes(_content(secret, "tls.key"))
     issued = _issue(plan, directory, now)
@@ -163,10 +163,14 @@ def _check_own(secret: Secret, key: str, cluster: str) -> None:
     )
 
 
-def _still_good(pem: bytes, cluster: str, holder: Holder, now: datetime.datetime) -> bool:
+def _still_good(
+    pem: bytes, cluster: str, holder: Holder, signers: list[x509.Certificate], now: datetime.datetime
+) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(pem)
     except ValueError:
+        return False
+    if not any(signed_by(certificate, signer) for signer in signers):
         return False
     uri = issue.role_uri(cluster, holder.tenant, "agent") if holder.tenant else identity_uri(cluster, holder.name)
     return uris_of(certificate) == [uri] and certificate.not_valid_after_utc - now > RENEW_BEFORE

@@ -27,7 +27,9 @@ from sidecar.consensus.snapshots import (
 )
 
 
-def encode_backup(capture: StateCapture, identity: StoreIdentity, release: str, wall_ms: int) -> Iterator[bytes]:
+def encode_backup(
+    capture: StateCapture, identity: StoreIdentity, release: str, wall_ms: int, cluster_identity: str = ""
+) -> Iterator[bytes]:
     """Encode a backup file as blocks. This is slow for a large state, so run it outside the event loop."""
     payload = capture.state.encode(give_way)
     header = Header(
@@ -40,6 +42,7 @@ def encode_backup(capture: StateCapture, identity: StoreIdentity, release: str, 
         payload_bytes=sum(map(len, payload)),
         release=release,
         wall_ms=wall_ms,
+        cluster_identity=cluster_identity,
     )
     pieces = [encode_header(header), *payload]
     digest = new_hash()

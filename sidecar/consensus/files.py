@@ -13,6 +13,7 @@ from typing import BinaryIO
 import msgspec
 
 from sidecar.consensus.ports import StoreError, StoreIdentity
+from sidecar.lock_files import record_owner
 
 UNFINISHED = ".part"
 # A node rejects new work when its disk has less free space than this. The remaining space lets the node shut down
@@ -75,8 +76,7 @@ def lock_folder(folder: Path) -> int:
     except OSError:
         os.close(descriptor)
         raise
-    os.ftruncate(descriptor, 0)
-    os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+    record_owner(descriptor)
     return descriptor
 
 
@@ -104,15 +104,17 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
 
     Raise FileExistsError if ``path`` already exists.
     """
-    draft = path.with_name(f"{path.name}{UNFINISHED}")
+    # A fixed name could be that of another writer's draft.
+    draft = path.with_name(f"{path.name}.{os.urandom(4).hex()}{UNFINISHED}")
+    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
-        with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "wb") as stream:
+        with open(descriptor, "wb") as stream:
             yield stream
             stream.flush()
             os.fsync(stream.fileno())
         # Check and rename in two steps. ``os.link`` would do both atomically, but many network file systems do not
         # support it.
-        if path.exists():
+        if os.path.lexists(path):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
         os.rename(draft, path)
         sync_folder(path.parent)

@@ -43,6 +43,7 @@ _MAGIC = b"TENUSNAP"
 _HEADER_BYTES_MAX = 4_096
 _CHECKSUM_BYTES = 32
 _NAME = re.compile(r"[0-9]{20}-[0-9]{20}-[0-9a-f]{16}\.snapshot")
+_TEMPORARY_NAME = re.compile(r"[0-9]+-[0-9]+\.tmp")
 _CHECKSUM = re.compile(r"[0-9a-f]{64}")
 
 
@@ -63,9 +64,11 @@ class Header(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     term: int
     previous_term: int
     payload_bytes: int
-    # Set only in backups: the release that created the file, and the time of creation.
+    # Set only in backups: the release that created the file, the time of creation, and since release 0.4.0 the
+    # identity that tells clusters with the same id apart (history.py).
     release: str = ""
     wall_ms: int = 0
+    cluster_identity: str = ""
 
 
 class _Receiving:
@@ -191,7 +194,7 @@ class FileSnapshotStore:
             spared = newer | self._temporary | {keep.file}
         try:
             for path in self._folder.iterdir():
-                if path.name not in spared and (path.suffix == ".tmp" or _NAME.fullmatch(path.name)):
+                if path.name not in spared and (_TEMPORARY_NAME.fullmatch(path.name) or _NAME.fullmatch(path.name)):
                     _delete(path)
         except OSError as error:
             raise _access_error(self._folder, error) from error
@@ -330,6 +333,12 @@ def encode_header(header: Header) -> bytes:
     """Encode the bytes that precede the payload: magic, header length and header."""
     encoded = msgspec.msgpack.encode(header)
     return _PREFIX.pack(_MAGIC, len(encoded)) + encoded
+
+
+def read_header(path: Path) -> Header:
+    """Return a file's header without verifying the rest. Raise OSError, or StoreError if it has no usable header."""
+    with path.open("rb") as file:
+        return _parse_head(file.read(_PREFIX.size + _HEADER_BYTES_MAX), path)[0]
 
 
 def decode_backup(path: Path, content: bytes) -> tuple[Header, memoryview]:

@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.live import Live
 
 from sidecar.dev import view
-from sidecar.dev.cluster import DevCluster
+from sidecar.dev.cluster import NODES, DevCluster
 from sidecar.dev.control import Controller, ControlServer
 from sidecar.dev.dashboard import announce_dashboard
 from sidecar.dev.errors import DevError
@@ -56,7 +56,7 @@ async def running(options: Options) -> AsyncIterator[RunningCluster]:
 
     Its files are removed afterwards, unless ``keep`` is set or all nodes failed.
     """
-    folder = StateDir(options.state)
+    folder = StateDir(options.state, NODES)
     folder.open(keep=options.keep)
     keep = options.keep
     seen = Observed()

@@ -10,21 +10,27 @@ import fcntl
 import os
 import shutil
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import IO
 
 from sidecar.dev.errors import DevError
+from sidecar.lock_files import record_owner
 
 # A Unix socket's path is limited to 108 bytes on Linux and 104 elsewhere. The longest socket name here has 13 bytes.
 SOCKET_DIR_BYTES_MAX = 80
 MARKER = ".tenure-dev"
+_OWN_NAMES = ("certs", "logs", "histories", "sockets", "ledger.db*", "*.sock", "*.sock.lock", "*.sock.new")
 DEFAULT = Path(".tenure/dev")
 
 
 class StateDir:
     """The file paths of one cluster. ``open`` locks the directory and ``close`` releases it."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, nodes: Sequence[str] = ("*",)) -> None:
+        """If ``nodes`` names the data directories, files that the cluster did not create are never deleted."""
+        self._own_names = (*_OWN_NAMES, *nodes)
+        self._owns_lock_file = False
         self.root = root.absolute()
         self.sockets = self.root
         self._lock: IO[str] | None = None
@@ -69,6 +75,8 @@ class StateDir:
         self.root.parent.mkdir(parents=True, exist_ok=True)
         self._lock = self._take_lock()
         try:
+            # Check this with ``keep`` too, because the marker lets the next start empty the directory.
+            self._check_own()
             if not keep:
                 self._wipe()
             for folder in (self.root, self.certificates, self.root / "logs", self.root / "histories"):
@@ -116,25 +124,38 @@ class StateDir:
             # The previous owner may have deleted the lock file after this process opened it. A lock on a deleted file
             # excludes nobody, so in that case open the file and lock it again.
             if self._lock_path.exists() and os.path.samestat(os.fstat(lock.fileno()), self._lock_path.stat()):
-                lock.truncate(0)
-                lock.write(f"{os.getpid()}\n")
-                lock.flush()
+                self._owns_lock_file = record_owner(lock.fileno())
                 return lock
             lock.close()
 
     def _give_up_lock(self) -> None:
         assert self._lock is not None
-        self._lock_path.unlink(missing_ok=True)  # Delete the file before unlocking, while no other process can own it.
+        if self._owns_lock_file:  # Delete the file before unlocking, while no other process can own it.
+            self._lock_path.unlink(missing_ok=True)
         self._lock.close()
         self._lock = None
 
-    def _wipe(self) -> None:
-        """Delete the directory. Raise DevError if it has contents that ``tenure dev`` did not create."""
-        if not self.root.exists():
+    def _check_own(self) -> None:
+        """Raise DevError unless the directory is missing, empty, or was created by ``tenure dev``."""
+        if not os.path.lexists(self.root) or (self.root / MARKER).exists():
             return
-        if not (self.root / MARKER).exists() and any(self.root.iterdir()):
+        if not self.root.is_dir() or any(self.root.iterdir()):
             raise DevError(f"{self.root} is not a development cluster's directory: choose another with --state-dir")
-        shutil.rmtree(self.root)
+
+    def _wipe(self) -> None:
+        """Delete the cluster's files, and the directory if nothing else is in it."""
+        marker = self.root / MARKER
+        if not marker.exists():
+            return
+        for path in {path for name in self._own_names for path in self.root.glob(name)} - {marker}:
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+        if list(self.root.iterdir()) == [marker]:
+            marker.unlink()
+            if not self.root.is_symlink():
+                self.root.rmdir()
 
     def _choose_sockets(self) -> None:
         """Put the sockets in a temporary directory if the state directory's path is too long for a Unix socket.

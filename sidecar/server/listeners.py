@@ -26,6 +26,7 @@ from tenure._socket_id import read_socket_id
 
 from sidecar.config.settings import Settings
 from sidecar.config.values import group_id, split_address
+from sidecar.lock_files import record_owner
 from sidecar.tls.contexts import CertificateError, check_server_files
 
 
@@ -62,7 +63,8 @@ class UnixSocket:
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._lock = self._take_lock()
-            self._check_unused()
+            self._check_unused(self._path)
+            self._check_unused(self._temporary_path)
             self._temporary_path.unlink(missing_ok=True)
         except OSError as error:
             self.close()
@@ -103,25 +105,23 @@ class UnixSocket:
             os.close(lock)
             message = f"the socket {self._path} is served by another sidecar (process {owner})"
             raise ListenError(f"{message}: stop it, or set another socket") from None
-        os.ftruncate(lock, 0)
-        os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
+        record_owner(lock)
         return lock
 
-    def _check_unused(self) -> None:
+    @staticmethod
+    def _check_unused(path: Path) -> None:
         """Raise ListenError unless the path is unused or holds a socket that accepts no connections."""
         try:
-            mode = self._path.lstat().st_mode
+            mode = path.lstat().st_mode
         except FileNotFoundError:
             return
         if not stat.S_ISSOCK(mode):
-            raise ListenError(f"{self._path} exists and is not a socket: remove it, or set another socket")
+            raise ListenError(f"{path} exists and is not a socket: remove it, or set another socket")
         with socket.socket(socket.AF_UNIX) as probe:
             probe.settimeout(1.0)
-            result = probe.connect_ex(str(self._path))
+            result = probe.connect_ex(str(path))
         if result not in (errno.ECONNREFUSED, errno.ENOENT):
-            raise ListenError(
-                f"another process is listening on the socket {self._path}: stop it, or set another socket"
-            )
+            raise ListenError(f"another process is listening on the socket {path}: stop it, or set another socket")
 
 
 class TcpCertificates:

@@ -2,20 +2,21 @@
 
 The newest file's name determines when the next backup is due, so the schedule survives restarts. A failed backup is
 retried, and the status shows a warning until one succeeds. Backups beyond ``backups_kept`` are deleted, oldest first.
-Other files in the directory are not touched.
+A file counts only if both its name and its header are this node's, so the directory can be shared. A cluster that was
+bootstrapped again under the same id therefore keeps the backups of its predecessor.
 """
 
 from __future__ import annotations
 
 import asyncio
 import datetime
-import glob
 import re
 from collections.abc import Iterable
 from pathlib import Path
 
 from sidecar.consensus.files import UNFINISHED, new_file
 from sidecar.consensus.ports import StoreError
+from sidecar.consensus.snapshots import read_header
 from sidecar.observability.logs import Log
 from sidecar.runtime import Runtime
 
@@ -32,6 +33,8 @@ class ScheduledBackups:
         self._runtime, self._directory = runtime, folder
         settings = runtime.settings
         self._start = f"{settings.cluster_id}-{settings.node_id}-"
+        self._name = re.escape(self._start) + r"\d{8}T\d{6}Z\.backup"
+        self._every = datetime.timedelta(milliseconds=settings.backup_every_ms)
         self._problem = ""
         runtime.warnings.append(lambda: [self._problem] if self._problem else [])
 
@@ -41,7 +44,7 @@ class ScheduledBackups:
             if self._runtime.ready():
                 continue
             try:
-                if self._is_due():
+                if await self._is_due():
                     await self._save()
                 self._problem = ""
             except (OSError, StoreError) as error:
@@ -49,37 +52,52 @@ class ScheduledBackups:
                 log.error("cannot write a scheduled backup", folder=str(self._directory), error=str(error))
                 await asyncio.sleep(RETRY_S)
 
-    def _list_backups(self) -> list[Path]:
+    async def _list_backups(self) -> list[Path]:
         """Return this node's backup files, oldest first."""
-        named = re.compile(re.escape(self._start) + r"\d{8}T\d{6}Z\.backup")
-        return sorted(path for path in self._directory.iterdir() if named.fullmatch(path.name))
+        # A wrong clock can have dated a backup far in the future. It would pass for the newest one until that date.
+        limit = f"{self._start}{self._now() + self._every:{_TIME}}"
+        identity = self._runtime.node.cluster_identity()
+        return await asyncio.to_thread(
+            lambda: sorted(
+                path for path in self._directory.iterdir() if path.name < limit and self._is_own(path, identity)
+            )
+        )
+
+    def _is_own(self, path: Path, identity: str) -> bool:
+        if not re.fullmatch(self._name, path.name) or not path.is_file():
+            return False
+        try:
+            header = read_header(path)
+        except (StoreError, PermissionError, FileNotFoundError):
+            return False
+        settings = self._runtime.settings
+        same_ids = (header.cluster_id, header.node_id) == (settings.cluster_id, settings.node_id)
+        return same_ids and header.cluster_identity in ("", identity)
 
     def _now(self) -> datetime.datetime:
         return datetime.datetime.fromtimestamp(self._runtime.clock.wall_ms() // 1_000, datetime.UTC)
 
-    def _is_due(self) -> bool:
-        made = self._list_backups()
+    async def _is_due(self) -> bool:
+        made = await self._list_backups()
         if not made:
             return True
         last = datetime.datetime.strptime(made[-1].name.removeprefix(self._start), f"{_TIME}.backup")
         last = last.replace(tzinfo=datetime.UTC)
         self._runtime.metrics.backup_made.set(last.timestamp())
-        past = self._now() - last
-        # If the clock was ahead, the last backup can be dated far in the future. Without abs(), no backup would be
-        # written until that date.
-        return abs(past) >= datetime.timedelta(milliseconds=self._runtime.settings.backup_every_ms)
+        return self._now() - last >= self._every
 
     async def _save(self) -> None:
         failed = await self._runtime.proposer.read_barrier(CONFIRM_MS)
         if failed is not None:
             raise StoreError(failed.message)
         path = self._directory / f"{self._start}{self._now():{_TIME}}.backup"
-        for rest in self._directory.glob(f"{glob.escape(self._start)}*{UNFINISHED}"):
-            rest.unlink(missing_ok=True)  # Left behind by a killed process.
+        for rest in self._directory.glob(f"*{UNFINISHED}"):
+            if re.fullmatch(self._name + r"(\.[0-9a-f]{8})?", rest.stem):
+                rest.unlink(missing_ok=True)  # Left behind by a killed process.
         pieces = await self._runtime.backup()
         size_bytes = await asyncio.to_thread(_write, path, pieces)
         log.info("wrote a scheduled backup", file=str(path), size_bytes=size_bytes)
-        for old in self._list_backups()[: -self._runtime.settings.backups_kept]:
+        for old in (await self._list_backups())[: -self._runtime.settings.backups_kept]:
             old.unlink(missing_ok=True)
 
 

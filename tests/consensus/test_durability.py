@@ -96,7 +96,9 @@ def test_backup_is_complete_and_synced_before_rename(tmp_path, asked, monkeypatc
     monkeypatch.setattr(os, "fsync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size) or sync(descriptor))
     with new_file(tmp_path / "b") as stream:
         stream.write(b"state")
-    assert asked == [("sync", "b.part"), ("rename", "b"), ("sync", tmp_path.name)] and sizes[0] == 5
+    draft = asked[0][1]
+    assert draft.endswith(".part")
+    assert asked == [("sync", draft), ("rename", "b"), ("sync", tmp_path.name)] and sizes[0] == 5
 
 
 def test_short_writes_lose_no_data(tmp_path, monkeypatch):

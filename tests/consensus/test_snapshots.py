@@ -237,18 +237,18 @@ def test_new_transfer_aborts_previous_one(tmp_path: Path) -> None:
 def test_retain_deletes_only_unused_snapshots(store: FileSnapshotStore, tmp_path: Path) -> None:
     folder = tmp_path / "snapshots"
     (folder / "123-1.tmp").write_bytes(b"left by a crash")
-    (folder / "notes.txt").write_bytes(b"not ours")
+    (folder / "notes.tmp").write_bytes(b"not ours")
     old, keep = store.write(10, 1, 1, [b"old"]), store.write(20, 1, 1, [b"keep"])
     newer = store.write(30, 1, 1, [b"written, but not yet recorded in the log store"])
     store.receive_begin(keep)
     store.retain(keep)
     assert old.file not in names(tmp_path)
-    assert {keep.file, newer.file, "notes.txt"} < set(names(tmp_path)) and len(
+    assert {keep.file, newer.file, "notes.tmp"} < set(names(tmp_path)) and len(
         names(tmp_path)
     ) == 4  # and the reception
     store.receive_abort()
     store.retain(newer)
-    assert names(tmp_path) == [newer.file, "notes.txt"]
+    assert names(tmp_path) == [newer.file, "notes.tmp"]
 
 
 def test_only_recorded_snapshot_is_kept_after_restart(store: FileSnapshotStore, tmp_path: Path) -> None:

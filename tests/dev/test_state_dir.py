@@ -57,14 +57,15 @@ os.kill(os.getpid(), signal.SIGKILL)
     folder.close(keep=False)
 
 
-def test_unrelated_directory_is_not_wiped(tmp_path: Path) -> None:
+@pytest.mark.parametrize("keep", [False, True])
+def test_unrelated_directory_is_not_wiped(tmp_path: Path, keep: bool) -> None:
     root = tmp_path / "precious"
     root.mkdir()
     (root / "thesis.txt").touch()
     folder = StateDir(root)
     with pytest.raises(DevError, match="is not a development cluster's directory"):
-        folder.open(keep=False)
-    assert (root / "thesis.txt").exists()
+        folder.open(keep=keep)
+    assert os.listdir(root) == ["thesis.txt"]
 
 
 @pytest.mark.parametrize("temporary", ["", "x" * SOCKET_DIR_BYTES_MAX])
@@ -85,3 +86,19 @@ def test_sockets_move_to_short_directory_for_long_path(
 def test_missing_cluster_error_advises_tenure_dev(tmp_path: Path) -> None:
     with pytest.raises(DevError, match="start one with 'tenure dev'"):
         StateDir(tmp_path / "dev").find_control_socket()
+
+
+@pytest.mark.parametrize("linked", [False, True])
+def test_user_files_in_and_beside_the_directory_survive(tmp_path: Path, linked: bool) -> None:
+    folder = StateDir(tmp_path / "uv", ["n1"])
+    if linked:
+        folder.root.symlink_to(tempfile.mkdtemp(dir=tmp_path))
+    beside, inside = tmp_path / "uv.lock", folder.root / "prod.backup"
+    beside.write_text("version = 1")
+    folder.open(keep=False)
+    folder.data("n1").mkdir()
+    inside.touch()
+    folder.close(keep=False)
+    folder.open(keep=False)
+    folder.close(keep=False)
+    assert beside.read_text() == "version = 1" and inside.exists() and not folder.data("n1").exists()

@@ -794,3 +794,12 @@ async def end(stub: job_pb2_grpc.JobServiceAsyncStub, ending: str, own: dict[str
         by = {"tenant": "default", "run_id": own["run_id"], "actor": "me", "reason": "test"}
         await stub.InterruptRun(job_pb2.InterruptRunRequest(**by), timeout=10)
         await stub.AcknowledgeInterrupt(job_pb2.AcknowledgeInterruptRequest(**own), timeout=10)
+
+
+def test_files_beside_the_socket_are_not_replaced(tmp_path: Path) -> None:
+    files = [tmp_path / "state.new", tmp_path / "state.lock"]
+    for file in files:
+        file.write_text("other")
+    with pytest.raises(ListenError, match=r"state\.new exists and is not a socket"):
+        UnixSocket(str(tmp_path / "state"), 0o660, "").claim()
+    assert [file.read_text() for file in files] == ["other", "other"]

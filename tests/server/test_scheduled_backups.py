@@ -9,12 +9,18 @@ from typing import Any
 
 import pytest
 
+from sidecar.consensus.snapshots import Header, encode_header
 from sidecar.observability.metrics import Metrics
 from sidecar.server import scheduled_backups
 from sidecar.server.scheduled_backups import ScheduledBackups
 from tests.support.waiting import eventually
 
 HOUR_MS = 3_600_000
+
+
+def header(**changes: str) -> bytes:
+    owner = {"cluster_id": "prod", "node_id": "n1", "cluster_identity": "ours"} | changes
+    return encode_header(Header(format=1, index=9, term=1, previous_term=1, payload_bytes=0, **owner))
 
 
 class Node:
@@ -25,6 +31,7 @@ class Node:
         self.settings = SimpleNamespace(cluster_id="prod", node_id="n1", backup_every_ms=HOUR_MS, backups_kept=2)
         self.clock = SimpleNamespace(wall_ms=lambda: self.now_ms)
         self.proposer = SimpleNamespace(read_barrier=self.read_barrier)
+        self.node = SimpleNamespace(cluster_identity=lambda: "ours")
         self.metrics = Metrics()
         self.warnings: list[Any] = []
         self.not_ready = self.no_quorum = ""
@@ -36,7 +43,7 @@ class Node:
         return SimpleNamespace(message=self.no_quorum) if self.no_quorum else None
 
     async def backup(self) -> list[bytes]:
-        return [b"state at ", str(self.now_ms).encode()]
+        return [header(), b"state at ", str(self.now_ms).encode()]
 
     def warned(self) -> list[str]:
         return [said for warnings in self.warnings for said in warnings()]
@@ -68,7 +75,7 @@ async def test_backups_run_on_schedule_and_latest_are_kept(tmp_path: Path, node:
         "prod-n10-20270115T080000Z.backup"
     ]
     last = tmp_path / "prod-n1-20270115T110000Z.backup"
-    assert (last.read_text(), last.stat().st_mode & 0o777) == (f"state at {node.now_ms}", 0o600)
+    assert (last.read_bytes(), last.stat().st_mode & 0o777) == (header() + f"state at {node.now_ms}".encode(), 0o600)
 
 
 async def test_failed_backup_warns_until_one_succeeds(tmp_path: Path, node: Node) -> None:
@@ -80,3 +87,23 @@ async def test_failed_backup_warns_until_one_succeeds(tmp_path: Path, node: Node
     await eventually(lambda: not node.warned())
     task.cancel()
     assert len(names(tmp_path)) == 1
+
+
+async def test_only_own_backups_count_and_are_deleted(tmp_path: Path, node: Node) -> None:
+    kept = {
+        "prod-n1-20270101T000000Z.backup": header(cluster_id="other"),
+        "prod-n1-20270102T000000Z.backup": header(node_id="n2"),
+        "prod-n1-20270103T000000Z.backup": b"encrypted",
+        "prod-n1-20270115T075900Z.backup": header(cluster_identity="predecessor"),
+        "prod-n1-20990101T000000Z.backup": header(),  # from a wrong clock
+        "prod-n1-b-20270115T080000Z.backup.part": b"a draft of node n1-b",
+    }
+    of_older_release = "prod-n1-20270114T000000Z.backup"
+    deleted = {of_older_release: header(cluster_identity=""), f"{of_older_release}.0123abcd.part": b""}
+    for name, content in (kept | deleted).items():
+        (tmp_path / name).write_bytes(content)
+    node.settings.backups_kept = 1
+    task = asyncio.create_task(ScheduledBackups(node, tmp_path).run())
+    await eventually(lambda: of_older_release not in names(tmp_path))
+    task.cancel()
+    assert names(tmp_path) == sorted([*kept, "prod-n1-20270115T080000Z.backup"])

@@ -137,3 +137,9 @@ def test_secret_with_another_key_is_not_replaced(kubernetes, tmp_path, name):
     with pytest.raises(contexts.CertificateError, match=rf"{name}: .*was not changed"):
         kubernetes.run_job()
     assert name not in kubernetes.written
+
+
+def test_emptied_ca_secret_reissues_own_certificates(kubernetes):
+    kubernetes.run_job()
+    del kubernetes.secrets[PLAN.authority]["data"]
+    assert sorted(kubernetes.run_job()) == sorted(kubernetes.secrets)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -74,7 +75,7 @@ def open_output(file: Path) -> Iterator[BinaryIO]:
     if str(file) == "-":
         yield sys.stdout.buffer
         return
-    if file.exists():  # fail before the download starts
+    if os.path.lexists(file):  # fail before the download starts
         raise file_exists_error(file)
     try:
         with new_file(file) as stream:

@@ -8,6 +8,7 @@ one day. Cron never retries a command, so there is one attempt. Each job is vali
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -94,6 +95,19 @@ def read_text(file: Path) -> str:
         raise UsageError(f"{file}:{error.line}: {error}") from error
 
 
+def write_job_file(out: Path, text: str) -> None:
+    """Write ``text`` to ``out``. An existing file is replaced only if it is empty or starts like an earlier import."""
+    try:
+        if out.is_file() and out.stat().st_size:
+            with out.open("rb") as file:
+                if not re.match(rb"(#.*\n|---|\s)*jobs:", file.read(1 << 16)):
+                    message = f"{out} already exists and is not an earlier import, so it was not changed"
+                    raise CliError(message, reason="FILE_EXISTS", todo="name another file with --out")
+        out.write_text(text)
+    except OSError as error:
+        raise UsageError(f"{out}: {error.strerror}") from error
+
+
 def finish(found: list[Imported], report: Report, prefix: str, files: str, out: Path | None, *, json: bool) -> None:
     from sidecar.scheduling import zones
 
@@ -110,10 +124,7 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
         raise CliError(message, reason="IMPORT", todo=todo)
     text = file_of(kept)
     if out is not None:
-        try:
-            out.write_text(text)
-        except OSError as error:
-            raise UsageError(f"{out}: {error.strerror}") from error
+        write_job_file(out, text)
     if json:
         output.print_json(
             {"jobs": len(kept), "not_carried_over": report.lost, "report": report.lines,

@@ -73,9 +73,10 @@ def install(shell: Shell) -> str:
     path.write_text(SCRIPTS[shell])
     if settings:
         file = Path.home() / settings
-        before = file.read_text() if file.exists() else ""
+        before = file.read_text(errors="replace") if file.exists() else ""
         if line not in before:
-            file.write_text(f"{before.rstrip()}\n{line}\n".lstrip())
+            with file.open("a") as stream:  # Rewriting the user's file would lose it on a full disk.
+                stream.write(f"\n{line}\n" if before and not before.endswith("\n") else f"{line}\n")
     return f"{shell} completion is installed in {path}; start a new shell to use it"
 
 

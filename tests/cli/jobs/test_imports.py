@@ -255,3 +255,28 @@ def test_import_prints_jobs_and_reports_omissions(tmp_path: Path, capsys: pytest
 @given(text=st.text(alphabet="*/0159 -,@~%\\=\"'\tabSHMAILTO#\n\x01ä:&;(", max_size=80))
 def test_arbitrary_crontab_does_not_crash_importer(text: str) -> None:
     crontab(text)
+
+
+def test_import_replaces_only_an_earlier_import(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    files = {"tab": b"@daily backup\n", "ca.key": b"-----BEGIN", "backup": b"TENUSNAP\xff\njobs:\n"}
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    (tmp_path / "link").symlink_to("ca.key")
+    command = [
+        "job",
+        "import",
+        "crontab",
+        str(tmp_path / "tab"),
+        "--owner",
+        "o",
+        "--runbook-url",
+        "https://example.org/",
+    ]
+    for name in (*files, "link"):
+        assert run([*command, "--out", str(tmp_path / name)]) == 1
+        assert "not an earlier import" in capsys.readouterr().err
+    assert {name: (tmp_path / name).read_bytes() for name in files} == files
+    (tmp_path / "jobs").touch()
+    for prefix in ("first", "second"):
+        assert run([*command, "--out", str(tmp_path / "jobs"), "--prefix", prefix]) == 0
+        assert prefix in (tmp_path / "jobs").read_text()
