@@ -13,6 +13,7 @@ from sidecar.consensus.node import Node
 from sidecar.consensus.ports import Clock, StoreError, StoreIdentity
 from sidecar.consensus.snapshots import give_way
 from sidecar.duties.levels import Levels
+from sidecar.duties.lost_majority import LostMajority
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.vitals import TEXT_MAX, WARNINGS_MAX, Vitals, VitalsDuty, memory_bytes
 from sidecar.observability.metrics import Metrics
@@ -65,6 +66,9 @@ class Runtime:
     # Called with the new reason ("" when ready) whenever readiness changes.
     on_ready_change: list[Callable[[str], None]] = field(default_factory=list)
 
+    def __post_init__(self) -> None:
+        self._lost_majority = LostMajority(self.settings.node_id, self.node, self.vitals.reports)
+
     def ready(self) -> str:
         """Return "" if this node is ready for work, or the reason why it is not.
 
@@ -74,7 +78,9 @@ class Runtime:
         if self.draining:
             return "draining"
         found = (reason for check in self.readiness_checks if (reason := check()))
-        return next(found, "") or self.node.status().reason or self._check_schedule_lag()
+        return (
+            next(found, "") or self._lost_majority.describe() or self.node.status().reason or self._check_schedule_lag()
+        )
 
     def _check_schedule_lag(self) -> str:
         """Return a reason if due jobs start too late, or "" otherwise.
@@ -100,6 +106,9 @@ class Runtime:
             found.append(f"a write to the disk of {self.settings.node_id} takes {write_ms} ms")
         found += self.clock_warnings()
         return Vitals(
+            lost_voters=self._lost_majority.diagnose(),
+            awaits_admission=self.node.awaits_admission(),
+            roster_index=self.node.latest_roster().index,
             not_ready=self.ready()[:TEXT_MAX],
             warnings=tuple(warning[:TEXT_MAX] for warning in dict.fromkeys(found))[:WARNINGS_MAX],
             uptime_ms=self.uptime_ms(),
@@ -119,7 +128,7 @@ class Runtime:
         if isinstance(capture, str):
             raise StoreError(capture)
         identity = StoreIdentity(self.settings.cluster_id, self.settings.node_id)
-        made = (capture, identity, VERSION, self.clock.wall_ms())
+        made = (capture, identity, VERSION, self.clock.wall_ms(), self.node.cluster_identity())
         return await asyncio.get_running_loop().run_in_executor(None, backup.encode_backup, *made)
 
     async def digest(self) -> str:

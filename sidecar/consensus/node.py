@@ -628,6 +628,22 @@ class Node:
         """Return the latest roster that this node knows to be committed."""
         return self._raft.rosters.at(self._raft.commit_index())
 
+    def latest_roster(self) -> Roster:
+        """Return the roster that decides elections. It may not be committed yet."""
+        return self._raft.roster
+
+    def is_connected(self, peer: str) -> bool:
+        return peer in self._raft.connected_peers
+
+    def awaits_admission(self) -> bool:
+        """Return True if this node started empty or restored, and has neither bootstrapped nor been admitted."""
+        return self._store.amnesiac_term == 0
+
+    def has_had_leader(self) -> bool:
+        """Return True if the log has grown beyond its empty or restored start."""
+        origin = self._store.origin
+        return self._raft.last_index() > (origin.index if origin else 1)
+
     def contacts(self) -> Contacts:
         return self._raft.rosters.contacts(self.settings.node_id, self._raft.commit_index(), self.cluster_identity())
 

@@ -36,6 +36,10 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     certificate_ends_wall_ms: int = 0
     clock_offsets_ms: dict[str, int] = {}  # offset of each peer's clock; only the leader measures these
     began_empty: bool = False
+    # The input and the result of lost_majority.py.
+    awaits_admission: bool = False
+    roster_index: int = 0
+    lost_voters: tuple[str, ...] = ()
 
 
 class PeerReport(NamedTuple):

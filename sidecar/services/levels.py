@@ -46,11 +46,16 @@ class Levels(Resource):
 def fill_upgrade_status(runtime: Runtime, status: cluster_pb2.GetStatusResponse) -> None:
     """Fill in the upgrade fields of a status response."""
     upgrade, feature = runtime.levels.upgrade(), runtime.proposer.machine.feature
-    for node, voter in sorted(runtime.node.status().versions.items()):
+    own = runtime.node.status()
+    for node, voter in sorted(own.versions.items()):
         status.voters.add(node_id=node, release=voter.release, feature_level=voter.level)
     status.feature_level.CopyFrom(_level_message(feature))
     if upgrade is not None:
         status.next_feature_level.level, status.next_feature_level.release = upgrade.level, upgrade.release
+        # An empty state has level 1, whatever the cluster's level is.
+        if own.applied_index <= 1 or runtime.node.awaits_admission():
+            status.way_back = "unknown until this node has the cluster's state"
+            return
         status.way_back_until_wall_ms = upgrade.finishes_wall_ms
     status.way_back = _describe_rollback(upgrade, feature.release)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -106,3 +107,23 @@ async def test_a_single_restored_node_rejoins_the_cluster_that_has_grown_from_it
     restore_and_start(n1, KEPT)
     await n1.ready()
     assert await site.voters("n1") == ["n1", "n2", "n3"]
+
+
+async def test_status_names_emptied_majority(nodes: list[Process]) -> None:
+    n1, n2, n3 = nodes
+    for node in nodes:
+        node.settings["bootstrap"] = "true"
+        node.start()
+    await all_ready(nodes)
+    lose_disk(n2)
+    lose_disk(n3)
+    await until_reported(n1, "no leader is known")
+    n3.settings["bootstrap"] = "false"
+    n2.start()
+    n3.start()
+    for node in nodes:
+        await until_reported(node, "the data of n2, n3 is gone")
+    assert "'A majority is lost for good'" in await command("status", address=n1.address)
+    status = json.loads(await command("status", "--json", address=n2.address))
+    assert "the data of n2, n3 is gone" in status["not_ready_reason"]
+    assert status["way_back"].startswith("unknown") and not status["way_back_until_wall_ms"]
