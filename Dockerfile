@@ -6,7 +6,8 @@
 #     -e TENURE_NODE_ID=n1 -e TENURE_CLUSTER_ID=demo -e TENURE_PEERS=n1=127.0.0.1:7070 \
 #     -e TENURE_INSECURE=true -e TENURE_BOOTSTRAP=true tenure
 #
-# All stages must come from images with the same Python at the same path; any Debian-like base with Python 3.11+ does.
+# All stages must come from images with the same Python at the same path.
+# Any Debian-like base with Python 3.11+ and libstdc++6 does.
 ARG BASE=python:3.11-slim
 ARG BUILD_BASE=${BASE}
 
@@ -42,6 +43,8 @@ COPY --from=build /opt/tenure /opt/tenure
 ENV PATH=/opt/tenure/bin:$PATH \
     PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 USER ${UID}:${GID}
+# A base that lacks a library fails here, and not when the first container starts.
+RUN python3 -c 'import grpc, sqlite3, ssl'
 
 FROM installed AS chaos
 COPY examples/__init__.py examples/ledger.py /opt/suite/examples/

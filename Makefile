@@ -219,8 +219,15 @@ manifests: $(VENV)/.run  ## render deploy/kubernetes from the chart again; helm 
 test-chart: $(VENV)/.dev $(VENV)/chart/.installed  ## render the Helm chart, and check it against the schemas; helm must be on PATH
 	@$(BIN)/python -m pytest -q tests/deploy/chart/test_rendered.py
 
-test-chart-live: $(VENV)/.dev  ## the chart with a real control plane, as root; docs/operate/kubernetes.md lists what it needs
-	@unshare --net --pid --kill-child --mount-proc $(BIN)/python -m pytest -q tests/deploy/chart/test_live.py
+$(VENV)/kubernetes/bin/kubelet: | $(BIN)/python
+	@command -v micromamba >/dev/null || { echo "make test-pods gets Kubernetes from conda-forge: put micromamba on PATH" >&2; exit 1; }
+	@micromamba create --quiet --yes --prefix "$(abspath $(VENV))/kubernetes" --channel conda-forge \
+	  kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 kubernetes-helm=4.2 etcd coredns
+
+test-pods: $(VENV)/.dev $(VENV)/kubernetes/bin/kubelet  ## the image and the chart on three real kubelets; needs Linux and root (BASE=IMAGE PODS="-k restore")
+	@tests/deploy/chart/build_images.sh build/pods
+	@PATH="$(abspath $(VENV))/kubernetes/bin:$$PATH" tests/deploy/chart/isolate.sh \
+	  $(BIN)/python -m pytest -v -s --durations 7 -o faulthandler_timeout=1800 tests/deploy/chart/test_pods.py $(PODS)
 
 sim: $(VENV)/.dev  ## a short simulation (SEEDS=0-99 PROFILE=all)
 	@$(BIN)/python -m chaos sim --profile $(PROFILE) --seeds $(SEEDS)
@@ -246,7 +253,7 @@ mutation-testing: $(VENV)/.with-mutation  ## random mutants of the safety code; 
 
 clean:  ## remove all generated files
 	$(PYTHON) scripts/dist.py --clean
-	rm -rf $(VENV) .tenure build/docs build/mutation chaos-report bench-report .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) .tenure build/docs build/mutation build/pods chaos-report bench-report .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	rm -rf $(foreach folder,$(TS) examples/typescript scripts/docs,$(addprefix $(folder)/,node_modules build dist *.tgz))
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
@@ -254,7 +261,7 @@ clean:  ## remove all generated files
 agents: test-go
 alerts: test-alerts
 chart: test-chart
-chart-live: test-chart-live
+chart-live: test-pods
 databases: test-databases
 emails: chaos-emails
 lowest: test-oldest-deps
@@ -265,4 +272,5 @@ newest: test-newest-python
 page: test-dashboard
 recipes: test-frameworks
 stubs: test-codegen
+test-chart-live: test-pods
 typescript: test-typescript

@@ -1,27 +1,43 @@
-"""A real API server, controller manager and scheduler, in the namespaces that `make test-chart-live` creates."""
+"""A real API server, controller manager, scheduler and CoreDNS, in the namespaces that `make test-pods` creates."""
 
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import socket
 import ssl
 import subprocess
+import time
 import urllib.request
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 from sidecar.tls.issue import write_certificates
-from tests.support.waiting import wait_until
 
-DEADLINE_S = 300
-# How addresses begin, the length of their prefix, and the range for Services.
-NETWORKS = {"IPv4": ("10.77.0.", 24, "10.78.0.0/24"), "IPv6": ("fd77::", 64, "fd78::/112")}
-MACHINES, ZONES, VOLUMES = 6, 3, 24
+DEADLINE_S, POLL_S = 300, 0.5
+# The address of a machine's host, the prefix length of the one link, and the range for Services.
+# The API server listens on its own Service's address, so pods need neither a route nor kube-proxy.
+NETWORKS = {"IPv4": ("10.77.{}.{}", 16, "10.77.0.0/24"), "IPv6": ("fd77::{}:{}", 64, "fd77::/112")}
+VOLUMES = 16
+# Answers live as long as in a cluster made by kubeadm.
+COREFILE = """
+.:53 {
+  errors
+  kubernetes cluster.local {
+    kubeconfig kubeconfig test
+    ttl 30
+  }
+  cache 30
+}
+"""
 
 
-def run(*command, check=True, given=None):
+def run(*command, check=True, given=None, **options):
     """Standard output. Without ``check``, standard error follows."""
-    done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=2 * DEADLINE_S, check=False)
+    done = subprocess.run(
+        command, input=given, capture_output=True, text=True, timeout=2 * DEADLINE_S, check=False, **options
+    )
     assert not (check and done.returncode), f"{command[-8:]}: {done.stdout}{done.stderr}"
     return done.stdout if check else done.stdout + done.stderr
 
@@ -30,55 +46,94 @@ def in_url(address):
     return f"[{address}]" if ":" in address else address
 
 
+def is_isolated():
+    """Return whether this process has what isolate.sh provides."""
+    outer = set(os.environ.get("OUTER_NAMESPACES", "").split())
+    own = {str(Path("/proc/self/ns", kind).readlink()) for kind in ("mnt", "net", "pid", "uts", "ipc")}
+    protected = ("/proc/sys/kernel", "/proc/sys/vm", "/sys/fs/cgroup", *Path("/sys/fs/cgroup").iterdir())
+    return (
+        len(outer - own) == len(own)
+        and [name for _, name in socket.if_nameindex()] == ["lo"]
+        and all(os.statvfs(path).f_flag & os.ST_RDONLY for path in protected)
+    )
+
+
 class ControlPlane(ExitStack):
     def __init__(self, folder, family):
         super().__init__()
         self.folder, self.token, self.config = folder, secrets.token_hex(), folder / "kubeconfig"
         self.network, self.prefix, self.services = NETWORKS[family]
-        self.address = f"{self.network}1"
-        self.url = f"https://{in_url(self.address)}:6443"
+        self.address = self.network.format(0, 1)
+        self.environment = {"PATH": os.environ["PATH"], "HOME": str(folder), "KUBECONFIG": str(self.config)}
+        self.url = f"https://{in_url(self.address)}"
         write_certificates(folder, "kubernetes", {"api": [self.address]})
         trusted = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=folder / "ca.pem"))
         self.http = urllib.request.build_opener(urllib.request.ProxyHandler({}), trusted)
 
     def start(self):
-        assert [name for _, name in socket.if_nameindex()] == ["lo"], "run this with: make test-chart-live"
-        run("ip", "link", "add", "pods", "address", "02:77:00:00:00:01", "type", "bridge")
+        if not is_isolated():
+            raise RuntimeError("a kubelet would change this machine outside private namespaces; run: make test-pods")
+        run("ip", "link", "add", "pods", "type", "bridge")
         self.callback(run, "ip", "link", "delete", "pods")
-        run("ip", "-batch", "-", given=self.link_up("pods", self.address))
+        run("ip", "-batch", "-", given=self.bridge_up(0))
         (self.folder / "tokens").write_text(f"{self.token},admin,1,system:masters\n")
         self.kubectl(f"config set-cluster test --server={self.url} --certificate-authority={self.folder}/ca.pem")
         self.kubectl(f"config set-credentials test --token={self.token}")
         self.kubectl("config set-context test --cluster=test --user=test --namespace=tenure")
         self.kubectl("config use-context test")
-        self.spawn("etcd --data-dir=etcd")
-        self.spawn(
-            f"kube-apiserver --etcd-servers=http://127.0.0.1:2379 --bind-address={self.address} "
+        self.start_server("etcd --data-dir=etcd --unsafe-no-fsync")
+        self.start_server(
+            f"kube-apiserver --etcd-servers=http://127.0.0.1:2379 --bind-address={self.address} --secure-port=443 "
             f"--advertise-address={self.address} --service-cluster-ip-range={self.services} --tls-cert-file=api.pem "
             "--tls-private-key-file=api.key --token-auth-file=tokens --authorization-mode=RBAC "
             "--service-account-issuer=test --service-account-key-file=api.pem "
-            "--service-account-signing-key-file=api.key --disable-admission-plugins=TaintNodesByCondition"
+            "--service-account-signing-key-file=api.key --kubelet-preferred-address-types=InternalIP"
         )
-        wait_until(lambda: self.answers(f"{self.url}/readyz"), DEADLINE_S, f"the API server, see {self.folder}")
+        self.until(lambda: self.answers(f"{self.url}/readyz"))
         alone = "--kubeconfig=kubeconfig --leader-elect=false --secure-port=0"
-        self.spawn(f"kube-controller-manager {alone} --root-ca-file=ca.pem --controllers=*,-nodelifecycle")
-        self.spawn(f"kube-scheduler {alone}")
-        for number in range(MACHINES):
-            labels = {"kubernetes.io/hostname": f"m{number}", "topology.kubernetes.io/zone": f"z{number % ZONES}"}
-            status = {"capacity": {"cpu": "8", "memory": "32Gi", "pods": "100"}}
-            self.call("POST", "nodes", {"metadata": {"name": f"m{number}", "labels": labels}, "status": status})
+        self.start_server(f"kube-controller-manager {alone} --root-ca-file=ca.pem")
+        self.start_server(f"kube-scheduler {alone}")
+        (self.folder / "Corefile").write_text(COREFILE)
+        self.start_server("coredns")
         for number in range(VOLUMES):
-            spec = {"capacity": {"storage": "10Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
-            self.call("POST", "persistentvolumes", {"metadata": {"name": f"v{number}"}, "spec": spec})
+            self.add_volume(f"v{number}")
 
-    def link_up(self, link, address):
-        at_once = "nodad" if ":" in address else ""
-        return f"link set lo up\nlink set {link} up\naddress add {address}/{self.prefix} dev {link} {at_once}\n"
+    def add_volume(self, name):
+        """Offer an empty directory of root's that any machine can mount, like a network disk."""
+        (self.folder / name).mkdir()
+        anywhere = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
+        spec = {
+            "capacity": {"storage": "10Gi"},
+            "accessModes": ["ReadWriteOnce"],
+            "local": {"path": str(self.folder / name)},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [anywhere]}},
+        }
+        self.call("POST", "persistentvolumes", {"metadata": {"name": name}, "spec": spec})
 
-    def spawn(self, command):
-        log = self.enter_context((self.folder / f"{command.split()[0]}.log").open("ab"))
-        process = subprocess.Popen(command.split(), cwd=self.folder, stdout=log, stderr=log)
+    def bridge_up(self, machine):
+        """Return commands for `ip`. Without a fixed MAC address, a bridge changes it as pods come and go."""
+        address = self.network.format(machine, 1)
+        return (
+            f"link set pods up address 02:77:00:00:00:{machine:02}\n"
+            f"address add {address}/{self.prefix} dev pods {'nodad' if ':' in address else ''}\n"
+        )
+
+    def start_server(self, words):
+        self.spawn(words.split()[0], *words.split())
+
+    def spawn(self, name, *command):
+        with (self.folder / f"{name}.log").open("ab") as log:
+            process = subprocess.Popen(command, cwd=self.folder, env=self.environment, stdout=log, stderr=log)
         self.callback(self.enter_context(process).kill)
+        return process
+
+    def until(self, condition):
+        """Return the condition's first true value. `wait_until` polls so often that it would starve the cluster."""
+        deadline = time.monotonic() + DEADLINE_S
+        while not (value := condition()):
+            assert time.monotonic() < deadline, f"not within {DEADLINE_S} s; the logs are in {self.folder}"
+            time.sleep(POLL_S)
+        return value
 
     def answers(self, url):
         with suppress(OSError), self.http.open(url, timeout=5):
@@ -86,16 +141,20 @@ class ControlPlane(ExitStack):
         return False
 
     def call(self, method, path, body=None):
-        kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
-        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": kind}
+        return json.loads(self.request(method, path, body))
+
+    def request(self, method, path, body=None):
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
         data = body and json.dumps(body).encode()
         request = urllib.request.Request(f"{self.url}/api/v1/{path}", data, headers, method=method)
         with self.http.open(request, timeout=DEADLINE_S) as response:
-            return json.load(response)
+            return response.read().decode()
 
-    def kubectl(self, words, **options):
-        private = (f"--kubeconfig={self.config}", f"--cache-dir={self.folder}/cache")
-        return run("kubectl", *private, *words.split(), **options)
+    def run(self, *command, **options):
+        return run(*command, cwd=self.folder, env=self.environment, **options)
+
+    def kubectl(self, words, *more, **options):
+        return self.run("kubectl", *words.split(), *more, **options)
 
     def helm(self, words, **options):
-        return run("helm", f"--kubeconfig={self.config}", *words.split(), **options)
+        return self.run("helm", *words.split(), **options)

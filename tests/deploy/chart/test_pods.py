@@ -1,22 +1,24 @@
-"""The steps of docs/operate/kubernetes.md, with a real control plane and real processes: `make test-chart-live`."""
+"""The image and the chart in real pods: `make test-pods`."""
 
 from __future__ import annotations
 
 import json
 import re
+from contextlib import contextmanager
 
 import pytest
 
-from scripts.render_manifests import CHART, DEPLOY
-from tests.deploy.chart.control_plane import DEADLINE_S, ControlPlane
-from tests.deploy.chart.kubelet import Kubelet
-from tests.support.waiting import wait_until
+from scripts.render_manifests import DEPLOY
+from tests.deploy.chart.cluster import IMAGE, running_cluster
+from tests.deploy.chart.control_plane import DEADLINE_S, in_url
+from tests.deploy.chart.counter import AGENT, Counter
+from tests.docs.page import parts
 
 # The holder of the lease prints its token. It ends with an error if it ever loses the lease.
 HOLDER = """
 import signal, sys, time, tenure
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-with tenure.connect_sync(connect_timeout=300, ttl_ms=60_000) as client:
+with tenure.connect_sync(connect_timeout=300, ttl_ms=300_000) as client:
     print("connected")
     with client.lease("one", wait=3600) as lease:
         print("token", lease.token)
@@ -35,48 +37,86 @@ PATIENT = {"election_min_ms": 3_000, "election_max_ms": 5_000}
 def agent(program, **more):
     user = {"runAsUser": 1234, "runAsNonRoot": True}
     container = {"command": ["python3", "-c", program], "securityContext": user}
-    return {"image": "agent", "namespace": "team", "tenant": "team", "container": container, **more}
+    return {"image": IMAGE, "namespace": "team", "tenant": "team", "container": container, **more}
 
 
-class Cluster:
-    def __init__(self, plane, kubelet):
-        self.plane, self.kubectl, self.pods = plane, plane.kubectl, kubelet.named
+def new_token(cluster):
+    return int(cluster.pod("billing-.*").exec("python3 -", "agent", given=ONCE).split()[1])
 
-    def apply(self, release="tenure", check=True, **values):
-        words = f"upgrade --install {release} {CHART} --reuse-values --values=-"
-        return self.plane.helm(words, given=json.dumps(values), check=check)
 
-    def rolled_out(self, what="statefulset/tenure"):
-        self.kubectl(f"rollout status {what} --timeout={DEADLINE_S}s")
-
-    def pod(self, name):
-        self.until(lambda: self.pods(name))
-        return self.pods(name)[0]
-
-    def until(self, condition):
-        wait_until(condition, DEADLINE_S, f"the logs are in {self.plane.folder}")
-
-    def said(self, pods, container="agent"):
-        return "".join(pod.log(container) for pod in self.pods(pods))
-
-    def new_token(self, pods):
-        return int(self.pod(pods).exec("python3 -", "agent", given=ONCE).split()[1])
-
-    def evict(self, name):
-        eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}})
-        path = f"/api/v1/namespaces/tenure/pods/{name}/eviction"
-        return self.kubectl(f"create --raw={path} -f -", given=eviction, check=False)
+def documented(words):
+    """Return the one block of commands in the Kubernetes guide that contains these words."""
+    blocks = parts(DEPLOY.parent / "docs/operate/kubernetes.md")
+    (block,) = (each.text for each in blocks if each.kind == "sh" and words in each.text)
+    return block
 
 
 @pytest.fixture
 def cluster(tmp_path, request):
-    with ControlPlane(tmp_path, getattr(request, "param", "IPv4")) as plane:
-        plane.start()
-        for name in ("tenure", "team"):
-            labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-            plane.call("POST", "namespaces", {"metadata": {"name": name, "labels": labels}})
-        with Kubelet(plane) as kubelet:
-            yield Cluster(plane, kubelet)
+    with running_cluster(tmp_path, getattr(request, "param", "IPv4")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def counter(cluster):
+    with Counter(cluster.plane.address) as counter:
+        yield counter
+
+
+def install_as_documented(cluster, counter):
+    _build, *commands, forward = documented("docker build").replace("REGISTRY/", "").splitlines()
+    assert "http://127.0.0.1:8322/#token=" in cluster.paste("\n".join(commands))
+    cluster.plane.start_server(forward)
+    cluster.until(lambda: cluster.plane.answers("http://127.0.0.1:8322/"))
+    cluster.apply(tenants=["default", "team"], voters={"settings": PATIENT})
+    cluster.rolled_out()
+    billing, worker = agent(AGENT), agent("")
+    billing["container"]["args"] = [counter.url]
+    worker["container"]["command"] = ["tenure", "worker", "--job=other", "--", "true"]
+    values = {"agents": {"billing": billing, "worker": worker}}
+    (cluster.plane.folder / "agents.yaml").write_text(json.dumps(values))
+    cluster.paste(documented("-f agents.yaml"))
+    cluster.rolled_out("-n team deployment/worker")
+    cluster.until(counter.ticks)
+
+
+def test_no_effect_repeats_from_install_to_restore(cluster, counter):
+    @contextmanager
+    def phase(name):
+        """Keep a run between its two effects during the block. It must then finish, and the schedule continue."""
+        cluster.pod("tenure-0").exec(f"tenure job trigger order --tenant team --payload '\"{name}\"' --reason test")
+        cluster.until(lambda: name in counter.waiting)
+        yield
+        ticks = counter.ticks()
+        counter.released.add(name)
+        cluster.until(lambda: f"{name}/second" in counter.effects and counter.ticks() >= ticks + 3)
+        assert f"{name}/first" in counter.effects and not counter.repeated()
+        print(f"{name}: {len(counter.effects)} effects so far, none repeated")
+
+    install_as_documented(cluster, counter)
+    with phase("rolling-restart"):
+        voters = cluster.pods(r"tenure-\d")
+        cluster.kubectl("rollout restart statefulset/tenure")
+        cluster.rolled_out()
+        assert not set(voters) & set(cluster.pods(r"tenure-\d"))
+    with phase("deleted-agent"):
+        cluster.kubectl(f"-n team delete pod {cluster.pod('billing-.*').name} --grace-period=1")
+    with phase("deleted-leader"):
+        cluster.replace(cluster.leader())
+    with phase("lost-volume"):
+        leader = cluster.leader()
+        leader.exec("touch /var/lib/tenure/old")
+        cluster.kubectl(f"delete pvc data-{leader.name} --wait=false")
+        cluster.replace(leader).exec("test ! -e /var/lib/tenure/old")
+    with phase("restore"):
+        cluster.paste(documented("backup save"))
+        ticks = counter.ticks()
+        cluster.until(lambda: counter.ticks() >= ticks + 3)  # effects that the backup does not know
+        cluster.paste(documented("voters.restore=true"))
+        cluster.rolled_out("statefulset/tenure2")
+        restored = cluster.pod("tenure2-0")
+        restored.exec("tenure job retry order --tenant team --state held --nothing-since-backup --reason checked")
+        restored.exec("tenure resume --fleet --reason restored")
 
 
 def test_plain_manifests_deploy_and_certificates_renew(cluster):
@@ -118,7 +158,7 @@ def test_agents_scale_and_outlive_their_voters(cluster):
     cluster.apply(voters={"settings": {"limits_job_bytes_max": 100_000_000}})
     cluster.rolled_out()
     assert not set(voters) & set(cluster.pods(r"tenure-\d"))
-    assert cluster.new_token("billing-.*") > int(held)
+    assert new_token(cluster) > int(held)
     assert f'"token":{held}' in "".join(cluster.pod("tenure-0").exec("tenure lease ls --tenant team --json").split())
 
     # The budget keeps the majority. If that is lost all the same, agents stay ready, and machines can be drained.
@@ -129,24 +169,27 @@ def test_agents_scale_and_outlive_their_voters(cluster):
     cluster.kubectl(f"wait pod/tenure-0 --for=condition=ready=false --timeout={DEADLINE_S}s")
     assert "Success" in cluster.evict("tenure-0")
     for pod in cluster.pods("billing-.*"):
-        assert pod.status == ("Running", True)
-        assert all(pod.passes(pod.containers["tenure"], probe) for probe in ("startupProbe", "livenessProbe"))
+        assert pod.ready
+        for probe in ("startupProbe", "livenessProbe"):
+            get = pod.spec["initContainers"][0][probe]["httpGet"]
+            assert cluster.plane.answers(f"http://{in_url(pod.status['podIP'])}:{get['port']}{get['path']}")
     cluster.kubectl("uncordon -l kubernetes.io/hostname")
     cluster.rolled_out()
-    assert cluster.new_token("billing-.*") > int(held)
+    assert new_token(cluster) > int(held)
 
 
 @pytest.mark.parametrize("founders", [1, 3])
 def test_voters_scale_up_and_down(cluster, founders):
-    cluster.apply(voters={"founders": founders, "settings": PATIENT}, agents={"billing": agent(HOLDER)})
+    voters = {"founders": founders, "settings": PATIENT, "spread": {"hosts": "preferred"}}
+    cluster.apply(voters=voters, agents={"billing": agent(HOLDER)})
     cluster.rolled_out()
     cluster.until(lambda: "token" in cluster.said("billing-.*"))
     first, holder = cluster.pod("tenure-0"), cluster.pod("billing-.*")
     assert f"voters.founders must stay {founders}" in cluster.apply(voters={"founders": 5}, check=False)
     assert "clusterId must stay tenure" in cluster.apply(clusterId="other", check=False)
     notes = cluster.apply(voters={"resizeTo": founders + 2})
-    for command in re.findall(r"-- (tenure cluster .*)", notes):
-        first.exec(command)
+    printed = "\n".join(re.findall(r"kubectl .* -- tenure cluster .*", notes))
+    cluster.paste(documented("voters.resizeTo=5") if founders == 3 else printed)
     cluster.rolled_out()
     assert (cluster.pod("tenure-0"), cluster.pod("billing-.*")) == (first, holder)
 
@@ -154,7 +197,7 @@ def test_voters_scale_up_and_down(cluster, founders):
     cluster.kubectl("cordon -l kubernetes.io/hostname")
     cluster.kubectl("delete pod tenure-0 --wait=false")
     cluster.until(lambda: not cluster.pods("tenure-0"))
-    token = cluster.new_token("billing-.*")
+    token = new_token(cluster)
     cluster.kubectl("uncordon -l kubernetes.io/hostname")
     cluster.rolled_out()
 
@@ -162,17 +205,18 @@ def test_voters_scale_up_and_down(cluster, founders):
         cluster.pod("tenure-0").exec(f"tenure cluster remove tenure-{number} --reason shrink")
     cluster.apply(voters={"resizeTo": 0})
     cluster.until(lambda: len(cluster.pods(r"tenure-\d")) == founders)
-    assert cluster.new_token("billing-.*") > token and holder.status == ("Running", True)
+    assert new_token(cluster) > token
+    assert cluster.pod(holder.name).ready
 
 
 def test_backup_restores_into_new_helm_release(cluster):
     cluster.apply(voters={"founders": 1, "backups": {"enabled": True}}, agents={"billing": agent(HOLDER)})
     cluster.until(lambda: "token" in cluster.said("billing-.*"))
     old = cluster.pod("tenure-0")
-    cluster.until(lambda: list(old.volume("backups").glob("*.backup")))
-    old.exec(f"tenure job apply -f {DEPLOY.parent}/examples/jobs.yaml --reason new")
+    cluster.until(lambda: old.exec("find /var/backups/tenure -name '*.backup'"))
+    old.exec("tenure job apply -f - --reason new", given=(DEPLOY.parent / "examples/jobs.yaml").read_text())
     backup = old.exec("tenure backup save - | base64")
-    token = cluster.new_token("billing-.*")
+    token = new_token(cluster)
     cluster.plane.helm("uninstall tenure")
     cluster.until(lambda: not cluster.pods(".*"))
 
@@ -187,4 +231,4 @@ def test_backup_restores_into_new_helm_release(cluster):
     cluster.apply("tenure2", voters={"restore": False})
     cluster.rolled_out("statefulset/tenure2")
     assert "restored from a backup" in cluster.pod("tenure2-0").exec("tenure switch ls")
-    assert cluster.new_token("billing-.*") > token
+    assert new_token(cluster) > token
