@@ -100,13 +100,14 @@ def build_image(work: Path, version: str, base: str | None, build_base: str | No
     for image in {base, build_base or base}:
         if probe(builder, "inspect", "--type=image", image) and (problem := probe(builder, "pull", image)):
             raise UnavailableError(f"{problem}. Set BASE to a Debian-like image with Python 3.11 or later")
-    options = (f"--build-arg=BASE={base}", f"--build-arg=BUILD_BASE={build_base or base}", f"--tag={tag}", ".")
+    options = (f"--build-arg=BASE={base}", f"--build-arg=BUILD_BASE={build_base or base}", ".")
     if builder == "docker":
-        run(builder, "build", *options)
+        run(builder, "build", f"--tag={tag}", *options)
         run(builder, "save", "--output", archive, tag)
     else:
-        run(builder, "build", "--format=docker", *options)  # The default format drops the health check.
-        run(builder, "push", f"localhost/{tag}", f"docker-archive:{archive}:{tag}")
+        # The default format drops the health check.
+        run(builder, "build", "--format=docker", f"--iidfile={work / 'id'}", *options)
+        run(builder, "push", (work / "id").read_text().strip(), f"docker-archive:{archive}:{tag}")
     return [archive]
 
 
