@@ -1,4 +1,4 @@
-/** `step` and `effect`, which wrap an ordinary function. See docs/guide/steps-and-effects.md. */
+/** `step` and `effect`, which wrap an ordinary function. See docs/reference/steps-and-effects.md. */
 
 import { checkOptions, invalid, wrongValue } from "../arguments.js";
 import { TenureError } from "../errors.js";

@@ -1,4 +1,4 @@
-/** Effects that happen once across all attempts at an occurrence. See docs/guide/steps-and-effects.md. */
+/** Effects that happen once across all attempts at an occurrence. See docs/reference/steps-and-effects.md. */
 
 import { checkChoice, checkOptions, invalid } from "../arguments.js";
 import { effectsNotEnabled, supports } from "../compat/sidecars.js";

@@ -1,4 +1,4 @@
-/** Steps: work that is expensive but safe to repeat, and whose result later attempts reuse. See docs/guide/steps-and-effects.md. */
+/** Steps: work that is expensive but safe to repeat, and whose result later attempts reuse. See docs/reference/steps-and-effects.md. */
 
 import { checkOptions, invalid } from "../arguments.js";
 import { supports } from "../compat/sidecars.js";

@@ -154,7 +154,7 @@ Global___Fence: _TypeAlias = Fence  # noqa: Y015
 @_typing.final
 class Placement(_message.Message):
     """The place of an effect in its handler. Later attempts use it to follow the recorded path (requirement 17 in
-    docs/guide/other-languages.md).
+    docs/reference/protocol.md).
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -322,7 +322,7 @@ class BeginRecordRequest(_message.Message):
     session_id: _builtins.str
     request_id: _builtins.str
     """Reuse the id to retry a call whose outcome is unknown. Use a new id for each new attempt.
-    See requirements 4 and 5 in docs/guide/other-languages.md.
+    See requirements 4 and 5 in docs/reference/protocol.md.
     """
     fingerprint: _builtins.bytes
     """Up to 64 opaque bytes. The call is rejected if the record already has a different fingerprint."""

@@ -31,7 +31,7 @@ class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.Value
     """The call did not take effect and never will."""
     OUTCOME_INDEFINITE: _Outcome.ValueType  # 2
     """The call may have taken effect. Retry with the same request id to learn the outcome.
-    See requirement 4 in docs/guide/other-languages.md.
+    See requirement 4 in docs/reference/protocol.md.
     """
 
 class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper):
@@ -42,7 +42,7 @@ OUTCOME_DEFINITE: Outcome.ValueType  # 1
 """The call did not take effect and never will."""
 OUTCOME_INDEFINITE: Outcome.ValueType  # 2
 """The call may have taken effect. Retry with the same request id to learn the outcome.
-See requirement 4 in docs/guide/other-languages.md.
+See requirement 4 in docs/reference/protocol.md.
 """
 Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
 

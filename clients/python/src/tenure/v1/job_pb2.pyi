@@ -3195,7 +3195,7 @@ class ClaimRunRequest(_message.Message):
     """The time to wait for a run, in milliseconds. Limited by the call's deadline."""
     request_id: _builtins.str
     """Reuse the id to retry a call whose outcome is unknown. The retry returns the run that the first call claimed.
-    See requirements 4 and 5 in docs/guide/other-languages.md.
+    See requirements 4 and 5 in docs/reference/protocol.md.
     """
     @_builtins.property
     def jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -246,7 +246,7 @@ class JobServiceServicer:
 
     def ClaimRun(self, request, context):
         """Claims the next run, for clients without a stream. Such clients learn from RenewSession when a run must stop
-        (requirement 3 in docs/guide/other-languages.md).
+        (requirement 3 in docs/reference/protocol.md).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -295,7 +295,7 @@ class JobServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AcknowledgeInterrupt(self, request, context):
-        """Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/guide/other-languages.md).
+        """Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/reference/protocol.md).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

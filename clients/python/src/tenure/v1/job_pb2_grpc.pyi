@@ -72,7 +72,7 @@ class JobServiceStub:
     """
     ClaimRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.ClaimRunRequest, _job_pb2.ClaimRunResponse]
     """Claims the next run, for clients without a stream. Such clients learn from RenewSession when a run must stop
-    (requirement 3 in docs/guide/other-languages.md).
+    (requirement 3 in docs/reference/protocol.md).
     """
     CheckpointRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.CheckpointRunRequest, _job_pb2.CheckpointRunResponse]
     """Stores the state of a run. The next attempt receives it as `Run.checkpoint`."""
@@ -89,7 +89,7 @@ class JobServiceStub:
     CompleteRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.CompleteRunRequest, _job_pb2.CompleteRunResponse]
     FailRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.FailRunRequest, _job_pb2.FailRunResponse]
     AcknowledgeInterrupt: _grpc.UnaryUnaryMultiCallable[_job_pb2.AcknowledgeInterruptRequest, _job_pb2.AcknowledgeInterruptResponse]
-    """Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/guide/other-languages.md)."""
+    """Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/reference/protocol.md)."""
     InterruptRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.InterruptRunRequest, _job_pb2.InterruptRunResponse]
     """Lets an operator stop a single run. The run's occurrence is cancelled."""
     GetRun: _grpc.UnaryUnaryMultiCallable[_job_pb2.GetRunRequest, _job_pb2.GetRunResponse]
@@ -139,7 +139,7 @@ class JobServiceAsyncStub(JobServiceStub):
     """
     ClaimRun: _aio.UnaryUnaryMultiCallable[_job_pb2.ClaimRunRequest, _job_pb2.ClaimRunResponse]  # type: ignore[assignment]
     """Claims the next run, for clients without a stream. Such clients learn from RenewSession when a run must stop
-    (requirement 3 in docs/guide/other-languages.md).
+    (requirement 3 in docs/reference/protocol.md).
     """
     CheckpointRun: _aio.UnaryUnaryMultiCallable[_job_pb2.CheckpointRunRequest, _job_pb2.CheckpointRunResponse]  # type: ignore[assignment]
     """Stores the state of a run. The next attempt receives it as `Run.checkpoint`."""
@@ -156,7 +156,7 @@ class JobServiceAsyncStub(JobServiceStub):
     CompleteRun: _aio.UnaryUnaryMultiCallable[_job_pb2.CompleteRunRequest, _job_pb2.CompleteRunResponse]  # type: ignore[assignment]
     FailRun: _aio.UnaryUnaryMultiCallable[_job_pb2.FailRunRequest, _job_pb2.FailRunResponse]  # type: ignore[assignment]
     AcknowledgeInterrupt: _aio.UnaryUnaryMultiCallable[_job_pb2.AcknowledgeInterruptRequest, _job_pb2.AcknowledgeInterruptResponse]  # type: ignore[assignment]
-    """Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/guide/other-languages.md)."""
+    """Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/reference/protocol.md)."""
     InterruptRun: _aio.UnaryUnaryMultiCallable[_job_pb2.InterruptRunRequest, _job_pb2.InterruptRunResponse]  # type: ignore[assignment]
     """Lets an operator stop a single run. The run's occurrence is cancelled."""
     GetRun: _aio.UnaryUnaryMultiCallable[_job_pb2.GetRunRequest, _job_pb2.GetRunResponse]  # type: ignore[assignment]
@@ -305,7 +305,7 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_job_pb2.ClaimRunResponse, _abc.Awaitable[_job_pb2.ClaimRunResponse]]:
         """Claims the next run, for clients without a stream. Such clients learn from RenewSession when a run must stop
-        (requirement 3 in docs/guide/other-languages.md).
+        (requirement 3 in docs/reference/protocol.md).
         """
 
     @_abc_1.abstractmethod
@@ -364,7 +364,7 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _job_pb2.AcknowledgeInterruptRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_job_pb2.AcknowledgeInterruptResponse, _abc.Awaitable[_job_pb2.AcknowledgeInterruptResponse]]:
-        """Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/guide/other-languages.md)."""
+        """Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/reference/protocol.md)."""
 
     @_abc_1.abstractmethod
     def InterruptRun(

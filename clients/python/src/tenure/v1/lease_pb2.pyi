@@ -235,7 +235,7 @@ class AcquireLeaseRequest(_message.Message):
     name: _builtins.str
     session_id: _builtins.str
     request_id: _builtins.str
-    """Makes retries safe. See requirements 4 and 5 in docs/guide/other-languages.md, which apply to every `request_id`.
+    """Makes retries safe. See requirements 4 and 5 in docs/reference/protocol.md, which apply to every `request_id`.
 
     If a response is lost in transit, the session still holds the lease, until it releases the lease or ends. A retry
     with the same id returns the same fencing token, as does any other acquire of this name by the same session.
@@ -299,7 +299,7 @@ class AcquireLeaseResponse(_message.Message):
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     token: _builtins.int
     """The fencing token. Every grant of this name has a larger token than all earlier grants. Pass it to each resource
-    that you write to (requirement 6 in docs/guide/other-languages.md).
+    that you write to (requirement 6 in docs/reference/protocol.md).
     """
     already_held: _builtins.bool
     """True if the session already held the lease. `token` is then the existing fencing token."""

@@ -9,7 +9,7 @@ from tenure.v1 import session_pb2 as tenure_dot_v1_dot_session__pb2
 class SessionServiceStub:
     """A session tracks the liveness of one agent process. When a session ends, the agent loses everything that it holds.
 
-    References such as "requirement 3" point to the numbered client requirements in docs/guide/other-languages.md, which explains the
+    References such as "requirement 3" point to the numbered client requirements in docs/reference/protocol.md, which explains the
     reason for each requirement and the consequence of ignoring it.
     """
 
@@ -48,7 +48,7 @@ class SessionServiceStub:
 class SessionServiceServicer:
     """A session tracks the liveness of one agent process. When a session ends, the agent loses everything that it holds.
 
-    References such as "requirement 3" point to the numbered client requirements in docs/guide/other-languages.md, which explains the
+    References such as "requirement 3" point to the numbered client requirements in docs/reference/protocol.md, which explains the
     reason for each requirement and the consequence of ignoring it.
     """
 
@@ -147,7 +147,7 @@ def add_SessionServiceServicer_to_server(servicer, server):
 class SessionService:
     """A session tracks the liveness of one agent process. When a session ends, the agent loses everything that it holds.
 
-    References such as "requirement 3" point to the numbered client requirements in docs/guide/other-languages.md, which explains the
+    References such as "requirement 3" point to the numbered client requirements in docs/reference/protocol.md, which explains the
     reason for each requirement and the consequence of ignoring it.
     """
 

@@ -29,7 +29,7 @@ GRPC_VERSION: str
 class SessionServiceStub:
     """A session tracks the liveness of one agent process. When a session ends, the agent loses everything that it holds.
 
-    References such as "requirement 3" point to the numbered client requirements in docs/guide/other-languages.md, which explains the
+    References such as "requirement 3" point to the numbered client requirements in docs/reference/protocol.md, which explains the
     reason for each requirement and the consequence of ignoring it.
     """
 
@@ -68,7 +68,7 @@ class SessionServiceStub:
 class SessionServiceAsyncStub(SessionServiceStub):
     """A session tracks the liveness of one agent process. When a session ends, the agent loses everything that it holds.
 
-    References such as "requirement 3" point to the numbered client requirements in docs/guide/other-languages.md, which explains the
+    References such as "requirement 3" point to the numbered client requirements in docs/reference/protocol.md, which explains the
     reason for each requirement and the consequence of ignoring it.
     """
 
@@ -103,7 +103,7 @@ class SessionServiceAsyncStub(SessionServiceStub):
 class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
     """A session tracks the liveness of one agent process. When a session ends, the agent loses everything that it holds.
 
-    References such as "requirement 3" point to the numbered client requirements in docs/guide/other-languages.md, which explains the
+    References such as "requirement 3" point to the numbered client requirements in docs/reference/protocol.md, which explains the
     reason for each requirement and the consequence of ignoring it.
     """
 

@@ -40,7 +40,7 @@ export const FenceSchema: GenMessage<Fence> = /*@__PURE__*/
 
 /**
  * The place of an effect in its handler. Later attempts use it to follow the recorded path (requirement 17 in
- * docs/guide/other-languages.md).
+ * docs/reference/protocol.md).
  *
  * @generated from message tenure.v1.Placement
  */
@@ -260,7 +260,7 @@ export type BeginRecordRequest = Message<"tenure.v1.BeginRecordRequest"> & {
 
   /**
    * Reuse the id to retry a call whose outcome is unknown. Use a new id for each new attempt.
-   * See requirements 4 and 5 in docs/guide/other-languages.md.
+   * See requirements 4 and 5 in docs/reference/protocol.md.
    *
    * @generated from field: string request_id = 4;
    */

@@ -136,7 +136,7 @@ export enum Outcome {
 
   /**
    * The call may have taken effect. Retry with the same request id to learn the outcome.
-   * See requirement 4 in docs/guide/other-languages.md.
+   * See requirement 4 in docs/reference/protocol.md.
    *
    * @generated from enum value: OUTCOME_INDEFINITE = 2;
    */

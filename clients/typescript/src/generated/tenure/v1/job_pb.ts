@@ -3287,7 +3287,7 @@ export type ClaimRunRequest = Message<"tenure.v1.ClaimRunRequest"> & {
 
   /**
    * Reuse the id to retry a call whose outcome is unknown. The retry returns the run that the first call claimed.
-   * See requirements 4 and 5 in docs/guide/other-languages.md.
+   * See requirements 4 and 5 in docs/reference/protocol.md.
    *
    * @generated from field: string request_id = 5;
    */
@@ -5097,7 +5097,7 @@ export const JobService: GenService<{
   },
   /**
    * Claims the next run, for clients without a stream. Such clients learn from RenewSession when a run must stop
-   * (requirement 3 in docs/guide/other-languages.md).
+   * (requirement 3 in docs/reference/protocol.md).
    *
    * @generated from rpc tenure.v1.JobService.ClaimRun
    */
@@ -5165,7 +5165,7 @@ export const JobService: GenService<{
     output: typeof FailRunResponseSchema;
   },
   /**
-   * Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/guide/other-languages.md).
+   * Confirms that the holder has stopped the work of an interrupted run (requirement 8 in docs/reference/protocol.md).
    *
    * @generated from rpc tenure.v1.JobService.AcknowledgeInterrupt
    */

@@ -219,7 +219,7 @@ export type AcquireLeaseRequest = Message<"tenure.v1.AcquireLeaseRequest"> & {
   sessionId: string;
 
   /**
-   * Makes retries safe. See requirements 4 and 5 in docs/guide/other-languages.md, which apply to every `request_id`.
+   * Makes retries safe. See requirements 4 and 5 in docs/reference/protocol.md, which apply to every `request_id`.
    *
    * If a response is lost in transit, the session still holds the lease, until it releases the lease or ends. A retry
    * with the same id returns the same fencing token, as does any other acquire of this name by the same session.
@@ -284,7 +284,7 @@ export const AcquireLeaseRequestSchema: GenMessage<AcquireLeaseRequest> = /*@__P
 export type AcquireLeaseResponse = Message<"tenure.v1.AcquireLeaseResponse"> & {
   /**
    * The fencing token. Every grant of this name has a larger token than all earlier grants. Pass it to each resource
-   * that you write to (requirement 6 in docs/guide/other-languages.md).
+   * that you write to (requirement 6 in docs/reference/protocol.md).
    *
    * @generated from field: int64 token = 1;
    */

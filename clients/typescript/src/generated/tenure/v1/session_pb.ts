@@ -1452,7 +1452,7 @@ export const DisconnectRuleSchema: GenEnum<DisconnectRule> = /*@__PURE__*/
 /**
  * A session tracks the liveness of one agent process. When a session ends, the agent loses everything that it holds.
  *
- * References such as "requirement 3" point to the numbered client requirements in docs/guide/other-languages.md, which explains the
+ * References such as "requirement 3" point to the numbered client requirements in docs/reference/protocol.md, which explains the
  * reason for each requirement and the consequence of ignoring it.
  *
  * @generated from service tenure.v1.SessionService
