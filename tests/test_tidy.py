@@ -390,8 +390,8 @@ def test_legacy_explains_the_old_rule_of_each_condition() -> None:
 TEXTS = {"reason", "cause", "interrupt_cause", "message", "error", "explanation", "schedule_text", "why_no_retry"}
 # The parsers of text that older releases have stored or sent.
 PARSERS = ("sidecar.core.legacy", "sidecar.text.sentences", "sidecar.text.redacted")
-# These read the errors of a user's program, a webhook's receiver and OpenSSL.
-FOREIGN_TEXT = ("sidecar.cli.programs.worker", "sidecar.cli.webhooks", "sidecar.tls.contexts")
+# These read the errors of a user's program, a webhook's receiver, OpenSSL and tomllib.
+FOREIGN_TEXT = ("sidecar.cli.programs.worker", "sidecar.cli.webhooks", "sidecar.tls.contexts", "sidecar.text.decoding")
 
 
 def takes_text_apart(node: ast.AST) -> bool:
@@ -603,7 +603,7 @@ def test_each_test_directory_mirrors_a_source_directory() -> None:
 def test_only_the_support_module_starts_sidecars() -> None:
     """Tests start sidecar processes through tests/support/sidecars.py, which picks safe ports and cleans up."""
     serve = re.compile(r'("sidecar", |"tenure", |\*\w+, |command\(|tenure\()"serve"|\bSERVE\b')
-    public = re.compile(r"testing\.sidecar\(|testing(\.sidecar)? import .*\bsidecar\b|\btenure_sidecar\b")
+    public = re.compile(r"testing\.sidecar\(|testing(\.sidecar)? import .*\bsidecar\b|\btenure_sidecar\b(?!-)")
     for path in files_in_tests():
         name = path.as_posix()
         if path.suffix != ".py" or name in ("support/sidecars.py", "test_tidy.py"):

@@ -234,9 +234,7 @@ def _read_file(file: Path, problems: list[Problem]) -> Mapping[str, object]:
     except decoding.EncodingError as error:
         allowed = f"must be TOML (line {error.line} is {error})"
     except tomllib.TOMLDecodeError as error:
-        line = re.search(r"at line (\d+)", str(error))
-        typed = decoding.lookalike(text.split("\n")[int(line[1]) - 1]) if line else ""
-        allowed = f"must be TOML ({error}{f': {typed}' if typed else ''})"
+        allowed = f"must be TOML ({error}{decoding.guess_toml_cause(text, error)})"
     problems.append(Problem(setting="config", value=str(file), source="the settings file", allowed=allowed))
     return {}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -33,10 +34,10 @@ class BackupError(Exception):
 
 
 def read(path: Path) -> tuple[Header, Machine]:
-    """Read and verify a whole backup file. Raise BackupError if it is unusable."""
+    """Read and verify a whole backup file, or standard input for "-". Raise BackupError if it is unusable."""
     machine = Machine()
     try:
-        header, payload = decode_backup(path, path.read_bytes())
+        header, payload = decode_backup(path, sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes())
         _, state = split_roster(payload)  # Drop the old membership. The new cluster has its own.
         machine.restore(decode_snapshot(state).machine)
     except OSError as error:

@@ -132,5 +132,7 @@ def _blank(found: re.Match[str]) -> str:
 
 def guess_toml_cause(text: str, error: ValueError) -> str:
     """Like ``guess_cause``, for an error of ``tomllib``, which has its position only in its message."""
+    if str(error).startswith("Cannot overwrite"):
+        return "; the key in that line is already defined; delete one of the two"
     at = re.search(r"\(at line (\d+), column \d+\)$", str(error))
     return guess_cause(text, int(at[1]) if at else text.rstrip().count("\n") + 1, "TOML")

@@ -105,6 +105,12 @@ def uris_of(certificate: x509.Certificate) -> list[str]:
     return names.get_values_for_type(x509.UniformResourceIdentifier) if names is not None else []
 
 
+def hosts_in(path: Path) -> list[str]:
+    """Return the host names and IP addresses of the certificate in a file, if there is one."""
+    names = [name for each in load_certificates(path)[:1] for name in names_of(each) or ()]
+    return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
+
+
 def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     """Return True if ``authority`` directly signed the certificate."""
     try:

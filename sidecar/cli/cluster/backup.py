@@ -116,7 +116,7 @@ def read_backup(file: Path) -> tuple[Header, Machine]:
     from sidecar.server.restoring import BackupError, read
 
     try:
-        return read(Path("/dev/stdin") if str(file) == "-" else file)
+        return read(file)
     except BackupError as error:
         raise CliError(str(error), reason="BACKUP", todo="use another backup; this file was not changed") from error
 

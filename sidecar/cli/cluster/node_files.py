@@ -44,13 +44,14 @@ def init(
     addresses = _parse_nodes(nodes)
     if wrong := [name for name in (cluster, *addresses) if not is_id(name)]:
         raise UsageError(f"the id {wrong[0]!r} must be {ID_ALLOWED}")
-    new = {node: [host.strip("[]")] for node, (host, _) in addresses.items() if not os.path.lexists(out / node)}
+    members = [node for node in addresses if os.path.lexists(out / f"{node}.pem")]
+    new = {node: [host.strip("[]")] for node, (host, _) in addresses.items() if node not in members}
     # Where a CA exists, its cluster may be running. A node that bootstrapped could then start a second one.
     joins = os.path.lexists(out / "ca.pem")
-    if not new or (not joins and len(new) < len(addresses)):
-        message = f"{out / min(addresses.keys() - new)} already exists. Nothing was changed"
+    if taken := [node for node in new if os.path.lexists(out / node)] or ([] if new and joins else members):
+        message = f"{out} already has files of {', '.join(taken)}. Nothing was changed"
         raise CliError(message, reason="FILE_EXISTS", todo="edit the files there, or give a new cluster another --out")
-    if joins and not any(os.path.exists(out / f"{node}.pem") for node in addresses):
+    if joins and not members:
         todo = "to add a node, also name the existing nodes; give a new cluster another --out"
         raise CliError(f"{out} already holds a CA. Nothing was changed", reason="FILE_EXISTS", todo=todo)
     if len(addresses) not in (range(CLUSTER_SIZES[-1] + 2) if joins else CLUSTER_SIZES):
@@ -90,6 +91,8 @@ def _parse_nodes(words: Sequence[str]) -> dict[str, tuple[str, int]]:
         if not (found := _NODE.fullmatch(word)) or not 0 < (port := int(found[3] or PEER_PORT)) < 65_535:
             raise UsageError(f"{word!r} must be like n1=host, n1=10.0.0.1:7070 or n1=[fd00::1]")
         node, host = found[1], found[2].lower()
+        if re.fullmatch(r"[\d.]+|\[.*", host) and not _is_ip_address(host):
+            raise UsageError(f"{host} is not an IP address")
         if node in addresses:
             raise UsageError(f"node {node} is named twice")
         if any(host == other and abs(port - taken) < 2 for other, taken in addresses.values()):
@@ -98,9 +101,15 @@ def _parse_nodes(words: Sequence[str]) -> dict[str, tuple[str, int]]:
     return addresses
 
 
-def _listeners(host: str, port: int) -> dict[str, str]:
+def _is_ip_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host.strip("[]"))
-    except ValueError:  # Many hosts resolve their own name to a loopback address, which no peer can reach.
-        host = host if host == "localhost" else "0.0.0.0"
+    except ValueError:
+        return False
+    return True
+
+
+def _listeners(host: str, port: int) -> dict[str, str]:
+    # Many hosts resolve their own name to a loopback address, which no peer can reach.
+    host = host if host == "localhost" or _is_ip_address(host) else "0.0.0.0"
     return {"peer_listen": f"{host}:{port}", "grpc_listen": f"{host}:{port + 1}"}

@@ -26,7 +26,7 @@ def _client_option(help: str) -> Any:
 def certs(
     nodes: Annotated[
         list[str] | None,
-        Argument("NODE[=HOST,HOST...]...", help="The nodes, each with its hosts."),
+        Argument("NODE[=HOST,HOST...]...", help="The nodes. One without hosts keeps those that it has."),
     ] = None,
     cluster: Annotated[str, Option("--cluster", metavar="ID", help="The cluster's id.")] = "",
     agent: Annotated[
@@ -53,7 +53,14 @@ def certs(
     cluster or CA are never replaced.
     """
     from sidecar.tls.contexts import CertificateError
-    from sidecar.tls.issue import ALL_TENANTS, LOCAL_HOSTS, renew_certificates, write_certificates
+    from sidecar.tls.issue import (
+        ALL_TENANTS,
+        LOCAL_HOSTS,
+        explaining_file_errors,
+        renew_certificates,
+        write_certificates,
+    )
+    from sidecar.tls.ownership import hosts_in
 
     clients: dict[str, tuple[str, str]] = {}
     for role, words in (("agent", agent), ("viewer", viewer), ("operator", operator), ("admin", admin)):
@@ -75,12 +82,16 @@ def certs(
         node, _, hosts = word.partition("=")
         if node in wanted:
             raise UsageError(f"node {node} is named twice")
-        wanted[node] = tuple(filter(None, hosts.split(","))) or LOCAL_HOSTS
+        wanted[node] = tuple(filter(None, hosts.split(",")))
     try:
         if renew:
             issued = renew_certificates(out, new_authority=new_authority, days=days)
         else:
-            issued = write_certificates(out, cluster, wanted, clients=clients, days=days)
+            with explaining_file_errors(out):
+                hosts_of = {
+                    node: given or hosts_in(out / f"{node}.pem") or LOCAL_HOSTS for node, given in wanted.items()
+                }
+            issued = write_certificates(out, cluster, hosts_of, clients=clients, days=days)
     except CertificateError as error:
         raise CliError(str(error), reason="CERTIFICATE") from error
     for path in sorted({*out.glob("*.pem")} - {each.certificate for each in issued}) if renew else ():

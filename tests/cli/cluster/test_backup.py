@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import subprocess
 import sys
@@ -50,6 +51,12 @@ def begun(folder: Path, node: str = "n2") -> Machine:
         store.close()
     machine.apply(Stamp(machine.stamp.cluster_ms, NOW_MS), Request(command=Tick()))
     return machine
+
+
+def test_standard_input_is_read_without_opening_it_again(monkeypatch):
+    """Opening /dev/stdin fails if another user created the pipe."""
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(KEPT.read_bytes())))
+    assert run(["backup", "verify", "-"]) == 0
 
 
 def test_backup_of_each_release_can_be_restored(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -76,6 +76,8 @@ def test_second_init_changes_nothing(words, capsys):
         "n1=a n2=a n3=c",
         "n1=a n1=b n3=c",
         "n1=a:0",
+        "n1=10.0.0.300",
+        "n1=[::1::]",
         'n1=a"b',
         "../n=a",
         "ca=a",
@@ -85,6 +87,19 @@ def test_second_init_changes_nothing(words, capsys):
 def test_bad_arguments_write_nothing(words):
     assert init(words) in (1, 2)
     assert not contents()
+
+
+def test_init_does_not_recreate_deleted_directories():
+    init("n1=a")
+    shutil.rmtree("prod/n1")
+    assert init("n1=a") == 1 and not Path("prod/n1").exists()
+
+
+def test_certs_without_hosts_keeps_the_certificates():
+    init(THREE)
+    before = contents()
+    assert run(["certs", "n1", "n2", "n3", "--cluster", "prod", "--out", "prod"]) == 0
+    assert contents() == before
 
 
 def test_renewal_updates_the_nodes_directories():
