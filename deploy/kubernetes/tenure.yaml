@@ -388,6 +388,7 @@ spec:
           httpGet:
             path: /readyz
             port: http
+          initialDelaySeconds: 15
           periodSeconds: 2
           timeoutSeconds: 2
         resources:

@@ -19,7 +19,7 @@ policy = {"owner": "team", "runbook_url": "https://wiki.example", "timeout": "1h
 def send(name):
     urlopen(f"{sys.argv[1]}/{name}", b"").close()
 
-@agent.job("tick", schedule="every 2s", misfire_policy="all", **policy)
+@agent.job("tick", schedule="every 2s", misfire_policy="all", catch_up_max=100, **policy)
 def tick(run):
     send(f"tick/{run.due_wall_ms}/first")
     if run.attempt == 1:

@@ -90,7 +90,8 @@ def test_no_effect_repeats_from_install_to_restore(cluster, counter):
         ticks = counter.ticks()
         counter.released.add(name)
         cluster.until(lambda: f"{name}/second" in counter.effects and counter.ticks() >= ticks + 3)
-        assert f"{name}/first" in counter.effects and not counter.repeated()
+        assert f"{name}/first" in counter.effects
+        assert not counter.repeated()
         print(f"{name}: {len(counter.effects)} effects so far, none repeated")
 
     install_as_documented(cluster, counter)
@@ -173,6 +174,7 @@ def test_agents_scale_and_outlive_their_voters(cluster):
         for probe in ("startupProbe", "livenessProbe"):
             get = pod.spec["initContainers"][0][probe]["httpGet"]
             assert cluster.plane.answers(f"http://{in_url(pod.status['podIP'])}:{get['port']}{get['path']}")
+    cluster.may_restart.add("agent")  # the holder may give up its lease when the last voter exits
     cluster.kubectl("uncordon -l kubernetes.io/hostname")
     cluster.rolled_out()
     assert new_token(cluster) > int(held)

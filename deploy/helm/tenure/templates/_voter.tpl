@@ -95,7 +95,9 @@ ports:
 startupProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 300}
 livenessProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
 # The disruption budget protects only ready pods, so an election must not use up the threshold.
-readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 5}
+# Cluster DNS may return a replaced voter's old address for 30 s. The delay keeps a rollout from replacing all voters in
+# that time, which would leave relays with none. Older versions of Kubernetes ignore minReadySeconds for parallel pods.
+readinessProbe: {httpGet: {path: /readyz, port: http}, initialDelaySeconds: 15, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 5}
 {{- end }}
 
 {{/* What the voter shares with the container that restores a backup. */}}
