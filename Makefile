@@ -20,8 +20,8 @@ PROFILE ?= all
 # No target whose name has only letters and hyphens is a file.
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' $(MAKEFILE_LIST))
 
-help:  ## show these targets
-	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
+help:
+	@awk -F ':.*  ## ' '/^##@ / { printf "\n%s:\n", substr($$0, 5) } /^[a-z-]+:.*  ## / { printf "  %-20s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 # The project's virtual environment, created with uv if it is installed, and with venv otherwise.
 $(BIN)/python:
@@ -98,26 +98,10 @@ endif
 	@$(if $(UV)$(needs_uv),$(with_uv),$(with_pip)) $(options) --requirement $(filter %.txt,$^)
 	@touch $@
 
+##@ Everyday
+
 run: $(VENV)/.run  ## three sidecars, three agents and their jobs on this machine, with a live view
 	@$(BIN)/tenure dev
-
-dist: | $(BIN)/python  ## build the wheels, the npm tarball, the chart and the image into dist/, with checksums (DIST="wheels chart" BASE=IMAGE)
-	@$(BIN)/python scripts/dist.py $(DIST) $(if $(BASE),--base '$(BASE)') $(if $(BUILD_BASE),--build-base '$(BUILD_BASE)')
-
-smoke: $(VENV)/.examples  ## example agents under kills, a partition and a kill switch; counts repeated, missing and partial work (SMOKE="agent llm")
-	@$(BIN)/python -m chaos smoke $(SMOKE)
-
-bench: $(VENV)/.bench  ## locks beside etcd and Redis, memory and growth; 20 minutes (BENCH="locks growth"); --help has more
-	@$(compile)
-	@$(BIN)/python -m bench $(BENCH)
-
-bench-quick: $(VENV)/.bench  ## a short benchmark, two minutes
-	@$(compile)
-	@$(BIN)/python -m bench --quick
-
-bench-jobs: $(VENV)/.bench $(VENV)/peers/.installed $(VENV)/temporal/bin/temporal  ## jobs beside DBOS (needs Postgres), Celery and Temporal; 20 minutes (BENCH="burst --rounds 1")
-	@$(compile)
-	@$(BIN)/python -m bench jobs $(BENCH)
 
 # The three tiers have no test in common. pyproject.toml describes the markers.
 # The first two use more workers than two cores, because many of their tests wait for sockets and processes.
@@ -125,16 +109,6 @@ pytest = $(BIN)/python -m pytest -q --dist worksteal --ignore tests/examples/tes
 
 test: $(VENV)/.dev  ## the fast tests, and a few with three real nodes; three to four minutes
 	@$(pytest) -n 3 -m 'quick or not (process or slow or sim)' $(TESTS)
-
-test-slow: $(VENV)/.dev  ## the tests that start processes or take long (TESTS=tests/cli)
-	@$(pytest) -n 4 -m '(process or slow) and not (quick or sim)' --durations 10 $(TESTS)
-
-test-sim: $(VENV)/.dev  ## the tests that run the simulator, with ten seeds of every profile
-	@$(pytest) -n logical --maxprocesses 4 -m 'sim and not quick' --durations 10 $(TESTS)
-
-test-all:  ## every test; some need the programs that .ci/run installs
-	@$(MAKE) --no-print-directory --keep-going -j1 test test-slow test-sim test-frameworks test-dashboard \
-	  test-databases test-chart test-typescript test-go test-alerts
 
 lint: $(VENV)/.dev  ## ruff: rules and format
 	@$(BIN)/ruff check .
@@ -144,17 +118,19 @@ format: $(VENV)/.dev  ## format the code
 	@$(BIN)/ruff check --fix-only .
 	@$(BIN)/ruff format .
 
-test-oldest-deps: $(VENV)/.dev  ## the client with the lowest versions of its dependencies, against a real sidecar
-	@$(BIN)/python scripts/check_lowest.py
-
-test-newest-python: $(VENV)/.run  ## import every module, and try the client and a sidecar, on conda-forge's newest Python (NEWEST=--python=PATH)
-	@$(BIN)/python scripts/check_newest.py $(NEWEST)
-
-test-frameworks: $(VENV)/.dev $(VENV)/recipes/.installed  ## the adapters for agent loops, the recipes and the metering of model calls, with the real packages
-	@PATH="$(abspath $(BIN)):$$PATH" $(VENV)/recipes/bin/python -m pytest -q -W default -n 2 --dist worksteal tests/recipes
-
 types: $(VENV)/.dev  ## mypy --strict
 	@$(BIN)/mypy
+
+dist: | $(BIN)/python  ## build the wheels, the npm tarball, the chart and the image into dist/, with checksums (DIST="wheels chart" BASE=IMAGE)
+	@$(BIN)/python scripts/dist.py $(DIST) $(if $(BASE),--base '$(BASE)') $(if $(BUILD_BASE),--build-base '$(BUILD_BASE)')
+
+clean:  ## remove all generated files
+	$(PYTHON) scripts/dist.py --clean
+	rm -rf $(VENV) .tenure build/docs build/mutation build/pods chaos-report bench-report .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(foreach folder,$(TS) examples/typescript scripts/docs,$(addprefix $(folder)/,node_modules build dist *.tgz))
+	find . -name __pycache__ -prune -exec rm -rf {} +
+
+##@ Generated files and the manual
 
 proto: $(VENV)/.dev $(if $(NPM),$(TS_PACKAGES))  ## regenerate the stubs; those for TypeScript need Node
 	@PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python scripts/generate_stubs.py
@@ -168,8 +144,33 @@ proto-check: $(VENV)/.dev  ## lint the .proto files; fail if the stubs are outda
 	@cd proto && ../$(BIN)/buf lint
 	@PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python scripts/generate_stubs.py --check
 
-test-codegen: $(VENV)/.with-stubs  ## generate stubs for other languages, and compile them where that is possible (STUBS=--all: everywhere)
-	@$(BIN)/python scripts/check_generators.py $(STUBS)
+REFERENCE_TOOLS := $(VENV)/.run $(VENV)/docs/.installed $(TS_PACKAGES) $(TYPEDOC_PACKAGES)
+reference: $(REFERENCE_TOOLS)  ## regenerate docs/reference from the CLI, the settings, the errors and both clients; needs Node 20
+	@$(BIN)/python -m scripts.docs.reference
+
+reference-check: $(REFERENCE_TOOLS)  ## fail if a generated page of docs/reference is outdated
+	@$(BIN)/python -m scripts.docs.reference --check
+
+manifests: $(VENV)/.run  ## render deploy/kubernetes from the chart again; helm must be on PATH
+	@$(BIN)/python scripts/render_manifests.py
+
+docs: $(VENV)/docs/.installed  ## build the manual into a searchable site in build/docs/site; a broken link fails it
+	@$(VENV)/docs/bin/python -m scripts.docs.site
+
+##@ More tests
+
+test-slow: $(VENV)/.dev  ## the tests that start processes or take long (TESTS=tests/cli)
+	@$(pytest) -n 4 -m '(process or slow) and not (quick or sim)' --durations 10 $(TESTS)
+
+test-sim: $(VENV)/.dev  ## the tests that run the simulator, with ten seeds of every profile
+	@$(pytest) -n logical --maxprocesses 4 -m 'sim and not quick' --durations 10 $(TESTS)
+
+test-all:  ## every test; some need the programs that .ci/run installs
+	@$(MAKE) --no-print-directory --keep-going -j1 test test-slow test-sim test-frameworks test-dashboard \
+	  test-databases test-chart test-typescript test-go test-alerts
+
+test-frameworks: $(VENV)/.dev $(VENV)/recipes/.installed  ## the adapters for agent loops, the recipes and the metering of model calls, with the real packages
+	@PATH="$(abspath $(BIN)):$$PATH" $(VENV)/recipes/bin/python -m pytest -q -W default -n 2 --dist worksteal tests/recipes
 
 $(TS_PACKAGES) $(TYPEDOC_PACKAGES): %/node_modules/.package-lock.json: %/package-lock.json
 	@test -n "$(NPM)" || { echo "the TypeScript client needs Node 20 or later, with npm" >&2; exit 1; }
@@ -182,19 +183,6 @@ test-typescript: $(VENV)/.dev $(TS_PACKAGES)  ## the TypeScript client: stub dri
 	  && { diff -rq "$$fresh/src/generated" src/generated || { echo "stubs differ from proto/; run 'make proto'" >&2; exit 1; }; }
 	@cd $(TS) && npm run --silent lint && npm run --silent build && npm test
 	@$(BIN)/python -m pytest -q -n 2 --dist loadfile --durations 5 tests/typescript
-
-docs: $(VENV)/docs/.installed  ## build the manual into a searchable site in build/docs/site; a broken link fails it
-	@$(VENV)/docs/bin/python -m scripts.docs.site
-
-REFERENCE_TOOLS := $(VENV)/.run $(VENV)/docs/.installed $(TS_PACKAGES) $(TYPEDOC_PACKAGES)
-reference: $(REFERENCE_TOOLS)  ## regenerate docs/reference from the CLI, the settings, the errors and both clients; needs Node 20
-	@$(BIN)/python -m scripts.docs.reference
-
-reference-check: $(REFERENCE_TOOLS)  ## fail if a generated page of docs/reference is outdated
-	@$(BIN)/python -m scripts.docs.reference --check
-
-test-go: $(VENV)/.dev  ## the example in Go, with a real sidecar that is killed and partitioned
-	@$(BIN)/python -m pytest -q tests/examples/test_other_languages.py
 
 test-dashboard: $(VENV)/.with-page  ## the dashboard, in Chromium, which must be on PATH
 	@$(BIN)/python -m pytest -q tests/page
@@ -210,11 +198,20 @@ endif
 test-databases: $(VENV)/.with-databases $(VENV)/temporal/bin/temporal  ## agents that die and freeze beside Temporal, and beside an installed Postgres and Redis (ROUNDS=17)
 	@$(BIN)/python -m pytest -q tests/databases
 
+test-go: $(VENV)/.dev  ## the example in Go, with a real sidecar that is killed and partitioned
+	@$(BIN)/python -m pytest -q tests/examples/test_other_languages.py
+
+test-codegen: $(VENV)/.with-stubs  ## generate stubs for other languages, and compile them where that is possible (STUBS=--all: everywhere)
+	@$(BIN)/python scripts/check_generators.py $(STUBS)
+
+test-oldest-deps: $(VENV)/.dev  ## the client with the lowest versions of its dependencies, against a real sidecar
+	@$(BIN)/python scripts/check_lowest.py
+
+test-newest-python: $(VENV)/.run  ## import every module, and try the client and a sidecar, on conda-forge's newest Python (NEWEST=--python=PATH)
+	@$(BIN)/python scripts/check_newest.py $(NEWEST)
+
 test-alerts:  ## promtool tests the alert rules; it comes with Prometheus
 	@promtool test rules deploy/alerts/tenure.test.yaml
-
-manifests: $(VENV)/.run  ## render deploy/kubernetes from the chart again; helm must be on PATH
-	@$(BIN)/python scripts/render_manifests.py
 
 test-chart: $(VENV)/.dev $(VENV)/chart/.installed  ## render the Helm chart, and check it against the schemas; helm must be on PATH
 	@$(BIN)/python -m pytest -q tests/deploy/chart/test_rendered.py
@@ -229,8 +226,16 @@ test-pods: $(VENV)/.dev $(VENV)/kubernetes/bin/kubelet  ## the image and the cha
 	@PATH="$(abspath $(VENV))/kubernetes/bin:$$PATH" tests/deploy/chart/isolate.sh \
 	  $(BIN)/python -m pytest -v -s --durations 7 -o faulthandler_timeout=1800 tests/deploy/chart/test_pods.py $(PODS)
 
+##@ Fault injection
+
+smoke: $(VENV)/.examples  ## example agents under kills, a partition and a kill switch; counts repeated, missing and partial work (SMOKE="agent llm")
+	@$(BIN)/python -m chaos smoke $(SMOKE)
+
 sim: $(VENV)/.dev  ## a short simulation (SEEDS=0-99 PROFILE=all)
 	@$(BIN)/python -m chaos sim --profile $(PROFILE) --seeds $(SEEDS)
+
+sim-mutants: $(VENV)/.dev  ## inject known bugs, one at a time; the simulation must find each
+	@$(BIN)/python -m chaos mutants
 
 chaos: $(VENV)/.run  ## real sidecars under load and faults, about two minutes, with a report (CHAOS="leader-lost ...")
 	@$(BIN)/python -m chaos live $(CHAOS)
@@ -245,17 +250,22 @@ chaos-membership: $(VENV)/.dev  ## real clusters grow to five voters, move and s
 chaos-long: $(VENV)/.run  ## an hour of chaos, with new seeds each time
 	@$(BIN)/python -m chaos live regression exploratory --minutes 60
 
-sim-mutants: $(VENV)/.dev  ## inject known bugs, one at a time; the simulation must find each
-	@$(BIN)/python -m chaos mutants
-
 mutation-testing: $(VENV)/.with-mutation  ## random mutants of the safety code; the tests must catch each; twenty minutes (SEED=0 SAMPLE=300)
 	@$(BIN)/python -u -m scripts.mutation $(if $(SEED),--seed $(SEED)) $(if $(SAMPLE),--sample $(SAMPLE))
 
-clean:  ## remove all generated files
-	$(PYTHON) scripts/dist.py --clean
-	rm -rf $(VENV) .tenure build/docs build/mutation build/pods chaos-report bench-report .mypy_cache .ruff_cache .pytest_cache .hypothesis
-	rm -rf $(foreach folder,$(TS) examples/typescript scripts/docs,$(addprefix $(folder)/,node_modules build dist *.tgz))
-	find . -name __pycache__ -prune -exec rm -rf {} +
+##@ Benchmarks
+
+bench: $(VENV)/.bench  ## locks beside etcd and Redis, memory and growth; 20 minutes (BENCH="locks growth"); --help has more
+	@$(compile)
+	@$(BIN)/python -m bench $(BENCH)
+
+bench-quick: $(VENV)/.bench  ## a short benchmark, two minutes
+	@$(compile)
+	@$(BIN)/python -m bench --quick
+
+bench-jobs: $(VENV)/.bench $(VENV)/peers/.installed $(VENV)/temporal/bin/temporal  ## jobs beside DBOS (needs Postgres), Celery and Temporal; 20 minutes (BENCH="burst --rounds 1")
+	@$(compile)
+	@$(BIN)/python -m bench jobs $(BENCH)
 
 # The names that earlier releases gave these targets.
 agents: test-go

@@ -49,11 +49,15 @@ def get_version() -> str:
 def help_(
     context: click.Context,
     command: Annotated[list[str], Argument("COMMAND", help="The command, such as 'job show'.")] = [],  # noqa: B006
+    every: Annotated[bool, Option("--all", help="List all commands, shared options and exit statuses.")] = False,
 ) -> None:
     """Show the help of a command. 'tenure help job show' is the same as 'tenure job show --help'."""
-    from sidecar.cli.app import run
+    from sidecar.cli.app import app, run
 
-    context.exit(run([*command, "--help"]))
+    if every and not command:
+        print(click.Group.get_help(app, context.find_root()))
+    else:
+        context.exit(run([*command, "--help"]))
 
 
 def version(json: Json = False) -> None:

@@ -1,4 +1,4 @@
-"""The table of all commands, in the order of ``tenure --help``. Each command is imported on first use."""
+"""The table of all commands, in the order of ``tenure help --all``. Each command is imported on first use."""
 
 from __future__ import annotations
 
@@ -156,7 +156,35 @@ DEV = Group(
     function="sidecar.cli.dev:dev",
 )
 
-app = Group(
+SHORT_HELP = """\
+Usage: tenure COMMAND [ARGS]...
+
+Schedule jobs across an agent's replicas.
+
+Everyday commands:
+  dev        Run a local cluster.
+  status     Show the cluster's health, and what needs attention.
+  dashboard  Print a link to the dashboard.
+  job        List, define, trigger and retry jobs.
+  explain    Show why a job failed or did not run, and what to do.
+  runs       List the current runs.
+  pause      Start no new runs of a job, a tenant or the fleet.
+  kill       Also stop the current runs, and cancel queued work.
+  resume     End a pause or a kill.
+  approval   Approve or reject waiting work.
+  budget     Show and raise spending caps.
+  serve      Run a sidecar.
+
+'tenure COMMAND --help' describes a command.
+'tenure help --all' lists all commands, shared options and exit statuses."""
+
+
+class Root(Group):
+    def get_help(self, ctx: click.Context) -> str:
+        return SHORT_HELP
+
+
+app = Root(
     "",
     {
         "Inspect": {

@@ -49,13 +49,24 @@ def test_every_command_has_help(path: tuple[str, ...], capsys: Out) -> None:
     assert capsys.readouterr().out == direct
 
 
+def test_help_fits_one_screen_and_leads_to_all_commands(capsys: Out) -> None:
+    assert run(["--help"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert len(lines) < 24 and max(map(len, lines)) <= 80 and "tenure help --all" in lines[-1]
+    everyday = {line.split()[0] for line in lines if line.startswith("  ")}
+    assert len(everyday) == 12 and everyday < set(app.sources)
+    assert run(["help", "--all"]) == 0
+    listed = {line.split()[0] for line in capsys.readouterr().out.splitlines() if line.startswith("  ")}
+    assert set(app.sources) <= listed
+
+
 def test_dev_group_help_describes_its_own_options(capsys: Out) -> None:
     assert run(["dev", "--help"]) == 0
     assert "--no-agents only the sidecars start" in " ".join(capsys.readouterr().out.split())
 
 
 def test_page_command_is_hidden_alias_of_dashboard_command(capsys: Out) -> None:
-    assert run(["--help"]) == 0
+    assert run(["help", "--all"]) == 0
     listed = [line.split()[0] for line in capsys.readouterr().out.splitlines() if line.strip()]
     assert "dashboard" in listed and "page" not in listed
     assert run(["dashboard", "--help"]) == 0

@@ -30,7 +30,7 @@ def tenure(*arguments: str, cwd: Path | None = None, **environment: str) -> subp
 
 
 def test_help_names_the_commands_and_the_exit_statuses() -> None:
-    shown = tenure("--help")
+    shown = tenure("help", "--all")
     assert shown.returncode == 0
     for word in ("serve", "dev", "it may have", "4 no sidecar"):
         assert word in " ".join(shown.stdout.split())

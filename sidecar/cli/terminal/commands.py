@@ -191,7 +191,7 @@ class Command(click.Command):
         if self.common:
             names = ", ".join(f"--{name.replace('_', '-')}" for name in self.common)
             formatter.write_paragraph()
-            formatter.write_text(f"Shared options (see 'tenure --help'): {names}.")
+            formatter.write_text(f"Shared options (see 'tenure help --all'): {names}.")
 
     def format_arguments(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Do nothing. ``format_options`` prints the arguments, because click before 8.5 never calls this method."""

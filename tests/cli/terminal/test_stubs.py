@@ -24,7 +24,7 @@ def test_every_request_type_maps_to_its_rpc_method(name: str) -> None:
 
 @pytest.mark.process
 def test_help_imports_commands_but_no_generated_module() -> None:
-    script = "import sys; from sidecar.cli.app import run; run(['--help']); print(*sys.modules)"
+    script = "import sys; from sidecar.cli.app import run; run(['help', '--all']); print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60)
     modules = set(done.stdout.splitlines()[-1].split())
     assert "sidecar.cli.switches" in modules
