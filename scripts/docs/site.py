@@ -5,7 +5,7 @@ The pages are written for GitHub, so this script first adapts a copy of them:
 * The navigation lists the pages in the order in which the index, docs/README.md, links to them.
 * A linked file outside docs/ becomes a page under repository/, so the site needs no public URL of the repository.
 
-The addresses of moved pages then get redirects.
+The addresses of moved pages then get redirects, and coding assistants get llms.txt with the pages as Markdown.
 """
 
 from __future__ import annotations
@@ -24,6 +24,13 @@ ROOT = Path(__file__).resolve().parents[2]
 SECTIONS = ("start", "guide", "operate", "reference", "design")
 IMAGES = {".png", ".svg", ".jpg", ".gif"}
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
+LLMS_INTRODUCTION = """\
+# Tenure
+
+> A sidecar that runs scheduled jobs for replicated AI agents, with durable steps, effects, budgets and kill switches.
+
+Before you write a handler, read [the rules for a safe handler](start/handler-rules.md). Tenure's packages are on no
+public index, so never install them by name."""
 # Code is matched first, so that nothing inside it is taken for a comment or a link.
 MARKUP = re.compile(
     r"^ *```.*?^ *```$|`[^`\n]*`|(?P<comment><!--.*?-->)|\]\((?!\w+:)(?P<path>[^)\s#]+)(?P<anchor>#[^)\s]*)?\)",
@@ -144,6 +151,20 @@ def prepare(root: Path, build: Path) -> None:
     (build / "zensical.toml").write_text(settings.replace("nav = []", f'nav = ["README.md"{entries}]'))
 
 
+def write_llms_txt(source: Path, site: Path) -> None:
+    """Serve each page's Markdown, and list the pages in llms.txt with their descriptions from the index."""
+    shutil.copytree(source, site, dirs_exist_ok=True)
+    index = (source / "README.md").read_text()
+    lines = [LLMS_INTRODUCTION]
+    for section, pages in read_navigation(ROOT / "docs").items():
+        lines += ["", f"## {section.capitalize()}", ""]
+        for page in pages:
+            title = re.findall(r"^# (.+)", (source / page).read_text(), re.MULTILINE)[0]
+            contents = re.findall(rf"\({re.escape(page)}\)[^|\n]*\| (.+) \|$", index, re.MULTILINE)
+            lines.append(": ".join([f"- [{title}]({page})", *contents[:1]]))
+    (site / "llms.txt").write_text("\n".join(lines) + "\n")
+
+
 def main() -> None:
     build = ROOT / "build/docs"
     try:
@@ -154,6 +175,7 @@ def main() -> None:
     if subprocess.run([zensical, "build", "--strict"], cwd=build, check=False, timeout=300).returncode:
         sys.exit("The site was not built. The paths above are those of docs/; repository/ stands for the checkout.")
     write_redirects(ROOT / "docs", build / "site")
+    write_llms_txt(build / "source", build / "site")
     print("To read it, run: python3 -m http.server --bind 127.0.0.1 --directory build/docs/site")
 
 

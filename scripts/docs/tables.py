@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from scripts.docs.markdown import escape, table
@@ -11,6 +11,10 @@ from sidecar.config.settings import SETTINGS, format_defaults, is_tuning
 from sidecar.services.calls import errors
 
 REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference"
+COMMON = (
+    "node_id", "cluster_id", "peers", "bootstrap", "data_dir", "backup_dir", "peer_tls_cert", "peer_tls_key",
+    "peer_tls_ca", "hooks_allowed",
+)  # fmt: skip
 
 
 def replace_tables(name: str, *tables: str) -> str:
@@ -25,20 +29,21 @@ def replace_tables(name: str, *tables: str) -> str:
     return text
 
 
-def setting_rows(*, tuning: bool) -> Iterator[list[str]]:
+def setting_rows(names: Iterable[str]) -> Iterator[list[str]]:
     defaults = format_defaults()
-    for name, info in SETTINGS.items():
-        if is_tuning(name) == tuning:
-            limits = [f"{bound:,}" for bound in info.bounds or ()]
-            default = f"{int(defaults[name]):,}" if tuning else defaults[name].removeprefix("(none)")
-            yield [f"`{name}`", default, *limits, escape(info.description)]
+    for name in names:
+        limits = [f"{bound:,}" for bound in SETTINGS[name].bounds or ()]
+        default = f"{int(defaults[name]):,}" if limits else defaults[name].removeprefix("(none)")
+        yield [f"`{name}`", default, *limits, escape(SETTINGS[name].description)]
 
 
 def render_settings() -> str:
+    others = (name for name in SETTINGS if name not in COMMON and not is_tuning(name))
     return replace_tables(
         "settings.md",
-        table(["setting", "default", "meaning"], setting_rows(tuning=False)),
-        table(["setting", "default", "from", "to", "meaning"], setting_rows(tuning=True)),
+        table(["common setting", "default", "meaning"], setting_rows(COMMON)),
+        table(["setting", "default", "meaning"], setting_rows(others)),
+        table(["setting", "default", "from", "to", "meaning"], setting_rows(filter(is_tuning, SETTINGS))),
     )
 
 

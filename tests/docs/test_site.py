@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from pathlib import Path
 
 import pytest
 
-from scripts.docs.site import ManualError, adapt_syntax, prepare
+from scripts.docs.site import ROOT, ManualError, adapt_syntax, prepare, write_llms_txt
 
 INDEX = "# Manual\n\n[How](guide/a.md#how) [B](guide/b.md) [A](guide/a.md) [First](start/first.md)\n"
 
@@ -52,6 +53,20 @@ def test_linked_files_of_the_repository_become_pages(tmp_path: Path) -> None:
         (source / "repository/bench/README.md").read_text().endswith("\n[x](../ci/run.py.md) [y](../../guide/b.md)\n")
     )
     assert "py\npass\n" in (source / "repository/ci/run.py.md").read_text()
+
+
+def test_llms_txt_links_to_the_markdown_of_every_page(tmp_path):
+    prepare(ROOT, tmp_path)
+    write_llms_txt(tmp_path / "source", tmp_path / "site")
+    links = re.findall(r"\]\(([^)#]+)", (tmp_path / "site/llms.txt").read_text())
+    assert {ROOT / "docs" / link for link in links} == set(ROOT.glob("docs/*/*.md"))
+    pages = [(tmp_path / "site" / link).read_text() for link in links]
+    assert "@tenure.effect" in pages[0] and len(pages[0].split()) < 1_000
+
+
+def test_guides_stay_short():
+    words = {page.name: len(page.read_text().split()) for page in ROOT.glob("docs/guide/*.md")}
+    assert max(words.values()) <= 800 and sum(words.values()) <= 11_000, words
 
 
 def test_comments_are_removed_and_code_is_kept(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from scripts.dist import ROOT, SUMS, VERSIONS
 
 pytestmark = pytest.mark.process
 
-WHEELS = {f"{name}-{__version__}-py3-none-any.whl" for name in ("tenure", "tenure_sidecar")}
+WHEELS = {f"{name}{__version__}-py3-none-any.whl" for name in ("tenure-", "tenure_sidecar-")}
 
 
 @pytest.fixture
