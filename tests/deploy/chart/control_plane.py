@@ -8,6 +8,7 @@ import secrets
 import socket
 import ssl
 import subprocess
+import sys
 import time
 import urllib.request
 from contextlib import ExitStack, suppress
@@ -64,7 +65,8 @@ class ControlPlane(ExitStack):
         self.folder, self.token, self.config = folder, secrets.token_hex(), folder / "kubeconfig"
         self.network, self.prefix, self.services = NETWORKS[family]
         self.address = self.network.format(0, 1)
-        self.environment = {"PATH": os.environ["PATH"], "HOME": str(folder), "KUBECONFIG": str(self.config)}
+        path = f"{sys.prefix}/bin:{os.environ['PATH']}"
+        self.environment = {"PATH": path, "HOME": str(folder), "KUBECONFIG": str(self.config)}
         self.url = f"https://{in_url(self.address)}"
         write_certificates(folder, "kubernetes", {"api": [self.address]})
         trusted = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=folder / "ca.pem"))

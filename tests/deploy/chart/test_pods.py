@@ -116,7 +116,7 @@ def test_no_effect_repeats_from_install_to_restore(cluster, counter):
         cluster.paste(documented("voters.restore=true"))
         cluster.rolled_out("statefulset/tenure2")
         restored = cluster.pod("tenure2-0")
-        restored.exec("tenure job retry order --tenant team --state held --nothing-since-backup --reason checked")
+        restored.exec("tenure job retry team/order --all --state held --nothing-since-backup --yes --reason checked")
         restored.exec("tenure resume --fleet --reason restored")
 
 
