@@ -18,12 +18,11 @@ import threading
 import tomllib
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 from scripts.dist import ROOT, SUMS, find_helm, read_version
-from tests.docs.page import Part, parts
-from tests.docs.test_pages import Reader
+from tests.docs.page import split_readme
+from tests.docs.reader import Reader
 
 README = ROOT / "README.md"
 LIMIT_S = 120.0
@@ -56,24 +55,10 @@ def verify_checksums(dist: Path) -> None:
     assert actual == set((dist / SUMS).read_text().splitlines())
 
 
-def split_readme() -> tuple[str, list[Part]]:
-    """Return the README's install commands, and the reader's steps after them."""
-    steps = list(parts(README))
-    at = [(step.kind, step.text) for step in steps].index(("elsewhere", "scripts/check_install.py"))
-    # The directive `with` would put the checkout's own environment on the PATH.
-    return steps[at + 1].text, [step for step in steps[at + 2 :] if step.kind != "with"]
-
-
 async def run_first_job(project: Path, path: str) -> None:
     reader = Reader(README, project)
     reader.environment["PATH"] = f"{path}:{reader.environment['PATH']}"
-    try:
-        for step in split_readme()[1]:
-            await reader.read(step)
-    finally:
-        async with AsyncExitStack() as closing:
-            for terminal in reader.terminals.values():
-                closing.push_async_callback(terminal.close)
+    await reader.work_through(split_readme()[2])
 
 
 def check(checkout: Path, commands: str, environment: Mapping[str, object]) -> None:
@@ -116,7 +101,7 @@ def check_readme(home: Path) -> None:
         if (ROOT / name).is_file():
             (checkout / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, checkout / name)
-    check(checkout, split_readme()[0], {})
+    check(checkout, split_readme()[1], {})
 
 
 def check_dist(home: Path) -> None:
@@ -128,7 +113,7 @@ def check_dist(home: Path) -> None:
     assert f"tenure:{version}" in run([find_helm(), "template", f"tenure-chart-{version}.tgz"], dist)
     (home / "lowest.txt").write_text("\n".join(lowest_versions()))
     # Adapt the README's commands, so that the project also gets the other packages that they install.
-    commands, uv = split_readme()[0], f"--compile-bytecode --python '{sys.executable}' --constraints ../lowest.txt"
+    commands, uv = split_readme()[1], f"--compile-bytecode --python '{sys.executable}' --constraints ../lowest.txt"
     for old, new in {
         "-m venv": "-m venv --without-pip",
         "pip install": f"uv pip install '{CONFLICTING}'",

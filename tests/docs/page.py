@@ -42,6 +42,7 @@ HERE = Path(__file__).resolve().parent
 SCRIPTS = {
     HERE.parents[1] / "README.md": HERE / "readme.script",
     HERE.parents[1] / "docs/start/install.md": HERE / "install.script",
+    HERE.parents[1] / "docs/start/tutorial.md": HERE / "tutorial.script",
 }
 ASSIGNED = re.compile(r"(?:^|[ ;])([A-Z][A-Z0-9_]*)=")
 
@@ -61,6 +62,13 @@ class Part:
 
 def parts(page: Path) -> Iterator[Part]:
     return _scripted(page, SCRIPTS[page]) if page in SCRIPTS else _written(page)
+
+
+def split_readme() -> tuple[list[Part], str, list[Part]]:
+    """Return the README's steps in the checkout, its install commands, and the steps of its first job."""
+    steps = list(parts(HERE.parents[1] / "README.md"))
+    at = [(step.kind, step.text) for step in steps].index(("elsewhere", "scripts/check_install.py"))
+    return steps[:at], steps[at + 1].text, steps[at + 2 :]
 
 
 def _scripted(page: Path, script: Path) -> Iterator[Part]:

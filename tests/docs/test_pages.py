@@ -3,128 +3,24 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
-import sys
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import grpc.aio
 import pytest
-from tenure.v1.cluster_pb2 import GetStatusRequest
-from tenure.v1.cluster_pb2_grpc import ClusterServiceStub
 
 from scripts.docs.reference import NOTICE
-from sidecar.core.kernel.levels import LEVEL
-from tests.docs.page import ABOUT_A_BLOCK, ASSIGNED, Part, filled_in, parts
-from tests.docs.terminal import Terminal
-from tests.support.waiting import eventually
+from tests.docs.page import parts, split_readme
+from tests.docs.reader import Reader
 
 pytestmark = pytest.mark.process
 
 ROOT = Path(__file__).resolve().parents[2]
-SNIPPET = Path(__file__).with_name("snippet.py")
-BIN = Path(sys.executable).parent
 PAGES = subprocess.run(["git", "ls-files", "*.md"], cwd=ROOT, capture_output=True, check=True, text=True).stdout.split()
-# Besides tests, which are files of the project.
-ELSEWHERE = {"Docker", "Kubernetes", "Celery", "systemd"}
 # tests/typescript works through these pages.
 NEED_NODE = {"clients/typescript/README.md", "docs/guide/typescript.md"}
-
-
-class Reader:
-    """Works through one page, with as many terminals as it says."""
-
-    def __init__(self, page: Path, folder: Path) -> None:
-        self.page, self.folder = page, folder
-        self.environment = {"HOME": str(folder), "USER": "you", "PATH": "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"}
-        # Other tests share the processors: a leader that gets none for a second is no subject of a page.
-        self.environment |= {"TENURE_ELECTION_MIN_MS": "3000", "TENURE_ELECTION_MAX_MS": "6000"}
-        self.terminals: dict[str, Terminal] = {}
-        self.terminal = "first"
-        self.values: dict[str, str] = {}
-        self.next: dict[str, str] = {}  # what comments have said about the next block
-        self.snippets = 0
-
-    @property
-    def here(self) -> Terminal:
-        if self.terminal not in self.terminals:
-            self.terminals[self.terminal] = Terminal(self.folder, self.environment)
-        return self.terminals[self.terminal]
-
-    async def read(self, part: Part) -> None:
-        match part.kind:
-            case "with":
-                await self.cluster(part.text)
-            case "terminal":
-                self.terminal = part.text
-            case "do" | "start":
-                await self.here.paste(part.text, stays=part.kind == "start")
-                for name in ASSIGNED.findall(part.text) if part.kind == "do" else ():
-                    await self.here.paste(f'echo "${name}"')
-                    self.values[name] = self.here.output.strip()
-            case "key":
-                await self.here.press(part.text)
-            case "says":
-                await self.here.says(part.text)
-            case "paste":
-                await self.here.paste(await self.here.says(part.text))
-            case kind if kind in ABOUT_A_BLOCK:
-                self.next[kind] = part.text
-            case language:
-                told, self.next = self.next, {}
-                if who := told.get("elsewhere"):
-                    assert who in ELSEWHERE or (ROOT / who).is_file(), f"there is no {who}"
-                else:
-                    await self.block(language, part.text, told)
-
-    async def block(self, language: str, text: str, told: dict[str, str]) -> None:
-        if "save" in told:
-            (self.folder / told["save"]).write_text(text + "\n")
-        elif language == "sh":
-            await self.here.paste(filled_in(text, self.values), stays="stays" in told)
-        elif language == "python":
-            self.snippets += 1
-            files = [self.folder / f".{name}{self.snippets}.py" for name in ("before", "snippet")]
-            for file, code in zip(files, (told.get("before", ""), text), strict=True):
-                file.write_text(code + "\n")
-            await self.here.paste(" ".join(map(str, (BIN / "python", SNIPPET, *files))), stays="stays" in told)
-
-    async def cluster(self, command: str) -> None:
-        self.environment["PATH"] = f"{BIN}:{self.environment['PATH']}"
-        if command == "tenure":
-            return
-        running = self.terminals["cluster"] = Terminal(self.folder, self.environment)
-        await running.paste(f"{command} --plain", stays=True)
-        await running.says("(?s)(: ready.*){3}")
-        self.environment["TENURE_ADDRESS"] = re.findall(r"TENURE_ADDRESS=(\S+)", running.output)[0]
-        # A new cluster raises its feature level within a second, which is faster than a reader but not than this test.
-        async with grpc.aio.insecure_channel(self.environment["TENURE_ADDRESS"].split(",")[0]) as channel:
-
-            async def has_its_level() -> bool:
-                status = await ClusterServiceStub(channel).GetStatus(GetStatusRequest(), timeout=10)
-                return status.feature_level.level == LEVEL
-
-            await eventually(has_its_level)
-
-
-@asynccontextmanager
-async def reading(page: Path) -> AsyncIterator[Reader]:
-    """The reader sits in a checkout, where everything is installed."""
-    with TemporaryDirectory(prefix="t-") as name:  # short, as the path of a socket has a limit
-        folder = Path(name)
-        for each in os.listdir(ROOT):
-            if not each.startswith(".") or each == ".venv":
-                (folder / each).symlink_to(ROOT / each)
-        reader = Reader(page, folder)
-        try:
-            yield reader
-        finally:
-            async with AsyncExitStack() as closing:  # all of them, also if one ends badly
-                for terminal in reader.terminals.values():
-                    closing.push_async_callback(terminal.close)
+# tests/recipes works through this one.
+TUTORIAL = "docs/start/tutorial.md"
 
 
 def has_blocks(name: str) -> bool:
@@ -132,11 +28,12 @@ def has_blocks(name: str) -> bool:
     return not (ROOT / name).read_text().startswith(NOTICE) and any(part.is_block for part in parts(ROOT / name))
 
 
-@pytest.mark.parametrize("name", [name for name in PAGES if name not in NEED_NODE and has_blocks(name)])
+@pytest.mark.parametrize("name", [name for name in PAGES if name not in NEED_NODE | {TUTORIAL} and has_blocks(name)])
 async def test_documented_commands_and_snippets_work(name: str) -> None:
-    async with reading(ROOT / name) as reader:
-        for part in parts(reader.page):
-            try:
-                await reader.read(part)
-            except AssertionError as error:
-                raise AssertionError(f"{name}:{part.line}: {error}") from None
+    # The first job needs pydantic-ai, so scripts/check_install.py runs it after the README's install commands.
+    steps = split_readme()[0] if name == "README.md" else parts(ROOT / name)
+    with TemporaryDirectory(prefix="t-") as folder:  # short, as the path of a socket has a limit
+        for each in os.listdir(ROOT):  # the reader sits in a checkout, where everything is installed
+            if not each.startswith(".") or each == ".venv":
+                os.symlink(ROOT / each, Path(folder, each))
+        await Reader(ROOT / name, Path(folder)).work_through(steps)
