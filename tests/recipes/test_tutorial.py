@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from sidecar.dev.ports import free_ports
 from tests.docs.page import parts, split_readme
 from tests.docs.reader import ROOT, Reader
 
@@ -24,9 +25,9 @@ def test_tutorial_extends_the_readmes_install_commands() -> None:
         assert command in install
 
 
-async def test_tutorial_repeats_no_reply_or_model_call(unused_tcp_port_factory) -> None:
+async def test_tutorial_repeats_no_reply_or_model_call() -> None:
     pytest.importorskip("pydantic_ai", reason="make test-frameworks")
-    stand_in, service, peer = (str(unused_tcp_port_factory()) for _ in range(3))
+    stand_in, service, peer = map(str, free_ports(3))
     local = {"8025": stand_in, "8000": service, "https://hooks.slack.com": f"http://127.0.0.1:{stand_in}"}
     local |= {f"HOST{node}": f"127.7.1.{node}:{peer}" for node in (1, 2, 3)}
     pattern = re.compile("|".join(map(re.escape, local)))
