@@ -1,4 +1,4 @@
-"""The chart's certificate job, against a fake server for Secrets. `make test-chart-live` uses a real one."""
+"""The chart's certificate job, against a fake server for Secrets. `make test-pods` uses a real one."""
 
 from __future__ import annotations
 

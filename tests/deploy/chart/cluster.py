@@ -50,7 +50,6 @@ class Pod:
 class Cluster:
     def __init__(self, plane):
         self.plane, self.kubectl, self.until = plane, plane.kubectl, plane.until
-        self.may_restart = set()  # names of containers
 
     def apply(self, release="tenure", check=True, **values):
         words = f"upgrade --install {release} {CHART} --reuse-values --values=-"
@@ -76,7 +75,7 @@ class Cluster:
         ]
         for pod in found:
             for each in pod.status.get("initContainerStatuses", []) + pod.status.get("containerStatuses", []):
-                crashed = each["restartCount"] and each["name"] not in self.may_restart
+                crashed = each["restartCount"]
                 assert not crashed, f"{pod.name} crashed: {each}\n{pod.log(each['name'], previous=True)}"
         return [pod for pod in found if re.fullmatch(pattern, pod.name)]
 

@@ -14,11 +14,12 @@ from tests.deploy.chart.control_plane import DEADLINE_S, in_url
 from tests.deploy.chart.counter import AGENT, Counter
 from tests.docs.page import parts
 
-# The holder of the lease prints its token. It ends with an error if it ever loses the lease.
+# The holder of the lease prints its token. It ends with an error if it ever loses the lease. It needs the long
+# grace period, because only that protects an agent whose last voter exits while it reattaches (docs/operate/scale.md).
 HOLDER = """
 import signal, sys, time, tenure
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-with tenure.connect_sync(connect_timeout=300, ttl_ms=300_000) as client:
+with tenure.connect_sync(connect_timeout=300, ttl_ms=300_000, disconnect_grace_ms=300_000) as client:
     print("connected")
     with client.lease("one", wait=3600) as lease:
         print("token", lease.token)
@@ -174,7 +175,6 @@ def test_agents_scale_and_outlive_their_voters(cluster):
         for probe in ("startupProbe", "livenessProbe"):
             get = pod.spec["initContainers"][0][probe]["httpGet"]
             assert cluster.plane.answers(f"http://{in_url(pod.status['podIP'])}:{get['port']}{get['path']}")
-    cluster.may_restart.add("agent")  # the holder may give up its lease when the last voter exits
     cluster.kubectl("uncordon -l kubernetes.io/hostname")
     cluster.rolled_out()
     assert new_token(cluster) > int(held)
