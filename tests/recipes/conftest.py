@@ -19,4 +19,5 @@ os.environ.update(
     LITELLM_LOCAL_MODEL_COST_MAP="true",
     LITELLM_MODE="PRODUCTION",  # Otherwise LiteLLM loads a .env file.
     OPENAI_AGENTS_DISABLE_TRACING="true",
+    PYDANTIC_AI_NO_VERSION_CHECK="1",
 )

@@ -94,7 +94,7 @@ def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:
     if job is not None and takes_links and notify == notify_of(job.spec) != job.trusted_notify:
         yield (
             "approval.notify: this address gets no approval links and no payloads, because it was set by an agent, "
-            "from code, or before the upgrade to 0.3.0 was finished. An operator can confirm the address: "
+            "from code, or under an older release. An operator can confirm the address: "
             f"tenure approval trust {quote(f'{job.tenant}/{job.name}')} URL"
         )
     if job is not None and job.trusted_notify and notify == notify_of(job.spec) != job.trusted_notify:
