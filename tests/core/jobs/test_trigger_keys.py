@@ -5,8 +5,9 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.jobs import trimmed
 from sidecar.core.jobs.occurrence_rows import OccurrenceState, ResultType, row_key
+from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.results import OccurrenceCreated, Reason, TriggerRepeated
-from tests.core.job_world import DAY_MS, World
+from tests.core.job_world import DAY_MS, WHO, World
 
 
 def is_repeat_of(result, first):
@@ -25,6 +26,13 @@ def test_key_outlasts_history_and_job():
     assert is_repeat_of(world.trigger(key="a"), first) and world.row is None
     world.wait(DAY_MS)
     assert type(world.trigger(key="a")) is OccurrenceCreated
+
+
+def test_repeated_key_writes_no_audit_row():
+    world = World(level=4)
+    for key in "aaba":
+        world.do(c.TriggerJob(tenant="t", name="j", key=key, **WHO), Author("bot", Role.AGENT, "", "TriggerJobOnce"))
+    assert len(list(world.machine.audit_entries())) == 2
 
 
 def test_key_lasts_as_long_as_held_occurrence():

@@ -8,7 +8,7 @@ Rules
   * A full partition evicts its oldest row. When the whole log is full, the largest partition evicts a row.
   * Among agents' deletions of the last 30 days, that of the job with the shortest life is evicted first. So creating
     and deleting many jobs does not hide the deletion of an established one.
-  * Applying a job without changing it writes no row.
+  * Applying a job without changing it writes no row, and neither does repeating a trigger's key.
 """
 
 from __future__ import annotations
@@ -124,8 +124,6 @@ def detail_of(result: object) -> str:
         return f"descendants revoked: {len(result.descendants)}"
     if isinstance(result, ActionDecided | StepsDropped):
         return result.summary
-    if isinstance(result, TriggerRepeated):
-        return "repeated key, nothing started"
     if isinstance(result, PauseOverridden):
         return f"overrode pause {', '.join(result.switches)}"
     return f"{result.job}: {format_change(result.before, result.after)}" if isinstance(result, RunCorrected) else ""
@@ -152,6 +150,8 @@ class Audit(Part):
         return {AuditOperation: lambda _: Done(revision=self._context.revision)}
 
     def on_authored(self, by: Author, command: Command, result: Result) -> None:
+        if isinstance(result, TriggerRepeated):
+            return
         objects: dict[str, list[str]] = {}
         if isinstance(result, JobsApplied):
             for job in result.jobs:
