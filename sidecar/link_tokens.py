@@ -9,12 +9,10 @@ from __future__ import annotations
 import re
 import secrets
 
-DEV_LINK_NAME = "dev-page"
-
 
 def generate_link_name() -> str:
     return f"page-{secrets.token_hex(4)}"
 
 
 def is_link_name(name: str) -> bool:
-    return name == DEV_LINK_NAME or re.fullmatch("page-[0-9a-f]{8}", name) is not None
+    return re.fullmatch("dev-page|page-[0-9a-f]{8}", name) is not None

@@ -11,7 +11,7 @@ from tenure.v1 import access_pb2, access_pb2_grpc
 
 from sidecar.core.kernel.levels import Feature
 from sidecar.dev.errors import DevError
-from sidecar.link_tokens import DEV_LINK_NAME
+from sidecar.link_tokens import generate_link_name
 
 if TYPE_CHECKING:
     from sidecar.dev.cluster import DevCluster
@@ -27,7 +27,7 @@ async def announce_dashboard(cluster: DevCluster, seen: Observed) -> None:
     name, node = next(iter(cluster.nodes.items()))
     token = f"tenure_{secrets.token_urlsafe(TOKEN_BYTES)}"
     request = access_pb2.CreateTokenRequest(
-        name=DEV_LINK_NAME,
+        name=generate_link_name(),  # A cluster that was kept still has the token of its previous start.
         role=access_pb2.ACCESS_ROLE_ADMIN,
         sha256=hashlib.sha256(token.encode()).digest(),
         expires_after_ms=EXPIRES_MS,

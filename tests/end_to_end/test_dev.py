@@ -30,11 +30,11 @@ READY_S = 60.0
 class Dev:
     """A development cluster in a process of its own."""
 
-    def __init__(self, state: Path, output: str = "output.txt", terminal: int | None = None) -> None:
+    def __init__(self, state: Path, output: str = "output.txt", terminal: int | None = None, options=()) -> None:
         """``terminal``: a descriptor that it writes to instead of the file."""
         self.state, self.folder = state, StateDir(state)
         self.output = state.with_name(output)
-        command = [sys.executable, "-m", "sidecar", "dev", "--plain", "--state-dir", str(state)]
+        command = [sys.executable, "-m", "sidecar", "dev", "--plain", "--state-dir", str(state), *options]
         with self.output.open("w") as written:
             shown = written.fileno() if terminal is None else terminal
             self.process = subprocess.Popen(command, stdout=shown, stderr=written, stdin=subprocess.DEVNULL)
@@ -138,6 +138,16 @@ async def test_dev_exports_addresses_and_dashboard_url(dev: Dev) -> None:
     async with tenure.connect(addresses) as client:
         with pytest.raises(tenure.PermissionDenied, match="job digest is protected"):
             await client.delete_job("digest")
+
+
+async def test_kept_cluster_gets_a_dashboard_link_again(tmp_path: Path) -> None:
+    for _ in range(2):
+        dev = Dev(tmp_path / "dev", options=("--keep", "--no-agents"))
+        try:
+            await eventually(lambda dev=dev: "#token=" in dev.output.read_text(), READY_S)
+        finally:
+            dev.process.terminate()
+            await dev.ended()
 
 
 async def test_blocked_terminal_does_not_stall_cluster(tmp_path: Path) -> None:
