@@ -44,16 +44,9 @@ def init(
     addresses = _parse_nodes(nodes)
     if wrong := [name for name in (cluster, *addresses) if not is_id(name)]:
         raise UsageError(f"the id {wrong[0]!r} must be {ID_ALLOWED}")
-    members = [node for node in addresses if os.path.lexists(out / f"{node}.pem")]
-    new = {node: [host.strip("[]")] for node, (host, _) in addresses.items() if node not in members}
     # Where a CA exists, its cluster may be running. A node that bootstrapped could then start a second one.
     joins = os.path.lexists(out / "ca.pem")
-    if taken := [node for node in new if os.path.lexists(out / node)] or ([] if new and joins else members):
-        message = f"{out} already has files of {', '.join(taken)}. Nothing was changed"
-        raise CliError(message, reason="FILE_EXISTS", todo="edit the files there, or give a new cluster another --out")
-    if joins and not members:
-        todo = "to add a node, also name the existing nodes; give a new cluster another --out"
-        raise CliError(f"{out} already holds a CA. Nothing was changed", reason="FILE_EXISTS", todo=todo)
+    new = {node: [addresses[node][0].strip("[]")] for node in _select_new(list(addresses), out, joins=joins)}
     if len(addresses) not in (range(CLUSTER_SIZES[-1] + 2) if joins else CLUSTER_SIZES):
         raise UsageError(f"a cluster has 1, 3, 5 or 7 nodes, not {len(addresses)}")
     peers = ",".join(f"{node}={host}:{port}" for node, (host, port) in addresses.items())
@@ -82,6 +75,19 @@ def init(
     print("  docker compose -f /etc/tenure/compose.yaml up --detach")
     if joins:
         print("The CA already existed, so bootstrap is off. To add a voter, see docs/operate/scale.md#add-a-voter")
+
+
+def _select_new(nodes: list[str], out: Path, *, joins: bool) -> list[str]:
+    """Return the nodes without a certificate. They must be all of a new cluster, or some of an existing one."""
+    new = [node for node in nodes if not (joins and os.path.lexists(out / f"{node}.pem"))]
+    taken = [node for node in new if os.path.lexists(out / node)]
+    if taken or not new:
+        message = f"{out} already has files of {', '.join(taken or nodes)}. Nothing was changed"
+        raise CliError(message, reason="FILE_EXISTS", todo="edit the files there, or give a new cluster another --out")
+    if joins and new == nodes:
+        todo = "to add a node, also name the existing nodes; give a new cluster another --out"
+        raise CliError(f"{out} already holds a CA. Nothing was changed", reason="FILE_EXISTS", todo=todo)
+    return new
 
 
 def _parse_nodes(words: Sequence[str]) -> dict[str, tuple[str, int]]:

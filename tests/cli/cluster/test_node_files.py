@@ -89,6 +89,15 @@ def test_bad_arguments_write_nothing(words):
     assert not contents()
 
 
+def test_init_keeps_certificates_whose_ca_is_elsewhere():
+    init("n1=a")
+    shutil.rmtree("prod/n1")
+    for name in ("ca.pem", "ca.key"):
+        Path("prod", name).rename(name)
+    before = contents()
+    assert init("n1=a") == 1 and contents() == before
+
+
 def test_init_does_not_recreate_deleted_directories():
     init("n1=a")
     shutil.rmtree("prod/n1")
