@@ -107,7 +107,7 @@ run: $(VENV)/.run  ## three sidecars, three agents and their jobs on this machin
 # The first two use more workers than two cores, because many of their tests wait for sockets and processes.
 pytest = $(BIN)/python -m pytest -q --dist worksteal --ignore tests/examples/test_other_languages.py
 
-test: $(VENV)/.dev  ## the fast tests, and a few with three real nodes; three to four minutes
+test: $(VENV)/.dev  ## the fast tests, and a few with three real nodes; three to seven minutes
 	@$(pytest) -n 3 -m 'quick or not (process or slow or sim)' $(TESTS)
 
 lint: $(VENV)/.dev  ## ruff: rules and format

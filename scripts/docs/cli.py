@@ -1,4 +1,4 @@
-"""Render docs/reference/cli.md from the definitions that ``tenure --help`` prints."""
+"""Render docs/reference/cli.md from the definitions that ``tenure help`` prints."""
 
 from __future__ import annotations
 
