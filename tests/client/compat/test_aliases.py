@@ -6,7 +6,6 @@ import ast
 import pickle
 import subprocess
 import sys
-from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -18,6 +17,7 @@ from tenure import testing
 from tenure._compat.aliases import ALIASES
 
 from chaos.sim import releases
+from tests.client.compat.released_names import list_public_names, read_names
 
 PACKAGE = Path(tenure.__file__).parent
 
@@ -31,39 +31,12 @@ REMOVED = {
 # Older versions of grpcio-tools wrote these into each stub, for a version check that the stubs no longer make.
 REMOVED_FROM_STUBS = {"GRPC_GENERATED_VERSION", "GRPC_VERSION"}
 # Modules that cannot be imported without an optional package. Their source is read instead.
-OPTIONAL = {"temporal": "temporalio"}
-
-
-def parse_release(release: str) -> dict[str, ast.Module]:
-    """Return the modules of a released client by their names relative to ``tenure``. The package itself is ""."""
-    package = releases.get(release).folder / "clients/python/src/tenure"
-    found = {}
-    for path in sorted(package.rglob("*.py")):
-        parts = [part for part in path.relative_to(package).with_suffix("").parts if part != "__init__"]
-        if not any(part.startswith("_") and part not in ("__main__", "_exports") for part in parts):  # private
-            found[".".join(parts)] = ast.parse(path.read_text())
-    return found
-
-
-def list_definitions(statements: list[ast.stmt]) -> Iterator[str]:
-    """Yield the names that the statements define or list in ``__all__``. Imported names do not count."""
-    for node in statements:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            yield node.name
-        elif isinstance(node, ast.AnnAssign) and node.value is not None:
-            yield ast.unparse(node.target)
-        elif isinstance(node, ast.Assign):
-            for target in node.targets:
-                stored = (each for each in ast.walk(target) if isinstance(each, ast.Name))
-                yield from (each.id for each in stored if isinstance(each.ctx, ast.Store))
-                if ast.unparse(target) == "__all__":
-                    yield from ast.literal_eval(node.value)
-        elif isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
-            yield from list_definitions(node.orelse)
-
-
-def list_public_names(tree: ast.Module) -> set[str]:
-    return {name for name in list_definitions(tree.body) if not name.startswith("_")}
+OPTIONAL = {
+    "frameworks.langchain": "langchain",
+    "frameworks.openai_agents": "agents",
+    "frameworks.pydantic_ai": "pydantic_ai",
+    "temporal": "temporalio",
+}
 
 
 def is_importable(module: str) -> bool:
@@ -72,7 +45,7 @@ def is_importable(module: str) -> bool:
 
 def has_name(module: str, name: str) -> bool:
     if not is_importable(module):
-        return name in list_public_names(ast.parse((PACKAGE / f"{module}.py").read_text()))
+        return name in list_public_names(ast.parse((PACKAGE / f"{module.replace('.', '/')}.py").read_text()))
     return hasattr(import_module(f"tenure.{module}".rstrip(".")), name)
 
 
@@ -83,13 +56,13 @@ def run_python(program: str) -> None:
 @pytest.mark.parametrize("release", releases.RELEASES)
 def test_released_modules_and_names_can_be_imported(release: str) -> None:
     missing = []
-    for module, tree in parse_release(release).items():
+    for module, released in read_names(release).modules.items():
         if module == "__main__":
             assert find_spec("tenure.__main__")
             continue
         if is_importable(module):
             import_module(f"tenure.{module}".rstrip("."))
-        names = list_public_names(tree) - (REMOVED_FROM_STUBS if module.startswith("v1.") else set())
+        names = set(released) - (REMOVED_FROM_STUBS if module.startswith("v1.") else set())
         missing += [f"{module}:{name}" for name in sorted(names) if not has_name(module, name)]
     missing = [each for each in missing if each not in REMOVED]
     assert not missing, f"add rows to tenure/_compat/aliases.py (see its docstring) for {missing}"
@@ -97,35 +70,13 @@ def test_released_modules_and_names_can_be_imported(release: str) -> None:
 
 @pytest.mark.parametrize("release", releases.RELEASES)
 def test_exported_classes_keep_their_public_methods(release: str) -> None:
-    trees = parse_release(release)
-    classes = {
-        (module, node.name): node
-        for module, tree in trees.items()
-        for node in tree.body
-        if isinstance(node, ast.ClassDef)
-    }
-
-    def list_methods(module: str, name: str) -> Iterator[str]:
-        """Yield the methods and properties of a class, with those of its bases in the same module."""
-        if node := classes.get((module, name)):
-            yield from (each.name for each in node.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
-            for base in node.bases:
-                yield from list_methods(module, ast.unparse(base).partition("[")[0])
-
-    exported = [
-        (node.module.removeprefix("tenure."), alias.name)
-        for package in ("", "exports", "_exports", "testing", "postgres", "redis")
-        for node in (trees[package].body if package in trees else ())
-        if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("tenure.")
-        for alias in node.names
-    ]
-    assert ("client", "Client") in exported
-    missing = [
-        f"{module}:{name}.{method}"
-        for module, name in exported
-        for method in list_methods(module, name)
-        if not method.startswith("_") and not hasattr(getattr(import_module(f"tenure.{module}"), name), method)
-    ]
+    classes = read_names(release).classes
+    assert "client:Client" in classes
+    missing = []
+    for path, methods in classes.items():
+        module, _, name = path.partition(":")
+        current = getattr(import_module(f"tenure.{module}"), name)
+        missing += [f"{path}.{method}" for method in methods if not hasattr(current, method)]
     assert not missing
 
 
@@ -150,7 +101,7 @@ def test_released_attributes_of_a_run_can_be_assigned() -> None:
 
 def test_alias_table_is_sorted_and_maps_old_paths_to_current() -> None:
     assert list(ALIASES) == sorted(ALIASES, key=lambda old: old.split(":"))
-    released = {module for release in releases.RELEASES for module in parse_release(release)}
+    released = {module for release in releases.RELEASES for module in read_names(release).modules}
     for old, new in ALIASES.items():
         (old_module, _, old_name), (new_module, _, new_name) = old.partition(":"), new.partition(":")
         assert old_module in released, old
