@@ -25,7 +25,6 @@ DISK_BYTES = 512 << 20
 # The FS_IOC_SHUTDOWN ioctl of ext4 and xfs, and its flag that stops all writes, including those to the journal.
 SHUT_DOWN, NO_LOG_FLUSH = 0x8004587D, struct.pack("I", 2)
 TAMPERED = (sys.executable, "-m", tampered.__name__, "serve")
-LAST_RELEASE = list(releases.RELEASES)[-1]
 AGENTS = "agents"
 # Ways to disconnect agents from their sidecar: block traffic from the agents, block traffic to them, block both, or
 # drop the connections. When a connection is dropped, the sidecar notices immediately and the agent never does.
@@ -256,7 +255,7 @@ class OldVersions(Equipment):
     @staticmethod
     def missing() -> str:
         try:
-            releases.get(LAST_RELEASE)
+            releases.get(releases.LATEST_OF_LOWER_LEVEL)
         except releases.ReleaseError as error:
             return str(error)
         return ""
@@ -266,7 +265,7 @@ class OldVersions(Equipment):
         return SERVE if self._old else command
 
     def variables(self, node: str) -> Mapping[str, str]:
-        return releases.get(LAST_RELEASE).environment if node in self._old else {}
+        return releases.get(releases.LATEST_OF_LOWER_LEVEL).environment if node in self._old else {}
 
     async def set(self, node: str, amount: int) -> None:
         (self._old.add if amount else self._old.discard)(node)

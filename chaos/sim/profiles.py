@@ -10,7 +10,7 @@ import random
 from dataclasses import dataclass, replace
 from typing import Any
 
-from chaos.sim.releases import RELEASES
+from chaos.sim.releases import LATEST, LATEST_OF_LOWER_LEVEL, RELEASES
 
 MILLISECOND = 1_000
 SECOND = 1_000_000
@@ -241,7 +241,7 @@ _CLIENTS = replace(_JOBS, workers=0, programs=4, job_count=4, switch_weight=2)
 
 _UPGRADE = replace(
     _JOBS,
-    release=tuple(RELEASES)[-1],
+    release=LATEST_OF_LOWER_LEVEL,
     upgrade_after_ms=3_000,
     effects=True,
     agents=2,
@@ -695,7 +695,7 @@ PROFILES: dict[str, Profile] = {
         seconds=(9, 9),
     ),
     "upgrade": Profile(
-        "the latest release and the current code in one cluster: hosts are upgraded and rolled back under load",
+        "the previous feature level's release beside the current code: hosts are upgraded and rolled back under load",
         _UPGRADE,
         seconds=(14, 24),
     ),
@@ -705,11 +705,11 @@ PROFILES: dict[str, Profile] = {
         seconds=(14, 24),
     ),
     "members-upgrade": Profile(
-        "members are added, promoted and removed while hosts are upgraded from the latest release and rolled back",
+        "members are added, promoted and removed while hosts are upgraded by one feature level and rolled back",
         replace(
             _CORE,
             founders=3,
-            release=tuple(RELEASES)[-1],
+            release=LATEST_OF_LOWER_LEVEL,
             upgrade_after_ms=200,
             agents=0,
             faults=(*NET_FAULTS, *LIFE_FAULTS, ("power", 10), ("transfer", 10), ("snapshot", 10)),
@@ -720,3 +720,9 @@ PROFILES: dict[str, Profile] = {
     ),
     "quiet": Profile("no faults", Shape(), swarm=False, seconds=(6, 8)),
 }
+if LATEST != LATEST_OF_LOWER_LEVEL:
+    PROFILES["upgrade-same-level"] = Profile(
+        "like upgrade, but from the latest release, which has the feature level of the current code",
+        replace(_UPGRADE, release=LATEST),
+        seconds=(14, 24),
+    )

@@ -22,10 +22,13 @@ from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
 
+from sidecar.core.kernel import levels
+
 RELEASES = {
     "0.1.0": "bc82817ce8c647ef900f6281410baa129fe70168",
     "0.2.0": "9ecced3f6d12f08b91461a136df1e9ac29b4aba0",
     "0.3.0": "b06da115c587272a0cc10fdd447a3de0600c8795",
+    "0.4.0": "e8b983188f3d73c9cf059e4eceeaeaf05d35e753",
 }
 # Packages that the releases import but the current code does not. They are installed as test dependencies.
 PACKAGES = ("typer",)
@@ -47,6 +50,17 @@ class Release:
     version: str  # the version string that this release's sidecar reports in its status
     folder: Path
     environment: dict[str, str] = field(default_factory=dict)
+
+
+def level_of(release: str) -> int:
+    """Return the highest feature level that a release understands."""
+    numbers = {level: tuple(map(int, first.split("."))) for level, first in levels.RELEASES.items()}
+    return max(level for level, first in numbers.items() if first <= tuple(map(int, release.split("."))))
+
+
+LATEST = list(RELEASES)[-1]
+# The latest release from which an upgrade raises the feature level. It is LATEST once this version adds a level.
+LATEST_OF_LOWER_LEVEL = [name for name in RELEASES if level_of(name) < levels.LEVEL][-1]
 
 
 @functools.cache

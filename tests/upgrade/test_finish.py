@@ -14,7 +14,7 @@ import tenure
 from tenure.v1 import job_pb2, job_pb2_grpc
 
 from chaos.sim import releases
-from chaos.sim.nodes.versions import level_of
+from chaos.sim.releases import level_of
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from tests.cli.agent import agent
 from tests.support.waiting import eventually
@@ -26,7 +26,7 @@ DAMAGED = str(Path(__file__).with_name("damaged.py"))
 FINISH = ("cluster", "upgrade", "--finish", "--reason", "all is well")
 
 
-@pytest.mark.parametrize("name", releases.RELEASES)
+@pytest.mark.parametrize("name", [name for name in releases.RELEASES if level_of(name) < LEVEL])
 async def test_an_upgrade_is_finished_when_no_node_is_behind(name: str, tmp_path: Path) -> None:
     old, first = releases.get(name), level_of(name) == 1
     async with cluster(tmp_path / "c") as nodes:
@@ -57,6 +57,25 @@ async def test_an_upgrade_is_finished_when_no_node_is_behind(name: str, tmp_path
         await eventually(lambda: not late.running, STOP_S, "the older node stops")
         assert late.exit_status not in (0, None), late.log_tail(20)
         await damaged_and_repaired(nodes, "n3", tmp_path / "damage")  # on the same data folder
+
+
+async def test_rollback_within_a_level_outlasts_the_finish(tmp_path: Path) -> None:
+    # If no release has this version's level, a node of this version stands in for the old one.
+    old = releases.get(releases.LATEST) if level_of(releases.LATEST) == LEVEL else NOW
+    async with cluster(tmp_path / "c") as nodes:
+        await nodes.start_all(old)
+        assert await stopped_workers(nodes, "before", 2) == [True] * 2
+        for node in nodes.nodes:
+            await exchange(nodes, node)
+        status, said = await command(nodes, *FINISH)
+        assert status == 0, said
+        assert (await nodes.status("n1")).way_back == f"nodes can run release {RELEASES[LEVEL]} or a later one"
+
+        await nodes.stop("n3")
+        await nodes.start("n3", old)
+        await nodes.lead("n3")
+        assert await stopped_workers(nodes, "after", 4) == [True] * 4
+        await nodes.agree()
 
 
 async def damaged_and_repaired(nodes: Cluster, node: str, sign: Path) -> None:

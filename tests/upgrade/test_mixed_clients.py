@@ -17,8 +17,7 @@ import tenure
 from tenure.v1 import cluster_pb2, session_pb2
 
 from chaos.sim import releases
-from chaos.sim.nodes.versions import level_of
-from chaos.sim.releases import Release
+from chaos.sim.releases import Release, level_of
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.processes import tie_to_parent
 from tests.support.sidecars import sessions

@@ -114,7 +114,8 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
     name = path.rpartition(".")[2]
     if isinstance(old, dict) and isinstance(new, dict):
         missing = [f"{path}.{key} is gone" for key in old if key not in new]
-        both = (key for key in old if key in new)
+        growing = "duration_ms" if name == "periods" and old.get("open") else None
+        both = (key for key in old if key in new and key != growing)
         return missing + [
             each for key in both for each in differences(old[key], new[key], f"{path}.{key}", objects=objects)
         ]

@@ -6,7 +6,7 @@ import pytest
 
 from chaos.checking import check_history
 from chaos.sim import releases
-from chaos.sim.nodes.versions import level_of
+from chaos.sim.releases import level_of
 from sidecar.dev.relays import relay_environment
 from tests.support.sidecars import start_relay
 from tests.support.waiting import eventually

@@ -9,6 +9,7 @@ import pytest
 from chaos import __main__ as chaos
 from chaos.sim import releases
 from chaos.sim.nodes.versions import CURRENT_PACKAGE, SHARED, load_current, load_release
+from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
 from sidecar.core.commands import DeliverRun, OpenSession
 from sidecar.core.kernel.levels import LEVEL
@@ -34,7 +35,7 @@ def test_loaded_release_shares_only_port_interfaces_with_current_code(name: str)
 def test_missing_release_error_advises_git_fetch(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setitem(releases.RELEASES, tuple(releases.RELEASES)[-1], "f" * 40)
+    monkeypatch.setitem(releases.RELEASES, PROFILES["upgrade"].shape.release, "f" * 40)
     releases.get.cache_clear()
     load_release.cache_clear()
     try:
@@ -55,10 +56,16 @@ def test_values_convert_between_releases() -> None:
         old.from_current(DeliverRun(tenant="t", session="s", run="r", token=1))
 
 
+def test_a_profile_runs_the_latest_release() -> None:
+    assert releases.LATEST in {profile.shape.release for profile in PROFILES.values()}
+
+
 @pytest.mark.sim
-@pytest.mark.parametrize("profile", ["upgrade", "upgrade-first"])
+@pytest.mark.parametrize("profile", [name for name in PROFILES if name.startswith("upgrade")])
 def test_upgrade_profile_reaches_upgrade_and_rollback(profile: str) -> None:
-    wanted = {"upgraded", "put back to the release", f"feature level {LEVEL}", "an outdated release stopped"}
+    wanted = {"upgraded", "put back to the release", f"feature level {LEVEL}"}
+    if releases.level_of(PROFILES[profile].shape.release) < LEVEL:
+        wanted.add("an outdated release stopped")
     for seed in range(100):  # any change of the core deals the seeds anew
         outcome = simulate(profile, seed)
         assert outcome.violations == []

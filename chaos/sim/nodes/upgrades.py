@@ -3,6 +3,7 @@
 The cluster is bootstrapped on the old release. Whenever a host restarts, it may be upgraded or rolled back. Many runs
 eventually finish the upgrade: the hosts get the current code one by one, and after a delay the leader raises the
 feature level. From then on, a host that accidentally starts the old release must stop without harming the cluster.
+A release that has the feature level of the current code must never stop.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class Upgrades:
     def __init__(self, world: World) -> None:
         """Schedule the upgrade events. Raise ``ReleaseError`` if the code of the release is not available."""
         self._world, self._release = world, world.shape.release
-        load_release(self._release)
+        self._raises_level = load_release(self._release).level < LEVEL
         self._old: dict[str, bool] = {}  # host name -> True if the host runs the old release
         self._finishing = False
         self._all_since_us: int | None = None  # time since which all hosts have run the current code
@@ -53,7 +54,7 @@ class Upgrades:
         The threshold is half of ``upgrade_after_ms``, which leaves ample margin for clock drift.
         """
         since_us, enough_us = self._all_since_us, self._world.shape.upgrade_after_ms * MILLISECOND // 2
-        return since_us is not None and self._world.now_us - since_us > enough_us
+        return self._raises_level and since_us is not None and self._world.now_us - since_us > enough_us
 
     def _restart_random_host(self) -> None:
         """Restart a random host so that it can change its version. The other faults cause too few restarts."""

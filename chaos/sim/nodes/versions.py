@@ -106,6 +106,7 @@ class _MachineProxy:
 
     def __init__(self, target: Any, version: Version) -> None:
         self._target, self._to_current, self._from_current = target, version.to_current, version.from_current
+        self._highest_level = version.level
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._target, name)
@@ -130,7 +131,9 @@ class _MachineProxy:
         return self._target.effect_counts(self._from_current(row)) if self.level >= 3 else (0, 0)
 
     def jobs_with_history(self, tenant: str, prefix: str, after: str) -> Any:
-        return self._target.jobs_with_history(tenant, prefix, after, 100_000)
+        # Releases before 0.4.0 also take a limit.
+        limit = (100_000,) if self._highest_level < 4 else ()
+        return self._target.jobs_with_history(tenant, prefix, after, *limit)
 
     def is_restored(self, row: Occurrence) -> Any:
         return self.level >= 3 and self._target.is_restored(self._from_current(row))
@@ -140,12 +143,6 @@ class _MachineProxy:
 
     def has_path(self, row: Occurrence | Run) -> Any:
         return self.level >= 4 and self._target.has_path(self._from_current(row))
-
-
-def level_of(release: str) -> int:
-    """Return the highest feature level that a release understands."""
-    numbers = {level: tuple(map(int, first.split("."))) for level, first in RELEASES.items()}
-    return max(level for level, first in numbers.items() if first <= tuple(map(int, release.split("."))))
 
 
 @functools.cache
@@ -161,7 +158,7 @@ def load_release(name: str) -> Version:
         0, _Finder(package, releases.get(name).folder / CURRENT_PACKAGE)
     )  # this finder must come before Python's standard module finders
     with _isolate_library("pysyncobj"):
-        return Version(package, level_of(name))
+        return Version(package, releases.level_of(name))
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-about: A cluster on the previous release gets a rolling upgrade under load.
+about: A cluster on the release of the previous feature level gets a rolling upgrade under load.
 duration: 16s
 mistake: change-a-rule-before-all-know-it
 cluster: {network: proxies}
