@@ -3,7 +3,7 @@
 ``python -m tests.core.history 0_3`` records five logs, each with a snapshot, in this version's encoding, and prints
 what test_history.py must expect of them: 0_3 (sessions, leases and records), 0_3_jobs (jobs, runs and switches),
 0_3_budgets, 0_3_limits and 0_3_effects. Run it once for each release, in a checkout of that release. The files never
-change afterwards, and every later version reads them.
+change afterwards, and every later version reads them. scenarios.py records the logs of the directed tests.
 """
 
 from __future__ import annotations
@@ -248,10 +248,15 @@ def replay(payload: bytes) -> Machine:
     return machine
 
 
-def random_job_history(seed: int, length: int) -> list[Step]:
-    """The same for jobs; the first step sets limits under which the rate of starts matters."""
+def random_job_history(seed: int, length: int, upgrade_at: int | None = None) -> list[Step]:
+    """Return a random history of jobs. The first step sets limits under which the rate of starts matters.
+
+    The feature level rises to the highest one at step ``upgrade_at``.
+    """
     world = World(random.Random(seed).choice)
-    for _ in range(length):
+    for number in range(length):
+        if number == upgrade_at:
+            world.send(c.Request(command=c.SetLevel(level=LEVEL, release=RELEASES[LEVEL], actor="ann")))
         world.step()
     return _starting_with(c.SetLimits(limits=world.judge.limits), world.judge.log)
 
@@ -278,7 +283,7 @@ def _starting_with(command: c.Command, steps: list[Step]) -> list[Step]:
 def main(release: str) -> None:
     raised = c.SetLevel(level=LEVEL, release=RELEASES[LEVEL], actor="ann")
     record(release, _starting_with(raised, random_history(20_260, 3_000)))
-    record(f"{release}_jobs", random_job_history(20_262, 4_000))
+    record(f"{release}_jobs", random_job_history(20_262, 4_000, upgrade_at=1_000))
     record(f"{release}_budgets", simulated_history("jobs-budgets", 0))
     record(f"{release}_limits", simulated_history("jobs-limits", 0))
     record(f"{release}_effects", simulated_history("jobs-effects", 0))
@@ -288,6 +293,7 @@ def record(release: str, steps: list[Step]) -> None:
     entries = batches(steps)
     payload = msgspec.msgpack.encode([msgspec.msgpack.encode(batch) for batch in entries])
     machine = replay(payload)
+    assert machine.level == LEVEL, f"{release} does not reach the feature level of this version"
     snapshot = b"".join(machine.capture().encode())
     (DATA / f"history_{release}.bin").write_bytes(payload)
     (DATA / f"snapshot_{release}.bin").write_bytes(snapshot)

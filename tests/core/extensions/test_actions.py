@@ -321,3 +321,11 @@ def test_pager_alert_ends_with_last_decision():
     world.decide(second)
     assert not world.machine.open_alerts
     assert [row.what for row in world.machine.notifications.values()] == ["recovered"]
+
+
+def test_audit_entry_has_the_decided_arguments():
+    world = Asking()
+    (name,) = world.ask("a", arguments='{"order": 2}')
+    author = c.Author("bob", c.Role.ADMIN, "local", "DecideApproval")
+    world.do(c.DecideApproval(tenant="t", approval=name, decision=APPROVE, **WHO), author)
+    assert next(world.machine.audit_entries()).arguments == '{"order": 2}'

@@ -120,3 +120,11 @@ def test_chat_message_has_the_cause_and_a_command(chat, budgets):
     text, _ = CHATS[chat](render(rows, Sender(0, "https://tenure.example")).body)
     assert "$80 is unconfirmed (5 calls got HTTP 500)" in text
     assert shlex.split(text[text.index("tenure budget") :].splitlines()[0]) == shlex.split(COMMAND)
+
+
+def test_killed_run_reports_its_causes():
+    world = world_with_budget()
+    holder = world.start()
+    world.do(c.SetSwitch(mode=c.SwitchMode.KILL, tenant="a", job="j", actor="ann", reason="test"))
+    world.do(c.AcknowledgeInterrupt(**holder, spent=usd(9), in_doubt=usd(8), causes=ERRORS))
+    assert world.account().causes == ERRORS

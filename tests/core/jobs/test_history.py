@@ -37,6 +37,11 @@ RELEASES = {
     "0_3_budgets": Expected("65e9061a2cf9ac8fb10e4b65d1bcfb516a357cdce4b434b5968040304b1ff9c4", 375, 49),
     "0_3_limits": Expected("584845a0df32f4386fba5bec6e553d2c9a9b7562b3347eea5f0087309caf2aeb", 642, 69),
     "0_3_effects": Expected("111447bfd0c50741c0c79022dc84ccb5e6453109d0db21231deda3e9c135abf5", 538, 53),
+    "0_4": Expected("be2aea9bf1d529ff5dfed7c209d626842905e6e353e787c5993099c2b3d69606", 1477, 240),
+    "0_4_jobs": Expected("8975749cafc5c174a80af8cfd42b8d6f5514ecd2b14f1dd4f91a57075f5c3049", 3222, 211),
+    "0_4_budgets": Expected("43f745ed71ea66c1e2b07f59172ad106d97f70f8e8617d4dbe3b2e9ff890d033", 465, 58),
+    "0_4_limits": Expected("cf1cfe20147c2ecf051bb6a0d5625f4efb69e354f7d3183dc8430ed12be0b452", 642, 69),
+    "0_4_effects": Expected("f535557e471a0cea10d15a1e9b05982bd76fafecc52bbb4a70db1163e0fa829e", 526, 60),
 }
 
 
